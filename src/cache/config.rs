@@ -161,8 +161,9 @@ pub struct CacheConfig {
     /// How many bytes of records and tombstones one partition may hold, from `max_record_len` to 1 TiB (default 1
     /// GiB). A put beyond it is refused; in write mode `Strong` also (`Busy`) as long as writes under way may fill it.
     pub max_partition_bytes: u64,
-    /// How many bytes of writes a primary keeps of a partition for replicas that are behind, from `max_record_len`
-    /// to 1 GiB (default 4 MiB); beyond it they get a snapshot. Choose the bytes written in a short break of a link.
+    /// How many bytes of writes a node keeps of a partition for replicas that are behind, from `max_record_len` to 1 GiB
+    /// (default 4 MiB); beyond it they get a snapshot. Choose the bytes written in a short break of a link. Of what all
+    /// replicas have, a write leaves up to an eighth of it.
     pub max_log_bytes: usize,
     /// How many bytes one piece of a snapshot has, 1 KiB to 16 MiB (default 256 KiB); a larger record is a piece
     /// alone.
@@ -199,7 +200,8 @@ impl Default for CacheConfig {
     }
 }
 
-const NAME_LEN: RangeInclusive<usize> = 1..=255;
+/// How long a name may be, in bytes.
+pub(crate) const NAME_LEN: RangeInclusive<usize> = 1..=255;
 const FIELD: RangeInclusive<usize> = 0..=1023;
 const ARITY: RangeInclusive<usize> = 1..=1024;
 const PARTITIONS: RangeInclusive<u32> = 1..=65_536;

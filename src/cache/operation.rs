@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smallvec::{SmallVec, smallvec};
 
 use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
@@ -112,16 +113,16 @@ impl WriteOp {
     ///
     /// # Errors
     /// [`CacheError::Pattern`] for a pattern that no record can fit.
-    pub(crate) fn plan(&self, store: &Store) -> Result<Vec<Write>, CacheError> {
-        let mut writes = match self {
+    pub(crate) fn plan(&self, store: &Store) -> Result<SmallVec<[Write; 1]>, CacheError> {
+        let mut writes: SmallVec<[Write; 1]> = match self {
             WriteOp::Put(records) => records.iter().cloned().map(Write::Put).collect(),
             WriteOp::DeleteKeys(keys) => pieces(keys, Term::encoded_len, Write::DeleteKeys),
             WriteOp::DeleteMatch(pattern) => match store.plan_delete_match(pattern)?.write {
                 Write::DeleteKeys(keys) => pieces(&keys, Term::encoded_len, Write::DeleteKeys),
                 Write::DeleteRecords(records) => pieces(&records, Record::encoded_len, Write::DeleteRecords),
-                other => vec![other],
+                other => smallvec![other],
             },
-            WriteOp::DeleteAll => vec![Write::DeleteAll],
+            WriteOp::DeleteAll => smallvec![Write::DeleteAll],
         };
         if writes.is_empty() {
             writes.push(Write::Nothing);
@@ -161,8 +162,12 @@ impl WriteOp {
 }
 
 /// Cuts a list into entries of bounded size.
-fn pieces<T: Clone>(items: &[T], len: impl Fn(&T) -> usize, write: impl Fn(Vec<T>) -> Write) -> Vec<Write> {
-    let (mut writes, mut piece, mut bytes) = (Vec::new(), Vec::new(), 0);
+fn pieces<T: Clone>(
+    items: &[T],
+    len: impl Fn(&T) -> usize,
+    write: impl Fn(Vec<T>) -> Write,
+) -> SmallVec<[Write; 1]> {
+    let (mut writes, mut piece, mut bytes) = (SmallVec::new(), Vec::new(), 0);
     for item in items {
         let length = len(item);
         if bytes + length > ENTRY_BYTES && !piece.is_empty() {

@@ -24,7 +24,7 @@ fn store_of(config: &CacheConfig, records: &[Record]) -> Store {
 fn a_batch_is_one_entry_for_each_record_and_what_finds_nothing_is_one_too() {
     let config = CacheConfig::new("c");
     let store = store_of(&config, &[record!["a", 1], record!["b", 1], record!["c", 2]]);
-    let plan = |op: WriteOp| op.plan(&store).unwrap();
+    let plan = |op: WriteOp| op.plan(&store).unwrap().to_vec();
     let records = vec![record!["x", 1], record!["y", 1]];
     let puts: Vec<Write> = records.iter().cloned().map(Write::Put).collect();
     assert_eq!(plan(WriteOp::Put(records)), puts);

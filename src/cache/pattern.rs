@@ -22,7 +22,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::term::{
-    self, MAX_TERM_DEPTH, Reader, Record, Sink, Term, TermError, deeper, write_term, write_varint,
+    self, MAX_TERM_DEPTH, Nest, Reader, Record, Sink, Term, TermError, deeper, take_apart, write_term,
+    write_varint,
 };
 
 /// How many parts a pattern may have: places, and exact terms inside it each count one.
@@ -33,7 +34,8 @@ pub const MAX_PATTERN_VARIABLES: usize = 256;
 /// What one place of a record has to hold.
 ///
 /// Numbers, text, bytes and [`Term`]s convert into the pattern that fits just them; tuples and vectors of patterns
-/// into tuples and lists.
+/// into tuples and lists. [`RecordPattern::new`] refuses what is nested too deeply; of deeper ones holds what
+/// [`Term`] says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pattern {
     /// Anything.
@@ -48,6 +50,28 @@ pub enum Pattern {
     Tuple(Vec<Pattern>),
     /// A map that holds at least these keys.
     Map(BTreeMap<Term, Pattern>),
+}
+
+impl Nest for Pattern {
+    fn take_nests(&mut self, out: &mut Vec<Self>) {
+        let is_nest = |inner: &Self| matches!(inner, Self::List(_) | Self::Tuple(_) | Self::Map(_));
+        let mut take = |inner: &mut Self| {
+            if is_nest(inner) {
+                out.push(std::mem::replace(inner, Self::Any));
+            }
+        };
+        match self {
+            Self::Any | Self::Var(_) | Self::Exact(_) => {}
+            Self::List(inner) | Self::Tuple(inner) => inner.iter_mut().for_each(&mut take),
+            Self::Map(inner) => inner.values_mut().for_each(take),
+        }
+    }
+}
+
+impl Drop for Pattern {
+    fn drop(&mut self) {
+        take_apart(self);
+    }
 }
 
 /// A variable of a pattern.
@@ -396,11 +420,12 @@ impl RecordPattern {
         let mut reader = Reader::new(bytes);
         // the record itself is one part
         let mut left = MAX_PATTERN_PARTS + 1;
-        let Pattern::Tuple(fields) = Pattern::read(&mut reader, MAX_TERM_DEPTH, &mut left)? else {
+        let mut pattern = Pattern::read(&mut reader, MAX_TERM_DEPTH, &mut left)?;
+        let Pattern::Tuple(fields) = &mut pattern else {
             return Err(TermError::malformed("a pattern is a tuple of patterns").into());
         };
         reader.end()?;
-        Self::new(fields)
+        Self::new(std::mem::take(fields))
     }
 }
 

@@ -195,3 +195,14 @@ proptest! {
         prop_assert!(exact.fits(&record));
     }
 }
+
+// caught by: a drop that calls itself for what is inside (the process ends)
+#[test]
+fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
+    let deep = (0..1 << 20).fold(Pattern::Any, |pattern, level| match level % 3 {
+        0 => Pattern::List(vec![pattern]),
+        1 => Pattern::Tuple(vec![1.into(), pattern]),
+        _ => Pattern::Map([(Term::Nil, pattern)].into()),
+    });
+    assert_eq!(RecordPattern::new([deep]), Err(TermError::TooDeep { max: MAX_TERM_DEPTH }.into()));
+}

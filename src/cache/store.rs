@@ -310,9 +310,11 @@ impl Store {
     }
 
     /// The digest of all records with their versions: equal on copies with equal records, whatever their tombstones
-    /// and the order of their writes. It is kept up to date; asking costs nothing.
+    /// and the order of their writes. All records are gone through.
     pub fn digest(&self) -> Digest {
-        self.ledger.digest()
+        let mut digest = Digest::default();
+        self.records().for_each(|(record, version)| digest.add(record, version));
+        digest
     }
 
     /// The records of a key with their versions.

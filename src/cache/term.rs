@@ -47,9 +47,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 mod codec;
 mod de;
+mod nest;
 mod ser;
 #[cfg(test)]
 pub(in crate::cache) mod tests;
@@ -60,6 +62,7 @@ pub use ser::to_term;
 pub(in crate::cache) use codec::{
     Passing, Reader, Sink, deeper, deserialize, serialize, write_term, write_tuple, write_varint,
 };
+pub(in crate::cache) use nest::{Nest, take_apart};
 
 /// How deeply lists, tuples and maps may be nested: a term that holds no other has depth 0.
 pub const MAX_TERM_DEPTH: usize = 64;
@@ -73,6 +76,20 @@ pub const MAX_TERM_DEPTH: usize = 64;
 /// assert_eq!(Term::decode(&Term::from("a").encode()?)?, Term::from("a"));
 /// # Ok::<(), muster_router::cache::TermError>(())
 /// ```
+///
+/// # Deep nests
+/// What this library reads or makes is nested [`MAX_TERM_DEPTH`] levels at most, and its caches refuse more. A program
+/// may put deeper ones together by hand: to drop, [`check`](Term::check), encode or hash them is safe, while to clone,
+/// compare or print them takes as much stack as they are deep. If strangers say how deep, check first.
+///
+/// Since it is dropped by code of its own, a match cannot move out what is in a term. Take it:
+///
+/// ```
+/// # use muster_router::cache::Term;
+/// let mut term = Term::from(vec!["a", "b"]);
+/// let items = if let Term::List(items) = &mut term { std::mem::take(items) } else { Vec::new() };
+/// assert_eq!(items.len(), 2);
+/// ```
 #[derive(Clone, Default)]
 pub enum Term {
     /// Nothing.
@@ -84,8 +101,8 @@ pub enum Term {
     Int(i64),
     /// A number with a fraction; not NaN, see [`Term::check`].
     Float(f64),
-    /// Text.
-    Str(Arc<str>),
+    /// Text. Up to 23 bytes lie in the term itself, so that keys are compared without a look elsewhere.
+    Str(SmolStr),
     /// Bytes.
     Bytes(Bytes),
     /// Any number of terms of one meaning.
@@ -445,9 +462,9 @@ impl fmt::Display for Record {
 
 impl TryFrom<Term> for Record {
     type Error = TermError;
-    fn try_from(term: Term) -> Result<Self, TermError> {
-        match term {
-            Term::Tuple(fields) => Ok(Self(fields.into())),
+    fn try_from(mut term: Term) -> Result<Self, TermError> {
+        match &mut term {
+            Term::Tuple(fields) => Ok(Self(std::mem::take(fields).into())),
             other => Err(TermError::NotARecord { given: other.kind().into() }),
         }
     }
@@ -499,10 +516,10 @@ from! {
     u32 => |int| Term::Int(int.into());
     f32 => |float| Term::Float(canonical(float.into()));
     f64 => |float| Term::Float(canonical(float));
-    char => |char| Term::Str(char.encode_utf8(&mut [0; 4]).to_owned().into());
+    char => |char| Term::Str(SmolStr::new(char.encode_utf8(&mut [0; 4])));
     &str => |text| Term::Str(text.into());
     String => |text| Term::Str(text.into());
-    Arc<str> => |text| Term::Str(text);
+    Arc<str> => |text| Term::Str(text.into());
     Bytes => |bytes| Term::Bytes(bytes);
     &[u8] => |bytes| Term::Bytes(Bytes::copy_from_slice(bytes));
 }

@@ -59,26 +59,36 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
 /// # Errors
 /// [`CodecError::Malformed`] if any of them cannot be read; none is given then.
 pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
-    let mut messages = Vec::new();
+    let mut messages = room_for(bytes);
     decode_into(bytes, &mut messages)?;
     Ok(messages)
 }
 
-/// The same behind others.
+/// A message is large in memory: room for as many as these bytes are about, and no more than a few times what has come.
+pub(crate) fn room_for(bytes: &[u8]) -> Vec<CacheMessage> {
+    Vec::with_capacity(bytes.len().div_ceil(BYTES_EACH).min(MOST))
+}
+
+/// As [`decode`], behind others.
 ///
 /// # Errors
 /// As [`decode`]; some may have been added then.
 pub(crate) fn decode_into(bytes: &[u8], messages: &mut Vec<CacheMessage>) -> Result<(), CodecError> {
-    // a message is large: room for as many as there are about, and no more than a few times what has come
-    messages.reserve(bytes.len().div_ceil(BYTES_EACH));
     let mut rest = bytes;
     while let Some(first) = rest.first() {
+        if messages.len() == MOST {
+            return Err(malformed("more messages than a frame has"));
+        }
         let (message, after) = if brief::begins_with(*first) { read_brief(rest)? } else { read(rest)? };
         messages.push(message);
         rest = after;
     }
     Ok(())
 }
+
+/// Messages in a frame at most. Our nodes begin none behind so many bytes, and one has a byte at least; in memory it has
+/// hundreds, of which a frame that is nothing but beginnings must not make gigabytes.
+pub(crate) const MOST: usize = 128 << 10;
 
 /// So many bytes a message of a put has, about.
 const BYTES_EACH: usize = 100;

@@ -1,8 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use std::sync::Arc;
-
 use proptest::prelude::*;
+use smallvec::smallvec;
 
 use super::*;
 use crate::cache::config::{CacheConfig, ReadMode, WriteMode};
@@ -55,16 +54,17 @@ pub(crate) fn samples() -> Vec<CacheMessage> {
         Err(CacheError::Timeout { applied: Applied::Unknown }),
     ];
     let older = Version::new(Epoch::new(1, peer("b")), u64::MAX);
-    let put = |version: &Version, n: i32| (version.clone(), Arc::new(Write::Put(record!["k", n])));
+    let put = |version: &Version, n: i32| (version.clone(), Write::Put(record!["k", n]));
     let next = Version::new(epoch.clone(), 10);
-    let puts = vec![put(&older, 1), put(&version, 2), put(&next, 3), put(&next, 4), put(&version, 5)];
-    let append = |entries, all_have| CacheMessage::Replica {
+    let puts = smallvec![put(&older, 1), put(&version, 2), put(&next, 3), put(&next, 4), put(&version, 5)];
+    let append = |entries, all_have: Option<Version>| CacheMessage::Replica {
         partition,
         session: 5,
         message: ReplicaMessage::Append {
             epoch: epoch.clone(),
             prev: Some(version.clone()),
             entries,
+            awaited: all_have.is_some(),
             all_have,
         },
     };
@@ -86,7 +86,7 @@ pub(crate) fn samples() -> Vec<CacheMessage> {
         CacheMessage::Replica { partition, session: 5, message: ReplicaMessage::AcceptLoss },
         append(puts.clone(), None),
         append(puts, Some(version.clone())),
-        append(vec![(version.clone(), Arc::new(Write::DeleteAll))], None),
+        append(smallvec![(version.clone(), Write::DeleteAll)], None),
         ack(Some(Version::new(epoch.clone(), 0))),
         ack(Some(older.clone())),
         ack(None),
@@ -211,4 +211,16 @@ proptest! {
     fn any_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode(&bytes);
     }
+}
+
+// caught by: a frame of 16 MiB that takes gigabytes when it is read
+#[test]
+fn a_frame_of_beginnings_is_refused() {
+    let mut bytes = Vec::new();
+    encode(&CacheMessage::NotOpen, &mut bytes).unwrap();
+    assert_eq!(bytes.len(), 1);
+    bytes.resize(MOST, bytes[0]);
+    assert_eq!(decode(&bytes).unwrap().len(), MOST);
+    bytes.push(bytes[0]);
+    assert!(matches!(decode(&bytes), Err(CodecError::Malformed { .. })));
 }

@@ -97,7 +97,8 @@ pub struct PartitionStatus {
     /// How many bytes of records and tombstones this node has of it.
     pub bytes: u64,
     /// How many writes the owner that is furthest behind has not confirmed; only the primary knows, and elsewhere it is
-    /// `None`. An owner that is being filled lacks all of them.
+    /// `None`. An owner that is being filled lacks all of them. What nobody waits for, an `Async` write, is confirmed
+    /// within 50 ms.
     pub lag: Option<u64>,
     /// The owners that have not confirmed all writes; only the primary knows, and elsewhere it is empty.
     pub behind: Vec<Peer>,

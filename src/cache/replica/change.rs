@@ -127,11 +127,16 @@ impl Replica {
             let until = ctx.now.saturating_add(HAND_OVER_TIME);
             leading.handing = Some(Handing { to: to.clone(), until });
             self.changed = true;
+            // what it has said last may be a moment old
+            if let Some(stream) = leading.streams.get_mut(to) {
+                stream.greet |= !stream.has_all(end);
+            }
         }
         let Some(until) = leading.handing.as_ref().map(|handing| handing.until) else { return };
         let has_all = leading.streams.get(to).is_some_and(|stream| stream.has_all(end));
         let flushed = has_all && leading.waiting.is_empty();
         if !flushed && !hasty {
+            self.pump(ctx);
             return self.wake_at(until);
         }
         let to = to.clone();

@@ -4,22 +4,33 @@
 //!   candidate was promised is thereby true: no older primary gets another acknowledgement from here.
 //! * **Writes are applied in order, each once.** What does not follow the last one is not kept for later: the primary is
 //!   told the position, and goes on from there.
+//! * **What nobody waits for is acknowledged in a while**, once for all that has come until then.
 //! * **A copy is never dropped because it seems outdated.** The primary decides: it has what the copy alone holds
 //!   offered first (see [`merge`](super::merge)), and lets it go when all wanted owners are active.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::effect::Coverage;
 use super::history::contains;
 use super::log::Log;
-use super::message::{Config, ReplicaMessage, next_counter};
+use super::message::{Config, ReplicaMessage, Writes, next_counter};
 use super::snapshot::Incoming;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::{SnapshotHeader, Step, Store, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
+
+/// How long an acknowledgement may take that the primary does not wait for.
+const IN_A_WHILE: Duration = Duration::from_millis(50);
+/// All partitions say what they owe at the same moments, so that it travels together: at the multiples of this.
+const AT_ONCE: Duration = Duration::from_millis(10);
+
+fn in_a_while(now: Duration) -> Duration {
+    let late = now.saturating_add(IN_A_WHILE);
+    let beyond = late.as_nanos() % AT_ONCE.as_nanos();
+    late.saturating_sub(Duration::from_nanos(u64::try_from(beyond).unwrap_or(0)))
+}
 
 /// What a node knows that follows a primary.
 #[derive(Debug)]
@@ -35,6 +46,17 @@ pub(super) struct Following {
     pub(super) purge_at: Option<Duration>,
     /// The primary was told the position, and what does not fit is ignored until it goes on from there.
     pub(super) asked: bool,
+    /// When the primary hears at the latest how far this copy is.
+    pub(super) owes: Option<Duration>,
+}
+
+/// A part of the stream, as it arrives.
+pub(super) struct Part {
+    pub(super) epoch: Epoch,
+    pub(super) prev: Option<Version>,
+    pub(super) entries: Writes,
+    pub(super) all_have: Option<Version>,
+    pub(super) awaited: bool,
 }
 
 /// The beginning of a stream, as it arrives.
@@ -101,6 +123,7 @@ impl Replica {
                     all_have: None,
                     purge_at: None,
                     asked: true,
+                    owes: None,
                 };
                 self.role = Role::Following(Box::new(following));
                 self.tell_position(from);
@@ -141,7 +164,8 @@ impl Replica {
     }
 
     pub(super) fn acknowledge(&mut self, to: &Peer) {
-        let Role::Following(following) = &self.role else { return };
+        let Role::Following(following) = &mut self.role else { return };
+        following.owes = None;
         let epoch = following.epoch.clone();
         let (end, whole) = match &following.incoming {
             Some(incoming) => (incoming.store.applied(), false),
@@ -149,6 +173,19 @@ impl Replica {
         };
         let end = end.cloned();
         self.send(to, Lane::Control, ReplicaMessage::Ack { epoch, end, whole });
+    }
+
+    /// Says what is owed when it is time, and sees to it that this is called then.
+    pub(super) fn acknowledge_in_time(&mut self, ctx: Context<'_>) {
+        let Role::Following(following) = &self.role else { return };
+        match following.owes {
+            Some(at) if at <= ctx.now => {
+                let primary = following.epoch.primary.clone();
+                self.acknowledge(&primary);
+            }
+            Some(at) => self.wake_at(at),
+            None => {}
+        }
     }
 
     /// Whether this node follows a primary.
@@ -177,20 +214,13 @@ impl Replica {
     }
 
     /// Whether this has changed nothing but how far the copy is.
-    pub(super) fn on_append(
-        &mut self,
-        from: &Peer,
-        epoch: &Epoch,
-        prev: Option<&Version>,
-        entries: Vec<(Version, Arc<Write>)>,
-        all_have: Option<Version>,
-        ctx: Context<'_>,
-    ) -> bool {
-        if !self.accepts_from(from, epoch, ctx) {
+    pub(super) fn on_append(&mut self, from: &Peer, part: Part, ctx: Context<'_>) -> bool {
+        let Part { epoch, prev, entries, all_have, awaited } = part;
+        if !self.accepts_from(from, &epoch, ctx) {
             return false;
         }
         // an active owner stays one by each write that follows, unless something else is under way
-        let flows = self.is_active() && !self.stands() && self.promised.as_ref() == Some(epoch);
+        let flows = self.is_active() && !self.stands() && self.promised.as_ref() == Some(&epoch);
         let Role::Following(following) = &mut self.role else { return false };
         if following.incoming.is_none() && !self.whole {
             if prev.is_some() {
@@ -208,9 +238,9 @@ impl Replica {
             Some(incoming) => &mut incoming.store,
             None => &mut self.store,
         };
-        if store.applied() != prev {
+        if store.applied() != prev.as_ref() {
             if ctx.rules.breaks(Mutation::OutOfOrder) {
-                jump(store, prev, &following.lineage, ctx);
+                jump(store, prev.as_ref(), &following.lineage, ctx);
                 self.log = Log::from(store.applied().cloned());
             } else {
                 return self.ask_again(from);
@@ -229,10 +259,20 @@ impl Replica {
         }
         if let Some(all_have) = all_have.filter(|_| own) {
             self.purge_through(&all_have, ctx);
+            if self.log.is_long(ctx.config.max_log_bytes) {
+                self.log.forget_through(&all_have, ctx.config.max_log_bytes);
+            }
         }
         self.finish_snapshot();
-        self.acknowledge(from);
-        flows && own && !self.changed
+        let flows = flows && own && !self.changed;
+        match &mut self.role {
+            Role::Following(following) if flows && !awaited => {
+                following.owes.get_or_insert(in_a_while(ctx.now));
+                self.acknowledge_in_time(ctx);
+            }
+            _ => self.acknowledge(from),
+        }
+        flows
     }
 
     /// What came does not follow: the primary is told once where to go on.

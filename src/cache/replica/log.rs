@@ -1,19 +1,20 @@
 //! The last writes of a copy, bounded: what an owner that was away for a moment is brought forward with.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use crate::cache::store::{Entry, Write};
 use crate::cache::version::Version;
 
 /// What a write costs in memory and on the wire besides its records, about.
 const OVERHEAD: usize = 128;
+/// Of what all owners have, this part of the log's bound is kept: for one that breaks off in a moment.
+const KEPT: usize = 16;
 
 /// A write of the log.
 #[derive(Clone, Debug)]
 pub(super) struct Logged {
     pub(super) version: Version,
-    pub(super) write: Arc<Write>,
+    pub(super) write: Write,
     pub(super) bytes: usize,
 }
 
@@ -63,14 +64,32 @@ impl Log {
     }
 
     /// Appends the next write, and forgets the oldest beyond `max_bytes`.
-    pub(super) fn push(&mut self, version: Version, write: Arc<Write>, max_bytes: usize) {
+    pub(super) fn push(&mut self, version: Version, write: Write, max_bytes: usize) {
         let bytes = write_len(&write);
         self.bytes += bytes;
         self.entries.push_back(Logged { version, write, bytes });
         while self.bytes > max_bytes && self.entries.len() > 1 {
-            let Some(oldest) = self.entries.pop_front() else { break };
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        if let Some(oldest) = self.entries.pop_front() {
             self.bytes -= oldest.bytes;
             self.start = Some(oldest.version);
+        }
+    }
+
+    /// Whether it is worth the while to ask what all owners have, for [`Log::forget_through`].
+    pub(super) fn is_long(&self, max_bytes: usize) -> bool {
+        self.bytes > max_bytes / KEPT * 2
+    }
+
+    /// All owners have everything up to here: little of it is kept.
+    pub(super) fn forget_through(&mut self, all_have: &Version, max_bytes: usize) {
+        let is_had = |oldest: &Logged| oldest.version.seq <= all_have.seq;
+        while self.bytes > max_bytes / KEPT && self.entries.front().is_some_and(is_had) {
+            self.forget_oldest();
         }
     }
 
@@ -90,6 +109,11 @@ impl Log {
             index + 1
         };
         Some(self.entries.range(from..))
+    }
+
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// What must always hold.

@@ -1,8 +1,7 @@
 //! What the copies of one partition say to each other.
 
-use std::sync::Arc;
-
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smallvec::SmallVec;
 
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -86,6 +85,18 @@ pub struct Report {
     pub effective: bool,
 }
 
+/// Writes with their versions. Where many callers write, most messages have one of them.
+pub type Writes = SmallVec<[(Version, Write); 1]>;
+
+fn write_writes<S: Serializer>(writes: &Writes, serializer: S) -> Result<S::Ok, S::Error> {
+    writes.as_slice().serialize(serializer)
+}
+
+/// By way of a vector, which makes no room for more than has come.
+fn read_writes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Writes, D::Error> {
+    Vec::deserialize(deserializer).map(SmallVec::from_vec)
+}
+
 /// One message of the protocol; the module's documentation draws who says what when.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReplicaMessage {
@@ -166,9 +177,12 @@ pub enum ReplicaMessage {
         /// The write before the first of them.
         prev: Option<Version>,
         /// The writes, in order.
-        entries: Vec<(Version, Arc<Write>)>,
+        #[serde(serialize_with = "write_writes", deserialize_with = "read_writes")]
+        entries: Writes,
         /// All owners have all up to here: what was deleted up to here may be forgotten after a while.
         all_have: Option<Version>,
+        /// The primary waits for the acknowledgement. Else there is time: one for all that comes in a moment will do.
+        awaited: bool,
     },
     /// How far the sender's copy is now.
     Ack {
@@ -293,10 +307,10 @@ impl ReplicaMessage {
             M::Position { epoch, header, .. } | M::SnapshotBegin { epoch, header } => {
                 in_range(epoch) && header_in_range(header)
             }
-            M::Append { epoch, prev, entries, all_have } => {
+            M::Append { epoch, prev, entries, all_have, .. } => {
                 let ends = prev.iter().chain(all_have);
                 let write =
-                    |(version, write): &(Version, Arc<Write>)| is_bounded(version) && write_in_range(write);
+                    |(version, write): &(Version, Write)| is_bounded(version) && write_in_range(write);
                 in_range(epoch) && ends.into_iter().all(is_bounded) && entries.iter().all(write)
             }
             M::Ack { epoch, end, .. } => in_range(epoch) && end.iter().all(is_bounded),

@@ -54,7 +54,7 @@ use log::Log;
 #[cfg(feature = "consensus")]
 pub(crate) use log::entry_len;
 use merge::Offer;
-pub use message::{Config, ReplicaMessage, Report};
+pub use message::{Config, ReplicaMessage, Report, Writes};
 use primary::Leading;
 pub use rules::{Mutation, Rules};
 use takeover::{Inquiry, Nomination};
@@ -311,8 +311,8 @@ impl Replica {
             return;
         }
         let flows = match message {
-            M::Append { epoch, prev, entries, all_have } => {
-                self.on_append(from, &epoch, prev.as_ref(), entries, all_have, ctx)
+            M::Append { epoch, prev, entries, all_have, awaited } => {
+                self.on_append(from, follower::Part { epoch, prev, entries, all_have, awaited }, ctx)
             }
             M::Ack { epoch, end, whole } => self.on_ack(from, &epoch, end, whole, ctx),
             other => {
@@ -451,6 +451,7 @@ impl Replica {
         }
         self.mind_promise(ctx);
         self.plan_purge(ctx);
+        self.acknowledge_in_time(ctx);
         let state = self.find_state(ctx);
         if state != self.state {
             self.state = state;

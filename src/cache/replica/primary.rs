@@ -10,7 +10,6 @@
 //!   are in this copy, and may or may not be in the next epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::history::{majority, quorum, with_epoch};
@@ -432,7 +431,12 @@ impl Replica {
             Err(super::super::store::ApplyError::Malformed(error)) => return Err(error),
             Err(_) => return Err(CacheError::NotActive { partition: self.id }),
         };
-        self.log.push(version, Arc::new(write), ctx.config.max_log_bytes);
+        self.log.push(version, write, ctx.config.max_log_bytes);
+        if self.log.is_long(ctx.config.max_log_bytes)
+            && let Some(all_have) = self.all_streams_have(ctx)
+        {
+            self.log.forget_through(&all_have, ctx.config.max_log_bytes);
+        }
         Ok(removed)
     }
 

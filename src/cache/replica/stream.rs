@@ -10,18 +10,17 @@
 //! breaks. What is unacknowledged is bounded by a window, and of a snapshot one piece is on its way.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use super::history::is_prefix;
 use super::log::Log;
 use super::merge::Merging;
-use super::message::ReplicaMessage;
+use super::message::{ReplicaMessage, Writes};
 use super::primary::enough_nodes;
 use super::snapshot::Sending;
 use super::{Context, Mutation, Replica, Role};
-use crate::cache::store::{SnapshotHeader, Write};
+use crate::cache::store::SnapshotHeader;
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -53,7 +52,7 @@ pub(super) struct Stream {
     told: bool,
     pub(super) phase: Phase,
     /// Something is said though no write is: an empty copy that it is whole, an owner what it may forget.
-    greet: bool,
+    pub(super) greet: bool,
     /// Up to where all owners have everything, as was last said.
     told_have: Option<Version>,
     /// The last write that was sent.
@@ -290,7 +289,8 @@ impl Replica {
             stream.in_flight.pop_front();
         }
         stream.acked = end;
-        if !whole && stream.snapshot.is_none() && stream.in_flight.is_empty() {
+        let all_sent = stream.next.as_ref() == self.store.applied();
+        if !whole && stream.snapshot.is_none() && stream.in_flight.is_empty() && all_sent {
             // all that was sent has arrived, and its copy is not whole: it is asked anew what it has
             stream.restart();
             stream.phase = Phase::Asked;
@@ -318,6 +318,7 @@ impl Replica {
         loop {
             let Role::Leading(leading) = &mut self.role else { return };
             let epoch = leading.config.epoch.clone();
+            let quiet = leading.waiting.is_empty() && leading.rests(&self.wanted, ctx.me);
             let Some(stream) = leading.streams.get_mut(peer) else { return };
             if stream.next.as_ref() == self.store.applied() && !stream.greet {
                 return;
@@ -330,10 +331,11 @@ impl Replica {
                 return;
             };
             let prev = stream.next.clone();
-            let mut entries: Vec<(Version, Arc<Write>)> = Vec::new();
+            let mut entries = Writes::new();
             let mut bytes = 0;
             for logged in after {
-                let room = stream.bytes == 0 || stream.bytes + logged.bytes <= window;
+                // up to a quarter nobody may have asked for an acknowledgement: a large one must not wait for it
+                let room = stream.bytes <= window / 4 || stream.bytes + logged.bytes <= window;
                 if !room || (bytes > 0 && bytes + logged.bytes > ctx.config.chunk_bytes) {
                     break;
                 }
@@ -346,10 +348,12 @@ impl Replica {
             if entries.is_empty() && !stream.greet {
                 return;
             }
+            // before the window is full, or writes would wait for an acknowledgement that takes its time
+            let awaited = !quiet || stream.greet || stream.bytes > window / 4;
             stream.greet = false;
             let all_have = all_have.cloned();
             stream.told_have.clone_from(&all_have);
-            self.send(peer, Lane::Bulk, ReplicaMessage::Append { epoch, prev, entries, all_have });
+            self.send(peer, Lane::Bulk, ReplicaMessage::Append { epoch, prev, entries, all_have, awaited });
         }
     }
 
@@ -368,6 +372,13 @@ impl Replica {
             all = all.min(stream.acked.clone()?);
         }
         Some(all)
+    }
+
+    /// The same with those who are to become owners: what the log forgets before they have it costs them a snapshot.
+    pub(super) fn all_streams_have(&self, ctx: Context<'_>) -> Option<Version> {
+        let Role::Leading(leading) = &self.role else { return None };
+        let mut open = leading.streams.values().filter(|stream| stream.phase == Phase::Open);
+        open.try_fold(self.all_have(ctx)?, |all, stream| Some(all.min(stream.acked.clone()?)))
     }
 
     /// Tells the owners what they may forget, though nothing is written.
@@ -421,7 +432,8 @@ impl Stream {
                 .after(at.as_ref())
                 .is_some_and(|mut after| after.next().is_none_or(|first| known(&first.version.epoch)));
         if from_log {
-            self.greet = !self.whole;
+            // what it lacks it has lacked for a while: it says at once when it has it
+            self.greet = !self.whole || at.as_ref() != end;
             self.next = at;
         } else {
             self.next = end.cloned();

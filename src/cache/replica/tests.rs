@@ -15,6 +15,7 @@ mod fencing;
 mod late;
 mod loss;
 mod numbers;
+mod quiet;
 
 /// The same numbers for the same seed.
 struct Dice(u64);

@@ -22,46 +22,36 @@ pub struct Digest {
     pub hash: u64,
 }
 
+impl Digest {
+    pub(super) fn add(&mut self, record: &Record, version: &Version) {
+        let mut encoding = Passing::new();
+        write_tuple(record.fields(), &mut encoding);
+        version.write(&mut encoding);
+        self.records += 1;
+        self.hash = self.hash.wrapping_add(xxh3_64(encoding.bytes()));
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ledger {
     pub(super) records: u64,
     pub(super) bytes: u64,
     pub(super) tombstones: u64,
     pub(super) tombstone_bytes: u64,
-    hash: u64,
     arities: BTreeMap<usize, u64>,
 }
 
-/// The bytes and the hash of a record with its version.
-fn weigh(record: &Record, version: &Version) -> (u64, u64) {
-    let mut encoding = Passing::new();
-    write_tuple(record.fields(), &mut encoding);
-    let length = encoding.bytes().len() as u64;
-    version.write(&mut encoding);
-    (length + OVERHEAD, xxh3_64(encoding.bytes()))
-}
-
 impl Ledger {
-    /// The hash of the record with its version: [`Ledger::left`] wants it back.
-    pub(super) fn born(&mut self, record: &Record, version: &Version) -> u64 {
-        let (bytes, hash) = weigh(record, version);
+    pub(super) fn born(&mut self, record: &Record) {
         self.records += 1;
-        self.bytes += bytes;
-        self.hash = self.hash.wrapping_add(hash);
+        self.bytes += record.encoded_len() as u64 + OVERHEAD;
         *self.arities.entry(record.len()).or_default() += 1;
-        hash
     }
 
-    pub(super) fn died(&mut self, record: &Record, version: &Version) {
-        self.left(record, weigh(record, version).1);
-    }
-
-    /// As [`Ledger::died`], where the hash was kept.
-    pub(super) fn left(&mut self, record: &Record, hash: u64) {
+    pub(super) fn died(&mut self, record: &Record) {
         let bytes = record.encoded_len() as u64 + OVERHEAD;
         self.records = self.records.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
-        self.hash = self.hash.wrapping_sub(hash);
         if let Some(count) = self.arities.get_mut(&record.len()) {
             *count = count.saturating_sub(1);
             if *count == 0 {
@@ -88,10 +78,6 @@ impl Ledger {
     pub(super) fn forgot_record(&mut self, record: &Record) {
         self.tombstones = self.tombstones.saturating_sub(1);
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(record.encoded_len() as u64 + OVERHEAD);
-    }
-
-    pub(super) fn digest(&self) -> Digest {
-        Digest { records: self.records, hash: self.hash }
     }
 
     /// A pattern of an arity that no record has is a mistake, not an empty answer.

@@ -25,8 +25,8 @@ impl Change {
 pub(super) enum Slot {
     /// Nothing yet.
     Empty,
-    /// A set's key: its record with its hash in the ledger, or a tombstone.
-    One { version: Version, record: Option<Record>, hash: u64 },
+    /// A set's key: its record, or a tombstone.
+    One { version: Version, record: Option<Record> },
     /// A bag's key.
     Many(Many),
 }
@@ -50,7 +50,7 @@ impl Copies {
     /// Takes away the copies up to the version.
     fn cut(&mut self, record: &Record, version: &Version, ledger: &mut Ledger) -> u64 {
         let dead = self.live.partition_point(|copy| copy <= version);
-        self.live.drain(..dead).for_each(|copy| ledger.died(record, &copy));
+        self.live.drain(..dead).for_each(|_| ledger.died(record));
         dead as u64
     }
 
@@ -98,7 +98,7 @@ impl Many {
             copies.forget_floor(record, ledger);
             copies.live.push(version.clone());
         }
-        ledger.born(record, version);
+        ledger.born(record);
         Change::DONE
     }
 
@@ -247,13 +247,13 @@ impl Slot {
     ) -> Change {
         match self {
             Slot::One { version: held, .. } if *held >= *version => return Change::NONE,
-            Slot::One { record: Some(old), hash, .. } => ledger.left(old, *hash),
+            Slot::One { record: Some(old), .. } => ledger.died(old),
             Slot::One { record: None, .. } => ledger.forgot_key(key),
             Slot::Empty => {}
             Slot::Many(many) => return many.put(record, version, table, ledger),
         }
-        let hash = ledger.born(record, version);
-        *self = Slot::One { version: version.clone(), record: Some(record.clone()), hash };
+        ledger.born(record);
+        *self = Slot::One { version: version.clone(), record: Some(record.clone()) };
         Change::DONE
     }
 
@@ -261,9 +261,9 @@ impl Slot {
         let mut removed = 0;
         match self {
             Slot::One { version: held, .. } if *held >= *version => return Change::NONE,
-            Slot::One { version: held, record, hash } => {
+            Slot::One { version: held, record } => {
                 if let Some(old) = record {
-                    ledger.left(old, *hash);
+                    ledger.died(old);
                     ledger.buried_key(key);
                     removed = 1;
                 }
@@ -272,7 +272,7 @@ impl Slot {
             }
             Slot::Empty => {
                 ledger.buried_key(key);
-                *self = Slot::One { version: version.clone(), record: None, hash: 0 };
+                *self = Slot::One { version: version.clone(), record: None };
             }
             Slot::Many(many) => {
                 if many.floor.as_ref() >= Some(version) {
@@ -306,10 +306,10 @@ impl Slot {
         match self {
             Slot::Empty => 0,
             Slot::One { version: held, .. } if *held > *version => 0,
-            Slot::One { record, hash, .. } => {
+            Slot::One { record, .. } => {
                 let removed = match record {
                     Some(old) => {
-                        ledger.left(old, *hash);
+                        ledger.died(old);
                         1
                     }
                     None => {
@@ -416,9 +416,7 @@ impl Slot {
 
     /// Counts what is held, from nothing.
     pub(super) fn count(&self, key: &Term, ledger: &mut Ledger) {
-        self.live().for_each(|(record, version)| {
-            ledger.born(record, version);
-        });
+        self.live().for_each(|(record, _)| ledger.born(record));
         match self {
             Slot::Empty | Slot::One { record: Some(_), .. } => {}
             Slot::One { record: None, .. } => ledger.buried_key(key),

@@ -1,7 +1,6 @@
 //! The canonical encoding of terms: the one input of their hash, and what goes over the wire.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::de::{self, SeqAccess};
@@ -114,18 +113,24 @@ fn write_slice(tag: u8, bytes: &[u8], out: &mut impl Sink) {
     out.put(bytes);
 }
 
-fn write_items(tag: u8, items: &[Term], out: &mut impl Sink) {
+fn write_items(tag: u8, items: &[Term], levels: usize, out: &mut impl Sink) {
+    let Some(inner) = levels.checked_sub(1) else { return out.put(&[tag, 0]) };
     out.put(&[tag]);
     write_varint(items.len() as u64, out);
-    items.iter().for_each(|item| write_term(item, out));
+    items.iter().for_each(|item| write_within(item, inner, out));
 }
 
 pub(crate) fn write_tuple(fields: &[Term], out: &mut impl Sink) {
-    write_items(TUPLE, fields, out);
+    write_items(TUPLE, fields, MAX_TERM_DEPTH, out);
 }
 
-/// Writes any term, also one that must not be kept: who hands it on has checked it.
+/// Writes any term, also one that must not be kept: who hands it on has checked it. Where it is nested too deeply it is
+/// written as empty, for its hash and its length are asked for before anybody has checked it.
 pub(crate) fn write_term(term: &Term, out: &mut impl Sink) {
+    write_within(term, MAX_TERM_DEPTH, out);
+}
+
+fn write_within(term: &Term, levels: usize, out: &mut impl Sink) {
     match term {
         Term::Nil => out.put(&[NIL]),
         Term::Bool(false) => out.put(&[FALSE]),
@@ -140,14 +145,15 @@ pub(crate) fn write_term(term: &Term, out: &mut impl Sink) {
         }
         Term::Str(text) => write_slice(STR, text.as_bytes(), out),
         Term::Bytes(bytes) => write_slice(BYTES, bytes, out),
-        Term::List(items) => write_items(LIST, items, out),
-        Term::Tuple(items) => write_items(TUPLE, items, out),
+        Term::List(items) => write_items(LIST, items, levels, out),
+        Term::Tuple(items) => write_items(TUPLE, items, levels, out),
         Term::Map(map) => {
+            let Some(inner) = levels.checked_sub(1) else { return out.put(&[MAP, 0]) };
             out.put(&[MAP]);
             write_varint(map.len() as u64, out);
             for (key, value) in map {
-                write_term(key, out);
-                write_term(value, out);
+                write_within(key, inner, out);
+                write_within(value, inner, out);
             }
         }
     }
@@ -230,7 +236,7 @@ impl<'a> Reader<'a> {
                 Term::Int((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
             }
             FLOAT => Term::Float(self.float()?),
-            STR => Term::Str(Arc::from(self.text()?)),
+            STR => Term::Str(self.text()?.into()),
             BYTES => {
                 let length = self.varint()?;
                 Term::Bytes(Bytes::copy_from_slice(self.take(length)?))

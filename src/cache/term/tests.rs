@@ -188,7 +188,7 @@ fn nest(levels: usize) -> Term {
     (0..levels).fold(Term::Nil, |term, level| match level % 3 {
         0 => Term::List(vec![term]),
         1 => Term::Tuple(vec![1.into(), term]),
-        _ => map(&[(term, Term::Nil)]),
+        _ => Term::Map([(term, Term::Nil)].into()),
     })
 }
 
@@ -206,6 +206,26 @@ fn depth_is_bounded_everywhere() {
     write_term(&too_deep, &mut bytes);
     assert_eq!(Term::decode(&bytes), Err(deep.clone()));
     assert_eq!(Term::decode(&[7, 1].repeat(1 << 20)), Err(deep));
+}
+
+/// Much deeper than the stack of a test.
+const BOTTOMLESS: usize = 1 << 20;
+
+// caught by: a drop that calls itself for what is inside (the process ends)
+#[test]
+fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
+    let deep = TermError::TooDeep { max: MAX_TERM_DEPTH };
+    let nest = nest(BOTTOMLESS);
+    assert_eq!(nest.check(), Err(deep.clone()));
+    assert_eq!(nest.encode(), Err(deep.clone()));
+    assert_eq!(to_term(&nest), Err(TermError::Custom(deep.to_string())));
+    assert!(nest.encoded_len() < 1000 && nest.stable_hash() == nest.stable_hash());
+    assert_eq!(Record::new([Term::Nil, nest]).encode(), Err(deep));
+    // beside others, as the key of a map, and emptied by hand
+    let mut wide = Term::List((0..4).map(|more| self::nest(BOTTOMLESS / 4 + more)).collect());
+    if let Term::List(items) = &mut wide {
+        drop(items.pop());
+    }
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

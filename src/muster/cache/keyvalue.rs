@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smol_str::SmolStr;
 
 use super::{Cache, CallOptions, Partition, Session};
 use crate::cache::{
@@ -42,7 +43,7 @@ use crate::config::ConfigError;
 /// ```
 pub struct KeyValue<K, V> {
     cache: Cache,
-    namespace: Arc<str>,
+    namespace: SmolStr,
     types: PhantomData<fn(K) -> V>,
 }
 
@@ -93,6 +94,7 @@ impl Cache {
         if let Some(arity) = config.arity.filter(|arity| *arity != 2) {
             return refuse("arity", arity.to_string(), "2 or none (for values by key)");
         }
+        let namespace: Arc<str> = namespace.into();
         Ok(KeyValue { cache: self.clone(), namespace: namespace.into(), types: PhantomData })
     }
 }

@@ -4,7 +4,7 @@
 //! ```text
 //! forward 40  request partition attempt patience modes (epoch)  count at_least*   put 0 records | get 1 key
 //! answer  41  request attempt   version   written 0 count | removed 1 count | records 2 records
-//! append  42  partition session   epoch all_have prev   count (version record)*
+//! append  42  partition session   epoch all_have prev   awaited count (version record)*
 //! ack     43  partition session   epoch end whole
 //!
 //! version     none 0 | the same as before 1 | the next 2 | number 3 of the same epoch | 4 epoch number
@@ -15,13 +15,11 @@
 //! are the encodings of their terms. The first byte is one that no message begins with in the general form, which says
 //! everything else: errors, deletes, matches, and copies of these.
 
-use std::sync::Arc;
-
 use crate::cache::config::{ReadMode, WriteMode};
 use crate::cache::node::message::{CacheMessage, ForwardOptions};
 use crate::cache::operation::{Operation, Outcome, ReadOp, Reply, WriteOp};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::ReplicaMessage;
+use crate::cache::replica::{ReplicaMessage, Writes};
 use crate::cache::store::Write;
 use crate::cache::term::{MAX_TERM_DEPTH, Reader, Record, TermError, write_term, write_tuple, write_varint};
 use crate::cache::version::{Epoch, Version};
@@ -159,13 +157,14 @@ fn write_replica(
     let mut said = Said::default();
     said.epoch(epoch, out);
     match message {
-        ReplicaMessage::Append { prev, entries, all_have, .. } => {
+        ReplicaMessage::Append { prev, entries, all_have, awaited, .. } => {
             said.version(all_have.as_ref(), out);
             said.version(prev.as_ref(), out);
+            out.push((*awaited).into());
             write_varint(entries.len() as u64, out);
             for (version, write) in entries {
                 said.version(Some(version), out);
-                if let Write::Put(record) = &**write {
+                if let Write::Put(record) = write {
                     write_record(record, out)?;
                 }
             }
@@ -241,24 +240,24 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
             let (partition, session, epoch, mut heard) = read_place(reader)?;
             let all_have = heard.version(reader)?;
             let prev = heard.version(reader)?;
+            let awaited = read_flag(reader)?;
             // each has a byte for its version and two for its record at least
             let count = reader.count(3)?;
-            let mut entries = Vec::with_capacity(count.min(FEW));
+            if count > super::MOST {
+                return Err(TermError::malformed("more writes than a message has"));
+            }
+            let mut entries = Writes::new();
             for _ in 0..count {
                 let version = heard.version(reader)?.ok_or_else(|| TermError::malformed("no version"))?;
-                entries.push((version, Arc::new(Write::Put(reader.record()?))));
+                entries.push((version, Write::Put(reader.record()?)));
             }
-            let message = ReplicaMessage::Append { epoch, prev, entries, all_have };
+            let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
             Ok(CacheMessage::Replica { partition, session, message })
         }
         ACK => {
             let (partition, session, epoch, mut heard) = read_place(reader)?;
             let end = heard.version(reader)?;
-            let whole = match reader.byte()? {
-                0 => false,
-                1 => true,
-                _ => return Err(TermError::malformed("neither true nor false")),
-            };
+            let whole = read_flag(reader)?;
             Ok(CacheMessage::Replica {
                 partition,
                 session,
@@ -336,6 +335,14 @@ fn read_records(reader: &mut Reader<'_>) -> Result<Vec<Record>, TermError> {
         records.push(reader.record()?);
     }
     Ok(records)
+}
+
+fn read_flag(reader: &mut Reader<'_>) -> Result<bool, TermError> {
+    match reader.byte()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(TermError::malformed("neither true nor false")),
+    }
 }
 
 fn short(reader: &mut Reader<'_>) -> Result<u32, TermError> {

@@ -4,7 +4,7 @@ use super::*;
 use crate::cache::replica::message::MAX_NUMBER;
 use crate::cache::store::{SnapshotHeader, Write};
 use crate::cache::version::Lineage;
-use std::sync::Arc;
+use smallvec::smallvec;
 
 /// Whether the next owner takes over from a primary that crashes, after a peer has said this to everybody.
 fn takes_over(said: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
@@ -109,8 +109,9 @@ fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
     let append = |version, write| ReplicaMessage::Append {
         epoch: epoch(2),
         prev: None,
-        entries: vec![(version, Arc::new(write))],
+        entries: smallvec![(version, write)],
         all_have: None,
+        awaited: true,
     };
     let whole = Lineage::default();
     let refused = [

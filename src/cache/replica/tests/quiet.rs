@@ -1,0 +1,146 @@
+//! Writes that nobody waits for: they are acknowledged together, a moment later.
+
+use super::*;
+
+impl Net {
+    /// A settled pair: the primary, and the other owner.
+    fn pair() -> (Self, Peer, Peer) {
+        let mut net = Self::new(1, &NAMES[..2], config(2));
+        net.settle();
+        let primary = net.primary().unwrap();
+        let copy = net.peers().into_iter().find(|peer| *peer != primary).unwrap();
+        (net, primary, copy)
+    }
+
+    /// So many writes that the copy has, and has not acknowledged.
+    fn write_quietly(&mut self, primary: &Peer, copy: &Peer, count: i64) {
+        for key in 0..count {
+            self.ask_at(primary, key, true, WriteMode::Async).unwrap();
+            self.carry(primary, copy);
+        }
+        assert_eq!(self.nodes[copy].replica.store().len(), count as u64, "it has them at once");
+        assert!(self.queues.values().all(VecDeque::is_empty), "and says nothing yet");
+    }
+
+    fn lag(&self, primary: &Peer) -> u64 {
+        self.nodes[primary].replica.behind().unwrap().iter().map(|(_, writes)| *writes).sum()
+    }
+}
+
+// caught by: an acknowledgement for each write; none at all
+#[test]
+fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
+    let (mut net, primary, copy) = Net::pair();
+    net.write_quietly(&primary, &copy, 20);
+    assert_eq!(net.lag(&primary), 20);
+    let began = net.now;
+    while net.queues.values().all(VecDeque::is_empty) {
+        assert!(net.wait());
+    }
+    assert!(net.now - began <= Duration::from_millis(50), "{:?}", net.now - began);
+    assert_eq!(net.queues.values().map(VecDeque::len).sum::<usize>(), 1);
+    net.carry(&copy, &primary);
+    assert_eq!(net.lag(&primary), 0);
+}
+
+// caught by: a copy that takes its time though somebody waits
+#[test]
+fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() {
+    let (mut net, primary, copy) = Net::pair();
+    net.write_quietly(&primary, &copy, 5);
+    let ticket = net.ask_at(&primary, 9, true, WriteMode::Sync).unwrap();
+    net.carry(&primary, &copy);
+    net.carry(&copy, &primary);
+    assert!(net.confirmed(ticket));
+    assert_eq!(net.lag(&primary), 0);
+}
+
+// caught by: a hand-over that waits until the copy says by itself how far it is, while nobody may write
+#[test]
+fn a_hand_over_asks_how_far_the_copy_is() {
+    let (mut net, primary, copy) = Net::pair();
+    net.write_quietly(&primary, &copy, 5);
+    let turned = [copy.clone(), primary.clone()];
+    for me in &turned {
+        net.with(me, |replica, ctx| replica.handle_members(&turned, ctx));
+    }
+    for _ in 0..6 {
+        net.carry(&primary, &copy);
+        net.carry(&copy, &primary);
+    }
+    assert!(net.nodes[&copy].replica.serving().is_some(), "no time has passed\n{}", net.dump());
+}
+
+/// A thousand bytes that nobody waits for.
+fn put_much(net: &mut Net, primary: &Peer, key: i64) {
+    let op = WriteOp::Put(vec![record![key, "x".repeat(1000)]]);
+    let deadline = net.now + Duration::from_secs(5);
+    let write = |replica: &mut Replica, ctx: Context<'_>| {
+        replica.write(1, &op, WriteMode::Async, deadline, ctx).unwrap()
+    };
+    assert!(net.with(primary, write).unwrap().is_some());
+}
+
+// caught by: a window that fills up while the copy takes its time
+#[test]
+fn many_bytes_are_acknowledged_before_the_window_is_full() {
+    let (mut net, primary, copy) = Net::pair();
+    for key in 0..3000 {
+        put_much(&mut net, &primary, key);
+        net.carry(&primary, &copy);
+        net.carry(&copy, &primary);
+        assert_eq!(net.nodes[&copy].replica.end(), net.nodes[&primary].replica.end(), "write {key}");
+    }
+}
+
+// caught by: a log that is as long for those who have everything as for those who lack something
+#[test]
+fn of_what_all_owners_have_little_is_kept() {
+    let (mut net, primary, copy) = Net::pair();
+    let log = |net: &Net, peer: &Peer| net.nodes[peer].replica.log.bytes();
+    let bound = net.config.max_log_bytes;
+    for key in 0..3000 {
+        put_much(&mut net, &primary, key % 10);
+        net.carry(&primary, &copy);
+        net.carry(&copy, &primary);
+        let kept = (log(&net, &primary), log(&net, &copy));
+        assert!(kept.0 <= bound / 4 && kept.1 <= bound / 4, "write {key}: {kept:?} of {bound}");
+    }
+    // what the copy lacks is kept for it
+    let (lacks, end) = (1500, net.nodes[&copy].replica.end().cloned());
+    (0..lacks).for_each(|key| put_much(&mut net, &primary, key % 10));
+    let after = net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count);
+    assert_eq!(after, Some(lacks as usize));
+}
+
+// caught by: a window in which a large write finds no room behind small ones that nobody has asked about
+#[test]
+fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
+    let (mut net, primary, copy) = Net::pair();
+    net.write_quietly(&primary, &copy, 1);
+    let op = WriteOp::Put(vec![record![9, "x".repeat(1 << 20)]]);
+    let deadline = net.now + Duration::from_secs(5);
+    let write = |replica: &mut Replica, ctx: Context<'_>| {
+        replica.write(1, &op, WriteMode::Sync, deadline, ctx).unwrap()
+    };
+    net.with(&primary, write).unwrap();
+    net.carry(&primary, &copy);
+    assert_eq!(net.nodes[&copy].replica.end(), net.nodes[&primary].replica.end(), "no time has passed");
+}
+
+// caught by: a log that is kept for the owners only
+#[test]
+fn what_a_learner_lacks_is_kept() {
+    let mut net = Net::new(1, &["a"], CacheConfig::new("c").replicas(2));
+    while net.step() {}
+    let (primary, learner) = (peer("a", 1), peer("b", 1));
+    put_much(&mut net, &primary, 0);
+    net.start(learner.clone());
+    net.heal();
+    while net.nodes[&learner].replica.end().is_none() {
+        assert!(net.step());
+    }
+    let end = net.nodes[&learner].replica.end().cloned();
+    (0..1500).for_each(|key| put_much(&mut net, &primary, key % 10));
+    assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(1500));
+}
