@@ -223,7 +223,8 @@ impl BroadcastError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TryBroadcastError {
-    /// A queue on the way is full, or too many broadcasts are unacknowledged.
+    /// A queue on the way is full, or too many broadcasts are unacknowledged; or the group is large, and this node has made a
+    /// million deliveries since its other tasks could run.
     #[error("nothing was sent: a queue is full; try again when it has moved, or use broadcast, which waits")]
     Busy,
     /// The scope is stopped.

@@ -61,6 +61,7 @@ mod error;
 pub mod guide;
 mod muster;
 pub mod node;
+mod panics;
 mod ring;
 mod sync;
 #[cfg(feature = "testing")]

@@ -32,7 +32,7 @@ pub struct RingConfig {
 impl RingConfig {
     /// The fewest tokens per node.
     pub const MIN_VNODES: u32 = 1;
-    /// The most tokens per node. A token costs about 40 bytes: 1000 nodes with so many take some 170 MB a ring.
+    /// The most tokens per node. A token costs about 45 bytes: 1000 nodes with so many take some 180 MB a ring.
     pub const MAX_VNODES: u32 = 4096;
 
     /// The same with `vnodes` brought into the allowed range.

@@ -3,7 +3,8 @@
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::sync::Arc;
+pub(crate) use std::sync::MutexGuard;
+use std::sync::{Arc, PoisonError};
 
 #[cfg(not(muster_loom))]
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,11 +12,65 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[cfg(muster_loom)]
 use loom::sync::atomic::{AtomicU64, Ordering};
 
+/// A mutex that stays open when a thread panics. Whoever waits for it sleeps.
+///
+/// (The one of `parking_lot` has a waiter give way by `sched_yield` seven times before it sleeps. Where the processors are
+/// busy, each time costs a turn of everybody else: a lock that was held for a millisecond took tens of them to get.)
+#[derive(Debug, Default)]
+pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
+
+impl<T> Mutex<T> {
+    pub(crate) const fn new(value: T) -> Self {
+        Self(std::sync::Mutex::new(value))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[cfg(not(muster_loom))]
+    fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
+        match self.0.try_lock() {
+            Ok(guard) => Some(guard),
+            Err(std::sync::TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(std::sync::TryLockError::WouldBlock) => None,
+        }
+    }
+
+    pub(crate) fn get_mut(&mut self) -> &mut T {
+        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads it, so that it is near when it is locked; what comes back says nothing.
+    pub(crate) fn look_ahead(&self) -> bool {
+        self.0.is_poisoned()
+    }
+}
+
+/// The same for many readers.
+#[cfg(feature = "cache")]
+#[derive(Debug, Default)]
+pub(crate) struct RwLock<T>(std::sync::RwLock<T>);
+
+#[cfg(feature = "cache")]
+impl<T> RwLock<T> {
+    pub(crate) fn read(&self) -> std::sync::RwLockReadGuard<'_, T> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn write(&self) -> std::sync::RwLockWriteGuard<'_, T> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// A lock that is held for one step: never across an await, never while user code runs.
 #[derive(Default)]
 pub(crate) struct Lock<T> {
+    /// Held by the one who waits next.
     #[cfg(not(muster_loom))]
-    inner: parking_lot::Mutex<T>,
+    next: Mutex<()>,
+    #[cfg(not(muster_loom))]
+    inner: Mutex<T>,
     #[cfg(muster_loom)]
     inner: loom::sync::Mutex<T>,
 }
@@ -24,7 +79,9 @@ impl<T> Lock<T> {
     pub(crate) fn new(value: T) -> Self {
         Self {
             #[cfg(not(muster_loom))]
-            inner: parking_lot::Mutex::new(value),
+            next: Mutex::new(()),
+            #[cfg(not(muster_loom))]
+            inner: Mutex::new(value),
             #[cfg(muster_loom)]
             inner: loom::sync::Mutex::new(value),
         }
@@ -32,12 +89,28 @@ impl<T> Lock<T> {
 
     pub(crate) fn with<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
         #[cfg(not(muster_loom))]
-        return step(&mut self.inner.lock());
+        return step(&mut self.inner.try_lock().unwrap_or_else(|| self.lock_next()));
         #[cfg(muster_loom)]
         return match self.inner.lock() {
             Ok(mut guard) => step(&mut guard),
             Err(mut poisoned) => step(poisoned.get_mut()),
         };
+    }
+
+    /// The same for one step of many: whoever waits comes before the next one. Else the thread that works would take the
+    /// lock again and again before another has woken up.
+    pub(crate) fn with_fairly<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
+        #[cfg(not(muster_loom))]
+        return step(&mut self.lock_next());
+        #[cfg(muster_loom)]
+        self.with(step)
+    }
+
+    /// Behind the one who waits already.
+    #[cfg(not(muster_loom))]
+    fn lock_next(&self) -> MutexGuard<'_, T> {
+        let _next = self.next.lock();
+        self.inner.lock()
     }
 }
 
@@ -182,5 +255,25 @@ impl Hash for Counter {
 impl fmt::Debug for Counter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.peek().fmt(f)
+    }
+}
+
+#[cfg(all(test, not(muster_loom)))]
+mod tests {
+    use super::*;
+
+    // caught by: `with_fairly` that locks like `with`: the thread that works has the lock again before the other is awake
+    #[test]
+    fn who_waits_comes_before_the_next_step_of_many() {
+        let served = Lock::new(false);
+        std::thread::scope(|scope| {
+            served.with_fairly(|_| {
+                scope.spawn(|| served.with(|served| *served = true));
+                while served.next.try_lock().is_some() {
+                    std::thread::yield_now();
+                }
+            });
+            assert!(served.with_fairly(|served| *served));
+        });
     }
 }

@@ -563,3 +563,45 @@ async fn what_no_frame_can_carry_is_refused_by_name() {
     assert_eq!(other.delete_match(Partition::All, pattern![_, _, _]).await.unwrap(), 1000);
     assert_eq!(other.get_key("k").await.unwrap(), []);
 }
+
+// caught by: a batch of frames that is lost, with its queue closed for good, when the transport panics
+#[tokio::test(start_paused = true)]
+async fn a_transport_that_panics_loses_no_operation() {
+    let network = Network::new();
+    let a = Muster::builder("rooms").transport(Shaky::new(&network, "a")).start().await.unwrap();
+    let nodes = [a, start(&network, "b").await];
+    settle(&nodes).await;
+    let all = open_all(&nodes, &config()).await;
+    let puts = (0..200).map(|key: i64| all[0].put(record![key, "x"]));
+    for put in futures_util::future::join_all(puts).await {
+        put.unwrap();
+    }
+    for cache in &all {
+        let found = cache.get_by_match_object(Partition::All, pattern![_, "x"]).await.unwrap();
+        assert_eq!(found.len(), 200);
+    }
+    assert!(nodes[0].summary().counters.panics > 10);
+}
+
+// caught by: a key that is hashed, cloned or dropped by calls within calls before anybody has looked how deep it is
+#[tokio::test(start_paused = true)]
+async fn a_term_deeper_than_the_stack_is_refused_by_every_operation() {
+    let (_a, cache) = alone(&config()).await;
+    let deep = || (0..1 << 20).fold(Term::Nil, |inner, _| Term::List(vec![inner]));
+    let refused = [
+        cache.put(record![deep(), 1]).await.unwrap_err(),
+        cache.get_key(deep()).await.unwrap_err(),
+        cache.get(&record![deep(), 1]).await.unwrap_err(),
+        cache.get_by_key_partition(deep(), 1).await.unwrap_err(),
+        cache.delete_key(deep()).await.unwrap_err(),
+        cache.delete(&record![deep()]).await.unwrap_err(),
+        cache.get_by_match(Partition::of(deep()), pattern![_, _]).await.unwrap_err(),
+    ];
+    for error in refused {
+        assert!(matches!(error, CacheError::Term(TermError::TooDeep { .. })), "{error}");
+    }
+    let error = cache.get_by_match(Partition::All, pattern![deep(), _]).await.unwrap_err();
+    assert!(matches!(error, CacheError::Pattern(PatternError::Term(TermError::TooDeep { .. }))), "{error}");
+    let batch = cache.put_batch([record![deep(), 1], record!["k", 1]]).await.unwrap_err();
+    assert!(matches!(batch, CacheError::Batch { applied: 1, .. }), "{batch}");
+}

@@ -1,11 +1,11 @@
 //! What a cluster costs as it grows: the shipped cores, driven by hand in virtual time, with every message counted
-//! as it would be on the wire, and each count held against the formula in the guide (`guide::growth`).
+//! as it would be on the wire, and each count held against the formula in the guide (`guide::growth`), as are the bytes.
 //!
 //! `cargo test --release --test growth -- --nocapture` prints the table, up to 1000 nodes, and a million groups.
 //! `GROWTH="50x20000"` (nodes x groups) looks at one size.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,16 +14,68 @@ use muster_router::node::relay::{Audience, Begun, NewCast, Sent, Wire};
 use muster_router::node::{Effect, JoinStart, Node, Settings, Status, Ticket};
 use muster_router::testing::{control_head, data_head};
 use muster_router::*;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a message is on its way.
 const HOP: Duration = Duration::from_micros(500);
 /// What a frame costs on a TCP connection beside its head and body: lengths, lane and number.
-const ON_TCP: u64 = 19;
+const ON_TCP: usize = 19;
+/// What every message takes: that, the envelope and its kind.
+const BARE: usize = ON_TCP + 4;
+/// With one number: a round, a version.
+const SMALL: usize = BARE + 1;
+/// The groups that all is about are named so: `g0000001`.
+const NAME: usize = 8;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cost {
-    messages: u64,
-    bytes: u64,
+    messages: usize,
+    bytes: usize,
+    /// How many of the bytes are there because a running number takes more than one.
+    long: usize,
+}
+
+impl Cost {
+    /// So many messages of one size.
+    fn of(messages: usize, each: usize) -> Self {
+        Self { messages, bytes: messages * each, long: 0 }
+    }
+
+    fn plus(self, bytes: usize) -> Self {
+        Self { bytes: self.bytes + bytes, ..self }
+    }
+}
+
+/// How many bytes a number takes on the wire.
+fn width(number: u64) -> usize {
+    (64 - number.leading_zeros() as usize).div_ceil(7).max(1)
+}
+
+/// What running numbers take beyond one byte each: they are longer the more their node has said before.
+fn long(what: &What) -> usize {
+    let all = |numbers: &[u64]| numbers.iter().map(|number| width(*number) - 1).sum();
+    let cast = |cast: &Cast| all(&[cast.hop, cast.id.seq, cast.floor]);
+    match what {
+        What::Data(DataMessage::Route { cast: it, .. } | DataMessage::Deliver { cast: it, .. }, _) => {
+            cast(it)
+        }
+        What::Control(message) => match message {
+            Message::Leaving { round } | Message::LeavingAck { round } => all(&[*round]),
+            Message::Announce { version, .. } | Message::Heartbeat { version, .. } => all(&[*version]),
+            Message::Data { round, index, .. } => all(&[*round, u64::from(*index)]),
+            Message::DataAck { round, chunks, .. } => all(&[*round, u64::from(*chunks)]),
+            Message::Claims { call, claims } => {
+                all(&[*call]) + claims.iter().map(|(_, version)| all(&[*version])).sum::<usize>()
+            }
+            Message::ClaimsAck { calls } => all(calls),
+            Message::Retract { version, .. } => all(&[*version]),
+            Message::RetractAck { versions } => all(versions),
+            Message::Progress(progress) => {
+                all(&[progress.hop]) + progress.routed.iter().map(|routed| all(&[routed.seq])).sum::<usize>()
+            }
+            _ => 0,
+        },
+    }
 }
 
 type Counts = BTreeMap<&'static str, Cost>;
@@ -87,12 +139,17 @@ struct Cluster {
     joined: usize,
     settled: Vec<usize>,
     delivered: usize,
+    /// Payload that each node has sent, in bytes.
+    sent: Vec<u64>,
 }
 
 impl Cluster {
     /// `count` nodes that meet all at once, and a place for one more.
     fn new(count: usize, vnodes: u32) -> Self {
-        let settings = Settings::from(&Config::default().vnodes(vnodes));
+        Self::with(count, Settings::from(&Config::default().vnodes(vnodes)))
+    }
+
+    fn with(count: usize, settings: Settings) -> Self {
         let now = Duration::from_millis(1);
         let peers: Vec<Peer> = (0..=count).map(peer).collect();
         let mut cluster = Self {
@@ -106,6 +163,7 @@ impl Cluster {
             joined: 0,
             settled: Vec::new(),
             delivered: 0,
+            sent: vec![0; count + 1],
         };
         cluster.nodes.push(None);
         for a in 0..count {
@@ -178,8 +236,12 @@ impl Cluster {
                 cost.bytes += ON_TCP
                     + match &what {
                         What::Control(message) => control_head(message).unwrap().len(),
-                        What::Data(message, body) => data_head(message).unwrap().len() + body.len(),
-                    } as u64;
+                        What::Data(message, body) => {
+                            self.sent[at] += body.len() as u64;
+                            data_head(message).unwrap().len() + body.len()
+                        }
+                    };
+                cost.long += long(&what);
                 self.on_the_way.push((at, to, what));
             }
             if idle {
@@ -195,25 +257,31 @@ impl Cluster {
         let (mut rounds, mut ready) = (0, self.is_ready().then_some(0));
         while !self.on_the_way.is_empty() {
             rounds += 1;
-            self.now += HOP;
-            for (from, to, what) in std::mem::take(&mut self.on_the_way) {
-                let (Some(node), from) = (&self.nodes[to], &self.peers[from]) else { continue };
-                let out = &mut self.out[to];
-                match what {
-                    What::Control(message) => node.handle_message(from, message, out, self.now),
-                    What::Data(message, body) => {
-                        if let Some(delivery) = node.handle_data_frame(from, message, body, out, self.now) {
-                            self.delivered += node.local_members(delivery.cast.group.as_bytes()).len();
-                            node.delivered(from, delivery.hop);
-                        }
-                    }
-                }
-            }
-            self.alive().for_each(|at| self.step(at));
+            self.round();
             ready = if self.is_ready() { ready.or(Some(rounds)) } else { None };
         }
         assert!(ready.is_some(), "not all are Ready");
         ready
+    }
+
+    /// All that is on its way arrives.
+    fn round(&mut self) {
+        self.now += HOP;
+        for (from, to, what) in std::mem::take(&mut self.on_the_way) {
+            let (Some(node), from) = (&self.nodes[to], &self.peers[from]) else { continue };
+            let out = &mut self.out[to];
+            match what {
+                What::Control(message) => node.handle_message(from, message, out, self.now),
+                What::Data(message, body) => {
+                    if let Some(delivery) = node.handle_data_frame(from, message, body, out, self.now) {
+                        let members = node.local_members(delivery.cast.group.as_bytes()).len();
+                        self.delivered += members * delivery.cast.items().count();
+                        node.delivered(from, delivery.hop);
+                    }
+                }
+            }
+        }
+        self.alive().for_each(|at| self.step(at));
     }
 
     fn is_ready(&self) -> bool {
@@ -238,18 +306,25 @@ impl Cluster {
         self.node(0).with_published(|p| p.ring.clone())
     }
 
+    /// What the hash of the view that all have takes.
+    fn hash(&self) -> usize {
+        width(self.node(0).with_published(|p| p.hash.get()))
+    }
+
     fn join(&mut self, at: usize, group: &Group) -> JoinStart<()> {
         let number = self.node(at).next_member_number();
         self.node(at).join(group.clone(), number, (), Ticket(number), self.now)
     }
 }
 
-/// Counts held against what they should be; kinds that are not named must not occur.
+/// Messages and bytes held against what they should be, with running numbers of one byte; kinds that are not named
+/// must not occur.
 #[track_caller]
-fn exactly(counts: &Counts, expected: &[(&str, usize)]) {
-    for (kind, messages) in expected {
-        let counted = counts.get(kind).copied().unwrap_or_default().messages;
-        assert_eq!(counted, *messages as u64, "{kind}: {counts:?}");
+fn exactly(counts: &Counts, expected: &[(&str, Cost)]) {
+    for (kind, cost) in expected {
+        let counted = counts.get(kind).copied().unwrap_or_default();
+        assert_eq!(counted.messages, cost.messages, "messages, {kind}: {counts:?}");
+        assert_eq!(counted.bytes - counted.long, cost.bytes, "bytes, {kind}: {counts:?}");
     }
     let unexpected = counts.keys().find(|kind| !expected.iter().any(|(k, _)| k == *kind));
     assert_eq!(unexpected, None, "{counts:?}");
@@ -259,7 +334,7 @@ fn exactly(counts: &Counts, expected: &[(&str, usize)]) {
 fn row(what: &str, counts: &Counts, hops: Option<u32>, per: usize) {
     let (messages, bytes) = counts.values().fold((0, 0), |(m, b), cost| (m + cost.messages, b + cost.bytes));
     let kinds: Vec<String> = counts.iter().map(|(kind, cost)| format!("{} {kind}", cost.messages)).collect();
-    let each = |total: u64| total as f64 / per as f64;
+    let each = |total: usize| total as f64 / per as f64;
     let ready = hops.map_or(String::new(), |hops| format!("{hops} hops"));
     println!(
         "| {what} | {messages} | {:.1} | {:.1} kB | {ready} | {} |",
@@ -294,9 +369,28 @@ impl Held {
         Self(held)
     }
 
-    /// Summed over the pairs of nodes, with something rounded up: messages that take so many groups each.
-    fn batches(&self, size: usize) -> usize {
-        self.0.iter().flatten().map(|count| (*count as usize).div_ceil(size)).sum()
+    /// Messages that take so many groups each; how many groups are in each of them.
+    fn batches(&self, size: usize) -> impl Iterator<Item = usize> {
+        let counts = self.0.iter().flatten().map(|count| *count as usize);
+        counts.flat_map(move |count| (0..count).step_by(size).map(move |from| size.min(count - from)))
+    }
+
+    /// What such messages cost, with so much in each besides the groups and their number, and for each group.
+    fn cost(&self, size: usize, head: usize, group: usize) -> Cost {
+        self.batches(size).fold(Cost::default(), |cost, groups| {
+            let bytes = head + width(groups as u64) + groups * group;
+            Cost { messages: cost.messages + 1, ..cost }.plus(bytes)
+        })
+    }
+
+    /// What moves them to their routers: a round, what it is, which piece of it, whether it is the last, and their names.
+    /// The last piece of each pair has the view as well.
+    fn data(&self, hash: usize) -> Cost {
+        self.cost(1000, SMALL + 3, 1 + NAME).plus(self.pairs() * hash)
+    }
+
+    fn data_ack(&self) -> Cost {
+        Cost::of(self.batches(16 * 1000).count(), SMALL + 2)
     }
 
     /// Pairs of a source and a router that it has something for.
@@ -333,6 +427,46 @@ fn assert_tables(c: &Cluster, names: &[Group], sources: usize) {
     }
 }
 
+/// A group that all nodes hold and talk to without a pause: how much payload the router sends, in that of another node.
+fn share_of_the_router(hot_from: usize) -> f64 {
+    const NODES: usize = 10;
+    let settings = Settings { hot_from, ..Settings::from(&Config::default().vnodes(16)) };
+    let (mut c, group) = (Cluster::with(NODES, settings), Group::from("lobby"));
+    c.run();
+    (0..NODES).for_each(|at| drop(c.join(at, &group)));
+    c.run();
+    let router = place_of_node(c.ring().router_for(&group).unwrap());
+    let mut begun = 0;
+    for round in 0..60 {
+        if round == 20 {
+            // by now everybody knows who holds it
+            c.sent.fill(0);
+        }
+        for at in 0..NODES {
+            for _ in 0..24 {
+                let (node, out) = (c.nodes[at].as_ref().unwrap(), &mut c.out[at]);
+                assert!(matches!(node.broadcast(cast(&group), out), Begun::Sent { .. }));
+                begun += 1;
+            }
+        }
+        c.round();
+    }
+    c.run();
+    assert_eq!(c.delivered, begun * (NODES - 1), "the callers have given it to their own members");
+    assert_eq!(c.settled, vec![NODES; begun]);
+    let other = (router + 1) % NODES;
+    c.sent[router] as f64 / c.sent[other] as f64
+}
+
+#[test]
+fn a_hot_group_costs_its_router_no_more_than_any_holder() {
+    let (hot, cold) = (share_of_the_router(16), share_of_the_router(usize::MAX));
+    println!(
+        "payload that the router of a hot group sends, in that of another node: {hot:.2}; by the router {cold:.1}"
+    );
+    assert!(hot < 1.01 && cold > 70.0, "{hot} {cold}");
+}
+
 #[test]
 fn messages_and_bytes_grow_as_the_guide_says() {
     let full = if cfg!(debug_assertions) { "3x30,8x150" } else { "10x1000000,100x200000,1000x100000" };
@@ -355,19 +489,23 @@ fn grow(n: usize, groups: usize) {
     let ready = c.run();
     let counts = c.take();
     row("all nodes meet at once", &counts, ready, n);
-    exactly(&counts, &[("Leaving", n), ("LeavingAck", n), ("Announce", n * (n - 1))]);
+    let announced = Cost::of(n * (n - 1), SMALL + c.hash());
+    exactly(
+        &counts,
+        &[("Leaving", Cost::of(n, SMALL)), ("LeavingAck", Cost::of(n, SMALL)), ("Announce", announced)],
+    );
     assert_eq!(ready, Some(3));
 
     let names: Vec<Group> = (0..groups).map(|number| Group::from(format!("g{number:07}"))).collect();
     first_joins(&mut c, n, &names);
     one_group(&mut c, n);
-    heartbeats(&mut c, n);
+    heartbeats(&mut c, n, &names);
     changes(&mut c, n, &names);
     println!("\n{n} nodes: {:.0} s, {} resident", begin.elapsed().as_secs_f64(), resident());
 }
 
 fn first_joins(c: &mut Cluster, n: usize, names: &[Group]) {
-    let (mut claims, mut acknowledgements, mut waited) = (0, 0, 0);
+    let (mut claims, mut acknowledgements, mut waited) = (Cost::default(), 0, 0);
     // a join that waits takes memory: not all of them at the same moment
     for part in names.chunks(n * (2_500_000 / n).max(1)) {
         for (number, name) in part.iter().enumerate() {
@@ -375,13 +513,16 @@ fn first_joins(c: &mut Cluster, n: usize, names: &[Group]) {
         }
         c.run();
         let held = Held::count(part, n, &c.ring(), None);
-        claims += held.batches(256);
-        acknowledgements += held.batches(32 * 256);
+        let cost = held.cost(256, SMALL, 1 + NAME + 1);
+        claims = Cost { messages: claims.messages + cost.messages, ..claims }.plus(cost.bytes);
+        acknowledgements += held.batches(32 * 256).count();
         waited += held.groups();
     }
     let counts = c.take();
     row("first joins, many at once, a group", &counts, None, names.len());
-    exactly(&counts, &[("Claims", claims), ("ClaimsAck", acknowledgements)]);
+    // an acknowledgement names the messages that it is for
+    let acknowledged = Cost::of(acknowledgements, SMALL).plus(claims.messages);
+    exactly(&counts, &[("Claims", claims), ("ClaimsAck", acknowledged)]);
     assert_eq!(c.joined, waited, "all others are routed by their own node");
     assert_tables(c, names, n);
 }
@@ -393,6 +534,7 @@ fn one_group(c: &mut Cluster, n: usize) {
     let mut names = (0..).map(|number| Group::from(format!("one{number}")));
     let name = names.find(|name| ring.router_for(name) == Some(&c.peers[router].node)).unwrap();
     let holders: Vec<usize> = (2..n).take(3).collect();
+    let claim = Cost::of(1, SMALL + 1 + 1 + name.as_bytes().len() + 1);
     for (nth, holder) in holders.iter().enumerate() {
         assert!(matches!(c.join(*holder, &name), JoinStart::Waiting));
         c.run();
@@ -400,7 +542,7 @@ fn one_group(c: &mut Cluster, n: usize) {
         if nth == 0 {
             row("a first join", &counts, None, 1);
         }
-        exactly(&counts, &[("Claims", 1), ("ClaimsAck", 1)]);
+        exactly(&counts, &[("Claims", claim), ("ClaimsAck", Cost::of(1, SMALL + 1))]);
     }
     assert!(matches!(c.join(holders[0], &name), JoinStart::Joined));
     c.run();
@@ -420,7 +562,8 @@ fn one_group(c: &mut Cluster, n: usize) {
     let mut counts = c.take();
     counts.remove("Heartbeat");
     row("a last leave, after the cooldown", &counts, None, 1);
-    exactly(&counts, &[("Retract", 1), ("RetractAck", 1)]);
+    let retracted = Cost::of(1, SMALL + 1 + 1 + name.as_bytes().len());
+    exactly(&counts, &[("Retract", retracted), ("RetractAck", Cost::of(1, SMALL + 1))]);
     for holder in &holders[1..] {
         let member = c.node(*holder).local_members(name.as_bytes()).iter().next().unwrap().number;
         c.node(*holder).leave(name.as_bytes(), member, c.now);
@@ -430,33 +573,74 @@ fn one_group(c: &mut Cluster, n: usize) {
     c.take();
 }
 
-/// By a caller that is neither router nor holder.
-fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
-    let cast = NewCast {
-        group: name.clone(),
+fn cast(group: &Group) -> NewCast {
+    NewCast {
+        group: group.clone(),
         body: Bytes::from(vec![7; 100]),
         except: None,
         headers: Vec::new(),
         at_most_once: false,
         audience: Audience::Group,
         ticket: Some(Ticket(u64::MAX)),
-    };
+    }
+}
+
+/// By a caller that is neither router nor holder.
+fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
     let (node, out) = (c.nodes[caller].as_ref().unwrap(), &mut c.out[caller]);
-    assert!(matches!(node.broadcast(cast, out), Begun::Sent { .. }));
+    assert!(matches!(node.broadcast(cast(name), out), Begun::Sent { .. }));
     (c.delivered, c.settled) = (0, Vec::new());
     c.run();
     let counts = c.take();
     row(&format!("a broadcast of 100 B to {holders} holders, alone"), &counts, None, 1);
     // the first one of them has two members
     assert_eq!((c.delivered, c.settled.as_slice()), (holders + 1, &[holders][..]));
-    exactly(&counts, &[("Route", 1), ("Deliver", holders), ("Progress", holders + 2)]);
+    // hop, number and floor, its origin with an incarnation, the group, and a byte for each of five things that it lacks
+    let cast =
+        BARE + 3 + (1 + c.peers[caller].node.as_str().len() + 1) + (1 + name.as_bytes().len()) + 5 + 100;
+    exactly(
+        &counts,
+        &[
+            ("Route", Cost::of(1, cast + c.hash() + 1)),
+            ("Deliver", Cost::of(holders, cast + 1)),
+            // one of them says what the router did: of which broadcast, how, and for how many nodes
+            ("Progress", Cost::of(holders + 2, SMALL + 1).plus(5)),
+        ],
+    );
 }
 
-fn heartbeats(c: &mut Cluster, n: usize) {
+/// How long the digests are that all nodes have for each other: how many buckets, and for each that is not empty its place,
+/// how many groups are in it, and the sum of their hashes.
+fn digests(names: &[Group], n: usize, ring: &Ring) -> usize {
+    let mut buckets: HashMap<(usize, usize, u8), (u64, u64)> = HashMap::new();
+    for (number, name) in names.iter().enumerate() {
+        let (source, router) = (number % n, place_of_node(ring.router_for(name).unwrap()));
+        if router != source {
+            let hash = xxh3_64(name.as_bytes());
+            let (count, sum) = buckets.entry((source, router, (hash >> 56) as u8)).or_default();
+            (*count, *sum) = (*count + 1, *sum ^ hash);
+        }
+    }
+    let mut lengths = vec![0; n * n];
+    buckets.keys().for_each(|(source, router, _)| lengths[source * n + router] += 1);
+    let heads = lengths.iter().map(|length| width(*length)).sum::<usize>() - n;
+    heads + buckets.values().map(|(count, sum)| 1 + width(*count) + width(*sum)).sum::<usize>()
+}
+
+fn heartbeats(c: &mut Cluster, n: usize, names: &[Group]) {
+    let messages = n * (n - 1).min(c.settings.beat_peers);
+    // the version, the view, whether the sender drains
+    let each = (SMALL + c.hash() + 1) as f64 + digests(names, n, &c.ring()) as f64 / (n * (n - 1)) as f64;
+    let expected = messages as f64 * each;
+    // where they take turns, not all digests are among them
+    let tolerance = if messages == n * (n - 1) { 0.5 } else { expected * 0.03 };
     for _ in 0..2 {
         c.pass(c.settings.heartbeat_interval);
         let counts = c.take();
-        exactly(&counts, &[("Heartbeat", n * (n - 1).min(c.settings.beat_peers))]);
+        assert_eq!(counts.keys().collect::<Vec<_>>(), [&"Heartbeat"]);
+        let Cost { messages: counted, bytes, long } = counts["Heartbeat"];
+        assert_eq!(counted, messages);
+        assert!(((bytes - long) as f64 - expected).abs() < tolerance, "{bytes} - {long}, not {expected}");
     }
     c.pass(c.settings.heartbeat_interval);
     row("a heartbeat", &c.take(), None, n);
@@ -474,11 +658,11 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     exactly(
         &counts,
         &[
-            ("Leaving", n * (n - 1) + 1),
-            ("LeavingAck", n * (n - 1) + 1),
-            ("Data", moved.batches(1000)),
-            ("DataAck", moved.batches(16 * 1000)),
-            ("Announce", (n + 1) * n - moved.pairs()),
+            ("Leaving", Cost::of(n * (n - 1) + 1, SMALL)),
+            ("LeavingAck", Cost::of(n * (n - 1) + 1, SMALL)),
+            ("Data", moved.data(c.hash())),
+            ("DataAck", moved.data_ack()),
+            ("Announce", Cost::of((n + 1) * n - moved.pairs(), SMALL + c.hash())),
         ],
     );
     assert_tables(c, names, n);
@@ -489,15 +673,16 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     let counts = c.take();
     let moved = Held::count(names, n, &c.ring(), Some(&before));
     row("it drains", &counts, ready, n);
+    assert_eq!(ready, Some(moved.hops() + 1), "it has to be said first");
     exactly(
         &counts,
         &[
-            ("Draining", n),
-            ("Leaving", (n + 1) * n),
-            ("LeavingAck", (n + 1) * n),
-            ("Data", moved.batches(1000)),
-            ("DataAck", moved.batches(16 * 1000)),
-            ("Announce", (n + 1) * n - moved.pairs()),
+            ("Draining", Cost::of(n, BARE)),
+            ("Leaving", Cost::of((n + 1) * n, SMALL)),
+            ("LeavingAck", Cost::of((n + 1) * n, SMALL)),
+            ("Data", moved.data(c.hash())),
+            ("DataAck", moved.data_ack()),
+            ("Announce", Cost::of((n + 1) * n - moved.pairs(), SMALL + c.hash())),
         ],
     );
     assert_tables(c, names, n);
@@ -507,7 +692,9 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     let counts = c.take();
     row("and ends", &counts, ready, n);
     assert_eq!(ready, Some(3));
-    exactly(&counts, &[("Leaving", n * (n - 1)), ("LeavingAck", n * (n - 1)), ("Announce", n * (n - 1))]);
+    let small = Cost::of(n * (n - 1), SMALL);
+    let announced = Cost::of(n * (n - 1), SMALL + c.hash());
+    exactly(&counts, &[("Leaving", small), ("LeavingAck", small), ("Announce", announced)]);
 
     // one that holds groups itself: they are gone with it
     let (before, last) = (c.ring(), n - 1);
@@ -526,11 +713,11 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     exactly(
         &counts,
         &[
-            ("Leaving", last * (last - 1)),
-            ("LeavingAck", last * (last - 1)),
-            ("Data", moved.batches(1000)),
-            ("DataAck", moved.batches(16 * 1000)),
-            ("Announce", last * (last - 1) - moved.pairs()),
+            ("Leaving", Cost::of(last * (last - 1), SMALL)),
+            ("LeavingAck", Cost::of(last * (last - 1), SMALL)),
+            ("Data", moved.data(c.hash())),
+            ("DataAck", moved.data_ack()),
+            ("Announce", Cost::of(last * (last - 1) - moved.pairs(), SMALL + c.hash())),
         ],
     );
     assert_tables(c, &kept, last);

@@ -15,7 +15,8 @@ use loom::thread;
 use muster_router::node::message::{Cast, DataMessage, Message};
 use muster_router::node::relay::{Sent, Wire};
 use muster_router::node::{JoinStart, Mutation, Node, Rules, Settings, Status, Ticket};
-use muster_router::{Config, Group, Incarnation, NodeId, Peer};
+use muster_router::transport::Lane;
+use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, View};
 
 struct Nowhere;
 
@@ -35,12 +36,16 @@ fn node() -> Node<u8> {
     node_under(Rules::all())
 }
 
-fn node_under(rules: Rules) -> Node<u8> {
+fn settings(rules: Rules) -> Settings {
     let mut settings = Settings::from(&Config::default());
     settings.ring.vnodes = 4;
     settings.shards = 1;
     settings.rules = rules;
-    Node::new(peer("a"), settings, NOW)
+    settings
+}
+
+fn node_under(rules: Rules) -> Node<u8> {
+    Node::new(peer("a"), settings(rules), NOW)
 }
 
 /// Answers all that the node says to `other` as a peer of the same view; the groups that it transferred.
@@ -88,11 +93,21 @@ fn routed_by(node: &Node<u8>, router: &Peer) -> Group {
     names.into_iter().find(|g| node.with_published(|p| p.router(g.as_bytes()) == router)).unwrap()
 }
 
+/// As [`orders`], of those in which no thread is interrupted more often than this: the others are too many.
+fn most_orders(interruptions: usize, check: impl Fn() + Sync + Send + 'static) -> usize {
+    counted(Some(interruptions), check)
+}
+
 fn orders(check: impl Fn() + Sync + Send + 'static) -> usize {
+    counted(None, check)
+}
+
+fn counted(interruptions: Option<usize>, check: impl Fn() + Sync + Send + 'static) -> usize {
     let count = Arc::new(AtomicUsize::new(0));
     let counted = count.clone();
     let mut builder = loom::model::Builder::new();
     builder.max_branches = 100_000;
+    builder.preemption_bound = interruptions;
     builder.check(move || {
         counted.fetch_add(1, Ordering::Relaxed);
         check();
@@ -168,6 +183,124 @@ fn a_join_that_meets_a_commit_is_told_to_the_router() {
             let elsewhere = node.with_published(|p| *p.router(group.as_bytes()) == other);
             assert_eq!(told.contains(&group), elsewhere, "{group:?}");
             assert!(node.is_local_member(group.as_bytes(), 1));
+        }
+    });
+    println!("{seen} orders");
+    assert!(seen > 1);
+}
+
+/// Background work that was asked for and has not begun.
+fn sweep_is_due(node: &Node<u8>) -> Duration {
+    let later = node.settings().sweep_interval + NOW;
+    node.handle_timeout(&mut Nowhere, later);
+    later
+}
+
+/// What this node has asked `of` to leave; nothing else that it says is lost.
+fn rounds(node: &Node<u8>, of: &Peer) -> Vec<u64> {
+    let asked = std::iter::from_fn(|| match node.poll_transmit_on(of, Lane::Control, NOW)?.message {
+        Message::Leaving { round } => Some(round),
+        other => panic!("{other:?} comes before it"),
+    });
+    asked.take(1).collect()
+}
+
+fn claim(node: &Node<u8>, by: &Peer, group: &Group, version: u64) {
+    let claims = Message::Claims { call: 1, claims: vec![(group.clone(), version)] };
+    node.handle_message(by, claims, &mut Nowhere, NOW);
+}
+
+// caught by: a sweep that drops rows of a connection which it does not know yet
+#[test]
+fn a_claim_of_a_peer_that_has_just_come_outlives_a_sweep() {
+    let seen = most_orders(2, || {
+        let node = Arc::new(ready(Rules::all()));
+        let later = sweep_is_due(&node);
+        let (group, other) = (Group::from("g"), peer("c"));
+        let sweeper = {
+            let node = node.clone();
+            thread::spawn(move || while node.work(later) {})
+        };
+        node.handle_peer_up(other.clone(), &mut Nowhere, NOW);
+        claim(&node, &other, &group, 9);
+        sweeper.join().unwrap();
+        assert_eq!(node.occupancy(group.as_bytes()), [other.node], "the claim was acknowledged");
+    });
+    println!("{seen} orders");
+    assert!(seen > 1);
+}
+
+// caught by: a sweep that takes the ring of one view and the agreements of the next
+#[test]
+fn a_row_that_came_before_the_commit_outlives_a_sweep() {
+    let next = View::new([(peer("a"), Standing::Active), (peer("c"), Standing::Active)]);
+    let hash = next.hash(&settings(Rules::all()).ring);
+    let seen = most_orders(2, move || {
+        let node = Arc::new(ready(Rules::all()));
+        let (gone, source) = (peer("b"), peer("c"));
+        node.handle_peer_up(source.clone(), &mut Nowhere, NOW);
+        for _ in 0..3 {
+            answer(&node, &gone);
+            answer(&node, &source);
+        }
+        assert_eq!(node.with_published(|p| p.status), Status::Ready);
+        let ring = Ring::of(next.ring_nodes(), node.settings().ring);
+        let ours = |group: &Group| ring.router_for(group) == Some(&node.me().node);
+        let names = (0..).map(|i| Group::from(format!("g{i}").as_str()));
+        let is_gone = |group: &Group| node.with_published(|p| *p.router(group.as_bytes()) == gone);
+        let group = names.into_iter().find(|group| is_gone(group) && ours(group)).unwrap();
+        // the source has committed to the view without b, and says so and what it holds; we wait for its word
+        node.handle_peer_down(&gone, &mut Nowhere, NOW);
+        let rounds = rounds(&node, &source);
+        claim(&node, &source, &group, 90);
+        node.handle_message(&source, Message::Announce { version: 91, hash }, &mut Nowhere, NOW);
+        let later = sweep_is_due(&node);
+        let sweeper = {
+            let node = node.clone();
+            thread::spawn(move || while node.work(later) {})
+        };
+        for round in rounds {
+            node.handle_message(&source, Message::LeavingAck { round }, &mut Nowhere, NOW);
+        }
+        sweeper.join().unwrap();
+        while node.work(later) {}
+        assert_eq!(node.with_published(|p| p.hash), hash);
+        assert_eq!(node.occupancy(group.as_bytes()), [source.node], "it holds the group");
+    });
+    println!("{seen} orders");
+    assert!(seen > 1);
+}
+
+// caught by: what was gathered for one commit that is taken for the next one's
+#[test]
+fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
+    let seen = most_orders(2, || {
+        let node = Arc::new(node());
+        node.handle_discovery_settled(NOW);
+        let groups: Vec<Group> = (0..4).map(|i| Group::from(format!("g{i}").as_str())).collect();
+        for (ticket, group) in (1..).zip(&groups) {
+            assert!(matches!(node.join(group.clone(), 1, 0, Ticket(ticket), NOW), JoinStart::Joined));
+        }
+        node.handle_peer_up(peer("b"), &mut Nowhere, NOW);
+        let gatherer = {
+            let node = node.clone();
+            thread::spawn(move || while node.work(NOW) {})
+        };
+        node.handle_peer_up(peer("c"), &mut Nowhere, NOW);
+        for round in rounds(&node, &peer("b")) {
+            node.handle_message(&peer("b"), Message::LeavingAck { round }, &mut Nowhere, NOW);
+        }
+        let mut told: Vec<(Peer, Vec<Group>)> = vec![(peer("b"), Vec::new()), (peer("c"), Vec::new())];
+        told.iter_mut().for_each(|(peer, groups)| groups.extend(answer(&node, peer)));
+        gatherer.join().unwrap();
+        for _ in 0..3 {
+            told.iter_mut().for_each(|(peer, groups)| groups.extend(answer(&node, peer)));
+        }
+        assert_eq!(node.with_published(|p| p.status), Status::Ready);
+        for group in &groups {
+            let router = node.with_published(|p| p.router(group.as_bytes()).clone());
+            let known = told.iter().any(|(peer, groups)| *peer == router && groups.contains(group));
+            assert!(known || router == *node.me(), "{router} was never told of {group}");
         }
     });
     println!("{seen} orders");

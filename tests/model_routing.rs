@@ -87,12 +87,18 @@ enum Sight {
     NotHeld,
     /// The quiet cluster had a row that was left to time.
     RowLeftToTime,
+    /// A broadcast waited for others, and some travelled together.
+    HeldBack,
+    Run,
+    /// The router told a caller who holds the group, or that it knew.
+    HoldersNamed,
+    HoldersKnown,
     /// A quiet cluster was looked at, after all time that it may need.
     Rested,
 }
 
 impl Sight {
-    const ALL: [Sight; 20] = [
+    const ALL: [Sight; 24] = [
         Sight::JoinAnswered,
         Sight::JoinFailed,
         Sight::LateClaim,
@@ -112,6 +118,10 @@ impl Sight {
         Sight::CastToOwn,
         Sight::NotHeld,
         Sight::RowLeftToTime,
+        Sight::HeldBack,
+        Sight::Run,
+        Sight::HoldersNamed,
+        Sight::HoldersKnown,
         Sight::Rested,
     ];
 }
@@ -150,6 +160,10 @@ struct Cluster {
     eager: bool,
     /// Gathers are steps of their own.
     slow: bool,
+    /// Callers send to the holders themselves, from the first broadcast on.
+    hot: bool,
+    /// Every broadcast waits for others to travel with, until the node is told to send what it holds back.
+    runs: bool,
     /// Who joins, who broadcasts and who dies; anybody, if it is not said.
     roles: Option<[usize; 3]>,
     /// What has to occur.
@@ -175,13 +189,22 @@ struct Host {
     /// Groups with a member whose join was answered.
     joined: BTreeSet<usize>,
     joining: BTreeMap<u64, usize>,
+    /// It holds broadcasts back.
+    holds_back: bool,
 }
 
 impl PartialEq for Host {
     fn eq(&self, other: &Self) -> bool {
         self.print == other.print
-            && (self.incarnation, &self.up, &self.suspects, &self.joined, &self.joining)
-                == (other.incarnation, &other.up, &other.suspects, &other.joined, &other.joining)
+            && (self.incarnation, &self.up, &self.suspects, &self.joined, &self.joining, self.holds_back)
+                == (
+                    other.incarnation,
+                    &other.up,
+                    &other.suspects,
+                    &other.joined,
+                    &other.joining,
+                    other.holds_back,
+                )
     }
 }
 
@@ -190,6 +213,7 @@ impl Eq for Host {}
 impl Hash for Host {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (self.incarnation, self.print, &self.up, &self.suspects, &self.joined, &self.joining).hash(state);
+        self.holds_back.hash(state);
     }
 }
 
@@ -251,6 +275,8 @@ enum Act {
     Work(usize),
     Cast(usize, usize),
     Drain(usize),
+    /// It sends what it holds back.
+    Release(usize),
     Deliver(Peer, Peer, u8),
 }
 
@@ -306,6 +332,8 @@ impl Cluster {
             prompt: true,
             eager: false,
             slow: false,
+            hot: false,
+            runs: false,
             roles: None,
             expected: &[],
             seen: Arc::default(),
@@ -331,6 +359,8 @@ impl Cluster {
         ] {
             *long = NEVER;
         }
+        settings.hot_from = if self.hot { 0 } else { usize::MAX };
+        settings.run_from = if self.runs { 0 } else { usize::MAX };
         settings.rules = self.mutation.map_or(Rules::all(), Rules::broken);
         settings
     }
@@ -369,6 +399,11 @@ impl Cluster {
         Some(result)
     }
 
+    fn release(&self, s: &mut State, i: usize) {
+        s.hosts[i].holds_back = false;
+        self.at(s, i, |node, out, _| node.release(out));
+    }
+
     fn put(&self, s: &mut State, i: usize, node: Option<Node<u8>>) {
         let mut hasher = std::hash::DefaultHasher::new();
         node.hash(&mut hasher);
@@ -402,8 +437,10 @@ impl Cluster {
                     }
                 }
                 Effect::Settled(settled) => self.check_receipt(s, settled.ticket.0),
-                // so few broadcasts are never held back: that is for the relay's storms and the simulator
-                Effect::Release => drop(s.broken.get_or_insert("a broadcast is held back".into())),
+                Effect::Release => {
+                    self.seen.mark(Sight::HeldBack);
+                    s.hosts[i].holds_back = true;
+                }
                 Effect::Work | Effect::Changed | Effect::Room | Effect::Event(_) => {}
             }
         }
@@ -420,8 +457,13 @@ impl Cluster {
             Message::NotHeld { .. } => self.seen.mark(Sight::NotHeld),
             Message::Progress(progress) => {
                 let named = |outcome: &RoutedOutcome| matches!(outcome, RoutedOutcome::Targeted { failed, .. } if !failed.is_empty());
-                if progress.routed.iter().any(|routed| named(&routed.outcome)) {
-                    self.seen.mark(Sight::FailedNamed);
+                for outcome in progress.routed.iter().map(|routed| &routed.outcome) {
+                    match outcome {
+                        RoutedOutcome::Holders { .. } => self.seen.mark(Sight::HoldersNamed),
+                        RoutedOutcome::Targeted { .. } if self.hot => self.seen.mark(Sight::HoldersKnown),
+                        outcome if named(outcome) => self.seen.mark(Sight::FailedNamed),
+                        _ => {}
+                    }
                 }
             }
             _ => {}
@@ -486,43 +528,62 @@ impl Cluster {
                 let delivery = self
                     .at(s, i, |node, out, now| node.handle_data_frame(from, message, Bytes::new(), out, now));
                 let Some(Some(delivery)) = delivery else { return };
-                let held = s.hosts[i].node.as_ref().is_some_and(|n| n.holds(delivery.cast.group.as_bytes()));
-                if held {
-                    let ticket = self.ticket_of(s, &delivery.cast.id.origin, delivery.cast.id.seq);
-                    if let Some(cast) = s.casts.get_mut(&ticket) {
-                        let times = cast.got.entry(to.clone()).or_default();
-                        *times += 1;
-                        if *times > 1 {
-                            s.broken.get_or_insert(format!("P2: {to} got broadcast {ticket} twice"));
-                        }
+                if delivery.cast.lengths.len() > 1 {
+                    self.seen.mark(Sight::Run);
+                }
+                for (seq, group) in delivery.cast.items() {
+                    let held = s.hosts[i].node.as_ref().is_some_and(|n| n.holds(group.as_bytes()));
+                    if held {
+                        let ticket = self.ticket_of(s, &delivery.cast.id.origin, seq);
+                        Self::got(s, to, ticket);
+                    } else if delivery.targeted {
+                        self.at(s, i, |node, _, now| node.tell_not_held(from, group, now));
                     }
                 }
-                self.at(s, i, |node, _, now| {
-                    if !held && delivery.targeted {
-                        node.tell_not_held(from, &delivery.cast.group, now);
-                    }
-                    node.delivered(from, delivery.hop);
-                });
+                self.at(s, i, |node, _, _| node.delivered(from, delivery.hop));
             }
+        }
+    }
+
+    /// P2 and P3: a member gets each broadcast once, and after the earlier ones of its caller if nothing has changed.
+    fn got(s: &mut State, to: &Peer, ticket: u64) {
+        let Some(cast) = s.casts.get_mut(&ticket) else { return };
+        let times = cast.got.entry(to.clone()).or_default();
+        *times += 1;
+        if *times > 1 {
+            s.broken.get_or_insert(format!("P2: {to} got broadcast {ticket} twice"));
+        }
+        let (origin, group, precise) = (cast.origin, cast.group, cast.precise);
+        let mut later = s.casts.iter().filter(|(other, _)| **other > ticket);
+        if let Some((late, _)) = later.find(|(_, cast)| {
+            precise
+                && cast.precise
+                && cast.origin == origin
+                && cast.group == group
+                && cast.got.contains_key(to)
+        }) {
+            s.broken.get_or_insert(format!("P3: {to} got broadcast {ticket} after {late}"));
         }
     }
 
     /// P4: at most once to the router and once to each holder, to nobody else.
     fn check_precision(&self, s: &mut State, to: &Peer, message: &DataMessage) {
         let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = message;
-        let ticket = self.ticket_of(s, &cast.id.origin, cast.id.seq);
-        let holder = s.hosts[index(to)].node.as_ref().is_some_and(|node| {
-            node.claims().iter().any(|(group, ..)| *group == cast.group)
-                || node.with_published(|p| *p.router(cast.group.as_bytes()) == *to)
-        });
-        let Some(cast) = s.casts.get_mut(&ticket).filter(|cast| cast.precise) else { return };
-        let holder = holder || cast.held.contains(to);
-        let times = cast.frames.entry(to.clone()).or_default();
-        *times += 1;
-        if *times > 1 || !holder {
-            s.broken.get_or_insert(format!(
-                "P4: broadcast {ticket} came to {to}, time {times}, holder: {holder}"
-            ));
+        for (seq, group) in cast.items() {
+            let ticket = self.ticket_of(s, &cast.id.origin, seq);
+            let holder = s.hosts[index(to)].node.as_ref().is_some_and(|node| {
+                node.claims().iter().any(|(claimed, ..)| claimed == group)
+                    || node.with_published(|p| *p.router(group.as_bytes()) == *to)
+            });
+            let Some(cast) = s.casts.get_mut(&ticket).filter(|cast| cast.precise) else { continue };
+            let holder = holder || cast.held.contains(to);
+            let times = cast.frames.entry(to.clone()).or_default();
+            *times += 1;
+            if *times > 1 || !holder {
+                s.broken.get_or_insert(format!(
+                    "P4: broadcast {ticket} came to {to}, time {times}, holder: {holder}"
+                ));
+            }
         }
     }
 
@@ -613,7 +674,8 @@ impl Cluster {
                 .iter()
                 .flat_map(|h| &h.node)
                 .any(|n| n.with_published(|p| p.status == Status::Rebalancing));
-        if !s.net.is_empty() || !s.half.is_empty() || working || !self.meshed(s) {
+        let waits = s.hosts.iter().any(|host| host.holds_back);
+        if !s.net.is_empty() || !s.half.is_empty() || working || waits || !self.meshed(s) {
             return Ok(());
         }
         let nodes: Vec<&Node<u8>> = s.hosts.iter().filter_map(|h| h.node.as_deref()).collect();
@@ -741,6 +803,7 @@ impl Model for Cluster {
             suspects: BTreeSet::new(),
             joined: BTreeSet::new(),
             joining: BTreeMap::new(),
+            holds_back: false,
         };
         let mut s = State {
             hosts: vec![host; self.nodes],
@@ -838,6 +901,9 @@ impl Model for Cluster {
             if self.slow && rebalancing {
                 out.push(Act::Work(i));
             }
+            if host.holds_back {
+                out.push(Act::Release(i));
+            }
             if s.budget.drains > 0 {
                 out.push(Act::Drain(i));
             }
@@ -871,8 +937,10 @@ impl Model for Cluster {
 
     fn next_state(&self, last: &State, act: Act) -> Option<State> {
         let mut s = last.clone();
-        let changes =
-            !matches!(act, Act::Deliver(..) | Act::Join(..) | Act::Tick(_) | Act::Work(_) | Act::Cast(..));
+        let changes = !matches!(
+            act,
+            Act::Deliver(..) | Act::Join(..) | Act::Tick(_) | Act::Work(_) | Act::Cast(..) | Act::Release(_)
+        );
         if changes {
             s.casts.values_mut().for_each(|cast| cast.precise = false);
         }
@@ -924,6 +992,7 @@ impl Model for Cluster {
                 host.suspects.clear();
                 host.joined.clear();
                 host.joining.clear();
+                host.holds_back = false;
             }
             Act::Restart(i) => {
                 s.budget.restarts -= 1;
@@ -971,6 +1040,7 @@ impl Model for Cluster {
             Act::Work(i) => {
                 self.at(&mut s, i, |node, _, now| node.work(now));
             }
+            Act::Release(i) => self.release(&mut s, i),
             Act::Drain(i) => {
                 s.budget.drains -= 1;
                 self.seen.mark(Sight::Drain);
@@ -1264,6 +1334,59 @@ fn three_nodes_talk_while_members_come_and_go() {
     );
 }
 
+#[test]
+fn callers_send_to_the_holders_themselves_while_members_come_and_go() {
+    let budget = Budget { joins: 2, leaves: 1, casts: 3, ..NOTHING };
+    // one node listens, one talks, and the router looks on
+    let roles = Some([2, 1, 0]);
+    let cluster = Cluster { hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
+    let expected = &[JoinAnswered, HoldersNamed, HoldersKnown, Retraction, Rested];
+    holds_large("three nodes, a hot group", cluster.sees(expected));
+}
+
+#[test]
+fn callers_send_to_the_holders_themselves_while_a_link_breaks() {
+    let budget = Budget { connects: 0, casts: 2, ..A_CUT };
+    let roles = Some([2, 1, 0]);
+    let cluster = Cluster { hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
+    holds_large("three nodes, a hot group, a cut", cluster.sees(&[HoldersNamed, OneEndFirst, Flood]));
+}
+
+#[test]
+fn callers_send_to_the_holders_themselves_and_somebody_falls_silent() {
+    let budget = Budget { joins: 1, casts: 2, suspects: 1, ..NOTHING };
+    let roles = Some([2, 1, 0]);
+    let cluster = Cluster { hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
+    holds_large("three nodes, a hot group, a suspect", cluster.sees(&[HoldersNamed, HoldersKnown, Flood]));
+}
+
+#[test]
+fn broadcasts_travel_together_while_members_come_and_go() {
+    let budget = Budget { joins: 2, leaves: 1, casts: 2, idle_casts: 1, ..NOTHING };
+    let roles = Some([2, 1, 0]);
+    let cluster = Cluster { runs: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2], &[0, 2, 1]], budget) };
+    holds_large("three nodes, runs", cluster.sees(&[JoinAnswered, HeldBack, Run, Targeted, Rested]));
+}
+
+#[test]
+fn broadcasts_travel_together_while_a_link_breaks() {
+    let budget = Budget { connects: 0, casts: 2, ..A_CUT };
+    let roles = Some([2, 1, 0]);
+    let cluster = Cluster { runs: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
+    holds_large("three nodes, runs, a cut", cluster.sees(&[HeldBack, Run, OneEndFirst, Flood, Targeted]));
+}
+
+#[test]
+fn runs_go_to_the_holders_themselves() {
+    let budget = Budget { joins: 1, leaves: 1, casts: 3, ..NOTHING };
+    let roles = Some([2, 1, 0]);
+    let cluster = Cluster { runs: true, hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
+    holds_large(
+        "three nodes, runs to a hot group",
+        cluster.sees(&[HeldBack, Run, HoldersNamed, HoldersKnown]),
+    );
+}
+
 /// The model can fail: it finds rules that are broken on purpose, in the runs that break them.
 #[test]
 fn broken_rules_are_found() {
@@ -1271,6 +1394,7 @@ fn broken_rules_are_found() {
     let silence = Budget { joins: 1, casts: 1, suspects: 1, ..NOTHING };
     let come_and_go = Budget { joins: 2, leaves: 2, casts: 1, ..NOTHING };
     let meet = Budget { connects: 1, joins: 1, leaves: 1, ..NOTHING };
+    let talk = Budget { joins: 1, casts: 3, ..NOTHING };
     let broken = [
         (Mutation::NoPrepareShrink, 3, 3, cut),
         (Mutation::UnreadySenderTrusted, 3, 3, cut),
@@ -1281,10 +1405,13 @@ fn broken_rules_are_found() {
         // a snapshot on its lane is overtaken by the retraction on another one
         (Mutation::DeleteInsteadOfTombstone, 2, 0, meet),
         (Mutation::ClaimAlwaysWins, 2, 0, meet),
+        (Mutation::HotNotChecked, 3, 3, talk),
+        (Mutation::HotOvertakes, 3, 3, talk),
     ];
     for (mutation, nodes, start, budget) in broken {
         let orders: &[&[usize]] = if nodes == 3 { &[&[0, 1, 2]] } else { &[&[1, 0]] };
-        let cluster = Cluster { mutation: Some(mutation), ..Cluster::new(nodes, start, orders, budget) };
+        let hot = matches!(mutation, Mutation::HotNotChecked | Mutation::HotOvertakes);
+        let cluster = Cluster { mutation: Some(mutation), hot, ..Cluster::new(nodes, start, orders, budget) };
         let limit = Some(Duration::from_secs(20));
         match check(&format!("{mutation:?}"), cluster, limit) {
             Ok(states) => panic!("{mutation:?} survived {states} states"),

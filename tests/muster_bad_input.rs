@@ -663,3 +663,60 @@ async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
     a.broadcast("g", "well").await.unwrap();
     assert_eq!(waiting(&mut inbox[0]), ["well"]);
 }
+
+// ---- panics of what the scope's own tasks call
+
+/// Its tasks would end by it: then what is held back is sent late or never, and nobody is told.
+// caught by: a call of the transport that lets its panic out
+#[tokio::test(start_paused = true)]
+async fn a_transport_that_panics_costs_time_and_nothing_else() {
+    let network = Network::new();
+    let before = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let shaky = Muster::builder("rooms").transport(Shaky::new(&network, "a")).start().await.unwrap();
+    let [a, b] = [shaky, start(&network, "b").await];
+    settle(&[a.clone(), b.clone()]).await;
+    for (router, groups) in [("a", "near"), ("b", "far")] {
+        let group = group_routed_by(&a, router, groups);
+        let mut inbox = b.subscribe_with(&group, MailboxOptions::default()).await.unwrap();
+        let _here = a.subscribe(&group).await.unwrap();
+        // so many at once that most of them are held back for others to travel with
+        let all: Vec<String> = (0..300).map(|number| number.to_string()).collect();
+        let casts = all.iter().map(|text| a.broadcast(&group, text.clone()));
+        for receipt in futures_util::future::join_all(casts).await {
+            assert_eq!(receipt.unwrap().nodes, Some(2));
+        }
+        assert_eq!(waiting(&mut inbox), all, "each once and in order, routed by {router}");
+        assert_eq!(a.member_count(&group).await.unwrap().count, 2);
+    }
+    assert!(a.summary().counters.panics > 10);
+    a.shutdown().await;
+    assert_eq!(a.summary().tasks, 0);
+    b.shutdown().await;
+    eventually("no task is left", || tokio::runtime::Handle::current().metrics().num_alive_tasks() == before)
+        .await;
+}
+
+/// Of an executor that is gone, say.
+struct BadWaker;
+
+impl std::task::Wake for BadWaker {
+    fn wake(self: Arc<Self>) {
+        panic!("in a waker");
+    }
+}
+
+// caught by: a timer that ends with the first panic in it
+#[tokio::test(start_paused = true)]
+async fn a_waker_that_panics_does_not_stop_the_clock() {
+    let network = Network::new();
+    let [a, _b] = cluster(&network, ["a", "b"]).await;
+    network.freeze("b");
+    let mut drain = Box::pin(a.drain(PATIENCE));
+    let waker = Arc::new(BadWaker).into();
+    assert!(drain.as_mut().poll(&mut std::task::Context::from_waker(&waker)).is_pending());
+    // the timer looks after those who wait for the drain, and ends calls without an answer
+    let count = tokio::time::timeout(PATIENCE, a.member_count("g")).await.expect("in time").unwrap();
+    assert_eq!(count.missing, [NodeId::new("b").unwrap()]);
+    assert_eq!(a.summary().counters.panics, 1);
+    drop(drain);
+}

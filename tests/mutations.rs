@@ -29,22 +29,22 @@ const RUNS: u64 = if cfg!(debug_assertions) { 40 } else { 3_000 };
 
 /// The seeds that found a mutation.
 const FOUND: &[(Mutation, u64)] = &[
-    (Mutation::NoPrepareGrow, 82),
+    (Mutation::NoPrepareGrow, 158),
     (Mutation::NoPrepareShrink, 89),
     (Mutation::UnreadySenderTrusted, 221),
     (Mutation::AnnounceOwed, 29),
     (Mutation::NoWatermark, 36),
     (Mutation::ForgetLost, 5),
-    (Mutation::QuietCancel, 107),
-    (Mutation::OmitClaiming, 8),
+    (Mutation::QuietCancel, 151),
+    (Mutation::OmitClaiming, 12),
     (Mutation::GatherCut, 3),
     (Mutation::DeltaAlways, 5),
     (Mutation::AckWithoutMark, 251),
-    (Mutation::NoHashCheck, 15),
+    (Mutation::NoHashCheck, 8),
     (Mutation::UnreadyRouterDecides, 3),
     (Mutation::SelfLeftOut, 1),
     (Mutation::AnswerBeforeAck, 3),
-    (Mutation::StaleRetractAck, 15),
+    (Mutation::StaleRetractAck, 12),
     (Mutation::ForgetCooldown, 4),
     (Mutation::NotHeldWhileHeld, 4),
     (Mutation::NoFloodOnDeadRouter, 5),
@@ -52,6 +52,8 @@ const FOUND: &[(Mutation, u64)] = &[
     (Mutation::FailedNotResent, 5),
     (Mutation::FloorRunsAhead, 3),
     (Mutation::DeltaRemoves, 3),
+    (Mutation::HotNotChecked, 1),
+    (Mutation::HotOvertakes, 4),
 ];
 
 /// The same for the link layer, whose mutations only the runs with link layers can show.

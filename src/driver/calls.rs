@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{Driver, counting};
+use crate::sync::Mutex;
 use crate::transport::calls::{self, CallMessage, Declined, Service};
 use crate::transport::{Frame, SendError, wire};
 use crate::types::Peer;
@@ -121,7 +121,7 @@ impl Driver {
 
     async fn send_call(&self, to: &Peer, message: &CallMessage, body: Bytes) -> Result<(), CallError> {
         let Some(frame) = call_frame(message, body) else { return Err(CallError::TooLarge) };
-        match self.transport.send(to, frame).await {
+        match self.send(to, frame).await {
             Ok(()) => Ok(()),
             Err(SendError::TooLarge(_)) => {
                 self.stats.frames_too_large.add(1);
@@ -191,7 +191,7 @@ impl Driver {
     /// Whether that is done with: sent, or not to be sent at all.
     fn try_answer(&self, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
         let Some(frame) = call_frame(message, body) else { return true };
-        match self.transport.try_send(to, frame) {
+        match self.try_send(to, frame) {
             Ok(()) | Err(SendError::NoLink(_)) => true,
             Err(SendError::TooLarge(_)) => {
                 self.stats.frames_too_large.add(1);

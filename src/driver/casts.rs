@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::message::Message;
@@ -16,10 +15,11 @@ use crate::error::BroadcastError;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Audience, Begun, NewCast, Reach, Sent, Settled, Wire};
 use crate::node::{Ticket, Time};
+use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError, wire};
-use crate::types::{BroadcastId, MemberId, Peer};
+use crate::types::{BroadcastId, Group, MemberId, Peer};
 
-/// How many broadcasts from inside deliveries may wait in one scope.
+/// How many broadcasts from inside deliveries, and of callers that cannot wait, may wait in one scope.
 const MAX_LATER: usize = 1024;
 /// Broadcasts that wait for room queue up by router, so that one slow router holds up its own only.
 const GATES: usize = 16;
@@ -35,6 +35,8 @@ pub(crate) struct Casts {
     /// How many wait at all gates together.
     queued: AtomicUsize,
     later: Mutex<VecDeque<Later>>,
+    /// The group of the one that the task has taken: its members may not have it yet. Locked after `later`.
+    making: Mutex<Option<Group>>,
     later_count: AtomicUsize,
     pub(super) later_wake: Notify,
 }
@@ -80,6 +82,9 @@ impl Drop for Waits<'_> {
 /// The answer to one who waits for a broadcast that was put off.
 pub(crate) type Reply = oneshot::Sender<Result<(BroadcastId, Option<Settled>), BroadcastError>>;
 
+/// How a broadcast has begun; or the broadcast again, which has to wait for room.
+pub(super) type Attempt = Result<Result<BroadcastId, BroadcastError>, Box<NewCast>>;
+
 /// A broadcast from inside a delivery.
 pub(crate) struct Later {
     cast: NewCast,
@@ -104,6 +109,7 @@ impl Casts {
             gates: Default::default(),
             queued: AtomicUsize::new(0),
             later: Mutex::default(),
+            making: Mutex::default(),
             later_count: AtomicUsize::new(0),
             later_wake: Notify::new(),
         }
@@ -119,9 +125,26 @@ impl Casts {
     }
 
     pub(super) fn next_later(&self) -> Option<Later> {
-        let later = self.later.lock().pop_front()?;
+        let mut all = self.later.lock();
+        *self.making.lock() = all.front().map(|later| later.cast.group.clone());
+        let later = all.pop_front()?;
         self.later_count.fetch_sub(1, Ordering::Relaxed);
         Some(later)
+    }
+
+    /// What [`Casts::next_later`] gave is made.
+    pub(super) fn made_later(&self) {
+        *self.making.lock() = None;
+    }
+
+    fn has_put_off(&self, group: &Group) -> bool {
+        let all = self.later.lock();
+        !all.is_empty() || self.making.lock().as_ref() == Some(group)
+    }
+
+    /// It was accepted, has found no room, and no caller waits for some.
+    pub(super) fn put_off_until_room(&self, cast: NewCast) {
+        self.put_off(Later { cast, local_only: false, reply: None });
     }
 
     fn put_off(&self, later: Later) {
@@ -132,20 +155,20 @@ impl Casts {
 }
 
 /// The way out for data frames, without a task in between.
-struct Out<'a>(&'a Driver);
+pub(super) struct Out<'a>(pub(super) &'a Driver);
 
 impl Wire for Out<'_> {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
         let Some(head) = wire::encode_data(&message) else { return Sent::NoLink };
-        match self.0.transport.try_send(to, Frame::new(Lane::Data, head, body.clone())) {
-            Ok(()) => Sent::Accepted,
-            Err(SendError::Busy(_)) => Sent::Busy,
-            Err(SendError::NoLink(_)) => Sent::NoLink,
+        match self.0.offer(to, Frame::new(Lane::Data, head, body.clone())) {
+            Some(Ok(())) => Sent::Accepted,
+            None | Some(Err(SendError::Busy(_))) => Sent::Busy,
+            Some(Err(SendError::NoLink(_))) => Sent::NoLink,
             // no scope starts over a transport that cannot carry what its options allow: such a transport breaks its
             // word, and what it refuses is gone
-            Err(SendError::TooLarge(frame)) => {
+            Some(Err(SendError::TooLarge(frame))) => {
                 self.0.stats.frames_too_large.add(1);
-                let (bytes, limit) = (frame.len(), self.0.transport.max_frame());
+                let (bytes, limit) = (frame.len(), self.0.carrier.max_frame());
                 tracing::error!(peer = %to, bytes, limit, "the transport cannot carry a broadcast");
                 Sent::NoLink
             }
@@ -179,6 +202,7 @@ impl Driver {
                 self.stats.broadcasts.add(1);
                 let members = deliver_here.then(|| self.node.local_members(group.as_bytes()));
                 if let Some(members) = members.filter(|members| !members.is_empty()) {
+                    self.callers.count(members.len());
                     self.deliver_to(
                         &members,
                         &Message::new(group, body, id.clone(), headers),
@@ -197,7 +221,7 @@ impl Driver {
         self.pump();
     }
 
-    fn own_number(&self, member: Option<&MemberId>) -> Option<u64> {
+    pub(super) fn own_number(&self, member: Option<&MemberId>) -> Option<u64> {
         member.filter(|member| member.peer == *self.node.me()).map(|member| member.number)
     }
 }
@@ -209,7 +233,13 @@ impl Driver {
         if nesting::is_inside() {
             return self.queue_later(Later { cast, local_only: false, reply: None });
         }
-        let made = self.begin(cast).is_ok();
+        let made = if self.callers.has_queued(&cast.group) {
+            // behind them: one may be this caller's own
+            let room = self.callers.len() + self.casts.later_count.load(Ordering::Relaxed) < MAX_LATER;
+            room && self.callers.push(cast, None)
+        } else {
+            !self.is_overrun(&cast.group) && self.begin(cast).is_ok()
+        };
         if !made {
             self.stats.busy.add(1);
         }
@@ -237,7 +267,11 @@ impl Driver {
             cast.ticket = Some(ticket);
             waits = Some(Waits { casts: &self.casts, ticket, receiver, answered: false });
         }
-        let id = match self.begin_at_once(cast) {
+        let attempt = match self.must_queue(&cast.group) {
+            true => self.queue_call(cast).await.map_err(|_| BroadcastError::Stopped)?,
+            false => self.begin_at_once(cast),
+        };
+        let id = match attempt {
             Ok(begun) => begun?,
             Err(cast) => self.begin_in_turn(cast).await?,
         };
@@ -266,10 +300,7 @@ impl Driver {
 
     /// Begins it if nobody waits for room and there is some, or gives it back. No future, because it would be moved
     /// about with each broadcast, and those that wait are few.
-    fn begin_at_once(
-        self: &Arc<Self>,
-        cast: NewCast,
-    ) -> Result<Result<BroadcastId, BroadcastError>, Box<NewCast>> {
+    pub(super) fn begin_at_once(self: &Arc<Self>, cast: NewCast) -> Attempt {
         // whoever waits is seldom: only then it matters who waits for which router
         let alone = self.casts.queued.load(Ordering::Acquire) == 0;
         if !alone && self.gate(&cast).queued.load(Ordering::Acquire) != 0 {
@@ -289,6 +320,10 @@ impl Driver {
         let gate = self.gate(&cast);
         let _queued = [Queued::new(&gate.queued), Queued::new(&self.casts.queued)];
         let _turn = gate.turn.lock().await;
+        if self.must_queue(&cast.group) {
+            // here that is enough: the others at this gate sleep
+            tokio::task::yield_now().await;
+        }
         loop {
             let room = self.casts.room.notified();
             tokio::pin!(room);
@@ -349,27 +384,32 @@ impl Driver {
         let driver = self.clone();
         nesting::queue(move |at_once| {
             driver.casts.later_count.fetch_sub(1, Ordering::Relaxed);
-            driver.make_later(later, at_once);
+            driver.make_later(later, at_once)
         });
         true
     }
 
-    fn make_later(self: &Arc<Self>, later: Later, at_once: bool) {
+    /// How many members here it is for.
+    fn make_later(self: &Arc<Self>, later: Later, at_once: bool) -> usize {
         if self.is_stopped() {
-            return;
+            return 0;
         }
+        let members = later.members(self);
         // behind what was put off before, so that the order stays
-        let waits = later.reply.is_some() || !self.casts.later.lock().is_empty();
-        if !at_once || waits {
-            return self.casts.put_off(later);
+        let waits = later.reply.is_some() || self.casts.has_put_off(&later.cast.group);
+        if !at_once || waits || self.is_overrun(&later.cast.group) {
+            self.casts.put_off(later);
+            return members;
         }
-        let Later { cast, local_only, reply } = later;
+        let Later { cast, local_only, .. } = later;
         if local_only {
             let except = self.own_number(cast.except.as_ref());
+            self.callers.count(members);
             self.deliver_here(cast, except);
         } else if let Err(NotBegun::Busy(cast)) = self.begin(cast) {
-            self.casts.put_off(Later { cast: *cast, local_only, reply });
+            self.casts.put_off_until_room(*cast);
         }
+        members
     }
 }
 
@@ -382,6 +422,11 @@ fn no_such_node(cast: NewCast) -> BroadcastError {
 }
 
 impl Later {
+    /// How many its group has on this node.
+    pub(super) fn members(&self, driver: &Driver) -> usize {
+        driver.node.local_members(self.cast.group.as_bytes()).len()
+    }
+
     /// From the task: waits for room, not for the receipt, so that one slow broadcast does not hold up the
     /// others longer than it must.
     pub(super) async fn make(self, driver: &Arc<Driver>) {
@@ -492,13 +537,27 @@ impl Driver {
 
     /// What follows from it is the caller's to carry out, and to tell the node of the last hop whose broadcast the
     /// members here have; it comes back.
+    fn input(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time, late: &mut Late) -> Option<u64> {
+        if wire::is_groups(&frame) {
+            self.arrived(peer, frame);
+            return None;
+        }
+        if frame.lane == Lane::Data {
+            return self.data(peer, frame, now);
+        }
+        self.take_in(peer, frame, now, late);
+        None
+    }
+
+    /// What a peer says besides broadcasts.
     #[cfg_attr(
         not(feature = "cache"),
         expect(unused_variables, reason = "only caches have something to do later")
     )]
-    fn input(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time, late: &mut Late) -> Option<u64> {
+    pub(super) fn take_in(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time, late: &mut Late) {
         match wire::decode(&frame) {
-            Ok(wire::Heard::Data(message)) => return self.data(peer, message, frame.body, now),
+            // on their own lane only
+            Ok(wire::Heard::Data(_)) => {}
             Ok(wire::Heard::Control(message)) => {
                 self.node.handle_message(peer, message, &mut Out(self), now);
             }
@@ -507,15 +566,8 @@ impl Driver {
             Ok(wire::Heard::Cache(head)) => self.cache_frame(peer, &head, &frame.body, late),
             #[cfg(not(feature = "cache"))]
             Ok(wire::Heard::Cache(head)) => self.no_such_cache(peer, head),
-            Err(error) => {
-                if frame.lane == Lane::Data {
-                    // it has had its number: the frames behind it are not to wait for it
-                    self.node.skip_data_frame(peer);
-                }
-                self.ignore(peer, error);
-            }
+            Err(error) => self.ignore(peer, error),
         }
-        None
     }
 
     /// So many broadcasts of this peer came before there was a node, and more than could be kept: they count as
@@ -526,23 +578,6 @@ impl Driver {
             self.node.skip_data_frame(peer);
         }
         self.pump();
-    }
-
-    fn data(self: &Arc<Self>, peer: &Peer, message: DataMessage, body: Bytes, now: Time) -> Option<u64> {
-        let delivery = self.node.handle_data_frame(peer, message, body, &mut Out(self), now)?;
-        let except = self.own_number(delivery.cast.except.as_ref());
-        let cast = &delivery.cast;
-        let (mut told, mut last) = (None, None);
-        for (seq, group, payload) in cast.payloads(&delivery.body) {
-            let id = BroadcastId::new(cast.id.origin.clone(), seq);
-            let message = Message::new(group.clone(), payload, id, cast.headers.clone());
-            let addressed = self.deliver_next(&message, except, &mut last);
-            if delivery.targeted && addressed == 0 && told != Some(group) {
-                self.node.tell_not_held(peer, group, now);
-                told = Some(group);
-            }
-        }
-        Some(delivery.hop)
     }
 
     /// The connection with this peer, by the number that only this one has. `None` for this node itself, too.
@@ -576,10 +611,10 @@ impl Driver {
         let wire::CacheHead::Messages { cache } = head else { return };
         let Some(head) = wire::encode_cache(&wire::CacheHead::NotOpen { cache }) else { return };
         let frame = Frame::new(Lane::Control, head, Bytes::new());
-        if let Err(SendError::Busy(frame)) = self.transport.try_send(peer, frame) {
+        if let Err(SendError::Busy(frame)) = self.try_send(peer, frame) {
             let (driver, peer) = (self.clone(), peer.clone());
             // a peer that is gone need not know
-            self.spawn_reply(async move { drop(driver.transport.send(&peer, frame).await) });
+            self.spawn_reply(async move { drop(driver.send(&peer, frame).await) });
         }
     }
 

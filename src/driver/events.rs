@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use futures_core::Stream;
-use parking_lot::Mutex;
 
 use crate::node::{NodeEvent, Status};
+use crate::sync::Mutex;
 use crate::types::{Group, MemberId, NodeId, Peer};
 use crate::view::ViewHash;
 

@@ -3,9 +3,8 @@
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
-use parking_lot::Mutex;
-
 use super::message::{Delivered, Message};
+use crate::sync::Mutex;
 
 /// What happens when a message comes and the mailbox is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -91,6 +90,11 @@ impl Mailbox {
     pub(crate) fn new(options: MailboxOptions) -> Self {
         let options = MailboxOptions { capacity: options.capacity.max(1), ..options };
         Self { state: Mutex::default(), options }
+    }
+
+    /// Reads both ends of it, and nothing that says anything; see [`Member::look_ahead`](super::member::Member::look_ahead).
+    pub(crate) fn look_ahead(&self) -> usize {
+        self.options.capacity + usize::from(self.state.look_ahead())
     }
 
     /// Takes a message without ever waiting. What falls out and the waker are used after the unlock: a payload's

@@ -2,14 +2,17 @@
 
 use std::any::Any;
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::hint::black_box;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
 
 use super::Driver;
 use super::mailbox::Mailbox;
 use super::message::{Delivered, Message, Subscriber};
 use super::nesting;
+use crate::panics::{Panicked, catch};
 use crate::types::{Group, MemberId};
 
 /// A delivery that takes longer is counted and logged: it holds up the thread that brings messages.
@@ -19,6 +22,9 @@ pub(crate) const SLOW_DELIVERY: Duration = Duration::from_millis(10);
 pub(crate) enum Target {
     /// A subscription of ours: never blocks and never panics, so it is neither timed nor guarded.
     Mailbox(Arc<Mailbox>),
+    /// A bounded channel, as most subscribers of users are: here and not behind a pointer, since a large group costs what
+    /// its places in memory do.
+    Channel(mpsc::Sender<Message>),
     /// Somebody's code.
     User {
         subscriber: Box<dyn Subscriber>,
@@ -30,6 +36,9 @@ pub(crate) enum Target {
 impl Target {
     /// Asks the subscriber's code, so it must not be called under a lock.
     pub(crate) fn user(subscriber: impl Subscriber) -> Self {
+        if let Some(channel) = (&subscriber as &dyn Any).downcast_ref::<mpsc::Sender<Message>>() {
+            return Target::Channel(channel.clone());
+        }
         Target::User { prompt: subscriber.is_prompt(), subscriber: Box::new(subscriber) }
     }
 }
@@ -92,21 +101,43 @@ impl Member {
         self.0.target.as_ref()
     }
 
+    /// Looks at what a delivery will need first. One takes a lock, and no processor reads ahead over that: in a large group
+    /// it would wait for the memory of one member after the other.
+    #[inline]
+    pub(crate) fn look_ahead(&self) {
+        let seen = match &self.0.target {
+            Some(Target::Mailbox(mailbox)) => mailbox.look_ahead(),
+            Some(Target::Channel(channel)) => channel.capacity(),
+            Some(Target::User { .. }) | None => 0,
+        };
+        black_box(seen);
+    }
+
     /// The delivery itself. `last` is when the previous one ended, so that a row of deliveries reads the clock
     /// once each.
+    #[inline]
     pub(crate) fn give(&self, message: &Message, last: &mut Option<Instant>) -> Delivered {
-        let subscriber = match &self.0.target {
-            Some(Target::Mailbox(mailbox)) => return mailbox.deliver(message),
-            Some(Target::User { subscriber, prompt: false }) => subscriber,
+        match &self.0.target {
+            Some(Target::Mailbox(mailbox)) => mailbox.deliver(message),
+            Some(Target::Channel(channel)) => {
+                *last = None;
+                self.guarded(channel, message)
+            }
+            Some(Target::User { subscriber, prompt: false }) => self.timed(&**subscriber, message, last),
             Some(Target::User { subscriber, prompt: true }) => {
                 // what came before is not this one's time, nor the next one's
                 *last = None;
-                return self.guarded(&**subscriber, message);
+                self.guarded(&**subscriber, message)
             }
-            None => return Delivered::Closed,
-        };
+            None => Delivered::Closed,
+        }
+    }
+
+    // apart, as what follows a panic is: the loop over a group's channels is to stay short
+    #[inline(never)]
+    fn timed(&self, subscriber: &dyn Subscriber, message: &Message, last: &mut Option<Instant>) -> Delivered {
         let start = last.unwrap_or_else(Instant::now);
-        let delivered = self.guarded(&**subscriber, message);
+        let delivered = self.guarded(subscriber, message);
         let end = Instant::now();
         *last = Some(end);
         let took = end.saturating_duration_since(start);
@@ -119,12 +150,16 @@ impl Member {
         delivered
     }
 
-    fn guarded(&self, subscriber: &dyn Subscriber, message: &Message) -> Delivered {
-        catch_unwind(AssertUnwindSafe(|| subscriber.deliver(message))).unwrap_or_else(|panic| {
-            tracing::error!(member = %self.0.id, group = %self.0.group, "a member is ended by its panic");
-            report_panic(self.0.driver.upgrade().as_deref(), "deliver", panic);
-            Delivered::Closed
-        })
+    #[inline]
+    fn guarded(&self, subscriber: &(impl Subscriber + ?Sized), message: &Message) -> Delivered {
+        catch(|| subscriber.deliver(message)).unwrap_or_else(|panicked| self.end_by(panicked))
+    }
+
+    #[cold]
+    fn end_by(&self, panicked: Panicked) -> Delivered {
+        tracing::error!(member = %self.0.id, group = %self.0.group, "a member is ended by its panic");
+        report_panic(self.0.driver.upgrade().as_deref(), "deliver", panicked);
+        Delivered::Closed
     }
 
     /// What follows from a delivery, when nothing is borrowed any more.
@@ -137,35 +172,26 @@ impl Member {
 }
 
 /// Counts and logs a panic of somebody's code.
-fn report_panic(driver: Option<&Driver>, place: &'static str, panic: Box<dyn Any + Send>) {
-    let text = panic
-        .downcast_ref::<&'static str>()
-        .copied()
-        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("no text");
-    tracing::error!(place, panic = text, "a subscriber panicked");
+pub(super) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicked(text): Panicked) {
+    tracing::error!(place, panic = text, "code that the scope was given has panicked");
     if let Some(driver) = driver {
         driver.stats.panics.add(1);
-    }
-    // what was thrown may itself panic when it is dropped; then it is left alone
-    if let Err(second) = catch_unwind(AssertUnwindSafe(move || drop(panic))) {
-        std::mem::forget(second);
     }
 }
 
 /// Drops somebody's subscriber; its panic is caught. Called under no lock.
 pub(crate) fn drop_guarded(target: &mut Option<Target>, driver: &Driver) {
     let target = target.take();
-    if let Err(panic) = catch_unwind(AssertUnwindSafe(move || drop(target))) {
-        report_panic(Some(driver), "drop", panic);
+    if let Err(panicked) = catch(move || drop(target)) {
+        report_panic(Some(driver), "drop", panicked);
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
         let target = self.target.take();
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(move || drop(target))) {
-            report_panic(self.driver.upgrade().as_deref(), "drop", panic);
+        if let Err(panicked) = catch(move || drop(target)) {
+            report_panic(self.driver.upgrade().as_deref(), "drop", panicked);
         }
     }
 }

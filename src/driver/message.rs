@@ -127,8 +127,8 @@ impl From<()> for Delivered {
 
 /// Something that messages are given to: a channel's sending end, a closure, a type of yours.
 ///
-/// `deliver` is called on the thread that brought the message, for one member after the other, so it must not
-/// block: hand the message over and return. One that takes over 10 ms is counted and logged. A panic in it is
+/// `deliver` is called on the thread that brought the message or by a task of the scope, for one member after the other, so
+/// it must not block: hand the message over and return. One that takes over 10 ms is counted and logged. A panic in it is
 /// caught (with `panic = "unwind"`), counted, and ends that member only. It may call the library: no lock is
 /// held, leaving and dropping guards take effect at once, and a broadcast is queued (bounded, else `Busy`) and
 /// run when the outermost delivery of this thread is over. It must not wait for one there.
@@ -180,6 +180,7 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
 /// A full channel drops the message; one whose receiver is gone ends the member.
 impl Subscriber for tokio::sync::mpsc::Sender<Message> {
+    #[inline]
     fn deliver(&self, message: &Message) -> Delivered {
         use tokio::sync::mpsc::error::TrySendError;
         match self.try_send(message.clone()) {

@@ -7,14 +7,19 @@
 //! ```
 //!
 //! Whoever brings an input (a transport's thread, a caller, the timer) also carries out what follows from it
-//! ([`Driver::pump`]), so an input has taken effect when the call returns. Only what has to wait for room goes
-//! to a task. No lock is held across an await or while a user's code runs.
+//! ([`Driver::pump`]), so an input has taken effect when the call returns. Only what has to wait for room goes to a task, and
+//! what takes long: the data of a peer's groups, and broadcasts to many members. No lock is held across an await or while a
+//! user's code runs, except that the relay's is while a transport takes a frame: its `try_send` must not call the scope.
 
+mod arrived;
 #[cfg(feature = "cache")]
 pub(crate) mod cache;
+mod callers;
 pub(crate) mod calls;
+mod carrier;
 pub(crate) mod casts;
 pub(crate) mod counting;
+mod crowd;
 pub(crate) mod events;
 pub(crate) mod mailbox;
 pub(crate) mod member;
@@ -31,7 +36,6 @@ use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -41,6 +45,7 @@ use crate::error::StartError;
 use crate::node::{
     Effect, JoinRefused, LocalMembers, Node, NodeEvent, Published, Settings, Status, Ticket, Time,
 };
+use crate::sync::Mutex;
 use crate::transport::{Inbound, Terms, Transport, TransportError, wire};
 use crate::types::{Group, Peer};
 use crate::view::{View, ViewHash};
@@ -48,6 +53,7 @@ use crate::view::{View, ViewHash};
 #[cfg(feature = "cache")]
 use cache::Late;
 use calls::Calls;
+use carrier::Carrier;
 use casts::Casts;
 use events::{Event, EventHub};
 use member::{Member, Target};
@@ -126,9 +132,11 @@ pub(crate) struct Driver {
     pub(crate) joins: Waiting<Ticket, Result<(), JoinRefused>>,
     pub(crate) casts: Casts,
     pub(crate) calls: Calls,
+    callers: callers::Callers,
+    crowd: crowd::Crowd,
     #[cfg(feature = "cache")]
     pub(crate) caches: cache::Caches,
-    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) carrier: Carrier,
     runtime: tokio::runtime::Handle,
     start: Instant,
     links: Mutex<HashMap<Peer, Link>>,
@@ -155,7 +163,8 @@ impl Driver {
         let runtime = tokio::runtime::Handle::try_current().map_err(|error| {
             StartError::Transport(TransportError::Failed { reason: format!("no tokio runtime: {error}") })
         })?;
-        let chunk_bytes = check_frames(&config, transport.max_frame())?;
+        let max_frame = transport.max_frame();
+        let chunk_bytes = check_frames(&config, max_frame)?;
         let port = Arc::new(Port::new());
         let terms = Terms { scope: scope.clone(), vnodes: config.vnodes, protocol: u16::from(wire::MAJOR) };
         let receiver: Arc<dyn crate::transport::Receiver> = port.clone();
@@ -187,9 +196,11 @@ impl Driver {
             joins: Waiting::new(),
             casts: Casts::new(),
             calls: Calls::new(),
+            callers: callers::Callers::default(),
+            crowd: crowd::Crowd::default(),
             #[cfg(feature = "cache")]
             caches: cache::Caches::default(),
-            transport,
+            carrier: Carrier::new(transport, max_frame),
             runtime,
             start,
             links: Mutex::default(),
@@ -234,6 +245,8 @@ impl Driver {
     fn close(&self) {
         self.joins.close();
         self.casts.close();
+        self.callers.close();
+        self.crowd.close();
         self.calls.close();
         let members = self.registry.close();
         let now = self.now();
@@ -334,6 +347,9 @@ impl Driver {
     }
 }
 
+/// How many members are looked at before each of them gets its message.
+const AHEAD: usize = 16;
+
 // Members.
 impl Driver {
     /// Gives a message to the members of its group on this node; how many have been addressed.
@@ -363,12 +379,15 @@ impl Driver {
         let mut closed: Vec<Member> = Vec::new();
         let (mut accepted, mut dropped, mut addressed) = (0, 0, 0);
         nesting::inside(|| {
-            for member in members.iter().filter(|member| Some(member.number) != except) {
-                addressed += 1;
-                match member.handle.give(message, last) {
-                    message::Delivered::Accepted => accepted += 1,
-                    message::Delivered::Dropped => dropped += 1,
-                    message::Delivered::Closed => closed.push(member.handle.clone()),
+            for some in members.slices().flat_map(|members| members.chunks(AHEAD)) {
+                some.iter().for_each(|member| member.handle.look_ahead());
+                for member in some.iter().filter(|member| Some(member.number) != except) {
+                    addressed += 1;
+                    match member.handle.give(message, last) {
+                        message::Delivered::Accepted => accepted += 1,
+                        message::Delivered::Dropped => dropped += 1,
+                        message::Delivered::Closed => closed.push(member.handle.clone()),
+                    }
                 }
             }
         });
@@ -378,6 +397,11 @@ impl Driver {
             self.end_member(&member);
         }
         addressed
+    }
+
+    /// Frames and calls that wait for their turn with the members here.
+    pub(crate) fn backlog(&self) -> usize {
+        self.crowd.len() + self.callers.len()
     }
 
     /// Removes a member that takes no more.

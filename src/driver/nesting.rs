@@ -4,8 +4,8 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
-/// A queued broadcast; it is told whether it may run at once.
-type Later = Box<dyn FnOnce(bool)>;
+/// A queued broadcast; it is told whether it may run at once, and says how many deliveries it takes.
+type Later = Box<dyn FnOnce(bool) -> usize>;
 
 thread_local! {
     static INSIDE: Cell<bool> = const { Cell::new(false) };
@@ -43,24 +43,26 @@ pub(crate) fn is_inside() -> bool {
 }
 
 /// Keeps `later` for the outermost call, which says whether it may run at once (or must be passed on).
-pub(crate) fn queue(later: impl FnOnce(bool) + 'static) {
+pub(crate) fn queue(later: impl FnOnce(bool) -> usize + 'static) {
     let later = Box::new(later);
     let _ = QUEUE.try_with(|queue| queue.borrow_mut().push_back(later));
 }
 
-/// Runs what deliveries have queued, unless this call is itself inside one.
-pub(crate) fn run_queued() {
+/// Runs what deliveries have queued, unless this call is itself inside one; how many deliveries that takes, one at least
+/// for each broadcast.
+pub(crate) fn run_queued() -> usize {
     if is_inside() || RUNNING.try_with(Cell::get).unwrap_or(true) {
-        return;
+        return 0;
     }
-    let mut count = 0;
+    let (mut count, mut given) = (0, 0);
     let mut restore = None;
     // the borrow ends before the broadcast runs: what runs may queue more
     while let Some(later) = QUEUE.try_with(|queue| queue.borrow_mut().pop_front()).ok().flatten() {
         restore.get_or_insert_with(|| Restore::set(&RUNNING));
-        later(count < RUN_AT_ONCE);
+        given += later(count < RUN_AT_ONCE).max(1);
         count += 1;
     }
+    given
 }
 
 #[cfg(test)]
@@ -76,7 +78,14 @@ mod tests {
             inside(|| {
                 if left > 0 {
                     let (d, m, p) = (depth.clone(), deepest.clone(), passed_on.clone());
-                    queue(move |now| if now { step(left - 1, d, m, p) } else { p.set(p.get() + 1) });
+                    queue(move |now| {
+                        if now {
+                            step(left - 1, d, m, p)
+                        } else {
+                            p.set(p.get() + 1)
+                        }
+                        0
+                    });
                 }
                 run_queued(); // inside: nothing runs
             });

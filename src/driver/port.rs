@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
-use parking_lot::Mutex;
-
 use super::Driver;
+use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, Receiver};
 use crate::types::Peer;
 

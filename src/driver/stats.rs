@@ -60,7 +60,7 @@ counters! {
     dropped,
     /// Members that were removed because they took no more.
     closed_members,
-    /// Panics of subscribers.
+    /// Panics of subscribers and of the transport.
     panics,
     /// Deliveries that took over 10 ms.
     slow_deliveries,

@@ -1,18 +1,24 @@
-//! The tasks of a scope: two senders a peer and one that gathers for its caches, the timer, background work, broadcasts that were put off, and the
-//! keeper that ends them all.
+//! The tasks of a scope: two senders a peer, one for the data of its groups and one that gathers for its caches, the timer,
+//! background work, broadcasts that were put off or are for many members, and the keeper that ends them all.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::arrived::{Arrived, take_in};
+use super::callers::LARGE;
+use super::crowd::PIECE;
+use super::member::report_panic;
 use super::port::Port;
 use super::{Driver, Phase};
+use crate::panics::catch_future;
+use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError, wire};
 use crate::turn::Turn;
 use crate::types::Peer;
@@ -20,8 +26,12 @@ use crate::types::Peer;
 /// How long a sender waits before it tries again at a peer that is up here and unknown to the transport.
 const LINK_RETRY: Duration = Duration::from_millis(10);
 
+/// How long a task that has panicked rests, lest one that always does keeps a thread busy.
+const BEGIN_ANEW: Duration = Duration::from_millis(10);
+
 /// The tasks that send to one peer.
 pub(super) struct Link {
+    pub(super) arrived: Arc<Arrived>,
     lanes: [Arc<LaneState>; 2],
     tasks: Vec<AbortHandle>,
 }
@@ -51,6 +61,7 @@ impl Link {
     }
 
     fn end(&self) {
+        self.arrived.end();
         self.lanes.iter().for_each(|lane| *lane.over.lock() = true);
         self.tasks.iter().for_each(AbortHandle::abort);
         #[cfg(feature = "cache")]
@@ -60,10 +71,12 @@ impl Link {
 
 impl Driver {
     pub(super) fn spawn_tasks(self: &Arc<Self>, port: Arc<Port>) {
-        self.spawn(timer(self.clone()));
-        self.spawn(work(self.clone()));
-        self.spawn(put_off(self.clone()));
-        self.spawn(held(self.clone()));
+        self.spawn_lasting("timer", timer);
+        self.spawn_lasting("work", work);
+        self.spawn_lasting("put_off", put_off);
+        self.spawn_lasting("held", held);
+        self.spawn_lasting("crowd", super::crowd::give);
+        self.spawn_lasting("callers", super::callers::begin);
         self.runtime.spawn(keep(End(self.clone()), port));
     }
 
@@ -75,6 +88,25 @@ impl Driver {
         tasks.retain(|task| !task.is_finished());
         tasks.push(task);
         abort
+    }
+
+    /// One that the scope cannot do without: it begins anew if anything that it calls has panicked, as a waker of somebody
+    /// who waits may.
+    pub(crate) fn spawn_lasting<F>(
+        self: &Arc<Self>,
+        name: &'static str,
+        task: impl Fn(Arc<Self>) -> F + Send + Sync + 'static,
+    ) -> AbortHandle
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let driver = self.clone();
+        self.spawn(async move {
+            while let Err(panicked) = catch_future(|| Box::pin(task(driver.clone()))).await {
+                report_panic(Some(&driver), name, panicked);
+                tokio::time::sleep(BEGIN_ANEW).await;
+            }
+        })
     }
 
     /// A small task that passes on one answer.
@@ -96,16 +128,29 @@ impl Driver {
         };
         let lanes = [Arc::new(control), Arc::new(bulk)];
         let [control, bulk] = lanes.clone();
+        let arrived = Arc::<Arrived>::default();
         let tasks = vec![
+            self.spawn_lasting("arrived", {
+                let (peer, arrived) = (peer.clone(), arrived.clone());
+                move |driver| take_in(driver, peer.clone(), arrived.clone())
+            }),
             #[cfg(feature = "cache")]
-            self.spawn(gather(self.clone(), peer.clone(), control.caches.clone())),
-            self.spawn(sender(self.clone(), peer.clone(), Lane::Control, control)),
-            self.spawn(sender(self.clone(), peer.clone(), Lane::Bulk, bulk)),
+            self.spawn_lasting("gather", {
+                let (peer, caches) = (peer.clone(), control.caches.clone());
+                move |driver| gather(driver, peer.clone(), caches.clone())
+            }),
+            self.spawn_sender(peer, Lane::Control, control),
+            self.spawn_sender(peer, Lane::Bulk, bulk),
         ];
-        let earlier = self.links.lock().insert(peer.clone(), Link { lanes, tasks });
+        let earlier = self.links.lock().insert(peer.clone(), Link { arrived, lanes, tasks });
         if let Some(earlier) = earlier {
             earlier.end();
         }
+    }
+
+    fn spawn_sender(self: &Arc<Self>, peer: &Peer, lane: Lane, state: Arc<LaneState>) -> AbortHandle {
+        let peer = peer.clone();
+        self.spawn_lasting("sender", move |driver| sender(driver, peer.clone(), lane, state.clone()))
     }
 
     pub(super) fn close_link(&self, peer: &Peer) {
@@ -166,7 +211,7 @@ async fn gather(driver: Arc<Driver>, peer: Peer, caches: Arc<super::cache::Outbo
 /// it is still up.
 async fn deliver_frame(driver: &Driver, peer: &Peer, mut frame: Frame, state: &LaneState) -> bool {
     loop {
-        let mut sending = driver.transport.send(peer, frame);
+        let mut sending = pin!(driver.send(peer, frame));
         let sent = poll_fn(|context| {
             let over = state.over.lock();
             if *over { Poll::Ready(None) } else { sending.as_mut().poll(context).map(Some) }
@@ -189,7 +234,7 @@ async fn deliver_frame(driver: &Driver, peer: &Peer, mut frame: Frame, state: &L
 impl Driver {
     pub(super) fn refused_as_too_large(&self, peer: &Peer, frame: &Frame) {
         self.stats.frames_too_large.add(1);
-        let (bytes, limit) = (frame.len(), self.transport.max_frame());
+        let (bytes, limit) = (frame.len(), self.carrier.max_frame());
         tracing::error!(%peer, bytes, limit, "the transport cannot carry a frame of the protocol");
     }
 }
@@ -216,10 +261,17 @@ async fn work(driver: Arc<Driver>) {
 
 /// Makes the broadcasts that came from inside deliveries and could not be made at once.
 async fn put_off(driver: Arc<Driver>) {
+    let mut given = 0;
     loop {
         while let Some(later) = driver.casts.next_later() {
+            given += later.members(&driver).max(LARGE);
             later.make(&driver).await;
-            tokio::task::yield_now().await;
+            driver.casts.made_later();
+            // a piece at a time, as they are brought: with one at a time it would never catch up
+            if given >= PIECE {
+                given = 0;
+                tokio::task::yield_now().await;
+            }
         }
         driver.casts.later_wake.notified().await;
     }
@@ -259,7 +311,7 @@ async fn keep(end: End, port: Arc<Port>) {
     #[cfg(feature = "cache")]
     driver.close_caches();
     driver.send_held();
-    driver.transport.shutdown().await;
+    driver.leave_network().await;
     driver.links.lock().clear();
     let tasks = std::mem::take(&mut *driver.tasks.lock());
     tasks.iter().for_each(|task| task.abort());

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
+
+use crate::sync::Mutex;
 
 /// Callers by what they wait for. Closed once, it refuses and drops all of them.
 pub(crate) struct Waiting<K, V>(Mutex<Option<Map<K, V>>>);

@@ -21,7 +21,8 @@ pub enum Delivery {
     /// dies.
     #[default]
     Acknowledged,
-    /// It is sent once and forgotten: faster, and lost if a link breaks or a queue is full on the way.
+    /// It is sent once and forgotten: faster, and lost if a link breaks or a queue is full on the way. It may overtake
+    /// acknowledged ones to a group that this node broadcasts much to, and they it.
     AtMostOnce,
 }
 
@@ -155,7 +156,11 @@ fn new_cast(
 
 impl Muster {
     /// Sends `payload` to every member of `group` in the cluster, and waits until every node that holds some has
-    /// it (a [`Receipt`] does not wait for suspect nodes; they get it when their link resumes). Waits for room where queues are full.
+    /// it (a [`Receipt`] does not wait for suspect nodes; they get it when their link resumes). Waits for room where queues
+    /// are full, and for its turn where many speak to large groups of this node ([`growth`](crate::guide::growth)).
+    ///
+    /// A payload made with [`Bytes::from_owner`] may end inside the library: what its owner does when it is dropped must not
+    /// call this scope.
     ///
     /// Cancel-safe: dropped before the broadcast has its id, nothing is sent; dropped later, the library
     /// finishes it.
@@ -211,7 +216,9 @@ impl Muster {
     }
 
     /// Sends without ever waiting, and without a receipt; acknowledged delivery goes on in the background. From
-    /// inside a [`Subscriber`](crate::Subscriber) it is queued and made when the delivery is over.
+    /// inside a [`Subscriber`](crate::Subscriber) it is queued and made when the delivery is over; where calls to a large
+    /// group wait for their turn, it is queued behind them. What is queued when the scope stops is not sent: await
+    /// [`Muster::broadcast`] for last words.
     ///
     /// # Errors
     /// [`TryBroadcastError`]; nothing was sent.
@@ -255,6 +262,9 @@ impl Muster {
 
     /// Gives `payload` to the members on this node only, now; how many there are. 0 for a name that is not
     /// allowed and for a payload that is too large. The messages have the number 0.
+    ///
+    /// It keeps the calling thread until all have it. Many tasks that speak to a very large group should use
+    /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between.
     ///
     /// ```
     /// # use muster_router::{Muster};

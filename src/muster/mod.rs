@@ -111,7 +111,7 @@ impl Muster {
         Self(Arc::new(Handle(driver)))
     }
 
-    fn driver(&self) -> &Arc<Driver> {
+    pub(crate) fn driver(&self) -> &Arc<Driver> {
         &self.0.0
     }
 
@@ -669,6 +669,7 @@ impl Muster {
             calls_waiting: driver.calls.len(),
             broadcasts_open,
             broadcasts_served,
+            backlog: driver.backlog(),
             tasks: driver.task_count(),
             violations: driver.node.violations(),
             counters: driver.stats.read(),

@@ -64,6 +64,9 @@ pub struct Summary {
     pub broadcasts_open: usize,
     /// Broadcasts of others that it relays as their router.
     pub broadcasts_served: usize,
+    /// Frames of peers and calls on this node that wait for their turn with its members. It grows while more is said to them
+    /// than the node can deliver.
+    pub backlog: usize,
     /// Tasks that run for it.
     pub tasks: usize,
     /// Frames of peers that broke the protocol.
@@ -116,12 +119,13 @@ impl fmt::Display for Dump {
         writeln!(f, "  {:?}", s.holds)?;
         writeln!(
             f,
-            "  memberships {} joins waiting {} calls waiting {} broadcasts open {} served {} tasks {} violations {}",
+            "  memberships {} joins waiting {} calls waiting {} broadcasts open {} served {} backlog {} tasks {} violations {}",
             s.memberships,
             s.joins_waiting,
             s.calls_waiting,
             s.broadcasts_open,
             s.broadcasts_served,
+            s.backlog,
             s.tasks,
             s.violations
         )?;

@@ -1,5 +1,7 @@
 //! Who agrees with our view, and who is owed data: one record a connected peer, freed with its connection.
 
+use std::collections::VecDeque;
+
 use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
@@ -44,7 +46,9 @@ impl Agreement {
 pub(crate) struct Transfer {
     pub(crate) round: u64,
     pub(crate) kind: DataKind,
-    pub(crate) groups: Vec<Group>,
+    /// Those that the router has not acknowledged. The others are freed as it does so: half a million at once would take
+    /// many milliseconds, for which everybody else would wait.
+    pub(crate) groups: VecDeque<Group>,
     /// The gather has ended: no group will be added.
     pub(crate) complete: bool,
     /// Where each chunk that was sent ends.
@@ -76,7 +80,7 @@ impl Transfer {
         Self {
             round,
             kind,
-            groups: Vec::new(),
+            groups: VecDeque::new(),
             complete: false,
             ends: Vec::new(),
             sent: 0,
@@ -91,8 +95,13 @@ impl Transfer {
         chunks.checked_sub(1).and_then(|last| self.ends.get(last)).copied().unwrap_or(0)
     }
 
+    /// How many groups there are in all, those that are acknowledged included.
+    pub(crate) fn len(&self) -> usize {
+        self.end_of(self.acknowledged) + self.groups.len()
+    }
+
     pub(crate) fn can_send(&self, limit: usize) -> bool {
-        let waiting = self.groups.len() - self.end_of(self.sent);
+        let waiting = self.len() - self.end_of(self.sent);
         !self.is_finished() && self.sent < self.acknowledged + WINDOW && (self.complete || waiting >= limit)
     }
 
@@ -106,13 +115,15 @@ impl Transfer {
         if !self.can_send(limit) {
             return None;
         }
+        let freed = self.end_of(self.acknowledged);
         let start = self.end_of(self.sent);
+        let waiting = self.groups.iter().skip(start - freed);
         let end = match self.ends.get(self.sent) {
             Some(end) => *end, // sent before, and asked for again
             None => {
-                let end = chunk_end(&self.groups, start, limit, bytes);
+                let end = start + chunk_length(waiting.clone(), limit, bytes);
                 self.ends.push(end);
-                if self.complete && end == self.groups.len() {
+                if self.complete && end == self.len() {
                     self.last = Some(self.sent);
                 }
                 end
@@ -122,13 +133,15 @@ impl Transfer {
         let index = u32::try_from(self.sent).unwrap_or(u32::MAX);
         self.sent += 1;
         self.progress = now;
-        let groups = self.groups.get(start..end).unwrap_or_default().to_vec();
+        let groups = waiting.take(end - start).cloned().collect();
         Some(Chunk { index, groups, last })
     }
 
     pub(crate) fn acknowledge(&mut self, chunks: u32, now: Time) {
         let chunks = chunks as usize;
         if chunks > self.acknowledged && chunks <= self.ends.len() {
+            let freed = self.end_of(chunks) - self.end_of(self.acknowledged);
+            self.groups.drain(..freed.min(self.groups.len()));
             self.acknowledged = chunks;
             self.sent = self.sent.max(chunks);
             self.progress = now;
@@ -148,17 +161,16 @@ impl Transfer {
     }
 }
 
-fn chunk_end(groups: &[Group], start: usize, limit: usize, bytes: usize) -> usize {
-    let mut size = 0;
-    let mut end = start;
-    for group in groups.iter().skip(start).take(limit) {
+fn chunk_length<'a>(groups: impl Iterator<Item = &'a Group>, limit: usize, bytes: usize) -> usize {
+    let (mut size, mut length) = (0, 0);
+    for group in groups.take(limit) {
         size += group.as_bytes().len() + 3;
-        if end > start && size > bytes {
+        if length > 0 && size > bytes {
             break;
         }
-        end += 1;
+        length += 1;
     }
-    end
+    length
 }
 
 /// A source's data that is arriving.
@@ -237,7 +249,7 @@ impl PeerRecord {
 mod tests {
     use super::*;
 
-    fn groups(count: usize) -> Vec<Group> {
+    fn groups(count: usize) -> VecDeque<Group> {
         (0..count).map(|i| Group::from(format!("g{i}"))).collect()
     }
 
@@ -297,6 +309,11 @@ mod tests {
         assert!(!transfer.retry(Time::from_secs(4), Time::from_secs(5)));
         assert!(transfer.retry(Time::from_secs(5), Time::from_secs(5)));
         assert_eq!(send(&mut transfer), first[2..]);
+        assert_eq!(
+            (transfer.groups.len(), transfer.len()),
+            (30 - 2 * 7, 30),
+            "what is acknowledged is freed"
+        );
     }
 
     // caught by: the last chunk worked out anew at each sending (the receiver, which has the first copy, would wait

@@ -81,6 +81,15 @@ pub(crate) struct GatherPlan {
     pub(crate) full: Vec<bool>,
 }
 
+/// What a step of a gather has found in a shard.
+#[derive(Default)]
+pub(crate) struct Gathered {
+    /// Each with its new router, by the order of the new ring's nodes.
+    pub(crate) groups: Vec<(usize, Group)>,
+    /// Whether all of the shard has been seen.
+    pub(crate) done: bool,
+}
+
 /// A retraction on its way.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Batch {
@@ -218,11 +227,6 @@ impl<M: Clone> ClaimShard<M> {
     /// Every group with the name of its state and its number of members.
     pub(crate) fn list(&self) -> Vec<(Group, &'static str, usize)> {
         self.entries.iter().map(|(group, e)| (group.clone(), e.state.name(), e.members.len())).collect()
-    }
-
-    /// Whether the gather has seen every group.
-    pub(crate) fn gathered_all(&self) -> bool {
-        self.plan.is_none() || self.cursor == 0
     }
 
     /// Visits up to `limit` groups below place `from` that a router should have a row for; the place to go on.
@@ -429,16 +433,20 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// Gathers up to `limit` groups; what goes to whom comes back.
+    /// Gathers up to `limit` groups for this plan, unless a newer one has taken its place.
     pub(crate) fn gather(
         &mut self,
+        plan: &Arc<GatherPlan>,
         limit: usize,
         ctx: &Context<'_>,
         asked: &mut Asked,
-    ) -> Vec<(usize, Group)> {
+    ) -> Gathered {
+        if !self.plan.as_ref().is_some_and(|current| Arc::ptr_eq(current, plan)) {
+            return Gathered::default();
+        }
         // from the end down: a removal swaps a group that was seen already into the hole
         for _ in 0..limit {
-            if self.plan.is_none() || self.cursor == 0 {
+            if self.cursor == 0 {
                 break;
             }
             self.cursor -= 1;
@@ -447,11 +455,11 @@ impl<M: Clone> ClaimShard<M> {
                 self.gather_first(&group, ctx, asked);
             }
         }
-        std::mem::take(&mut self.gathered)
-    }
-
-    pub(crate) fn end_gather(&mut self) {
-        self.plan = None;
+        let done = self.cursor == 0;
+        if done {
+            self.plan = None;
+        }
+        Gathered { groups: std::mem::take(&mut self.gathered), done }
     }
 
     /// Fails claims whose time is over, ends cooldowns, gives up on retractions without an answer.

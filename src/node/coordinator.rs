@@ -24,7 +24,7 @@ use crate::types::{Incarnation, NodeId, Peer};
 use crate::view::{Standing, View, ViewHash};
 
 use super::agreement::{Agreement, PeerRecord, Transfer};
-use super::claims::GatherPlan;
+use super::claims::{GatherPlan, Gathered};
 use super::digest::Digest;
 use super::effect::{Effects, NodeEvent, Outgoing};
 use super::message::{DataKind, Message};
@@ -504,13 +504,38 @@ impl Coordinator {
             .is_some_and(|transfer| transfer.kind == DataKind::Snapshot)
     }
 
+    /// Takes what was found for the routers of this plan; `None` if no shard is left.
+    pub(super) fn handle_gathered(
+        &mut self,
+        plan: &Arc<GatherPlan>,
+        found: Option<Gathered>,
+        step: &mut Step<'_>,
+    ) {
+        // a commit has come between: everything is gathered again, for another plan
+        let Some(gather) = self.gather.as_mut().filter(|gather| Arc::ptr_eq(&gather.plan, plan)) else {
+            return;
+        };
+        let Some(Gathered { groups, done }) = found else { return self.end_gather(step) };
+        gather.shard += usize::from(done);
+        let nodes = plan.new.ring.nodes();
+        for (place, group) in groups {
+            let record = nodes.get(place).and_then(|node| self.peers.get_mut(node));
+            if let Some((transfer, peer)) = record.and_then(|r| Some((r.transfer.as_mut()?, &r.peer))) {
+                transfer.groups.push_back(group);
+                if transfer.can_send(self.chunk_groups) {
+                    step.effects.transmit(peer);
+                }
+            }
+        }
+    }
+
     /// All groups are gathered: whoever gets nothing is owed nothing.
-    pub(super) fn end_gather(&mut self, step: &mut Step<'_>) {
+    fn end_gather(&mut self, step: &mut Step<'_>) {
         self.gather = None;
         for record in self.peers.values_mut() {
             let Some(transfer) = &mut record.transfer else { continue };
             transfer.complete = true;
-            if transfer.groups.is_empty() && !transfer.was_owed {
+            if transfer.len() == 0 && !transfer.was_owed {
                 record.transfer = None;
             }
         }

@@ -195,13 +195,18 @@ impl<M: Clone> LocalMembers<M> {
 
     /// The members in the order of their numbers.
     pub fn iter(&self) -> impl Iterator<Item = &MemberRef<M>> {
+        self.slices().flatten()
+    }
+
+    /// The same as they lie in memory.
+    pub(crate) fn slices(&self) -> impl Iterator<Item = &[MemberRef<M>]> {
         let (few, many): (&[MemberRef<M>], &[Chunk<M>]) = match &self.0 {
             Members::None => (&[], &[]),
             Members::One(one) => (std::slice::from_ref(one), &[]),
             Members::Few(chunk) => (chunk, &[]),
             Members::Many(chunks) => (&[], chunks),
         };
-        few.iter().chain(many.iter().flat_map(|chunk| chunk.iter()))
+        std::iter::once(few).chain(many.iter().map(|chunk| chunk.as_slice()))
     }
 }
 

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::types::{BroadcastId, Group, MemberId, Peer};
 use crate::view::{View, ViewHash};
@@ -155,6 +156,16 @@ pub struct Routed {
     pub outcome: RoutedOutcome,
 }
 
+impl Routed {
+    /// How many peers it names.
+    pub fn named(&self) -> usize {
+        let (RoutedOutcome::Targeted { failed: peers, .. }
+        | RoutedOutcome::Flooded { covered: peers }
+        | RoutedOutcome::Holders { holders: peers, .. }) = &self.outcome;
+        peers.len()
+    }
+}
+
 /// What a router did with a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RoutedOutcome {
@@ -172,6 +183,13 @@ pub enum RoutedOutcome {
         /// The peers that have it (the router included); the origin sends to the rest of its own.
         covered: Vec<Peer>,
     },
+    /// The origin has sent it to others than hold the group ([`DataMessage::Route`], `sent_to`); it sends to the rest itself.
+    Holders {
+        /// How many nodes hold it, the origin and the router included.
+        nodes: u32,
+        /// Those besides the origin and the router.
+        holders: Vec<Peer>,
+    },
 }
 
 /// A frame of the data lane; the payload is the frame's body. Sent with `C = &Cast`: what is sent is kept, too.
@@ -183,6 +201,8 @@ pub enum DataMessage<C = Cast> {
         cast: C,
         /// The caller's view, or `UNSETTLED`.
         hash: ViewHash,
+        /// The caller has sent it to these already, which it takes for all other holders: the router only says if they are.
+        sent_to: Option<PeersMark>,
     },
     /// To a source: give this to your members.
     Deliver {
@@ -197,9 +217,23 @@ impl DataMessage<&Cast> {
     /// One that may be kept.
     pub fn cloned(self) -> DataMessage {
         match self {
-            DataMessage::Route { cast, hash } => DataMessage::Route { cast: cast.clone(), hash },
+            DataMessage::Route { cast, hash, sent_to } => {
+                DataMessage::Route { cast: cast.clone(), hash, sent_to }
+            }
             DataMessage::Deliver { cast, targeted } => DataMessage::Deliver { cast: cast.clone(), targeted },
         }
+    }
+}
+
+/// Stands for a set of peers, in any order: the sum of xxh3 (64 bits) of each one's name, seeded with its incarnation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct PeersMark(pub u64);
+
+impl<'a> FromIterator<&'a Peer> for PeersMark {
+    /// Each peer once.
+    fn from_iter<I: IntoIterator<Item = &'a Peer>>(peers: I) -> Self {
+        let mark = |peer: &Peer| xxh3_64_with_seed(peer.node.as_bytes(), peer.incarnation.get());
+        Self(peers.into_iter().map(mark).fold(0, u64::wrapping_add))
     }
 }
 

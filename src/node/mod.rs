@@ -6,8 +6,9 @@
 //! of their own, so that a server calls it from many threads, while a simulator clones, compares and hashes
 //! whole nodes.
 //!
-//! Locks are taken in this order: chores, coordinator, relay, a claim shard, an occupancy shard, outboxes,
-//! effects. None is held while another of the same kind is taken, and none across a call into user code.
+//! Locks are taken in this order: gathering, chores, coordinator, effects, relay, a claim shard, an occupancy shard,
+//! outboxes. None is held while another of the same kind is taken. The relay's is held while frames are given to the
+//! transport, whose `try_send` must not call back; no other is while a user's code runs.
 
 mod agreement;
 mod chores;
@@ -124,6 +125,8 @@ pub struct Node<M> {
     published: Cell<Published>,
     chores: Lock<Chores>,
     coordinator: Lock<Coordinator>,
+    /// Held for a step of a gather.
+    gathering: Lock<()>,
     claims: Box<[Lock<ClaimShard<M>>]>,
     occupancy: Box<[Lock<OccupancyShard>]>,
     relay: Lock<Relay>,
@@ -166,6 +169,7 @@ impl<M: Clone> Node<M> {
             occupancy: (0..count).map(|_| Lock::new(OccupancyShard::new(hasher, settings.rules))).collect(),
             outboxes: Lock::new(BTreeMap::new()),
             effects: Lock::new(Effects::default()),
+            gathering: Lock::new(()),
             settings: Arc::new(settings),
         }
     }
@@ -620,6 +624,27 @@ impl<M: Clone> Node<M> {
         now: Time,
     ) -> Option<LocalDelivery> {
         self.relay.with(|relay| relay.handle_data(from, message, body, self, wire, now))
+    }
+
+    /// Its first half, for a frame that has to wait for its turn with the members: see [`Relay::receive`].
+    pub(crate) fn receive_data_frame(
+        &self,
+        from: &Peer,
+        message: DataMessage,
+        body: bytes::Bytes,
+        wire: &mut impl Wire,
+    ) -> Option<LocalDelivery> {
+        self.relay.with(|relay| relay.receive(from, message, body, self, wire))
+    }
+
+    /// Its second half: see [`Relay::dedupe`].
+    pub(crate) fn dedupe(&self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
+        self.relay.with(|relay| relay.dedupe(received, now))
+    }
+
+    /// See [`Relay::receive_unreadable`].
+    pub(crate) fn receive_unreadable(&self, from: &Peer) -> Option<u64> {
+        self.relay.with(|relay| relay.receive_unreadable(from))
     }
 
     /// A frame of the data lane that cannot be read, of a newer kind perhaps: it counts as handled.

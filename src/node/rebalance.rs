@@ -1,6 +1,8 @@
 //! What a commit sends to whom, and what arrives: gathering, transfers, sweeping and repairs, in bounded
 //! steps.
 
+use std::sync::Arc;
+
 use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
@@ -184,36 +186,21 @@ impl<M: Clone> Node<M> {
     }
 
     /// Gathers some groups of one shard. Says whether a gather was under way.
+    ///
+    /// Only that shard is locked while its groups are visited. Whoever sends or hears anything needs the coordinator, and
+    /// would wait not for this step alone, but for as long as its thread has no processor.
     fn gather_step(&self, now: Time) -> bool {
         let mut asked = Asked::default();
-        let published = self.published.load();
-        let gathering = self.step(now, |coordinator, step| {
-            let Some(mut gather) = coordinator.gather.take() else { return false };
-            let limit = self.settings.work_step;
-            let Some(shard) = self.claims.get(gather.shard) else {
-                coordinator.end_gather(step);
-                return true;
-            };
-            let (gathered, done) = shard.with(|shard| {
-                let gathered = shard.gather(limit, &self.context(&published, now), &mut asked);
-                let done = shard.gathered_all();
-                if done {
-                    shard.end_gather();
-                }
-                (gathered, done)
+        // one step at a time, or a gather could end before the groups of another step are handed over
+        let gathering = self.gathering.with(|()| {
+            let under_way = self.coordinator.with(|c| c.gather.as_ref().map(|g| (g.plan.clone(), g.shard)));
+            let Some((plan, place)) = under_way else { return false };
+            let published = self.published.load();
+            let context = self.context(&published, now);
+            let found = self.claims.get(place).map(|shard| {
+                shard.with_fairly(|shard| shard.gather(&plan, self.settings.work_step, &context, &mut asked))
             });
-            let nodes = gather.plan.new.ring.nodes();
-            for (place, group) in gathered {
-                let record = nodes.get(place).and_then(|node| coordinator.peers.get_mut(node));
-                if let Some((transfer, peer)) = record.and_then(|r| Some((r.transfer.as_mut()?, &r.peer))) {
-                    transfer.groups.push(group);
-                    if transfer.can_send(self.settings.chunk_groups) {
-                        step.effects.transmit(peer);
-                    }
-                }
-            }
-            gather.shard += usize::from(done);
-            coordinator.gather = Some(gather);
+            self.step(now, |coordinator, step| coordinator.handle_gathered(&plan, found, step));
             true
         });
         self.carry_out(asked);
@@ -223,9 +210,8 @@ impl<M: Clone> Node<M> {
     /// Judges some groups of the table; says whether there is more.
     fn sweep_step(&self, walk: &mut Walk, now: Time) -> bool {
         let Some(shard) = self.occupancy.get(walk.shard) else { return false };
-        let published = self.published.load();
-        let sources = self.sources();
-        let at = shard.with(|shard| {
+        let (published, sources) = self.sources();
+        let at = shard.with_fairly(|shard| {
             shard.sweep(walk.at, self.settings.work_step, now, |group, row| {
                 self.judge(group, row, &published, &sources, now)
             })
@@ -234,8 +220,10 @@ impl<M: Clone> Node<M> {
         walk.shard < self.occupancy.len()
     }
 
-    fn sources(&self) -> Vec<Source> {
-        let mut sources: Vec<Source> = self.coordinator.with(|coordinator| {
+    /// What the peers have agreed to, and the view in which that was so: a commit between the two would have rows judged by
+    /// the ring of one view and the agreements of another.
+    fn sources(&self) -> (Arc<Published>, Vec<Source>) {
+        let (published, mut sources) = self.coordinator.with(|coordinator| {
             let hash = coordinator.hash();
             let careless = self.settings.rules.breaks(Mutation::NoWatermark);
             let source = |record: &super::agreement::PeerRecord| {
@@ -251,10 +239,11 @@ impl<M: Clone> Node<M> {
                     steady: agreed.is_some() && record.incoming.is_none() && record.repairing.is_none(),
                 }
             };
-            coordinator.peers.values().map(source).collect()
+            let sources: Vec<Source> = coordinator.peers.values().map(source).collect();
+            (self.published.load(), sources)
         });
         sources.sort_unstable_by_key(|source| source.slot);
-        sources
+        (published, sources)
     }
 
     fn judge(
@@ -266,7 +255,11 @@ impl<M: Clone> Node<M> {
         now: Time,
     ) -> Verdict {
         let source = sources.binary_search_by_key(&row.slot, |source| source.slot).ok();
-        let Some(source) = source.and_then(|place| sources.get(place)) else { return Verdict::Drop };
+        let Some(source) = source.and_then(|place| sources.get(place)) else {
+            // gone, unless it has come since
+            let is_up = self.published.read(|now| now.by_slot(row.slot).is_some());
+            return if is_up { Verdict::Keep } else { Verdict::Drop };
+        };
         if !row.present() {
             let old = row.written().saturating_add(self.settings.tombstone_ttl) <= now;
             let careless = self.settings.rules.breaks(Mutation::TombstoneDroppedEarly);
@@ -286,7 +279,7 @@ impl<M: Clone> Node<M> {
         if let Some(shard) = self.claims.get(repair.walk.shard) {
             let published = self.published.load();
             let mut groups = std::mem::take(&mut repair.groups);
-            let at = shard.with(|shard| {
+            let at = shard.with_fairly(|shard| {
                 shard.visit_claimed(repair.walk.at, 4 * self.settings.work_step, |group| {
                     if repair.wants(group) && *published.router(group.as_bytes()) == repair.to {
                         groups.push(group.clone());
@@ -304,7 +297,7 @@ impl<M: Clone> Node<M> {
             };
             let kind = DataKind::Repair(std::mem::take(&mut repair.buckets));
             let mut transfer = Transfer::new(repair.version, kind, false, now);
-            transfer.groups = std::mem::take(&mut repair.groups);
+            transfer.groups = std::mem::take(&mut repair.groups).into();
             transfer.complete = true;
             record.repair = Some(Box::new(transfer));
             step.effects.transmit(&repair.to);
@@ -318,7 +311,7 @@ impl<M: Clone> Node<M> {
         if let Some(shard) = self.claims.get(scan.held_walk.shard) {
             let published = self.published.load();
             let held = &mut scan.held;
-            let at = shard.with(|shard| {
+            let at = shard.with_fairly(|shard| {
                 shard.visit_claimed(scan.held_walk.at, limit, |group| {
                     let router = published.router(group.as_bytes());
                     if *router != self.me {
@@ -332,7 +325,7 @@ impl<M: Clone> Node<M> {
         if let Some(shard) = self.occupancy.get(scan.seen_walk.shard) {
             let published = self.published.load();
             let seen = &mut scan.seen;
-            let at = shard.with(|shard| {
+            let at = shard.with_fairly(|shard| {
                 shard.visit(scan.seen_walk.at, limit, |group, row| {
                     // rows of groups that are routed elsewhere are the sweep's
                     if row.present() && *published.router(group.as_bytes()) == self.me {

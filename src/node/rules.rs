@@ -79,6 +79,10 @@ pub enum Mutation {
     TombstoneDroppedEarly,
     /// A claim beats a tombstone of its own version.
     ClaimWinsEqual,
+    /// A router does not compare whom the origin has sent to with who holds the group.
+    HotNotChecked,
+    /// A caller that begins to send to a holder itself does not send it what may still be on its way there.
+    HotOvertakes,
     /// A router does not look again, after its read, whether the view is still the same. Only threads can show
     /// it: the checker of their orders does.
     NoSecondLook,
@@ -123,6 +127,8 @@ impl Mutation {
         Mutation::StaleClaimAck,
         Mutation::TombstoneDroppedEarly,
         Mutation::ClaimWinsEqual,
+        Mutation::HotNotChecked,
+        Mutation::HotOvertakes,
         Mutation::NoSecondLook,
     ];
 }

@@ -34,6 +34,9 @@ pub struct Settings {
     pub max_unacknowledged: usize,
     /// So many broadcasts of this node have to be under way before one waits for others to travel with.
     pub run_from: usize,
+    /// So many broadcasts of this node in a row to one group, while others are under way, make it send to the group's
+    /// holders itself.
+    pub hot_from: usize,
     /// Groups that one step of background work visits.
     pub work_step: usize,
     /// Groups in one chunk of a transfer.
@@ -64,6 +67,7 @@ impl From<&Config> for Settings {
             dedupe_window: config.dedupe_window,
             max_unacknowledged: config.max_unacknowledged,
             run_from: 8,
+            hot_from: 16,
             work_step: 1000,
             chunk_groups: 1000,
             chunk_bytes: 128 * 1024,

@@ -43,16 +43,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Condvar, OnceLock};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::sync::Mutex;
 use crate::transport::link::LinkConfig;
 use crate::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms, Transport, TransportError};
 use crate::types::{Incarnation, NodeId, Peer};
@@ -527,10 +527,8 @@ impl Receiver for Recorder {
     }
     fn frame(&self, peer: &Peer, frame: Frame) {
         self.hear(Seen::Frame(peer.clone(), frame), || {
-            let mut closed = self.closed.lock();
-            if *closed {
-                let _ = self.opened.wait_while_for(&mut closed, |closed| *closed, self.patience * 2);
-            }
+            let closed = self.closed.lock();
+            drop(self.opened.wait_timeout_while(closed, self.patience * 2, |closed| *closed));
         });
     }
 }

@@ -84,7 +84,7 @@ struct Cast {
     /// The one life whose members it is for.
     only: Option<Life>,
     /// The places that payload was sent to while nothing was disturbed.
-    sent_to: SmallVec<[usize; 4]>,
+    sent: SmallVec<[(usize, usize); 4]>,
     /// How often the calm had been disturbed when it began; `None` if there was none.
     calm: Option<u64>,
     /// It may be lost when anything is disturbed.
@@ -158,9 +158,11 @@ pub struct Oracle {
     ids: BTreeMap<(Life, u64), usize>,
     open: Vec<usize>,
     /// The last broadcast in order: by origin, group and member.
-    last: BTreeMap<(Life, usize, Joined), u64>,
+    last: BTreeMap<(Life, usize, Joined, bool), u64>,
     disturbed: u64,
     calm: bool,
+    /// Groups may become hot.
+    hot: bool,
     tally: Tally,
 }
 
@@ -169,6 +171,11 @@ impl Oracle {
     /// Of no members and no broadcasts.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Of a cluster whose groups may become hot: what began before a member joined may come to it late.
+    pub fn of_hot_groups(hot: bool) -> Self {
+        Self { hot, ..Self::default() }
     }
 
     /// The members of a group, in no order.
@@ -283,7 +290,7 @@ impl Oracle {
             others: SmallVec::new(),
             except,
             only,
-            sent_to: SmallVec::new(),
+            sent: SmallVec::new(),
             calm,
             at_most_once,
         });
@@ -347,10 +354,11 @@ impl Oracle {
             true => self.tally.extra += 1,
             false => self.tally.needed += 1,
         }
+        let early = self.hot && cast.others.contains(&member);
         // what is for one node goes there without the router
-        if calm && cast.calm == Some(disturbed) && cast.only.is_none() {
+        if calm && cast.calm == Some(disturbed) && cast.only.is_none() && !early {
             self.tally.ordered += 1;
-            let last = self.last.entry((origin, group, member)).or_default();
+            let last = self.last.entry((origin, group, member, cast.at_most_once)).or_default();
             if *last > seq {
                 return Err(Violation::new(
                     "P3",
@@ -362,27 +370,29 @@ impl Oracle {
         Ok(())
     }
 
-    /// A frame with the payload of a broadcast was sent to a place.
+    /// A frame with the payload of a broadcast was sent from one place to another.
     ///
     /// # Errors
-    /// P4 if that place had one before and nothing was disturbed since the broadcast began.
-    pub fn payload_sent(&mut self, origin: Life, seq: u64, to: usize) -> Result<(), Violation> {
+    /// P4 if the same place had sent one there before and nothing was disturbed since the broadcast began. One comes
+    /// from the router and one from the origin when the origin begins to send to the holders itself.
+    pub fn payload_sent(&mut self, origin: Life, seq: u64, from: usize, to: usize) -> Result<(), Violation> {
         let Some(id) = self.ids.get(&(origin, seq)).copied() else { return Ok(()) };
         let (calm, disturbed) = (self.calm, self.disturbed);
         let cast = &mut self.casts[id];
         if !calm || cast.calm != Some(disturbed) {
             return Ok(());
         }
-        if cast.sent_to.contains(&to) {
+        if cast.sent.contains(&(from, to)) {
             return Err(Violation::new("P4", format!("{origin}:{seq} was sent to n{to} twice, in calm")));
         }
-        cast.sent_to.push(to);
+        cast.sent.push((from, to));
         Ok(())
     }
 
     /// The places that payload was sent to while nothing was disturbed since the broadcast began.
-    pub fn sent_to(&self, cast: CastId) -> &[usize] {
-        self.casts.get(cast.0).map(|cast| cast.sent_to.as_slice()).unwrap_or_default()
+    pub fn sent_to(&self, cast: CastId) -> Vec<usize> {
+        let cast = self.casts.get(cast.0);
+        cast.into_iter().flat_map(|cast| cast.sent.iter().map(|(_, to)| *to)).collect()
     }
 
     /// Judges a broadcast that its origin takes for settled: everybody reachable has it. `reachable` says
@@ -506,10 +516,11 @@ mod tests {
         let mut oracle = with_member();
         oracle.set_calm(true);
         oracle.began(cast(1, None), |_| Some(1));
-        assert!(oracle.payload_sent(A, 1, 1).is_ok());
-        assert_eq!(oracle.payload_sent(A, 1, 1).unwrap_err().promise, "P4");
+        assert!(oracle.payload_sent(A, 1, 0, 1).is_ok());
+        assert_eq!(oracle.payload_sent(A, 1, 0, 1).unwrap_err().promise, "P4");
+        assert!(oracle.payload_sent(A, 1, 2, 1).is_ok(), "by the router");
         oracle.set_calm(false);
-        assert!(oracle.payload_sent(A, 1, 1).is_ok());
+        assert!(oracle.payload_sent(A, 1, 0, 1).is_ok());
     }
 
     #[test]
@@ -524,5 +535,23 @@ mod tests {
         oracle.set_calm(false);
         assert!(oracle.delivered(A, 4, 0, M).is_ok());
         assert!(oracle.delivered(A, 3, 0, M).is_ok());
+    }
+
+    #[test]
+    fn what_began_before_the_join_may_come_late_where_groups_become_hot() {
+        let late = |hot: bool| {
+            let mut oracle = Oracle::of_hot_groups(hot);
+            oracle.set_calm(true);
+            oracle.began(cast(1, None), |_| Some(1));
+            oracle.joined(0, M);
+            (2..5).for_each(|seq| {
+                oracle.began(cast(seq, None), |_| Some(1));
+            });
+            assert!(oracle.delivered(A, 3, 0, M).is_ok());
+            assert_eq!(oracle.delivered(A, 2, 0, M).unwrap_err().promise, "P3", "it had joined");
+            oracle.delivered(A, 1, 0, M)
+        };
+        assert!(late(true).is_ok());
+        assert_eq!(late(false).unwrap_err().promise, "P3");
     }
 }

@@ -160,6 +160,10 @@ pub enum TransportError {
 /// * a node reborn under its name: `peer_down` of the old life, then `peer_up` of the new one;
 /// * `try_send` and `send` never call the [`Inbound`] handle before they return (no re-entrance), and the
 ///   frames of one peer are reported by one thread at a time.
+///
+/// A panic in `try_send`, `send` or `shutdown` is caught (with `panic = "unwind"`), logged and counted
+/// ([`Counters::panics`](crate::Counters)). Its frame counts as not accepted and is sent again: panic before a frame is
+/// taken, or not at all.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     /// The name under which this transport joins the network.

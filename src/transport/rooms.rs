@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{Frame, SendError};
+use crate::sync::Mutex;
 use crate::types::Peer;
 
 /// One bell a peer. It stays while the peer is up: a bell that was taken away when it rang would leave behind

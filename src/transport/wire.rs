@@ -168,6 +168,11 @@ fn encode(family: u8, write: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) -> Option<
     shared.ok().flatten().unwrap_or_else(|| put_together(&mut Scratch::default()))
 }
 
+/// Whether it has the data of a peer's groups, many at a time: all that the router says on the bulk lane.
+pub(crate) fn is_groups(frame: &Frame) -> bool {
+    frame.lane == Lane::Bulk && frame.head.get(PREFIX - 1) == Some(&FAMILY_CONTROL)
+}
+
 /// What the frame says.
 pub(crate) fn decode(frame: &Frame) -> Result<Heard, WireError> {
     let head: &[u8] = &frame.head;
@@ -218,7 +223,9 @@ fn fields<T: DeserializeOwned>(message: &[u8]) -> Result<T, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::message::{Bucket, DataKind, MOST_IN_RUN, Progress, Routed, RoutedOutcome, Turn};
+    use crate::node::message::{
+        Bucket, DataKind, MOST_IN_RUN, PeersMark, Progress, Routed, RoutedOutcome, Turn,
+    };
     use crate::transport::calls::Declined;
     use crate::types::{BroadcastId, Group, Incarnation, MemberId, NodeId, Peer};
     use crate::view::{Standing, View, ViewHash};
@@ -272,6 +279,10 @@ mod tests {
                         },
                     },
                     Routed { seq: 2, outcome: RoutedOutcome::Flooded { covered: vec![peer("c", 4)] } },
+                    Routed {
+                        seq: 3,
+                        outcome: RoutedOutcome::Holders { nodes: 3, holders: vec![peer("c", 4)] },
+                    },
                 ],
             }),
         ]
@@ -292,9 +303,10 @@ mod tests {
         let turns = vec![Turn { place: 2, seq: 9, group: Group::from("g") }];
         let run = Cast { lengths: vec![3, 0, 1], turns, ..cast.clone() };
         vec![
-            DataMessage::Route { cast: cast.clone(), hash: ViewHash::UNSETTLED },
-            DataMessage::Deliver { cast, targeted: true },
+            DataMessage::Route { cast: cast.clone(), hash: ViewHash::UNSETTLED, sent_to: None },
+            DataMessage::Deliver { cast: cast.clone(), targeted: true },
             DataMessage::Deliver { cast: run, targeted: false },
+            DataMessage::Route { cast, hash: ViewHash::UNSETTLED, sent_to: Some(PeersMark(200)) },
         ]
     }
 
@@ -316,7 +328,7 @@ mod tests {
     }
 
     /// A change here is a change of the wire: nodes of two releases would not understand each other.
-    const GOLDEN: [&str; 25] = [
+    const GOLDEN: [&str; 26] = [
         "01000000ac02",
         "01000001ad02",
         "0100000207888e98a8c0e0808101",
@@ -332,10 +344,11 @@ mod tests {
         "0100000c888e98a8c0e08081010200ff",
         "0100000d020161010001620201",
         "0100000e016103",
-        "0100000f800102010002010301016304020101016304",
-        "0100010001016105060406726f6f6d3a3101016105020001016b0176000000",
+        "0100000f80010301000201030101630402010101630403020301016304",
+        "0100010001016105060406726f6f6d3a3101016105020001016b017600000000",
         "0100010101016105060406726f6f6d3a3101016105020001016b0176000001",
         "0100010101016105060406726f6f6d3a3101016105020001016b017603030001010209016700",
+        "0100010001016105060406726f6f6d3a3101016105020001016b017600000001c801",
         "01000200ac0200",
         "01000201ac02",
         "0100020201",

@@ -212,3 +212,49 @@ impl Transport for Valved {
         self.inner.shutdown().await;
     }
 }
+
+/// A memory transport that panics at every other frame, before it has taken it, and when it has left the network.
+pub struct Shaky {
+    inner: MemoryTransport,
+    frames: AtomicUsize,
+}
+
+impl Shaky {
+    pub fn new(network: &Network, name: &str) -> Self {
+        Self { inner: network.node(name), frames: AtomicUsize::new(0) }
+    }
+
+    fn shake(&self) {
+        assert!(self.frames.fetch_add(1, Ordering::SeqCst) % 2 == 1, "a frame fell down");
+    }
+}
+
+#[async_trait]
+impl Transport for Shaky {
+    fn node(&self) -> &NodeId {
+        self.inner.node()
+    }
+
+    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
+        self.inner.start(inbound).await
+    }
+
+    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.shake();
+        self.inner.send(to, frame).await
+    }
+
+    fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.shake();
+        self.inner.try_send(to, frame)
+    }
+
+    fn max_frame(&self) -> usize {
+        self.inner.max_frame()
+    }
+
+    async fn shutdown(&self) {
+        self.inner.shutdown().await;
+        panic!("the network fell down");
+    }
+}

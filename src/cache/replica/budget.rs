@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use crate::sync::Mutex;
 
 /// What may be sent ahead of the rate.
 const BURST: Duration = Duration::from_millis(100);

@@ -1,9 +1,7 @@
 //! What a cache tells those who watch it on this node.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{Notify, broadcast, mpsc};
 
@@ -11,6 +9,8 @@ use super::stats::Stats;
 use crate::cache::PartitionId;
 use crate::cache::replica::CacheEvent;
 use crate::cache::store::Loser;
+use crate::panics::catch;
+use crate::sync::Mutex;
 
 /// How many events wait for a reader; beyond, the oldest are dropped and counted.
 const CAPACITY: usize = 1024;
@@ -136,7 +136,7 @@ pub(crate) async fn report(
     callback: impl Fn(PartitionId, &Loser) + Send + Sync + 'static,
 ) {
     while let Some((partition, loser)) = conflicts.recv().await {
-        if catch_unwind(AssertUnwindSafe(|| callback(partition, &loser))).is_err() {
+        if catch(|| callback(partition, &loser)).is_err() {
             hosted.stats.panics.add(1);
         }
     }

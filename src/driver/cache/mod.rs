@@ -18,11 +18,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
 
 use super::{Driver, random_seed};
+use crate::cache::config::NAME_LEN;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::at_most;
+use crate::sync::{Mutex, RwLock};
 use crate::transport::Lane;
 use crate::transport::wire::{CacheHead, WireError};
 use crate::types::Peer;
@@ -125,13 +126,14 @@ impl Driver {
             let (given, max) = (opened as u64 + 1, MAX_CACHES as u64);
             return Err(CacheError::TooLarge { what, given, max, option });
         }
-        let max_message = largest_message(&config, self.transport.max_frame())?;
+        let max_message = largest_message(&config, self.carrier.max_frame())?;
         let config = Arc::new(config);
         let hosted = Arc::new(Hosted::new(config, max_message, self.node.me(), random_seed(), self.now()));
         let first_words = hosted.open(self, &life.up);
         self.caches.open.write().insert(hosted.config.name.clone(), hosted.clone());
         drop(life);
-        self.spawn_reply(hosted.clone().keep_time(self.clone()));
+        let timed = hosted.clone();
+        self.spawn_lasting("cache timer", move |driver| timed.clone().keep_time(driver));
         first_words.carry_out(self, &hosted);
         Ok(hosted)
     }
@@ -239,6 +241,11 @@ impl Driver {
     fn cache_is_not_open(&self, from: &Peer, head: &CacheHead) -> Option<Arc<Hosted>> {
         // an answer to it would be answered
         let CacheHead::Messages { cache } = head else { return None };
+        if !NAME_LEN.contains(&cache.len()) {
+            // of no cache: nobody waits for an answer, and it would be as long
+            self.ignore(from, WireError::Malformed);
+            return None;
+        }
         let life = self.caches.life.lock();
         if let Some(open) = self.caches.get(cache) {
             return Some(open);

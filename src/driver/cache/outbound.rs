@@ -9,18 +9,21 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use super::MAX_CACHES;
+use super::shards::SHARDS;
 use crate::cache::node::{CacheMessage, codec};
 use crate::driver::Driver;
+use crate::sync::Mutex;
 use crate::transport::wire::{self, CacheHead};
 use crate::transport::{Frame, Lane, SendError};
 use crate::turn::Turn;
 use crate::types::Peer;
 
 /// No further message goes into a frame that has so many bytes.
-const FRAME_BYTES: usize = 128 << 10;
+const FRAME_BYTES: usize = codec::MOST;
 /// What a frame may have besides its largest message: those before it, and what names and numbers take.
 pub(super) const FRAME_REST: usize = 2 * FRAME_BYTES;
 /// So many bytes of operations and answers may wait for one peer. Beyond, forwarded operations and reads are refused as
@@ -44,6 +47,8 @@ struct Filling {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Filling>,
+    /// How long the last bodies have become: the next one gets as much room.
+    length: usize,
     /// Found no room; the sender task takes it.
     blocked: Option<Frame>,
     /// Somebody makes and sends frames, and looks again before it stops.
@@ -96,24 +101,35 @@ impl Outbound {
             return;
         }
         self.weight.fetch_add(weight, Ordering::Relaxed);
-        match queue.waiting.back_mut() {
+        let length = match queue.waiting.back_mut() {
             Some(last) if last.head == *head && last.body.bytes.len() < FRAME_BYTES => {
                 last.weight += weight;
-                last.body.add(shard, message);
+                last.body.add(shard, message)
             }
             _ => {
-                let mut body = Body::new(BODY_BYTES);
-                body.add(shard, message);
+                let mut body = Body::new(queue.length.clamp(BODY_BYTES, FRAME_BYTES));
+                queue.length -= queue.length / 8;
+                let length = body.add(shard, message);
                 queue.waiting.push_back(Filling { head: head.clone(), body, weight });
+                length
             }
-        }
+        };
+        queue.length = queue.length.max(length);
     }
 
-    /// The peer has spoken of a cache that is not open here.
+    /// The peer has spoken of a cache that is not open here. It is told once, until it is told something else of it; and
+    /// if it speaks of more caches than it can have, and hears nothing, it is told of those only.
     pub(super) fn push_not_open(&self, lane: Lane, cache: String) {
+        let Some(messages) = wire::encode_cache(&CacheHead::Messages { cache: cache.clone() }) else {
+            return;
+        };
         let Some(head) = wire::encode_cache(&CacheHead::NotOpen { cache }) else { return };
         let mut queue = self.queue(lane).lock();
-        if !queue.over {
+        let last = queue.waiting.iter().rfind(|waits| waits.head == head || waits.head == messages);
+        if queue.over || last.is_some_and(|last| last.head == head) {
+            return;
+        }
+        if queue.waiting.iter().filter(|waits| waits.body.bytes.is_empty()).count() < MAX_CACHES {
             queue.waiting.push_back(Filling { head, body: Body::new(0), weight: 0 });
         }
     }
@@ -159,7 +175,7 @@ impl Outbound {
 
     fn send_batch(&self, driver: &Driver, peer: &Peer, lane: Lane, mut batch: VecDeque<Filling>) -> bool {
         while let Some(frame) = self.next_frame(lane, &mut batch) {
-            match driver.transport.try_send(peer, frame) {
+            match driver.try_send(peer, frame) {
                 Ok(()) => {}
                 Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
                     let mut queue = self.queue(lane).lock();
@@ -236,7 +252,8 @@ impl Body {
         Self { bytes: Vec::with_capacity(room), group: None }
     }
 
-    fn add(&mut self, shard: u8, message: &CacheMessage) {
+    /// Appends a message; how long the body is then.
+    fn add(&mut self, shard: u8, message: &CacheMessage) -> usize {
         if self.group.is_none_or(|(open, _)| open != shard) {
             self.close();
             self.group = Some((shard, self.bytes.len()));
@@ -247,10 +264,16 @@ impl Body {
             // no message of ours
             tracing::error!(%error);
         }
+        self.bytes.len()
     }
 
     fn close(&mut self) {
         let Some((_, start)) = self.group.take() else { return };
+        if self.bytes.len() == start + PREFIX {
+            // its only message could not be written
+            self.bytes.truncate(start);
+            return;
+        }
         let length = u32::try_from(self.bytes.len() - start - PREFIX).unwrap_or(u32::MAX);
         if let Some(place) = self.bytes.get_mut(start + 1..start + PREFIX) {
             place.copy_from_slice(&length.to_le_bytes());
@@ -263,19 +286,43 @@ impl Body {
     }
 }
 
-/// The messages of a body by shard, each shard's in their order; `None` if it is malformed: then none of them is taken.
-pub(super) fn decode(mut body: &[u8]) -> Option<Vec<(u8, Vec<CacheMessage>)>> {
-    let mut groups: Vec<(u8, Vec<CacheMessage>)> = Vec::new();
-    while let Some((&[shard, a, b, c, d], rest)) = body.split_first_chunk::<PREFIX>() {
+/// What a body says: how many messages to which shard, and all of them one behind the other.
+#[derive(Default)]
+pub(super) struct Heard {
+    pub(super) shards: Vec<(u8, usize)>,
+    pub(super) messages: Vec<CacheMessage>,
+}
+
+/// The messages of a body, each shard's in their order; `None` if it is malformed: then none of them is taken.
+/// What no node writes, a shard that does not exist or a group without messages, is refused where it stands: so a body
+/// costs no more than its messages.
+pub(super) fn decode(body: &[u8]) -> Option<Heard> {
+    let (mut groups, mut rest) = (SmallVec::<[(u8, &[u8]); 64]>::new(), body);
+    while let Some((&[shard, a, b, c, d], after)) = rest.split_first_chunk::<PREFIX>() {
         let length = usize::try_from(u32::from_le_bytes([a, b, c, d])).ok()?;
-        let (messages, rest) = rest.split_at_checked(length)?;
-        match groups.iter_mut().find(|(of, _)| *of == shard) {
-            Some((_, earlier)) => codec::decode_into(messages, earlier).ok()?,
-            None => groups.push((shard, codec::decode(messages).ok()?)),
+        if shard >= SHARDS || length == 0 {
+            return None;
         }
-        body = rest;
+        let (group, after) = after.split_at_checked(length)?;
+        groups.push((shard, group));
+        rest = after;
     }
-    body.is_empty().then_some(groups)
+    if !rest.is_empty() {
+        return None;
+    }
+    // stable: a shard's groups stay in their order
+    groups.sort_by_key(|(shard, _)| *shard);
+    let mut heard = Heard { shards: Vec::new(), messages: codec::room_for(body) };
+    for (shard, group) in groups {
+        let before = heard.messages.len();
+        codec::decode_into(group, &mut heard.messages).ok()?;
+        let count = heard.messages.len() - before;
+        match heard.shards.last_mut() {
+            Some((last, all)) if *last == shard => *all += count,
+            _ => heard.shards.push((shard, count)),
+        }
+    }
+    Some(heard)
 }
 
 #[cfg(test)]
@@ -301,9 +348,7 @@ mod tests {
         say(&out, Lane::Control, "one", 1);
         let mut batch = out.claim(Lane::Control).unwrap();
         let frame = out.next_frame(Lane::Control, &mut batch).unwrap();
-        let groups = decode(&frame.body).unwrap();
-        let lengths: Vec<_> = groups.iter().map(|(shard, messages)| (*shard, messages.len())).collect();
-        assert_eq!(lengths, [(3, 3), (0, 1)]);
+        assert_eq!(decode(&frame.body).unwrap().shards, [(0, 1), (3, 3)]);
         let heads: Vec<_> = std::iter::from_fn(|| out.next_frame(Lane::Control, &mut batch))
             .map(|frame| wire::decode(&frame).unwrap())
             .collect();
@@ -324,7 +369,7 @@ mod tests {
         (0..5).for_each(|_| out.push(Lane::Bulk, &head, 0, &large()));
         let mut batch = out.claim(Lane::Bulk).unwrap();
         let frames = std::iter::from_fn(|| out.next_frame(Lane::Bulk, &mut batch));
-        let counts: Vec<_> = frames.map(|frame| decode(&frame.body).unwrap()[0].1.len()).collect();
+        let counts: Vec<_> = frames.map(|frame| decode(&frame.body).unwrap().messages.len()).collect();
         assert_eq!(counts, [2, 2, 1]);
         assert_eq!(out.weight.load(Ordering::Relaxed), 0);
     }
@@ -332,13 +377,38 @@ mod tests {
     #[test]
     fn hazard_22_a_body_that_is_cut_or_longer_is_refused() {
         let mut body = Body::new(0);
-        (0..4).for_each(|shard| body.add(shard, &CacheMessage::NotOpen));
+        (0..4).for_each(|shard| {
+            body.add(shard, &CacheMessage::NotOpen);
+        });
         let bytes = body.finish();
-        assert_eq!(decode(&bytes).unwrap().len(), 4);
+        assert_eq!(decode(&bytes).unwrap().messages.len(), 4);
         let whole: Vec<usize> = (0..bytes.len()).filter(|end| decode(&bytes[..*end]).is_some()).collect();
         assert_eq!(whole, [0, 6, 12, 18], "only whole groups");
         assert!(decode(&[&bytes[..], &[1]].concat()).is_none());
         assert!(decode(&[0, 255, 255, 255, 255, 1]).is_none(), "a length beyond the body");
+    }
+
+    // caught by: a search among 256 groups for each five bytes that say nothing
+    #[test]
+    fn what_nobody_writes_is_refused_where_it_stands() {
+        let group = |shard: u8| {
+            let mut body = Body::new(0);
+            body.add(shard, &CacheMessage::NotOpen);
+            body.finish()
+        };
+        assert!(decode(&group(SHARDS - 1)).is_some());
+        assert!(decode(&group(SHARDS)).is_none(), "there is no such shard");
+        assert!(decode(&[&group(1)[..], &[2, 0, 0, 0, 0]].concat()).is_none(), "it has nothing to say");
+        // so what cannot be written leaves no group behind
+        let outcome = Outcome::Records(vec![record![f64::NAN]]);
+        let unwritable =
+            CacheMessage::Answer { request: 1, attempt: 1, result: Ok(Reply { outcome, version: None }) };
+        let mut body = Body::new(0);
+        body.add(1, &unwritable);
+        body.add(2, &CacheMessage::NotOpen);
+        body.add(3, &unwritable);
+        let heard = decode(&body.finish()).unwrap();
+        assert_eq!((heard.shards, heard.messages), (vec![(2, 1)], vec![CacheMessage::NotOpen]));
     }
 
     #[test]
@@ -348,6 +418,21 @@ mod tests {
         out.end();
         say(&out, Lane::Bulk, "c", 1);
         assert!(out.take(Lane::Bulk).is_none() && out.claim(Lane::Bulk).is_none());
+    }
+
+    // caught by: an answer for every name that a peer makes up while it reads none
+    #[test]
+    fn a_peer_hears_once_that_a_cache_is_not_open() {
+        let out = Outbound::default();
+        let waiting = || out.control.lock().waiting.len();
+        (0..3).for_each(|_| out.push_not_open(Lane::Control, "a".into()));
+        assert_eq!(waiting(), 1);
+        // opened and closed again meanwhile
+        say(&out, Lane::Control, "a", 1);
+        (0..3).for_each(|_| out.push_not_open(Lane::Control, "a".into()));
+        assert_eq!(waiting(), 3);
+        (0..2 * MAX_CACHES).for_each(|name| out.push_not_open(Lane::Control, name.to_string()));
+        assert_eq!(waiting(), MAX_CACHES + 1);
     }
 
     // caught by: a queue without a bound

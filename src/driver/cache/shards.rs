@@ -6,13 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 
 use super::Late;
 use super::events::CacheHub;
-use super::outbound::Outbound;
+use super::outbound::{Heard, Outbound};
 use super::stats::{CacheStats, Stats};
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Shard};
 use crate::cache::replica::{Budget, CacheEvent};
@@ -21,6 +20,7 @@ use crate::cache::{
     Reply, Term, Version,
 };
 use crate::driver::Driver;
+use crate::sync::Mutex;
 use crate::transport::wire::{self, CacheHead};
 use crate::types::Peer;
 
@@ -28,6 +28,8 @@ use crate::types::Peer;
 pub(crate) const SHARDS: u8 = 16;
 /// No timer is armed.
 const NEVER: u64 = u64::MAX;
+/// Messages that are handled before others may have the shard, and before what they ask for is counted.
+const STEP: usize = 16;
 
 /// How an operation ended.
 pub(crate) type Answer = Result<Reply, CacheError>;
@@ -318,24 +320,25 @@ impl Hosted {
         self.each(driver, |state| state.read_view(driver));
     }
 
-    /// What a peer says, in its order.
-    pub(super) fn messages(
-        &self,
-        driver: &Driver,
-        from: &Peer,
-        messages: Vec<(u8, Vec<CacheMessage>)>,
-        late: &mut Late,
-    ) {
+    /// What a peer says, shard after shard, each shard's in its order.
+    pub(super) fn messages(&self, driver: &Driver, from: &Peer, heard: Heard, late: &mut Late) {
         let mut after = After::default();
         let now = driver.now();
-        for (index, messages) in messages {
-            let Some(cell) = self.shards.get(usize::from(index)) else { continue };
-            self.step(driver, (index, cell), &mut after, |state| {
-                // nothing of a session that is over
-                if state.links.contains_key(from) {
-                    messages.into_iter().for_each(|message| state.node.handle_message(from, message, now));
+        let mut messages = heard.messages.into_iter();
+        for (index, count) in heard.shards {
+            let cell = self.shards.get(usize::from(index));
+            for begun in (0..count).step_by(STEP) {
+                let mut said = messages.by_ref().take(STEP.min(count - begun));
+                if let Some(cell) = cell {
+                    self.step(driver, (index, cell), &mut after, |state| {
+                        // nothing of a session that is over
+                        let up = state.links.contains_key(from);
+                        let said = said.by_ref().filter(|_| up);
+                        said.for_each(|message| state.node.handle_message(from, message, now));
+                    });
                 }
-            });
+                said.for_each(drop);
+            }
         }
         late.add(std::mem::take(&mut after.sends));
         after.carry_out(driver, self);
@@ -358,8 +361,9 @@ impl Hosted {
 
     /// The peer has no such cache open.
     pub(super) fn not_open(&self, driver: &Driver, from: &Peer, late: &mut Late) {
-        let all = (0..SHARDS).map(|shard| (shard, vec![CacheMessage::NotOpen])).collect();
-        self.messages(driver, from, all, late);
+        let messages = vec![CacheMessage::NotOpen; SHARDS.into()];
+        let shards = (0..SHARDS).map(|shard| (shard, 1)).collect();
+        self.messages(driver, from, Heard { shards, messages }, late);
     }
 
     /// The end: says goodbye, and every operation that waits ends with `Stopped`.

@@ -5,10 +5,9 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::{Cache, CallOptions, SessionToken};
 use crate::cache::{CacheError, PartitionId, Version};
+use crate::sync::Mutex;
 
 /// The last writes of a session to each partition that it has written to, one of each epoch: the epochs of two sides of a
 /// split may not know of each other, and the higher one need not be the one that stays.

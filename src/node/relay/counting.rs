@@ -1,6 +1,7 @@
 //! What a peer says or keeps back that changes what is counted.
 use super::*;
 use crate::config::Config;
+use crate::node::message::{Routed, RoutedOutcome};
 use crate::node::published::Status;
 use crate::ring::{Ring, RingConfig};
 use crate::types::{Incarnation, NodeId};
@@ -88,4 +89,80 @@ fn frames_that_nobody_waits_for_are_not_kept() {
         wire.0.clear();
     }
     assert!(relay.footprint() < 10_000, "{} entries", relay.footprint());
+}
+
+/// A node with a hot group that t holds, and a second broadcast to it that is held back.
+fn hot() -> (Relay, All, W) {
+    let settings = Settings { run_from: 0, hot_from: 0, ..Settings::from(&Config::default()) };
+    let (mut relay, mut wire, world) = (Relay::new(peer("a"), &settings), All(Vec::new()), origin().2);
+    ["r", "t", "u"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut wire));
+    relay.broadcast(cast(false, 1), &world, &mut wire);
+    relay.release(&mut wire);
+    let outcome = RoutedOutcome::Holders { nodes: 3, holders: vec![peer("t")] };
+    relay.handle_progress(
+        &peer("r"),
+        Progress { hop: 1, routed: vec![Routed { seq: 1, outcome }] },
+        &mut wire,
+    );
+    relay.handle_progress(&peer("t"), Progress { hop: 1, routed: vec![] }, &mut wire);
+    assert_eq!(relay.poll_settled().map(|it| it.nodes), Some(3));
+    relay.broadcast(cast(false, 2), &world, &mut wire);
+    (relay, wire, world)
+}
+
+#[test]
+fn a_receipt_does_not_count_a_holder_that_went_before_it_had_its_copy() {
+    let (mut relay, mut wire, _) = hot();
+    relay.release(&mut wire);
+    relay.handle_peer_down(&peer("t"), &mut wire);
+    relay.handle_peer_suspect(&peer("r"), &mut wire);
+    relay.handle_progress(&peer("u"), Progress { hop: 1, routed: vec![] }, &mut wire);
+    let settled = relay.poll_settled().unwrap();
+    assert_eq!((settled.reach, settled.nodes), (Reach::Flooded, 2), "a and u");
+}
+
+#[test]
+fn a_receipt_counts_a_holder_that_had_its_copy_before_the_router_was_gone() {
+    struct NoRouter(All);
+    impl Wire for NoRouter {
+        fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
+            if *to == peer("r") { Sent::NoLink } else { self.0.try_send(to, message, body) }
+        }
+    }
+    let (mut relay, wire, _) = hot();
+    let mut wire = NoRouter(wire);
+    relay.handle_room(&peer("t"), &mut wire);
+    relay.handle_progress(&peer("t"), Progress { hop: 2, routed: vec![] }, &mut wire);
+    relay.release(&mut wire);
+    relay.handle_progress(&peer("u"), Progress { hop: 1, routed: vec![] }, &mut wire);
+    let settled = relay.poll_settled().unwrap();
+    assert_eq!((settled.reach, settled.nodes), (Reach::Flooded, 3), "a, t and u");
+}
+
+/// Such names cost memory, and each new broadcast to the group a look at them.
+#[test]
+fn of_thousands_of_holders_that_nobody_knows_few_are_kept() {
+    let (mut relay, mut wire, _) = hot();
+    relay.release(&mut wire);
+    let before = relay.footprint();
+    let holders = (0..100_000).map(|number| peer(&format!("n{number}"))).collect();
+    let answer = Routed { seq: 2, outcome: RoutedOutcome::Holders { nodes: 1, holders } };
+    relay.handle_progress(&peer("r"), Progress { hop: 1, routed: vec![answer] }, &mut wire);
+    assert!(relay.footprint() < before + 10, "{} entries", relay.footprint());
+}
+
+#[test]
+fn a_hot_group_cools_down_after_a_broadcast_that_found_no_room() {
+    struct Full;
+    impl Wire for Full {
+        fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &Bytes) -> Sent {
+            Sent::Busy
+        }
+    }
+    let settings = Settings { hot_from: 0, ..Settings::from(&Config::default()) };
+    let (mut relay, world) = (Relay::new(peer("a"), &settings), origin().2);
+    relay.handle_peer_up(&peer("r"), &mut Full);
+    assert!(matches!(relay.broadcast(cast(false, 1), &world, &mut Full), Begun::Busy(_)));
+    (0..2).for_each(|_| relay.handle_timeout(&mut Full, Time::ZERO));
+    assert_eq!(relay.footprint(), 0);
 }

@@ -16,6 +16,7 @@
 
 #[cfg(test)]
 mod counting;
+mod hot;
 mod link;
 mod links;
 mod numbered;
@@ -40,19 +41,22 @@ use crate::view::ViewHash;
 
 use super::Time;
 use super::effect::{Effect, Ticket};
-use super::message::{Cast, DataMessage, Progress};
+use super::message::{Cast, DataMessage, Progress, Routed};
 use super::published::{Flood, Published};
 use super::rules::{Mutation, Rules};
 use super::settings::Settings;
 
+use hot::Hot;
 use link::{Arrival, Link};
 use links::Links;
 use numbered::Numbered;
-use origin::Open;
+use origin::{Open, Question};
 use window::{Seen, Window};
 
 /// Answers that travel in one message.
 const ANSWERS: usize = 256;
+/// Peers that they name, about.
+const NAMES: usize = 4096;
 /// Origins whose windows are kept; the one that was used least lately goes first.
 const MAX_WINDOWS: usize = 65_536;
 
@@ -188,8 +192,15 @@ pub struct Relay {
     untold: bool,
     /// Runs are of one group each until the next timer: a router had no room for one of the holders.
     apart: bool,
+    /// Groups that this node sends to by itself.
+    hot: BTreeMap<Group, Hot>,
+    hot_from: usize,
+    /// The next number when time was last told.
+    before: u64,
     links: Links,
     windows: BTreeMap<Peer, Window>,
+    /// Frames between [`Relay::receive`] and [`Relay::dedupe`]: any of them may be a second copy, so no window expires.
+    undecided: usize,
     settled: VecDeque<Settled>,
     wake: BTreeSet<Peer>,
     room: bool,
@@ -214,8 +225,12 @@ impl Relay {
             held: false,
             untold: false,
             apart: false,
+            hot: BTreeMap::new(),
+            hot_from: settings.hot_from,
+            before: 1,
             links: Links::default(),
             windows: BTreeMap::new(),
+            undecided: 0,
             settled: VecDeque::new(),
             wake: BTreeSet::new(),
             room: false,
@@ -245,6 +260,7 @@ impl Relay {
             + self.windows.values().map(Window::len).sum::<usize>()
             + self.links.iter().map(|l| l.in_flight() + l.unsent.len() + l.answers.len()).sum::<usize>()
             + self.settled.len()
+            + self.hot.values().map(|hot| 1 + hot.holders.len()).sum::<usize>()
     }
 
     /// What must hold after every step.
@@ -354,6 +370,25 @@ impl Relay {
         wire: &mut impl Wire,
         now: Time,
     ) -> Option<LocalDelivery> {
+        let received = self.receive(from, message, body, world, wire)?;
+        let hop = received.hop;
+        let delivery = self.dedupe(received, now);
+        if delivery.is_none() {
+            self.delivered(from, hop);
+        }
+        delivery
+    }
+
+    /// The first half of [`Relay::handle_data`]: the frame is counted, and passed on if this node routes it. What comes
+    /// back may be a second copy.
+    pub(super) fn receive(
+        &mut self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        world: &impl World,
+        wire: &mut impl Wire,
+    ) -> Option<LocalDelivery> {
         let hop = match &message {
             DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. } => cast.hop,
         };
@@ -368,23 +403,33 @@ impl Relay {
         }
         let (cast, targeted) = match message {
             DataMessage::Deliver { cast, targeted } => (cast, targeted),
-            DataMessage::Route { mut cast, hash } => {
-                self.route(from, &mut cast, hash, &body, world, wire);
+            DataMessage::Route { mut cast, hash, sent_to } => {
+                self.route(from, &mut cast, Question { hash, sent_to }, &body, world, wire);
                 (cast, false)
             }
         };
-        let Some((cast, body)) = self.new_to_us(cast, body, now) else {
-            self.delivered(from, hop);
-            return None;
-        };
+        self.undecided += 1;
         Some(LocalDelivery { cast, body, targeted, hop })
+    }
+
+    /// The second half: what of it members here have not had. It may come any time later, also when the link has ended, as
+    /// long as the frames of all peers keep the order in which they were received.
+    pub(super) fn dedupe(&mut self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
+        self.undecided = self.undecided.saturating_sub(1);
+        let (cast, body) = self.new_to_us(received.cast, received.body, now)?;
+        Some(LocalDelivery { cast, body, ..received })
     }
 
     /// A frame that cannot be read has arrived: it has had a number, and nothing is done with it.
     pub fn skip(&mut self, from: &Peer) {
-        let Some(link) = self.link_mut(from) else { return };
-        let hop = link.skip();
-        self.delivered(from, hop);
+        if let Some(hop) = self.receive_unreadable(from) {
+            self.delivered(from, hop);
+        }
+    }
+
+    /// The same without its acknowledgement, which stands for all frames before it; the number of its hop.
+    pub(super) fn receive_unreadable(&mut self, from: &Peer) -> Option<u64> {
+        self.link_mut(from).map(Link::skip)
     }
 
     /// This node's members have what arrived as this hop.
@@ -439,9 +484,13 @@ impl Relay {
     /// Time has gone by: windows of origins that are long gone are freed, full queues are tried again.
     pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
         self.apart = false;
+        self.cool();
         let (links, ttl) = (&self.links, self.window_ttl);
-        self.windows
-            .retain(|origin, window| links.get(origin).is_some() || window.used.saturating_add(ttl) > now);
+        if self.undecided == 0 {
+            self.windows.retain(|origin, window| {
+                links.get(origin).is_some() || window.used.saturating_add(ttl) > now
+            });
+        }
         let waiting: Vec<Peer> =
             self.links.iter().filter(|l| !l.unsent.is_empty()).map(|l| l.peer.clone()).collect();
         waiting.iter().for_each(|peer| self.handle_room(peer, wire));
@@ -505,7 +554,13 @@ impl Relay {
     /// What we owe this peer as acknowledgement.
     pub fn poll_progress(&mut self, to: &Peer) -> Option<Progress> {
         let link = self.link_mut(to).filter(|link| link.owes_progress())?;
-        let count = link.answers.len().min(ANSWERS);
+        let mut names = 0;
+        let fit = |answer: &&Routed| {
+            names += answer.named();
+            names <= NAMES
+        };
+        // one is always sent: no cluster is so large that a message could not name it
+        let count = link.answers.iter().take(ANSWERS).take_while(fit).count().max(1).min(link.answers.len());
         let routed = link.answers.drain(..count).collect();
         Some(Progress { hop: link.acknowledge(), routed })
     }

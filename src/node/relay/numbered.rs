@@ -106,7 +106,7 @@ impl<T> Numbered<T> {
     }
 
     /// In rising order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &T)> {
         self.entries.iter().filter_map(|(number, entry)| Some((*number, entry.as_ref()?)))
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
 use crate::node::effect::Ticket;
-use crate::node::message::{Cast, DataMessage, Routed, RoutedOutcome};
+use crate::node::message::{Cast, DataMessage, PeersMark, Routed, RoutedOutcome};
 use crate::node::published::Status;
 use crate::node::rules::Mutation;
 use crate::types::{BroadcastId, Group, Peer};
@@ -29,7 +29,7 @@ pub(super) struct Open {
     /// Of each broadcast, until the receipts are given.
     pub(super) tickets: SmallVec<[Option<Ticket>; 1]>,
     pub(super) receivers: Receivers,
-    reach: Reach,
+    pub(super) reach: Reach,
     pub(super) nodes: usize,
     /// Where the groups of a run are held by different numbers of nodes: those of each turn.
     turns: Vec<u32>,
@@ -84,6 +84,14 @@ impl Open {
     /// The group of the last one that has joined.
     pub(super) fn last_group(&self) -> &Group {
         self.cast.turns.last().map_or(&self.cast.group, |turn| &turn.group)
+    }
+
+    /// How many broadcasts to this group it ends with.
+    pub(super) fn in_a_row(&self, group: &Group) -> usize {
+        let turns = self.cast.turns.iter().map(|turn| (turn.place as usize, &turn.group));
+        let places: SmallVec<[_; 4]> = std::iter::once((0, &self.cast.group)).chain(turns).collect();
+        let first = places.iter().rev().take_while(|(_, there)| *there == group).last();
+        first.map_or(0, |(place, _)| self.count() as usize - place)
     }
 
     /// How many nodes hold the group of the broadcast at this place of a run.
@@ -151,7 +159,7 @@ impl Open {
         (self.cast.hop, self.cast.floor) = (link.next_hop(), floor);
         let cast = &self.cast;
         let message = match rest {
-            Rest::Route(hash) => DataMessage::Route { cast, hash },
+            Rest::Route(Question { hash, sent_to }) => DataMessage::Route { cast, hash, sent_to },
             Rest::Deliver { targeted } => DataMessage::Deliver { cast, targeted },
         };
         let sent = wire.try_send(&link.peer, message, &self.body);
@@ -167,13 +175,23 @@ impl Open {
 /// What a frame says besides the broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Rest {
-    Route(ViewHash),
+    Route(Question),
     Deliver { targeted: bool },
+}
+
+/// What a router is asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Question {
+    /// The view in which it is the router.
+    pub(super) hash: ViewHash,
+    /// Whom we send to ourselves; `None` if that is for the router to do.
+    pub(super) sent_to: Option<PeersMark>,
 }
 
 /// Where a new broadcast goes first.
 pub(super) enum Way {
-    Router(Peer, ViewHash),
+    /// To the router, and of a hot group to these as well: its other holders, as far as is known.
+    Router(Peer, Question, Vec<Peer>),
     /// To these, by our own decision; the number of nodes that hold the group.
     Targets(Vec<Peer>, usize),
     Flood,
@@ -205,6 +223,7 @@ impl Relay {
             return Begun::NoLink(Box::new(cast));
         }
         let way = self.way(&cast, world);
+        let way = self.heat(&cast, way);
         let waits = self.may_wait(&cast, &way);
         if let Some(id) = waits.then(|| self.join_run(&cast, &way)).flatten() {
             return Begun::Sent { id, deliver_here };
@@ -216,7 +235,7 @@ impl Relay {
         let seq = self.next_seq;
         let id = BroadcastId::new(self.me.clone(), seq);
         match way {
-            Way::Router(router, hash) => {
+            Way::Router(router, question, holders) => {
                 // the first frame decides whether it begins at all: before it nothing has an id
                 if self.link(&router).is_some_and(Link::is_full) {
                     return Begun::Busy(Box::new(cast));
@@ -224,15 +243,19 @@ impl Relay {
                 if waits {
                     let mut open = Open::new(cast, id.clone());
                     (open.reach, open.nodes) = (Reach::Targeted, 0);
-                    self.hold(open, vec![router], Rest::Route(hash));
+                    let rest = Rest::Deliver { targeted: false };
+                    let holders = holders.into_iter().map(|peer| (peer, rest));
+                    self.hold(open, std::iter::once((router, Rest::Route(question))).chain(holders));
+                    self.note_hot_run(seq);
                     return Begun::Sent { id, deliver_here };
                 }
                 let mut open = Open::new(cast, id.clone());
-                match self.ask_router(&mut open, &router, hash, wire) {
+                match self.ask_router(&mut open, &router, question, wire) {
                     Sent::Accepted => {
                         self.next_seq += 1;
                         if !open.cast.at_most_once {
                             self.open_with_router(router, open);
+                            holders.into_iter().for_each(|peer| self.send_or_queue(seq, peer, false, wire));
                         }
                     }
                     Sent::Busy => return Begun::Busy(open.back(Audience::Group)),
@@ -244,7 +267,8 @@ impl Relay {
                 let mut open = Open::new(cast, id.clone());
                 (open.reach, open.nodes) = (Reach::Targeted, nodes);
                 if waits {
-                    self.hold(open, targets, Rest::Deliver { targeted: true });
+                    let rest = Rest::Deliver { targeted: true };
+                    self.hold(open, targets.into_iter().map(|peer| (peer, rest)));
                 } else {
                     self.send_to_peers(targets, true, open, wire);
                 }
@@ -291,7 +315,10 @@ impl Relay {
                 };
             }
             match self.link(router) {
-                Some(link) if !link.suspect => Way::Router(router.clone(), published.hash),
+                Some(link) if !link.suspect => {
+                    let question = Question { hash: published.hash, sent_to: None };
+                    Way::Router(router.clone(), question, Vec::new())
+                }
                 _ => Way::Flood,
             }
         })
@@ -300,11 +327,17 @@ impl Relay {
 
 // Steps.
 impl Relay {
-    fn ask_router(&mut self, open: &mut Open, router: &Peer, hash: ViewHash, wire: &mut impl Wire) -> Sent {
+    fn ask_router(
+        &mut self,
+        open: &mut Open,
+        router: &Peer,
+        question: Question,
+        wire: &mut impl Wire,
+    ) -> Sent {
         // this broadcast is open from now on, so the floor is at most its own number
         let floor = self.floor().min(open.cast.id.seq);
         let Some(link) = self.links.get_mut(router) else { return Sent::NoLink };
-        open.send(link, floor, Rest::Route(hash), wire)
+        open.send(link, floor, Rest::Route(question), wire)
     }
 
     fn open_with_router(&mut self, router: Peer, mut open: Open) {
@@ -345,7 +378,7 @@ impl Relay {
     }
 
     /// Sends an open broadcast to a peer, in order behind what waits for room there.
-    fn send_or_queue(&mut self, seq: u64, peer: Peer, targeted: bool, wire: &mut impl Wire) {
+    pub(super) fn send_or_queue(&mut self, seq: u64, peer: Peer, targeted: bool, wire: &mut impl Wire) {
         let floor = self.floor().min(seq);
         let (links, open) = (&mut self.links, self.open.get_mut(seq));
         let (Some(link), Some(open)) = (links.get_mut(&peer), open) else { return };
@@ -395,7 +428,6 @@ impl Relay {
             return; // given up and flooded meanwhile
         };
         router.asked = false;
-        let handled = !router.waits;
         let careless = self.rules.breaks(Mutation::FailedNotResent);
         let rest = match answer.outcome {
             RoutedOutcome::Targeted { nodes, turns, failed } => {
@@ -404,10 +436,16 @@ impl Relay {
                 self.apart |= !failed.is_empty() && !open.cast.turns.is_empty();
                 failed
             }
+            RoutedOutcome::Holders { nodes, holders } => {
+                open.nodes = nodes as usize;
+                self.learn(answer.seq, &holders, wire);
+                holders
+            }
             RoutedOutcome::Flooded { covered } => {
                 open.reach = Reach::Flooded;
-                // the router counts when it has handled its own copy, if it has not yet
-                open.nodes = covered.len() + usize::from(handled);
+                // those that we have sent to, the router among them, count when they have handled that
+                let others = covered.iter().filter(|peer| !open.receivers.contains(peer)).count();
+                open.nodes = 1 + others + open.receivers.reached();
                 let covered: BTreeSet<Peer> = covered.into_iter().collect();
                 self.peers().into_iter().filter(|peer| !covered.contains(peer)).collect()
             }
@@ -424,7 +462,7 @@ impl Relay {
             && let Some(open) = self.open.get_mut(seq)
             && open.receivers.answered().is_some()
         {
-            (open.reach, open.nodes) = (Reach::Flooded, 1);
+            (open.reach, open.nodes) = (Reach::Flooded, 1 + open.receivers.reached());
             for peer in self.peers() {
                 self.send_or_queue(seq, peer, false, wire);
             }
@@ -439,11 +477,11 @@ impl Relay {
         let mut waiting = Vec::new();
         for (seq, open) in self.open.iter_mut().filter(|(_, open)| open.receivers.router() == Some(router)) {
             open.seal();
-            let handled = open.receivers.answered().is_some_and(|router| !router.waits);
+            open.receivers.answered();
             if !careless {
                 open.reach = Reach::Flooded;
-                // it may have handled its own copy and owe only the answer
-                open.nodes = 1 + usize::from(handled);
+                // the router may have handled its own copy and owe only the answer
+                open.nodes = 1 + open.receivers.reached();
                 waiting.push(seq);
             }
         }
@@ -456,9 +494,12 @@ impl Relay {
 
     /// This peer is gone: nothing waits for it.
     pub(super) fn forget_target(&mut self, peer: &Peer) {
-        self.open.iter_mut().for_each(|(_, open)| {
-            open.receivers.handled(peer);
-        });
+        for (_, open) in self.open.iter_mut() {
+            if open.receivers.lost(peer) {
+                // it may come back, and must not miss what would join
+                open.seal();
+            }
+        }
     }
 
     pub(super) fn give_receipts(&mut self) {
@@ -497,7 +538,7 @@ impl Relay {
 fn send_open(open: &mut Open, link: &mut Link, floor: u64, rest: Rest, wire: &mut impl Wire) -> Sent {
     let sent = open.send(link, floor, rest, wire);
     if sent == Sent::NoLink {
-        open.receivers.handled(&link.peer);
+        open.receivers.lost(&link.peer);
     }
     sent
 }

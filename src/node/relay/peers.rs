@@ -48,6 +48,8 @@ pub(super) struct Receiver {
     pub(super) peer: Peer,
     /// It has not handled it.
     pub(super) waits: bool,
+    /// It has.
+    has: bool,
     /// It is the router, whose answer decides who else must get it.
     pub(super) asked: bool,
 }
@@ -62,7 +64,7 @@ impl Receivers {
         match self.0.binary_search_by(|there| there.peer.cmp(&peer)) {
             Ok(_) => false,
             Err(at) => {
-                self.0.insert(at, Receiver { peer, waits: true, asked });
+                self.0.insert(at, Receiver { peer, waits: true, has: false, asked });
                 true
             }
         }
@@ -75,9 +77,28 @@ impl Receivers {
         self.0.get_mut(place?)
     }
 
-    /// Nobody waits for this one any more; whether anybody did.
+    /// This one has handled it; whether anybody waited for that.
     pub(super) fn handled(&mut self, peer: &Peer) -> bool {
+        let there = self.get_mut(peer).filter(|there| there.waits);
+        there.is_some_and(|there| {
+            (there.waits, there.has) = (false, true);
+            true
+        })
+    }
+
+    /// This one is gone; whether anybody waited for it.
+    pub(super) fn lost(&mut self, peer: &Peer) -> bool {
         self.get_mut(peer).is_some_and(|there| std::mem::take(&mut there.waits))
+    }
+
+    /// Whether it is there, whatever became of it.
+    pub(super) fn contains(&self, peer: &Peer) -> bool {
+        self.0.binary_search_by(|there| there.peer.cmp(peer)).is_ok()
+    }
+
+    /// How many have handled it.
+    pub(super) fn reached(&self) -> usize {
+        self.0.iter().filter(|there| there.has).count()
     }
 
     /// Nobody is asked any more; the one who was.

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::node::message::{Cast, DataMessage, Routed, RoutedOutcome};
+use crate::node::message::{Cast, DataMessage, PeersMark, Routed, RoutedOutcome};
 use crate::node::published::Flood;
+use crate::node::rules::Mutation;
 use crate::types::Peer;
 use crate::view::ViewHash;
 
 use super::link::Errand;
+use super::origin::Question;
 use super::peers::Peers;
 use super::{Relay, Sent, Wire, World};
 
@@ -51,7 +53,13 @@ fn count(peers: &[Peer]) -> u32 {
 fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, Flood> {
     let first = world.target_peers(cast.group.as_bytes(), hash)?;
     let (nodes, mut apart) = (count(&first), Vec::new());
+    let mut last = &cast.group;
     for (place, turn) in cast.turns.iter().enumerate() {
+        // the next number of the same group
+        if turn.group == *last && apart.is_empty() {
+            continue;
+        }
+        last = &turn.group;
         let targets = world.target_peers(turn.group.as_bytes(), hash)?;
         // mostly the same: then there is nothing to keep
         if !apart.is_empty() || targets != first {
@@ -73,7 +81,7 @@ impl Relay {
         &mut self,
         origin: &Peer,
         cast: &mut Cast,
-        hash: ViewHash,
+        question: Question,
         body: &Bytes,
         world: &impl World,
         wire: &mut impl Wire,
@@ -89,13 +97,17 @@ impl Relay {
             return;
         }
         let crowded = link.serving.len() as u64 >= window;
-        let mut decision = decide(cast, hash, world).unwrap_or_else(|_| Decision {
+        let mut decision = decide(cast, question.hash, world).unwrap_or_else(|_| Decision {
             targets: self.peers(),
             apart: Vec::new(),
             holders: None,
         });
         let (targets, holders) = (std::mem::take(&mut decision.targets), decision.holders.take());
         let targeted = holders.is_some();
+        if let (Some(mark), Some((nodes, _)), true) = (question.sent_to, &holders, decision.apart.is_empty())
+        {
+            return self.confirm(origin, seq, mark, *nodes, targets);
+        }
         let mut serving =
             Serving { pending: Peers::default(), reached: Vec::new(), failed: Vec::new(), holders };
         // the origin has given it to its own members, and ours get it from this frame
@@ -123,6 +135,17 @@ impl Relay {
         } else if let Some(link) = self.link_mut(origin) {
             link.serving.insert(seq, serving);
         }
+    }
+
+    /// Says whether the origin, which has sent it to the holders itself, has sent it to all of them.
+    fn confirm(&mut self, origin: &Peer, seq: u64, mark: PeersMark, nodes: u32, mut holders: Vec<Peer>) {
+        holders.retain(|peer| peer != origin && *peer != self.me);
+        let all = holders.iter().collect::<PeersMark>() == mark || self.rules.breaks(Mutation::HotNotChecked);
+        let outcome = match all {
+            true => RoutedOutcome::Targeted { nodes, turns: Vec::new(), failed: Vec::new() },
+            false => RoutedOutcome::Holders { nodes, holders },
+        };
+        self.reply(origin, Routed { seq, outcome });
     }
 
     /// Sends a copy to one peer, if it can be counted on to handle it. `whole`: the number of what is served, of which
@@ -199,8 +222,12 @@ impl Relay {
                 RoutedOutcome::Flooded { covered: serving.reached }
             }
         };
+        self.reply(origin, Routed { seq, outcome });
+    }
+
+    fn reply(&mut self, origin: &Peer, answer: Routed) {
         if let Some(link) = self.link_mut(origin) {
-            link.answers.push_back(Routed { seq, outcome });
+            link.answers.push_back(answer);
             self.wake(origin);
         }
     }

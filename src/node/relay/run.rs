@@ -12,7 +12,7 @@ use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
 use crate::types::{BroadcastId, Peer};
 
-use super::origin::{Open, Rest, Way};
+use super::origin::{Open, Question, Rest, Way};
 use super::{Audience, NewCast, Relay, Wire, World};
 
 /// Their bytes together: with what a frame says besides, less than any transport has to take.
@@ -42,7 +42,7 @@ impl Relay {
     /// Whether this broadcast may be held back, or join those that are.
     pub(super) fn may_wait(&self, cast: &NewCast, way: &Way) -> bool {
         let by = match way {
-            Way::Router(router, _) => Some(router),
+            Way::Router(router, _, _) => Some(router),
             Way::Targets(targets, _) => targets.first(),
             Way::Flood => return false,
         };
@@ -62,8 +62,8 @@ impl Relay {
         }
         // the same view has the same router, which decides when it gets them
         let last = self.link(last.receivers.router()?)?.unsent.back();
-        let Some((_, Rest::Route(hash))) = last.filter(|(seq, _)| *seq == first) else { return None };
-        let same = world.with_published(|now| now.status == Status::Ready && now.hash == *hash);
+        let Some((_, Rest::Route(asked))) = last.filter(|(seq, _)| *seq == first) else { return None };
+        let same = world.with_published(|now| now.status == Status::Ready && now.hash == asked.hash);
         same.then(|| self.join(first, cast)).flatten()
     }
 
@@ -71,7 +71,9 @@ impl Relay {
     /// must not be missed.
     pub(super) fn join_run(&mut self, cast: &NewCast, way: &Way) -> Option<BroadcastId> {
         let first = match way {
-            Way::Router(router, hash) => self.last_held(router, Rest::Route(*hash))?,
+            // whatever else is held back is for other groups
+            Way::Router(_, Question { sent_to: Some(_), .. }, _) => self.hot.get(&cast.group)?.run?,
+            Way::Router(router, question, _) => self.last_held(router, Rest::Route(*question))?,
             Way::Targets(targets, nodes) => {
                 let rest = Rest::Deliver { targeted: true };
                 let first = self.last_held(targets.first()?, rest)?;
@@ -112,10 +114,10 @@ impl Relay {
     }
 
     /// Keeps a new broadcast for others to join.
-    pub(super) fn hold(&mut self, mut open: Open, peers: Vec<Peer>, rest: Rest) {
+    pub(super) fn hold(&mut self, mut open: Open, to: impl IntoIterator<Item = (Peer, Rest)>) {
         let seq = open.cast.id.seq;
         open.hold_back();
-        for peer in peers {
+        for (peer, rest) in to {
             let Some(link) = self.links.get_mut(&peer) else { continue };
             // behind what has found no room it waits for room as well
             link.held |= link.unsent.is_empty();
@@ -320,6 +322,88 @@ mod tests {
         assert_eq!(out.took(), [sent("b", &[7, 8], "xx")]);
     }
 
+    #[test]
+    fn a_hot_group_is_sent_to_its_holders_and_the_router_says_if_they_are_all() {
+        let (mut out, world) = (Out::default(), here("b"));
+        let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
+        let mut relay = Relay::new(peer("a"), &settings);
+        ["b", "c", "d"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
+        let answer = |relay: &mut Relay, out: &mut Out, seq, holders: &[&str]| {
+            let holders = holders.iter().map(|name| peer(name)).collect();
+            let routed = vec![Routed { seq, outcome: RoutedOutcome::Holders { nodes: 2, holders } }];
+            relay.handle_progress(&peer("b"), Progress { hop: 0, routed }, out);
+            relay.check_invariants().unwrap();
+        };
+        let cast = |relay: &mut Relay, out: &mut Out| cast(relay, "g", "x", &world, out);
+        (0..3).for_each(|_| cast(&mut relay, &mut out));
+        relay.release(&mut out);
+        assert_eq!(out.took(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
+        // two in a row: from now on the router does not pass them on, and says who should have got them
+        (0..2).for_each(|_| cast(&mut relay, &mut out));
+        relay.release(&mut out);
+        assert_eq!(out.took(), [sent("b", &[4, 5], "xx")]);
+        answer(&mut relay, &mut out, 4, &["c"]);
+        // those that the router has not answered may still be on their way to c, and must not be overtaken
+        assert_eq!(out.took(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx"), sent("c", &[4, 5], "xx")]);
+        cast(&mut relay, &mut out);
+        relay.release(&mut out);
+        assert_eq!(out.took(), [sent("b", &[6], "x"), sent("c", &[6], "x")]);
+        answer(&mut relay, &mut out, 6, &["c", "d"]);
+        assert_eq!(out.took().last(), Some(&sent("d", &[6], "x")));
+        relay.handle_peer_suspect(&peer("c"), &mut out);
+        cast(&mut relay, &mut out);
+        relay.release(&mut out);
+        assert_eq!(out.took(), [sent("b", &[7], "x")], "the router may reach it");
+    }
+
+    #[test]
+    fn none_joins_those_that_a_holder_has_lost_with_its_link() {
+        let (mut out, world) = (Out::default(), here("b"));
+        let settings = Settings { run_from: 0, hot_from: 0, ..Settings::from(&Config::default()) };
+        let mut relay = Relay::new(peer("a"), &settings);
+        ["b", "c"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
+        cast(&mut relay, "g", "1", &world, &mut out);
+        relay.release(&mut out);
+        let outcome = RoutedOutcome::Holders { nodes: 2, holders: vec![peer("c")] };
+        let progress = Progress { hop: 0, routed: vec![Routed { seq: 1, outcome }] };
+        relay.handle_progress(&peer("b"), progress, &mut out);
+        out.took();
+        cast(&mut relay, "g", "2", &world, &mut out);
+        relay.handle_peer_down(&peer("c"), &mut out);
+        relay.handle_peer_up(&peer("c"), &mut out);
+        cast(&mut relay, "g", "3", &world, &mut out);
+        relay.release(&mut out);
+        assert_eq!(out.took(), [sent("b", &[2], "2"), sent("b", &[3], "3"), sent("c", &[3], "3")]);
+    }
+
+    // caught by: a group that becomes hot and takes a run along in which there are others
+    #[test]
+    fn what_goes_past_the_router_with_a_hot_group_overtakes_nothing() {
+        let (mut out, world) = (Out::default(), here("b"));
+        let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
+        let mut relay = Relay::new(peer("a"), &settings);
+        ["b", "c"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
+        for group in ["i", "h", "h", "g", "g"] {
+            cast(&mut relay, group, "x", &world, &mut out);
+            if group == "i" {
+                cast(&mut relay, "h", "x", &world, &mut out);
+                relay.release(&mut out);
+            }
+        }
+        relay.release(&mut out);
+        cast(&mut relay, "g", "x", &world, &mut out);
+        relay.release(&mut out);
+        out.took();
+        let outcome = RoutedOutcome::Holders { nodes: 2, holders: vec![peer("c")] };
+        let progress = Progress { hop: 0, routed: vec![Routed { seq: 7, outcome }] };
+        relay.handle_progress(&peer("b"), progress, &mut out);
+        // the second one to h may be on its way from the router to c as well
+        assert_eq!(
+            out.took(),
+            [sent("c", &[2], "x"), sent("c", &[3, 4, 5, 6], "xxxx"), sent("c", &[7], "x")]
+        );
+    }
+
     fn run(origin: &str, items: &[(u64, &str, u32)]) -> Cast {
         let mut run = Cast {
             hop: 1,
@@ -343,7 +427,7 @@ mod tests {
         let mut relay = relay(&mut out);
         relay.handle_peer_up(&peer("d"), &mut out);
         let run = run("d", &[(5, "b", 1), (6, "b", 1), (8, "bc", 1), (9, "c", 1), (11, "b", 1)]);
-        let message = DataMessage::Route { cast: run, hash: ViewHash::from_raw(7) };
+        let message = DataMessage::Route { cast: run, hash: ViewHash::from_raw(7), sent_to: None };
         let delivery = relay.handle_data(&peer("d"), message, "12345".into(), &ByName, &mut out, Time::ZERO);
         assert_eq!(out.took(), [sent("b", &[5, 6, 8, 11], "1235"), sent("c", &[8, 9], "34")]);
         let delivery = delivery.expect("it is new");

@@ -126,6 +126,10 @@ struct Storm {
     joined: usize,
     rules: Rules,
     rings: Vec<Ring>,
+    /// In a calm cluster: who routes every group.
+    calm: Option<usize>,
+    /// The last broadcast of an origin to a group that a node got, in a calm cluster.
+    last: BTreeMap<(usize, usize, usize), u64>,
 }
 
 impl Storm {
@@ -153,6 +157,8 @@ impl Storm {
             joined: 0,
             rules,
             rings: (0..nodes).map(|n| Ring::of([name(n)], RingConfig::default())).collect(),
+            calm: None,
+            last: BTreeMap::new(),
         };
         (0..nodes).for_each(|n| storm.start(n));
         for a in 0..nodes {
@@ -175,6 +181,8 @@ impl Storm {
             max_unacknowledged: BYTES,
             // in every other storm each broadcast may be held back for the next one
             run_from: if self.seed.is_multiple_of(2) { 0 } else { usize::MAX },
+            // in some, callers send to the holders themselves: always, after one broadcast of three, or seldom
+            hot_from: [0, 1, 3, usize::MAX][(self.seed / 2 % 4) as usize],
             rules: self.rules,
             ..Settings::from(&Config::default())
         };
@@ -199,14 +207,18 @@ impl Storm {
         while let Some(settled) = relay.poll_settled() {
             let by = self.tickets.remove(&settled.ticket.0);
             assert_eq!(by, Some(n), "seed {}: a receipt that nobody awaits: {settled:?}", self.seed);
+            let have =
+                1 + self.got.get(&(settled.id.origin.clone(), settled.id.seq)).map_or(0, BTreeMap::len);
+            let right = settled.reach == Reach::Targeted || settled.nodes <= have;
+            assert!(right, "seed {}: {have} nodes have it: {settled:?}", self.seed);
         }
         Some(result)
     }
 
     fn world(&mut self, n: usize) -> Here {
-        let router = self.random.below(self.nodes());
+        let router = self.calm.unwrap_or_else(|| self.random.below(self.nodes()));
         let me = self.net.peer(n);
-        let ready = !self.random.one_in(6);
+        let ready = self.calm.is_some() || !self.random.one_in(6);
         let published = Published {
             me: me.clone(),
             status: if ready { Status::Ready } else { Status::Rebalancing },
@@ -226,8 +238,8 @@ impl Storm {
             holders.map(|h| self.net.peer(h)).collect()
         };
         let all: [Vec<Peer>; GROUPS] = std::array::from_fn(holders);
-        let targets =
-            all.into_iter().map(|all| if self.random.one_in(4) { Err(Flood) } else { Ok(all) }).collect();
+        let mut unsure = || self.calm.is_none() && self.random.one_in(4);
+        let targets = all.into_iter().map(|all| if unsure() { Err(Flood) } else { Ok(all) }).collect();
         Here { published: Arc::new(published), targets }
     }
 
@@ -247,7 +259,8 @@ impl Storm {
             group: Group::from(&[group as u8]),
             body,
             except: None,
-            headers: Vec::new(),
+            // such a one travels alone
+            headers: if self.random.one_in(8) { vec![("h".to_owned(), Bytes::new())] } else { Vec::new() },
             at_most_once: once,
             audience: Audience::Group,
             ticket: (!once).then_some(Ticket(ticket)),
@@ -273,6 +286,16 @@ impl Storm {
             _ => {
                 self.tickets.remove(&ticket);
             }
+        }
+    }
+
+    /// The first member joins, or the last one leaves.
+    fn join_or_leave(&mut self, n: usize) {
+        let group = self.random.below(GROUPS);
+        self.holds[n][group] = !self.holds[n][group];
+        if !self.holds[n][group] {
+            let casts = self.casts.values_mut().filter(|cast| cast.group == group);
+            casts.for_each(|cast| cast.owed.retain(|(s, _)| *s != n));
         }
     }
 
@@ -404,6 +427,11 @@ impl Storm {
                 assert!(*count == 1, "seed {}: P2: n{to} got {origin}:{seq} again", self.seed);
                 let made = self.casts.get(&(origin.clone(), seq));
                 assert!(made.is_none_or(|made| group.as_bytes() == [made.group as u8]), "seed {}", self.seed);
+                if self.calm.is_some() && !delivery.cast.at_most_once {
+                    let last = self.last.insert((to, place(origin), usize::from(group.as_bytes()[0])), seq);
+                    let rises = last.is_none_or(|last| last < seq);
+                    assert!(rises, "seed {}: P3: n{to} got {origin}:{seq} after {last:?}", self.seed);
+                }
             }
             self.joined += delivery.cast.lengths.len();
             let hop = delivery.hop;
@@ -421,7 +449,8 @@ impl Storm {
         let (a, b) = (self.random.below(self.nodes()), self.random.below(self.nodes()));
         let faulty = a != b;
         match self.random.below(100) {
-            0..30 => self.broadcast(a),
+            0 => self.join_or_leave(a),
+            1..30 => self.broadcast(a),
             30..85 if faulty => self.deliver(a, b),
             85 if faulty && self.random.one_in(2) => self.down(a, b),
             // the link breaks for the transport before the node is told
@@ -458,6 +487,22 @@ impl Storm {
         for relay in self.relays.iter().flatten() {
             assert!(relay.open() as u64 <= WINDOW / 2, "seed {}: P7", self.seed);
             assert!(relay.open_bytes <= BYTES.max(21), "seed {}: P7", self.seed);
+        }
+    }
+
+    fn calm_step(&mut self) {
+        let (a, b) = (self.random.below(self.nodes()), self.random.below(self.nodes()));
+        match self.random.below(100) {
+            0 => {
+                let now = self.now;
+                self.step(a, |relay, out| relay.handle_timeout(out, now));
+            }
+            1..10 => {
+                self.step(a, |relay, out| relay.release(out));
+            }
+            10..60 => self.broadcast(a),
+            _ if a != b => self.deliver(a, b),
+            _ => {}
         }
     }
 
@@ -568,6 +613,23 @@ fn a_storm_loses_nothing_doubles_nothing_and_leaves_nothing() {
     println!("{begun} broadcasts in {seeds} storms, {joined} deliveries in runs");
 }
 
+/// No faults, but ways of different speed. Members come and go in between.
+fn run_calm(seed: u64, rules: Rules) {
+    let nodes = 3 + (seed / 8 % 2) as usize;
+    let mut storm = Storm::new(seed, nodes, rules);
+    (storm.net.room, storm.calm) = (usize::MAX, Some(0));
+    for _ in 0..3 {
+        (0..500).for_each(|_| storm.calm_step());
+        storm.quiet();
+        (0..nodes).for_each(|n| storm.join_or_leave(n));
+    }
+}
+
+#[test]
+fn in_a_calm_cluster_the_order_holds() {
+    (0..300).for_each(|seed| run_calm(seed, Rules::all()));
+}
+
 /// The storm is worth something only if it notices a broken rule, and for the right reason.
 #[cfg(feature = "testing")]
 #[test]
@@ -579,11 +641,15 @@ fn the_storm_finds_each_broken_rule_of_the_relay() {
         (Mutation::FailedNotResent, missed),
         // it lifts the bound on open broadcasts as well: most runs end by that
         (Mutation::FloorRunsAhead, missed),
+        (Mutation::HotNotChecked, missed),
+        (Mutation::HotOvertakes, "P3"),
     ] {
         let found = (0..300).any(|seed| {
-            let Err(why) = std::panic::catch_unwind(|| run(seed, Rules::broken(mutation))) else {
-                return false;
+            let storm = || match expected {
+                "P3" => run_calm(seed, Rules::broken(mutation)),
+                _ => drop(run(seed, Rules::broken(mutation))),
             };
+            let Err(why) = std::panic::catch_unwind(storm) else { return false };
             why.downcast_ref::<String>().is_some_and(|why| why.contains(&format!(": {expected}: ")))
         });
         assert!(found, "{mutation:?} did not break {expected} in 300 storms");

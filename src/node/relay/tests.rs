@@ -91,3 +91,18 @@ fn an_unreadable_frame_counts_as_handled_and_holds_nothing_back() {
     assert_eq!(delivery.map(|delivery| delivery.hop), Some(2));
     assert_eq!(relay.violations(), 0);
 }
+
+// caught by: a window that expires while a frame waits for its turn
+#[test]
+fn a_second_copy_is_dropped_however_long_it_has_waited() {
+    let settings = Settings::from(&Config::default());
+    let (mut relay, world, b) = (Relay::new(peer("a"), &settings), Lost(peer("a")), peer("b"));
+    relay.handle_peer_up(&b, &mut Nowhere);
+    relay.handle_data(&b, deliver(1, 1, "c"), Bytes::new(), &world, &mut Nowhere, Time::ZERO).unwrap();
+    let second = relay.receive(&b, deliver(2, 1, "c"), Bytes::new(), &world, &mut Nowhere).unwrap();
+    let late = 2 * settings.tombstone_ttl;
+    relay.handle_timeout(&mut Nowhere, late);
+    assert_eq!(relay.dedupe(second, late), None);
+    relay.handle_timeout(&mut Nowhere, 2 * late);
+    assert_eq!(relay.footprint(), 0, "then it expires");
+}

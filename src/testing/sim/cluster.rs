@@ -109,6 +109,7 @@ impl Cluster {
             drained: false,
         };
         Self {
+            oracle: Oracle::of_hot_groups(settings.hot_from < usize::MAX),
             settings,
             net: Network::new(ids.len()),
             linked: None,
@@ -116,7 +117,6 @@ impl Cluster {
             names: Arc::new(index),
             groups: Vec::new(),
             group_index: BTreeMap::new(),
-            oracle: Oracle::new(),
             now: Time::ZERO,
             next_ticket: 0,
             steps: 0,
@@ -627,7 +627,7 @@ impl Cluster {
     /// Gives an input to the node and carries out what it asks for.
     pub(super) fn input(&mut self, place: usize, act: impl FnOnce(&Node<u64>, &mut Out<'_>)) -> Outcome {
         let sent = self.act(place, act);
-        self.count_payload(sent)?;
+        self.count_payload(place, sent)?;
         self.collect(place)
     }
 
@@ -663,11 +663,11 @@ impl Cluster {
         sent
     }
 
-    fn count_payload(&mut self, sent: Vec<(Peer, u64, usize)>) -> Outcome {
+    fn count_payload(&mut self, from: usize, sent: Vec<(Peer, u64, usize)>) -> Outcome {
         for (origin, seq, to) in sent {
             let Some(place) = self.names.get(&origin.node).copied() else { continue };
             let origin = Life { place, life: origin.incarnation.get() };
-            self.oracle.payload_sent(origin, seq, to)?;
+            self.oracle.payload_sent(origin, seq, from, to)?;
         }
         Ok(())
     }
@@ -783,8 +783,11 @@ impl Cluster {
         let (life, now) = (self.life(place), self.now);
         let Some(node) = &self.spots[place].node else { return Ok(None) };
         self.steps += 1;
-        self.touched.insert((group, life), self.steps);
         let start = node.join(name, number, number, ticket, now);
+        // one that is refused tells no router anything
+        if matches!(start, JoinStart::Joined | JoinStart::Waiting) {
+            self.touched.insert((group, life), self.steps);
+        }
         match &start {
             JoinStart::Joined => self.oracle.joined(group, Joined { at: life, number }),
             JoinStart::Waiting => {
@@ -960,7 +963,7 @@ impl Cluster {
         if !at_most_once {
             self.receipts.insert(ticket, cast);
         }
-        self.count_payload(sent)?;
+        self.count_payload(place, sent)?;
         if deliver_here {
             self.deliver_here(place, origin, id.seq, group)?;
         }
@@ -1022,7 +1025,7 @@ impl Cluster {
         message: DataMessage,
         body: Bytes,
     ) -> Outcome {
-        if let DataMessage::Route { cast, hash } = &message {
+        if let DataMessage::Route { cast, hash, .. } = &message {
             // the origin floods when its router goes: what is lost then is not the decision's fault
             if self.up(from, to) {
                 let origin = Life { place: from, life: cast.id.origin.incarnation.get() };
@@ -1476,7 +1479,7 @@ impl Cluster {
         let mut expected: Vec<usize> =
             self.running().filter(|other| holds(*other) || self.peer(*other) == router).collect();
         expected.retain(|other| *other != place);
-        let mut sent = self.oracle.sent_to(cast).to_vec();
+        let mut sent = self.oracle.sent_to(cast);
         sent.sort_unstable();
         if sent != expected {
             let what =

@@ -227,6 +227,7 @@ fn settings(random: &mut Random) -> Settings {
     // not drawn of its own, so that older seeds stay the runs that they were
     settings.beat_peers = [64, 2, 1][(settings.hash_seed % 3) as usize];
     settings.run_from = if (settings.hash_seed >> 8).is_multiple_of(4) { 0 } else { settings.run_from };
+    settings.hot_from = [0, 1, settings.hot_from, usize::MAX][(settings.hash_seed >> 16) as usize % 4];
     settings
 }
 

@@ -5,7 +5,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tokio::task::JoinSet;
@@ -13,6 +12,7 @@ use tokio::time::Instant;
 
 use super::dials::Dials;
 use super::wire::Wire;
+use crate::sync::Mutex;
 use crate::transport::link::{Links, Packet, RawId, Time};
 use crate::transport::rooms::Rooms;
 use crate::transport::{Frame, Inbound, SendError};

@@ -31,10 +31,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_sink::Sink;
-use parking_lot::Mutex;
 
 use super::link::{LinkConfig, LinkStats, Links};
 use super::{Frame, Inbound, SendError, TransportError};
+use crate::sync::Mutex;
 use crate::types::{Incarnation, NodeId, Peer};
 use life::{Arrival, Life, Progress, Stop};
 

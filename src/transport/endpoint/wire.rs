@@ -10,10 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_sink::Sink;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use super::life::{Arrival, Life};
+use crate::sync::Mutex;
 use crate::transport::link::{Packet, RawId};
 use crate::types::NodeId;
 

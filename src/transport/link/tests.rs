@@ -600,7 +600,7 @@ fn different_limits_of_a_frame_are_refused_and_both_named() {
 #[test]
 fn strange_input_is_logged_once_for_each_peer_and_cause() {
     #[derive(Clone, Default)]
-    struct Text(std::sync::Arc<parking_lot::Mutex<Vec<u8>>>);
+    struct Text(std::sync::Arc<crate::sync::Mutex<Vec<u8>>>);
     impl std::io::Write for Text {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().extend_from_slice(bytes);

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::sync::Mutex;
 use crate::transport::link::{Links, Packet, RawId, Time};
 use crate::transport::rooms::Rooms;
 use crate::transport::{Frame, SendError};

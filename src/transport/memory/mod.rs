@@ -31,12 +31,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::link::{LinkConfig, LinkStats, Links, RawId};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
+use crate::sync::Mutex;
 use crate::types::{Incarnation, NameError, NodeId, Peer};
 use connection::{Arrival, Connection, End, Item};
 use faults::Faults;

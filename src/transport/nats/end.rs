@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use async_nats::{Event, ServerError};
-use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::builder::OnEvent;
+use crate::panics::{Panicked, catch};
+use crate::sync::Mutex;
 use crate::transport::Inbound;
 use crate::transport::link::{LinkStats, Links, Time};
 use crate::transport::rooms::Rooms;
@@ -107,8 +108,11 @@ impl Signals {
         }
         // a reconnect is acted upon at once
         self.wake.notify_one();
-        if let Some(hear) = &self.on_event {
-            hear(event);
+        // a panic here would end the client's task, and with it all that we hear
+        if let Some(hear) = &self.on_event
+            && let Err(Panicked(text)) = catch(|| hear(event))
+        {
+            tracing::error!(panic = text, "the callback for events of the NATS client has panicked");
         }
     }
 
@@ -262,5 +266,19 @@ impl End {
             disconnects: of(&counters.disconnects),
             link,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // caught by: a callback that ends the task of the client which calls it
+    #[test]
+    fn a_callback_that_panics_keeps_nobody_from_hearing() {
+        let on_event: OnEvent = Arc::new(|_| panic!("in a callback"));
+        let signals = Signals { on_event: Some(on_event), ..Signals::default() };
+        signals.hear(&Event::SlowConsumer(1));
+        assert_eq!(signals.counters.slow_consumers.load(Ordering::Relaxed), 1);
     }
 }

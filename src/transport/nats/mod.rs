@@ -48,7 +48,6 @@ use std::time::Duration;
 
 use async_nats::{ConnectOptions, Subscriber};
 use async_trait::async_trait;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use async_nats;
@@ -56,6 +55,7 @@ pub use builder::{NatsBuilder, NatsConfigError, NatsLimits};
 pub use end::NatsStats;
 
 use super::{Frame, Inbound, SendError, Transport, TransportError};
+use crate::sync::Mutex;
 use crate::types::{NodeId, Peer};
 use builder::Settings;
 use end::{End, Progress};

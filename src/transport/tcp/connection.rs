@@ -9,13 +9,13 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::mesh::{Alive, Mesh, Polled, Read};
 use super::record::{self, Batch, Record};
+use crate::sync::Mutex;
 use crate::transport::link::RawId;
 use crate::turn::Turn;
 use crate::types::NodeId;

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -26,6 +25,7 @@ use super::connection::{self, Reading, Writing};
 use super::mesh::{Alive, Mesh};
 use super::preamble::Preamble;
 use super::tls::TlsOptions;
+use crate::sync::Mutex;
 use crate::types::NodeId;
 
 /// After an accept that failed (no file descriptors, mostly), how long before the next one.

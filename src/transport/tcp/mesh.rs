@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -22,6 +21,7 @@ use super::connection::Connection;
 use super::discovery::MemberInfo;
 use super::record::Batch;
 use super::stats::Counted;
+use crate::sync::{Mutex, MutexGuard};
 use crate::transport::link::{Effect, Links, Output, Packet, RawId, Refusal, Time};
 use crate::transport::rooms::Rooms;
 use crate::transport::{Frame, Inbound, SendError, TransportError};
@@ -190,7 +190,7 @@ impl Mesh {
         quiet.await;
     }
 
-    fn carry_out(&self, mut state: MutexGuard<'_, State>) {
+    fn carry_out<'a>(&'a self, mut state: MutexGuard<'a, State>) {
         if state.running {
             return;
         }
@@ -201,7 +201,9 @@ impl Mesh {
             if effects.is_empty() {
                 break;
             }
-            MutexGuard::unlocked(&mut state, || self.effects(effects));
+            drop(state);
+            self.effects(effects);
+            state = self.state.lock();
         }
         state.running = false;
         let mut writers = dirty(&mut state);

@@ -65,9 +65,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
-use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
+use crate::sync::Mutex;
 use crate::transport::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::types::{Incarnation, NodeId, Peer};
 use builder::{HostPort, Settings};

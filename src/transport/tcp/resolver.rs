@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use crate::panics::{Panicked, catch_future};
+
 /// A look-up that is underway.
 type Lookup = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
@@ -23,8 +25,11 @@ impl Resolver {
         Self(Arc::new(move |name| Box::pin(resolver(name))))
     }
 
+    /// One that panics has failed: nobody would ask for this name again if its answer never came.
     pub(super) async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        (self.0)(name.to_owned()).await
+        let looked_up = catch_future(|| (self.0)(name.to_owned())).await;
+        looked_up
+            .unwrap_or_else(|Panicked(text)| Err(io::Error::other(format!("the resolver panicked: {text}"))))
     }
 }
 
@@ -37,5 +42,23 @@ impl Default for Resolver {
 impl fmt::Debug for Resolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Resolver")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // caught by: a look-up whose panic ends the task that was to tell its end
+    #[tokio::test]
+    async fn a_resolver_that_panics_has_failed() {
+        let at_once = Resolver::new(|_| -> std::future::Ready<_> { panic!("at once") });
+        let later = Resolver::new(|_| async {
+            tokio::task::yield_now().await;
+            panic!("later")
+        });
+        for (resolver, text) in [(at_once, "at once"), (later, "later")] {
+            assert!(resolver.resolve("a:1").await.unwrap_err().to_string().contains(text));
+        }
     }
 }

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
-
 use super::auth::RefusalCause;
 use super::discovery::DiscoveryStats;
+use crate::sync::Mutex;
 use crate::transport::link::LinkStats;
 use crate::types::NodeId;
 

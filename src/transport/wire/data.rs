@@ -7,7 +7,7 @@ use std::borrow::Borrow;
 use bytes::Bytes;
 
 use super::WireError;
-use crate::node::message::{Cast, DataMessage, Turn};
+use crate::node::message::{Cast, DataMessage, PeersMark, Turn};
 use crate::types::known::node_of;
 use crate::types::{BroadcastId, Group, Incarnation, MemberId, Peer};
 use crate::view::ViewHash;
@@ -19,10 +19,14 @@ const DELIVER: u8 = 1;
 /// Appends the message.
 pub(super) fn write(message: &DataMessage<impl Borrow<Cast>>, to: &mut Vec<u8>) {
     match message {
-        DataMessage::Route { cast, hash } => {
+        DataMessage::Route { cast, hash, sent_to } => {
             to.push(ROUTE);
             write_cast(cast.borrow(), to);
             write_number(hash.get(), to);
+            to.push(u8::from(sent_to.is_some()));
+            if let Some(PeersMark(mark)) = sent_to {
+                write_number(*mark, to);
+            }
         }
         DataMessage::Deliver { cast, targeted } => {
             to.push(DELIVER);
@@ -105,7 +109,14 @@ pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
         _ => return Err(WireError::Malformed),
     };
     let message = match kind {
-        ROUTE => DataMessage::Route { cast, hash: ViewHash::from_raw(read_number(&mut rest)?) },
+        ROUTE => {
+            let hash = ViewHash::from_raw(read_number(&mut rest)?);
+            let sent_to = match read_bool(&mut rest)? {
+                false => None,
+                true => Some(PeersMark(read_number(&mut rest)?)),
+            };
+            DataMessage::Route { cast, hash, sent_to }
+        }
         _ => DataMessage::Deliver { cast, targeted: read_bool(&mut rest)? },
     };
     if rest.is_empty() { Ok(message) } else { Err(WireError::Malformed) }
@@ -253,12 +264,13 @@ mod tests {
                 }
             },
         );
-        (cast, any::<u64>(), any::<bool>(), any::<bool>()).prop_map(|(cast, hash, targeted, route)| {
-            match route {
-                true => DataMessage::Route { cast, hash: ViewHash::from_raw(hash) },
+        let mark = prop::option::of(any::<u64>().prop_map(PeersMark));
+        (cast, any::<u64>(), mark, any::<bool>(), any::<bool>()).prop_map(
+            |(cast, hash, sent_to, targeted, route)| match route {
+                true => DataMessage::Route { cast, hash: ViewHash::from_raw(hash), sent_to },
                 false => DataMessage::Deliver { cast, targeted },
-            }
-        })
+            },
+        )
     }
 
     fn written(message: &DataMessage) -> Vec<u8> {

@@ -1,0 +1,245 @@
+//! A group with 100,000 members on one node (2000 in a debug build, which checks the tables after every input).
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod support;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+
+use futures_util::FutureExt;
+use futures_util::future::{MaybeDone, maybe_done};
+use muster_router::transport::memory::Network;
+use muster_router::{BroadcastError, Membership, Message, Muster, Receipt, Subscription, TryBroadcastError};
+use parking_lot::Mutex;
+use tokio::sync::Barrier;
+use tokio::task::JoinSet;
+
+use support::{PATIENCE, cluster};
+
+const MEMBERS: usize = if cfg!(debug_assertions) { 2_000 } else { 100_000 };
+const CASTS: usize = 20;
+const GUESTS: usize = 3;
+
+async fn subscribe(muster: &Muster, count: usize) -> Vec<Subscription> {
+    let mut inboxes = Vec::with_capacity(count);
+    for _ in 0..count {
+        inboxes.push(muster.subscribe("hall").await.unwrap());
+    }
+    inboxes
+}
+
+/// The numbers that have come.
+fn numbers(inbox: &mut Subscription) -> Vec<usize> {
+    support::waiting(inbox).iter().map(|text| text.parse().unwrap()).collect()
+}
+
+struct Course {
+    /// How many broadcasts have begun, and how many are over.
+    begun: AtomicUsize,
+    over: AtomicUsize,
+    /// None begins before every guest is there.
+    start: Barrier,
+}
+
+/// Joins and leaves until all is over. Each time it gets what is said from its join to its leave, once and in order. How
+/// often it has been there for a whole broadcast.
+async fn come_and_go(muster: Muster, course: Arc<Course>) -> usize {
+    let mut whole = 0;
+    for turn in 0.. {
+        if course.over.load(Ordering::SeqCst) == CASTS {
+            break;
+        }
+        let mut inbox = muster.subscribe("hall").await.unwrap();
+        let first = course.begun.load(Ordering::SeqCst);
+        if turn == 0 {
+            course.start.wait().await;
+        }
+        // every fourth time it stays for a while
+        while turn % 4 == 0 && course.over.load(Ordering::SeqCst) < (first + 1).min(CASTS) {
+            tokio::task::yield_now().await;
+        }
+        let last = course.over.load(Ordering::SeqCst);
+        let got = numbers(&mut inbox);
+        assert!(got.windows(2).all(|two| two[0] + 1 == two[1]), "{got:?}");
+        assert!((first..last).all(|number| got.contains(&number)), "{first}..{last}: {got:?}");
+        whole += last.saturating_sub(first);
+    }
+    whole
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn each_of_a_crowd_gets_each_broadcast_once_while_others_come_and_go() {
+    let network = Network::new();
+    let [here, there] = cluster(&network, ["a", "b"]).await;
+    let mut crowd = subscribe(&here, MEMBERS).await;
+    let (begun, over, start) = (AtomicUsize::new(0), AtomicUsize::new(0), Barrier::new(GUESTS + 1));
+    let course = Arc::new(Course { begun, over, start });
+    let guest = |_| tokio::spawn(come_and_go(here.clone(), course.clone()));
+    let guests: Vec<_> = (0..GUESTS).map(guest).collect();
+    course.start.wait().await;
+    for number in 0..CASTS {
+        let caller = if number % 2 == 0 { &here } else { &there };
+        course.begun.store(number + 1, Ordering::SeqCst);
+        caller.broadcast("hall", number.to_string()).await.unwrap();
+        course.over.store(number + 1, Ordering::SeqCst);
+    }
+    for guest in guests {
+        assert!(guest.await.unwrap() > 0, "one has never been there for a whole broadcast");
+    }
+    for (place, inbox) in crowd.iter_mut().enumerate() {
+        assert_eq!(numbers(inbox), (0..CASTS).collect::<Vec<_>>(), "member {place}");
+    }
+}
+
+/// In the middle of a broadcast everybody can come, go and speak: nothing is locked while members are visited.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_waits_for_a_broadcast_to_a_crowd() {
+    let [muster] = cluster(&Network::new(), ["a"]).await;
+    let mut crowd = subscribe(&muster, MEMBERS / 2).await;
+    let ((arrived, middle), (go_on, held)) = (channel(), channel::<()>());
+    let (held, in_vain) = (std::sync::Mutex::new(held), Arc::new(AtomicBool::new(false)));
+    let gave_up = in_vain.clone();
+    let stops = move |_: &_| {
+        arrived.send(()).unwrap();
+        // until the other end is dropped
+        let waited = held.lock().unwrap().recv_timeout(PATIENCE / 4);
+        gave_up.store(waited == Err(RecvTimeoutError::Timeout), Ordering::SeqCst);
+    };
+    let blocker = muster.join_fn("hall", stops).await.unwrap();
+    crowd.extend(subscribe(&muster, MEMBERS / 2).await);
+
+    let caller = muster.clone();
+    let broadcast = std::thread::spawn(move || caller.broadcast_local("hall", "0"));
+    middle.recv_timeout(PATIENCE).unwrap();
+    let others = async {
+        let (same, mut other) = (muster.subscribe("hall").await, muster.subscribe("room").await.unwrap());
+        muster.broadcast("room", "1").await.unwrap();
+        assert_eq!(numbers(&mut other), [1]);
+        drop((same, other, crowd.pop()));
+    };
+    others.await;
+    drop(go_on);
+    assert_eq!(broadcast.join().unwrap(), MEMBERS + 1);
+    assert!(!in_vain.load(Ordering::SeqCst), "the others have waited for the broadcast");
+    assert!(crowd.iter_mut().all(|inbox| numbers(inbox) == [0]));
+    drop(blocker);
+}
+
+/// A node whose group is so large that ten broadcasts are a piece of work, and a member that keeps all of them.
+struct Hall {
+    muster: Muster,
+    heard: Arc<Mutex<Vec<usize>>>,
+    members: Vec<Membership>,
+}
+
+impl Hall {
+    const PIECE: usize = 10;
+
+    async fn open() -> Self {
+        let [muster] = cluster(&Network::new(), ["a"]).await;
+        let heard = Arc::<Mutex<Vec<usize>>>::default();
+        let ear = heard.clone();
+        let listen = move |message: &Message| ear.lock().push(message.payload().len());
+        let mut members = vec![muster.join_fn("hall", listen).await.unwrap()];
+        for _ in 1..1000 {
+            members.push(muster.join_fn("hall", |_: &_| {}).await.unwrap());
+        }
+        Self { muster, heard, members }
+    }
+
+    /// A call that has been polled once. Its number is the length of its payload.
+    fn call(&self, number: usize) -> Pin<Box<MaybeDone<impl Future<Output = Answer> + use<>>>> {
+        let muster = self.muster.clone();
+        let mut call = Box::pin(maybe_done(async move { muster.broadcast("hall", vec![0; number]).await }));
+        call.as_mut().now_or_never();
+        call
+    }
+}
+
+type Answer = Result<Receipt, BroadcastError>;
+
+/// The transport is such another task: when it stood behind all callers, peers took the node for dead.
+// caught by: callers that give to a large group whenever they are ready to
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_between_the_broadcasts_of_many_callers() {
+    let hall = Hall::open().await;
+    let mut callers = JoinSet::new();
+    for number in 0..200 {
+        let muster = hall.muster.clone();
+        callers.spawn(async move { muster.broadcast("hall", vec![0; number]).await.unwrap() });
+    }
+    let mut before = 0;
+    for _ in 0..200 {
+        tokio::task::yield_now().await;
+        let heard = hall.heard.lock().len();
+        assert!(heard - std::mem::replace(&mut before, heard) <= Hall::PIECE);
+    }
+    assert_eq!(*hall.heard.lock(), Vec::from_iter(0..200));
+    callers.join_all().await;
+}
+
+// caught by: a turn that a caller holds; a call that is made though it was dropped; a shrunk group, or a caller who
+// cannot wait, that passes the queue
+#[tokio::test(start_paused = true)]
+async fn calls_that_wait_keep_their_order_and_hold_up_nobody() {
+    let mut hall = Hall::open().await;
+    let mut never_polled_again: Vec<_> = (0..=30).map(|number| hall.call(number)).collect();
+    assert_eq!(hall.muster.summary().backlog, 31 - Hall::PIECE);
+    never_polled_again.pop();
+    hall.muster.broadcast("small", "").now_or_never().expect("it does not wait").unwrap();
+    hall.members.truncate(1);
+    hall.muster.try_broadcast("hall", vec![0; 30]).unwrap();
+    hall.muster.broadcast("hall", vec![0; 31]).await.unwrap();
+    assert_eq!(*hall.heard.lock(), Vec::from_iter(0..=31));
+}
+
+// caught by: cancelled calls that stay until their turn; calls without a caller that are taken without end
+#[tokio::test(start_paused = true)]
+async fn the_queue_of_calls_is_bounded() {
+    let hall = Hall::open().await;
+    let _waiting: Vec<_> = (0..=Hall::PIECE).map(|number| hall.call(number)).collect();
+    (0..5000).for_each(|_| drop(hall.call(0)));
+    assert!(hall.muster.summary().backlog < 100);
+    let taken = (0..5000).filter(|_| hall.muster.try_broadcast("hall", "").is_ok()).count();
+    assert_eq!(taken, 1023);
+    hall.muster.broadcast("hall", "").await.unwrap();
+    assert_eq!(hall.heard.lock().len(), Hall::PIECE + 1 + taken + 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_caller_who_does_not_wait_for_receipts_keeps_its_order_on_many_threads() {
+    let hall = Hall::open().await;
+    let mut calls = Vec::new();
+    for number in (0..900).step_by(2) {
+        calls.push(hall.call(number));
+        hall.muster.try_broadcast("hall", vec![0; number + 1]).unwrap();
+    }
+    hall.muster.broadcast("hall", vec![0; 900]).await.unwrap();
+    assert_eq!(*hall.heard.lock(), Vec::from_iter(0..=900));
+}
+
+// caught by: a queue that outlives its task
+#[tokio::test(start_paused = true)]
+async fn calls_that_wait_end_with_the_scope() {
+    let hall = Hall::open().await;
+    let mut calls: Vec<_> = (0..500).map(|number| hall.call(number)).collect();
+    hall.muster.shutdown().await;
+    let mut last = calls.pop().unwrap();
+    tokio::time::timeout(PATIENCE, last.as_mut()).await.unwrap();
+    assert_eq!(last.as_mut().take_output(), Some(Err(BroadcastError::Stopped)));
+    assert!(!hall.heard.lock().contains(&499));
+}
+
+// caught by: calls that cannot wait, and keep the runtime for as long as they like
+#[tokio::test(start_paused = true)]
+async fn who_cannot_wait_is_refused_after_a_million_deliveries_until_others_have_run() {
+    let hall = Hall::open().await;
+    (0..1000).for_each(|_| hall.muster.try_broadcast("hall", "").unwrap());
+    assert_eq!(hall.muster.try_broadcast("hall", ""), Err(TryBroadcastError::Busy));
+    assert_eq!(hall.muster.try_broadcast("small", ""), Ok(()));
+    hall.muster.broadcast("hall", "").await.unwrap();
+    assert_eq!(hall.muster.try_broadcast("hall", ""), Ok(()));
+    assert_eq!(hall.heard.lock().len(), 1002);
+}
