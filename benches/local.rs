@@ -2,8 +2,10 @@
 //! samples the floor is measured, too, turn by turn, because the machine is shared and only ratios last.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, reason = "a bench")]
 
-#[path = "local/count.rs"]
-mod count;
+#[path = "local/counted.rs"]
+mod counted;
+#[path = "local/crowd.rs"]
+mod crowd;
 mod support;
 
 use std::collections::HashMap;
@@ -18,13 +20,12 @@ use dashmap::DashMap;
 use futures_util::FutureExt;
 use hashring::HashRing;
 use muster_router::cache::{CacheConfig, Record, Term, WriteMode};
-use muster_router::transport::memory::Network;
-use muster_router::{BroadcastId, Group, MemberId, Message, Muster, NodeId, Route, Status, record};
+use muster_router::{BroadcastId, Group, MemberId, Message, Muster, NodeId, Route, Subscription, record};
 use parking_lot::Mutex;
-use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
+use counted::{bare_senders, cluster, names, runtime};
 use support::Round;
 use support::report::{Report, Row, Target, Unit};
 
@@ -112,32 +113,6 @@ fn timed<R>(iterations: u64, mut call: impl FnMut(usize) -> R) -> Duration {
     start.elapsed()
 }
 
-/// Nothing runs on it but what is waited for: no task disturbs a measurement.
-fn runtime() -> Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-/// Nodes of one network, ready, each with all of them in its view.
-fn cluster(runtime: &Runtime, count: usize) -> Vec<Muster> {
-    runtime.block_on(async {
-        let network = Network::new();
-        let mut nodes = Vec::new();
-        for number in 0..count {
-            let transport = network.node(format!("node-{number:03}").as_str());
-            nodes.push(Muster::builder("bench").transport(transport).start().await.unwrap());
-        }
-        for node in &nodes {
-            let whole = node.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == count);
-            whole.await.unwrap();
-        }
-        nodes
-    })
-}
-
-fn names(count: usize) -> Vec<Group> {
-    (0..count).map(|number| Group::from(format!("room:{number:08}"))).collect()
-}
-
 /// A thousand and some names, so that more than one line of a cache is used, and all of them fit into it.
 const NAMES: usize = 1024;
 
@@ -215,30 +190,26 @@ fn local_members(bench: &mut Bench) {
     );
 }
 
-/// In rows of a thousand: each joins a group of its own, which has a member, and all leave again.
-fn join_and_leave(bench: &mut Bench) {
-    const ROW: usize = 1000;
-    if !support::wanted("join_held") && !support::wanted("leave") {
-        return;
-    }
-    let runtime = runtime();
-    let nodes = cluster(&runtime, 1);
-    let groups = names(ROW);
-    let held: Vec<_> = groups
-        .iter()
-        .map(|group| runtime.block_on(nodes[0].join_fn(group.clone(), |_| ())).unwrap())
-        .collect();
-    let join = |at: usize| {
-        let joined = nodes[0].join_fn(groups[at].clone(), |_| ()).now_or_never();
+/// Joins and leaves in one time, in rows of as many as there are groups: each joins a group of its own, and all leave
+/// again.
+fn joins_and_leaves(
+    bench: &mut Bench,
+    node: &Muster,
+    groups: &[Group],
+    rows: [(&str, &str); 2],
+    a_second: f64,
+) {
+    let join = |group: &Group| {
+        let joined = node.join_fn(group.clone(), |_| ()).now_or_never();
         joined.expect("a held group is joined at once").unwrap()
     };
-    let map: Mutex<HashMap<u64, u64>> = Mutex::new((0..ROW as u64).map(|at| (at, at)).collect());
-    let added = |at: usize| (ROW + at) as u64;
+    let map: Mutex<HashMap<u64, u64>> = Mutex::new((0..groups.len() as u64).map(|at| (at, at)).collect());
+    let added = |at: usize| (groups.len() + at) as u64;
     // what is timed of each row: all joins, or all leaves
-    let rows = |count: u64, of: &dyn Fn(usize) -> [Duration; 2], which: usize| {
+    let in_rows = |count: u64, of: &dyn Fn(usize) -> [Duration; 2], which: usize| {
         let (mut left, mut time) = (count as usize, Duration::ZERO);
         while left > 0 {
-            let row = left.min(ROW);
+            let row = left.min(groups.len());
             time += of(row)[which];
             left -= row;
         }
@@ -247,7 +218,7 @@ fn join_and_leave(bench: &mut Bench) {
     let ours = |row: usize| {
         let mut members = Vec::with_capacity(row);
         let start = ThreadTime::now();
-        (0..row).for_each(|at| members.push(join(at)));
+        members.extend(groups[..row].iter().map(join));
         let joined = ThreadTime::now();
         members.clear();
         [joined.duration_since(start), joined.elapsed()]
@@ -263,25 +234,39 @@ fn join_and_leave(bench: &mut Bench) {
         }
         [joined.duration_since(start), joined.elapsed()]
     };
-    for (which, name, what, against) in [
-        (0, "join_held", "join of a held group, one thread", "a free mutex and an insert into its map"),
-        (1, "leave", "leave, one thread", "a free mutex and a removal from its map"),
-    ] {
-        if support::wanted(name) {
+    let floors = ["a free mutex and an insert into its map", "a free mutex and a removal from its map"];
+    for (which, (row, against)) in rows.into_iter().zip(floors).enumerate() {
+        if support::wanted(row.0) {
             bench.pair(
-                (name, what),
-                (As::Rate, Target::AtLeast(2e6)),
+                row,
+                (As::Rate, Target::AtLeast(a_second)),
                 1.0,
-                |count| rows(count, &ours, which),
+                |count| in_rows(count, &ours, which),
                 against,
-                |count| rows(count, &floor, which),
+                |count| in_rows(count, &floor, which),
             );
         }
     }
+}
+
+/// How many join before they leave again.
+const ROW: usize = 1000;
+
+fn join_and_leave(bench: &mut Bench) {
+    if !support::wanted("join_held") && !support::wanted("leave") {
+        return;
+    }
+    let runtime = runtime();
+    let node = cluster(&runtime, 1).remove(0);
+    let groups = names(ROW);
+    let join = |group: &Group| runtime.block_on(node.join_fn(group.clone(), |_| ())).unwrap();
+    let held: Vec<_> = groups.iter().map(join).collect();
+    let rows = [("join_held", "join of a held group, one thread"), ("leave", "leave, one thread")];
+    joins_and_leaves(bench, &node, &groups, rows, 2e6);
     drop(held);
 }
 
-/// Broadcasts to a thousand, in runs that fit into the mailboxes; emptying them is not timed.
+/// Broadcasts in runs that fit into the mailboxes; emptying them is not timed.
 const RUN: u64 = 64;
 
 fn in_runs(count: u64, mut run: impl FnMut(u64) -> Duration) -> Duration {
@@ -293,10 +278,6 @@ fn in_runs(count: u64, mut run: impl FnMut(u64) -> Duration) -> Duration {
     time
 }
 
-fn bare_senders() -> (Vec<mpsc::Sender<Message>>, Vec<mpsc::Receiver<Message>>) {
-    (0..1000).map(|_| mpsc::channel(1024)).unzip()
-}
-
 fn emptied(receivers: &mut [mpsc::Receiver<Message>], expected: u64) {
     for receiver in receivers {
         for _ in 0..expected {
@@ -305,56 +286,69 @@ fn emptied(receivers: &mut [mpsc::Receiver<Message>], expected: u64) {
     }
 }
 
-fn fan_out(bench: &mut Bench) {
-    let payload = Bytes::from(vec![7; 100]);
-    let runtime = runtime();
-    let node = cluster(&runtime, 1).remove(0);
-    let id = BroadcastId::new(node.peer().clone(), 0);
-    let (bare, mut bare_receivers) = bare_senders();
-    let mut floor = |count| {
+const HALL: &str = "hall";
+const BARE_LOOP: &str = "the same loop over bare `tokio::sync::mpsc` senders";
+
+/// A message to each of so many channels.
+fn bare_loop(node: &Muster, members: usize) -> impl FnMut(u64) -> Duration + use<> {
+    let (payload, id) = (payload(), BroadcastId::new(node.peer().clone(), 0));
+    let (senders, mut receivers) = bare_senders(members);
+    move |count| {
         in_runs(count, |run| {
             let time = timed(run, |_| {
-                let message = Message::new("hall", payload.clone(), id.clone(), Vec::new());
-                bare.iter().filter(|sender| sender.try_send(message.clone()).is_ok()).count()
+                let message = Message::new(HALL, payload.clone(), id.clone(), Vec::new());
+                senders.iter().filter(|sender| sender.try_send(message.clone()).is_ok()).count()
             });
-            emptied(&mut bare_receivers, run);
+            emptied(&mut receivers, run);
             time
         })
-    };
-    let against = "the same loop over bare `tokio::sync::mpsc` senders";
+    }
+}
+
+/// A broadcast to as many mailboxes.
+fn mailbox_loop(node: &Muster, inboxes: &mut [Subscription], count: u64) -> Duration {
+    in_runs(count, |run| {
+        let time = timed(run, |_| node.broadcast_local(HALL, payload()));
+        for inbox in &mut *inboxes {
+            for _ in 0..run {
+                inbox.try_recv().expect("delivered");
+            }
+        }
+        time
+    })
+}
+
+fn payload() -> Bytes {
+    Bytes::from_static(&[7; 100])
+}
+
+fn fan_out(bench: &mut Bench) {
+    const MEMBERS: usize = 1000;
+    let runtime = runtime();
+    let node = cluster(&runtime, 1).remove(0);
+    let mut floor = bare_loop(&node, MEMBERS);
+    let shown = (As::Rate, Target::RatioAtLeast(0.8));
     if support::wanted("fan_out_mpsc") {
-        let (senders, mut receivers) = bare_senders();
-        let join = |sender| runtime.block_on(node.join("hall", sender)).unwrap();
+        let (senders, mut receivers) = bare_senders(MEMBERS);
+        let join = |sender| runtime.block_on(node.join(HALL, sender)).unwrap();
         let members: Vec<_> = senders.into_iter().map(join).collect();
         let ours = |count| {
             in_runs(count, |run| {
-                let time = timed(run, |_| node.broadcast_local("hall", payload.clone()));
+                let time = timed(run, |_| node.broadcast_local(HALL, payload()));
                 emptied(&mut receivers, run);
                 time
             })
         };
         let what = "local fan-out to 1000 members that are mpsc senders";
-        let shown = (As::Rate, Target::RatioAtLeast(0.8));
-        bench.pair(("fan_out_mpsc", what), shown, 1000.0, ours, against, &mut floor);
+        bench.pair(("fan_out_mpsc", what), shown, MEMBERS as f64, ours, BARE_LOOP, &mut floor);
         drop(members);
     }
     if support::wanted("fan_out_mailboxes") {
         let mut inboxes: Vec<_> =
-            (0..1000).map(|_| runtime.block_on(node.subscribe("hall")).unwrap()).collect();
-        let ours = |count| {
-            in_runs(count, |run| {
-                let time = timed(run, |_| node.broadcast_local("hall", payload.clone()));
-                for inbox in &mut inboxes {
-                    for _ in 0..run {
-                        inbox.try_recv().expect("delivered");
-                    }
-                }
-                time
-            })
-        };
+            (0..MEMBERS).map(|_| runtime.block_on(node.subscribe(HALL)).unwrap()).collect();
+        let ours = |count| mailbox_loop(&node, &mut inboxes, count);
         let what = "local fan-out to 1000 mailboxes";
-        let shown = (As::Rate, Target::RatioAtLeast(0.8));
-        bench.pair(("fan_out_mailboxes", what), shown, 1000.0, ours, against, &mut floor);
+        bench.pair(("fan_out_mailboxes", what), shown, MEMBERS as f64, ours, BARE_LOOP, &mut floor);
     }
 }
 
@@ -391,8 +385,29 @@ fn cache(bench: &mut Bench) {
     }
 }
 
+/// Instructions of one call, which say the same on every machine.
+fn instructions(report: &mut Report) {
+    if !support::wanted("instructions") || !counted::available() {
+        return;
+    }
+    for (case, what, against) in [
+        ("router", "instructions: `router(group)`, 4 nodes", "`HashRing::get` of as many entries"),
+        ("targets", "instructions: `targets(group)`, 3 holders", "a read of a `DashMap`"),
+        ("join", "instructions: join of a held group and leave", "a mutex, an insert and a removal"),
+        ("fan_out", "instructions: broadcast to a mailbox, read", "mpsc `try_send` and `try_recv`"),
+    ] {
+        if support::smoke() && case != "join" {
+            continue;
+        }
+        let calls = if support::smoke() { counted::CALLS / 10 } else { counted::CALLS };
+        let count = |case: &str| counted::instructions(case, calls);
+        let round = Round { ours: count(case), floor: count(&format!("bare_{case}")) };
+        report.row(Row::paired(what, Unit::Count, &[round], against, Target::Shown));
+    }
+}
+
 fn main() {
-    if count::counted() {
+    if counted::counted() {
         return;
     }
     let mut bench = Bench::new();
@@ -401,8 +416,9 @@ fn main() {
     local_members(&mut bench);
     join_and_leave(&mut bench);
     fan_out(&mut bench);
+    crowd::rows(&mut bench);
     cache(&mut bench);
     bench.criterion.final_summary();
-    count::rows(&mut bench.report);
+    instructions(&mut bench.report);
     bench.report.finish();
 }

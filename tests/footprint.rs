@@ -1,6 +1,11 @@
-//! What the routing core allocates and keeps, counted. Exact figures, so that a change is noticed; the bounds are
-//! the promise. `cargo test --release --test footprint -- --nocapture` prints them.
+//! What the routing core and the whole handle allocate and keep, counted. The bounds of what is kept lie up to a seventh above what it is
+//! today, so that a change is noticed. `cargo test --release --test footprint -- --nocapture` prints them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
+
+// a debug build allocates for its checks, and looks at too few groups
+#[cfg(not(debug_assertions))]
+#[path = "../benches/memory/pair.rs"]
+mod pair;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -173,8 +178,8 @@ fn a_row_and_a_held_group_are_small() {
         );
         // a debug build looks at few groups, where what is kept only once weighs more
         if !cfg!(debug_assertions) {
-            assert!(group <= 250.0, "a held group takes {group:.1} B");
-            assert!(row <= 120.0, "a row takes {row:.1} B");
+            assert!(group <= 110.0, "a held group takes {group:.1} B");
+            assert!(row <= 80.0, "a row takes {row:.1} B");
         }
     }
 }
@@ -194,7 +199,7 @@ fn a_further_member_is_small() {
         }
         let member = each(cores.counted[0].bytes_current, count);
         println!("bytes kept, {count} members: {member:.1} a further member of one group");
-        assert!(member <= 64.0, "a member takes {member:.1} B");
+        assert!(member <= 38.0, "a member takes {member:.1} B");
     }
 }
 
@@ -300,4 +305,25 @@ fn a_read_of_the_cache_allocates_its_answer() {
             assert!(allocated.count_total <= found as u64, "{mode}, {found} found: {allocated:?}");
         }
     }
+}
+
+/// With driver and memory transport, as a server uses it.
+#[cfg(not(debug_assertions))]
+#[test]
+fn the_whole_handle_keeps_little() {
+    for count in (4..=8).map(|eighths| GROUPS * eighths / 8) {
+        let kept = pair::Kept::of(count);
+        println!("bytes of the whole handle, {count} of each: {kept:.1?}");
+        assert!(kept.row <= 80.0 && kept.group <= 250.0 && kept.member <= 197.0, "{kept:.1?}");
+    }
+}
+
+#[cfg(not(debug_assertions))]
+#[test]
+fn a_broadcast_of_the_whole_handle_allocates_a_bounded_number_of_times() {
+    let pair = pair::Pair::new();
+    let (group, _members) = pair.held_by_both(1);
+    let (alone, under_load) = (pair.broadcast_alone(&group), pair.broadcast_under_load(&group));
+    println!("allocations a broadcast, two whole nodes: {alone:.2} alone, {under_load:.2} with 256 callers");
+    assert!(alone <= 24.5 && under_load <= 4.5);
 }

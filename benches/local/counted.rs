@@ -1,63 +1,60 @@
 //! Instructions of one call, counted by callgrind: figures that no busy machine changes. This program is started again
-//! under it, once for so many calls of a case and once for twice as many.
+//! under it, once for so many calls of a case and once for twice as many. `tests/instructions.rs` holds the same counts
+//! against bounds.
+#![allow(
+    unreachable_pub,
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a helper of a bench"
+)]
 
 use std::collections::HashMap;
 use std::hint::black_box;
 use std::process::Command;
+use std::time::Duration;
 
 use bytes::Bytes;
 use dashmap::DashMap;
 use futures_util::FutureExt;
 use hashring::HashRing;
-use muster_router::{BroadcastId, Group, Message, NodeId, Route};
+use muster_router::transport::memory::Network;
+use muster_router::{BroadcastId, Group, Message, Muster, NodeId, Route, Status};
 use parking_lot::Mutex;
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
-
-use crate::support::report::{Report, Row, Target, Unit};
-use crate::support::{Round, wanted};
 
 const ASKED: &str = "MUSTER_BENCH_COUNT";
 /// Tells that this machine must have callgrind.
 const REQUIRED: &str = "MUSTER_REQUIRE_ALL";
-const CALLS: u64 = 2000;
+pub const CALLS: u64 = 2000;
 const NODES: usize = 4;
 const MAILBOXES: usize = 100;
 /// Messages that wait for a member before they are taken out.
 const WAITING: u64 = 100;
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// If this process is one that is counted: does what it is for. `false` if it is not.
-pub(crate) fn counted() -> bool {
+pub fn counted() -> bool {
     let Ok(asked) = std::env::var(ASKED) else { return false };
     let (case, calls) = asked.split_once(' ').expect("a case and a number");
     run(case, calls.parse().expect("a number"));
     true
 }
 
-pub(crate) fn rows(report: &mut Report) {
-    if !wanted("instructions") {
-        return;
-    }
-    if Command::new("valgrind").arg("--version").output().is_err() {
+/// Whether there is a callgrind here; with `MUSTER_REQUIRE_ALL=1` there must be.
+pub fn available() -> bool {
+    let found = Command::new("valgrind").arg("--version").output().is_ok();
+    if !found {
         assert!(std::env::var_os(REQUIRED).is_none(), "callgrind is not installed");
         println!("instructions are not counted: there is no valgrind here");
-        return;
     }
-    for (case, what, against) in [
-        ("router", "instructions: `router(group)`, 4 nodes", "`HashRing::get` of as many entries"),
-        ("targets", "instructions: `targets(group)`, 3 holders", "a read of a `DashMap`"),
-        ("join", "instructions: join of a held group and leave", "a mutex, an insert and a removal"),
-        ("fan_out", "instructions: broadcast to a mailbox, read", "mpsc `try_send` and `try_recv`"),
-    ] {
-        if crate::support::smoke() && case != "join" {
-            continue;
-        }
-        let round = Round { ours: instructions(case), floor: instructions(&format!("bare_{case}")) };
-        report.row(Row::paired(what, Unit::Count, &[round], against, Target::Shown));
-    }
+    found
 }
 
-fn instructions(case: &str) -> f64 {
-    let calls = if crate::support::smoke() { CALLS / 10 } else { CALLS };
+/// Of one call, the mean of so many.
+pub fn instructions(case: &str, calls: u64) -> f64 {
     let [once, twice] = [calls, 2 * calls].map(|calls| collected(case, calls));
     (twice - once) / calls as f64
 }
@@ -73,12 +70,12 @@ fn collected(case: &str, calls: u64) -> f64 {
 }
 
 fn run(case: &str, calls: u64) {
-    let groups = super::names(64);
+    let groups = names(64);
     let at = |call: u64| &groups[call as usize % groups.len()];
     match case {
         "router" => {
-            let runtime = super::runtime();
-            let nodes = super::cluster(&runtime, NODES);
+            let runtime = runtime();
+            let nodes = cluster(&runtime, NODES);
             (0..calls).for_each(|call| drop(black_box(nodes[0].router(at(call)))));
         }
         "bare_router" => {
@@ -99,8 +96,8 @@ fn run(case: &str, calls: u64) {
             });
         }
         "join" => {
-            let runtime = super::runtime();
-            let node = super::cluster(&runtime, 1).remove(0);
+            let runtime = runtime();
+            let node = cluster(&runtime, 1).remove(0);
             let join = |group: &Group| node.join_fn(group.clone(), |_| ()).now_or_never().unwrap().unwrap();
             let held: Vec<_> = groups
                 .iter()
@@ -122,12 +119,12 @@ fn run(case: &str, calls: u64) {
 }
 
 fn targets(calls: u64) {
-    let runtime = super::runtime();
-    let nodes = super::cluster(&runtime, NODES);
+    let runtime = runtime();
+    let nodes = cluster(&runtime, NODES);
     let me = nodes[0].node().clone();
     let routed = |group: &Group| matches!(nodes[0].router(group), Route::Router(node) if node == me);
-    let group = super::names(1000).into_iter().find(routed).unwrap();
-    let join = |node: &muster_router::Muster| runtime.block_on(node.join_fn(group.clone(), |_| ())).unwrap();
+    let group = names(1000).into_iter().find(routed).unwrap();
+    let join = |node: &Muster| runtime.block_on(node.join_fn(group.clone(), |_| ())).unwrap();
     let members: Vec<_> = nodes[1..].iter().map(join).collect();
     let sender = nodes[0].sender_hash();
     (0..calls).for_each(|_| drop(black_box(nodes[0].targets(&group, sender).unwrap())));
@@ -136,29 +133,60 @@ fn targets(calls: u64) {
 
 /// One call is one mailbox.
 fn fan_out(ours: bool, calls: u64) {
-    let runtime = super::runtime();
-    let node = super::cluster(&runtime, 1).remove(0);
+    let runtime = runtime();
+    let node = cluster(&runtime, 1).remove(0);
     let payload = Bytes::from(vec![7; 100]);
     let casts = calls / MAILBOXES as u64;
     let mut inboxes: Vec<_> =
         (0..MAILBOXES).map(|_| runtime.block_on(node.subscribe("hall")).unwrap()).collect();
-    let (senders, mut receivers) = super::bare_senders();
+    let (senders, mut receivers) = bare_senders(MAILBOXES);
     let id = BroadcastId::new(node.peer().clone(), 0);
     for cast in 0..casts {
         if ours {
             assert_eq!(node.broadcast_local("hall", payload.clone()), MAILBOXES);
         } else {
             let message = Message::new("hall", payload.clone(), id.clone(), Vec::new());
-            senders.iter().take(MAILBOXES).for_each(|sender| sender.try_send(message.clone()).unwrap());
+            senders.iter().for_each(|sender| sender.try_send(message.clone()).unwrap());
         }
         if cast % WAITING == WAITING - 1 || cast == casts - 1 {
             for _ in 0..=cast % WAITING {
                 if ours {
                     inboxes.iter_mut().for_each(|inbox| drop(inbox.try_recv().unwrap()));
                 } else {
-                    receivers.iter_mut().take(MAILBOXES).for_each(|inbox| drop(inbox.try_recv().unwrap()));
+                    receivers.iter_mut().for_each(|inbox| drop(inbox.try_recv().unwrap()));
                 }
             }
         }
     }
+}
+
+/// Nothing runs on it but what is waited for: no task disturbs a measurement.
+pub fn runtime() -> Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+/// Nodes of one network, ready, each with all of them in its view.
+pub fn cluster(runtime: &Runtime, count: usize) -> Vec<Muster> {
+    runtime.block_on(async {
+        let network = Network::new();
+        let mut nodes = Vec::new();
+        for number in 0..count {
+            let transport = network.node(format!("node-{number:03}").as_str());
+            nodes.push(Muster::builder("bench").transport(transport).start().await.unwrap());
+        }
+        for node in &nodes {
+            let whole = node.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == count);
+            whole.await.unwrap();
+        }
+        nodes
+    })
+}
+
+pub fn names(count: usize) -> Vec<Group> {
+    (0..count).map(|number| Group::from(format!("room:{number:08}"))).collect()
+}
+
+/// A channel for each of so many.
+pub fn bare_senders(count: usize) -> (Vec<mpsc::Sender<Message>>, Vec<mpsc::Receiver<Message>>) {
+    (0..count).map(|_| mpsc::channel(1024)).unzip()
 }

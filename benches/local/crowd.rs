@@ -1,0 +1,115 @@
+//! One group with 100,000 members on one node: what a broadcast costs for each of them, and what it does to others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_router::{BroadcastId, Message, Muster, Peer};
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+
+use crate::counted::{bare_senders, cluster, runtime};
+use crate::support::report::{Row, Target, Unit};
+use crate::support::{Round, smoke, wanted};
+use crate::{As, BARE_LOOP, Bench, HALL, ROW};
+
+fn members() -> usize {
+    if smoke() { 1000 } else { 100_000 }
+}
+
+pub(crate) fn rows(bench: &mut Bench) {
+    if wanted("crowd_fan_out") || wanted("crowd_join") || wanted("crowd_leave") {
+        still(bench);
+    }
+    if wanted("crowd_waits") {
+        busy(bench);
+    }
+}
+
+fn still(bench: &mut Bench) {
+    let runtime = runtime();
+    let node = cluster(&runtime, 1).remove(0);
+    let mut inboxes: Vec<_> =
+        (0..members()).map(|_| runtime.block_on(node.subscribe(HALL)).unwrap()).collect();
+    let rows = [
+        ("crowd_join", "join of a group with 100,000 members, one thread"),
+        ("crowd_leave", "leave of it, one thread"),
+    ];
+    crate::joins_and_leaves(bench, &node, &vec![HALL.into(); ROW], rows, 1e6);
+    if wanted("crowd_fan_out") {
+        bench.pair(
+            ("crowd_fan_out", "local fan-out to 100,000 mailboxes of one group: each"),
+            (As::Time, Target::RatioAtMost(1.25)),
+            members() as f64,
+            |count| crate::mailbox_loop(&node, &mut inboxes, count),
+            BARE_LOOP,
+            crate::bare_loop(&node, members()),
+        );
+    }
+}
+
+/// Everybody reads, in a task each. Whoever joins meanwhile waits for his turn among them, as he does where the same
+/// tasks read bare channels; he is to wait for nothing else.
+fn busy(bench: &mut Bench) {
+    let workers = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let node = cluster(&workers, 1).remove(0);
+    let (senders, receivers) = bare_senders(members());
+    workers.block_on(async {
+        for mut receiver in receivers {
+            tokio::spawn(async move { while receiver.recv().await.is_some() {} });
+            let mut inbox = node.subscribe(HALL).await.unwrap();
+            tokio::spawn(async move { while inbox.recv().await.is_some() {} });
+        }
+    });
+    let _held = workers.block_on(node.join_fn("room", |_| ())).unwrap();
+    let rounds = if smoke() { 1 } else { 5 };
+    let senders: Arc<[_]> = senders.into();
+    for (group, what) in [(HALL, "it"), ("room", "another group")] {
+        let round = |_| {
+            let (caller, origin, senders) = (node.clone(), node.peer().clone(), senders.clone());
+            let ours = move || {
+                caller.broadcast_local(HALL, crate::payload());
+            };
+            let floor = move || bare_broadcast(origin.clone(), &senders);
+            let ours = workers.block_on(slowest_join(&node, group, ours));
+            Round::times(ours, workers.block_on(slowest_join(&node, group, floor)))
+        };
+        let rounds: Vec<Round> = (0..rounds).map(round).collect();
+        let what = format!("100,000 tasks read what is said in a group: the slowest join of {what}");
+        let against = "the same while a bare loop sends to as many tasks";
+        // the slowest of a thousand is never the same twice
+        bench.report.row(Row::paired(&what, Unit::Seconds, &rounds, against, Target::RatioAtMost(1.5)));
+    }
+}
+
+fn bare_broadcast(origin: Peer, senders: &[mpsc::Sender<Message>]) {
+    let message = Message::new(HALL, crate::payload(), BroadcastId::new(origin, 0), Vec::new());
+    senders.iter().for_each(|sender| sender.try_send(message.clone()).unwrap());
+}
+
+/// A join each millisecond, counted from when it was due, while a task sends to everybody again and again.
+async fn slowest_join(node: &Muster, group: &'static str, send: impl Fn() + Send + 'static) -> Duration {
+    const JOINS: usize = 1000;
+    const PAUSE: Duration = Duration::from_millis(100);
+    let sending = tokio::spawn(async move {
+        loop {
+            send();
+            tokio::time::sleep(PAUSE).await;
+        }
+    });
+    let node = node.clone();
+    let joining = tokio::spawn(async move {
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut slowest = Duration::ZERO;
+        for _ in 0..if smoke() { 10 } else { JOINS } {
+            let due = ticks.tick().await;
+            let joined = node.join_fn(group, |_| ()).await.unwrap();
+            slowest = slowest.max(due.elapsed());
+            joined.leave();
+        }
+        slowest
+    });
+    let slowest = joining.await.unwrap();
+    sending.abort();
+    slowest
+}
