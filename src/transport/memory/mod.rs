@@ -271,6 +271,24 @@ fn break_connection(connection: &Connection, seen: [bool; 2]) {
 }
 
 impl State {
+    /// Whether this life of a node is on the network.
+    fn has(&self, end: &Arc<End>) -> bool {
+        self.nodes.get(&end.peer.node).is_some_and(|there| Arc::ptr_eq(there, end))
+    }
+
+    /// Takes it off, and breaks its connections.
+    fn remove(&mut self, end: &Arc<End>) {
+        if !self.has(end) {
+            return;
+        }
+        self.nodes.remove(&end.peer.node);
+        for other in self.nodes.keys() {
+            if let Some(connection) = self.connections.remove(&pair(&end.peer.node, other)) {
+                break_connection(&connection, [true, true]);
+            }
+        }
+    }
+
     /// Connects two nodes, unless they are connected or cut.
     fn connect(&mut self, a: &Arc<End>, b: &Arc<End>) {
         let key = pair(&a.peer.node, &b.peer.node);
@@ -323,18 +341,7 @@ impl Shared {
     }
 
     fn remove(&self, end: &Arc<End>) {
-        let mut state = self.state.lock();
-        let here = state.nodes.get(&end.peer.node).is_some_and(|there| Arc::ptr_eq(there, end));
-        if here {
-            state.nodes.remove(&end.peer.node);
-            let others: Vec<NodeId> = state.nodes.keys().cloned().collect();
-            for other in others {
-                if let Some(connection) = state.connections.remove(&pair(&end.peer.node, &other)) {
-                    break_connection(&connection, [true, true]);
-                }
-            }
-        }
-        drop(state);
+        self.state.lock().remove(end);
         end.leave();
     }
 
@@ -342,7 +349,8 @@ impl Shared {
     fn connect(&self, end: &Arc<End>, node: &NodeId) -> bool {
         let mut state = self.state.lock();
         let Some(other) = state.nodes.get(node).cloned() else { return false };
-        if !end.is_gone() {
+        // not `is_gone`, which is set a moment after the connections broke: nobody would break one made in between
+        if state.has(end) {
             state.connect(end, &other);
         }
         true
@@ -537,5 +545,31 @@ impl MemoryTransport {
     /// The life that is on the network.
     fn end(&self) -> Option<Arc<End>> {
         self.0.running.lock().as_ref().filter(|end| !end.is_gone()).cloned()
+    }
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use std::sync::Weak;
+
+    use super::*;
+    use crate::testing::conformance::Recorder;
+    use crate::transport::Terms;
+
+    // caught by: a `connect` that asks `is_gone`: the others resume their links with a dead node, and keep them for ever
+    #[test]
+    fn a_node_that_is_being_taken_off_does_not_connect_again() {
+        let network = Network::new().0;
+        let [a, b] = ["a", "b"].map(|name| {
+            let terms = Terms { scope: "rooms".into(), vnodes: 128, protocol: 1 };
+            let inbound = Inbound::new(Weak::<Recorder>::new(), terms);
+            network.add(&NodeId::new(name).unwrap(), inbound, watch::channel(false).1).unwrap().0
+        });
+        assert_eq!(network.state.lock().connections.len(), 1);
+
+        // the first half of a crash; the node's task sees its connection break, and dials
+        network.state.lock().remove(&b);
+        network.connect(&b, &a.peer.node);
+        assert_eq!(network.state.lock().connections.len(), 0);
     }
 }

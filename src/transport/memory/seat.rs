@@ -16,9 +16,9 @@ use crate::types::NodeId;
 
 /// How many arrivals are taken before their effects are carried out.
 const BATCH: usize = 512;
-/// The first wait before a connection that has not led to a link is tried again; doubled up to a second.
 /// How late timers may be while packets keep coming.
 const LATE: Duration = Duration::from_millis(50);
+/// The first wait before a connection that has not led to a link is tried again; doubled up to a second.
 const REDIAL: Duration = Duration::from_millis(5);
 const REDIAL_MAX: Duration = Duration::from_secs(1);
 
