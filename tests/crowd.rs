@@ -10,8 +10,12 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 
 use futures_util::FutureExt;
 use futures_util::future::{MaybeDone, maybe_done};
+use muster_router::testing::conformance::patient_links;
+use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
-use muster_router::{BroadcastError, Membership, Message, Muster, Receipt, Subscription, TryBroadcastError};
+use muster_router::{
+    BroadcastError, Event, Membership, Message, Muster, Receipt, Subscription, TryBroadcastError,
+};
 use parking_lot::Mutex;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
@@ -71,7 +75,8 @@ async fn come_and_go(muster: Muster, course: Arc<Course>) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_of_a_crowd_gets_each_broadcast_once_while_others_come_and_go() {
-    let network = Network::new();
+    // a receipt does not wait for a suspect node, and on a busy machine any node may seem so
+    let network = Network::builder().link(LinkConfig { suspect_after: PATIENCE, ..patient_links() }).build();
     let [here, there] = cluster(&network, ["a", "b"]).await;
     let mut crowd = subscribe(&here, MEMBERS).await;
     let (begun, over, start) = (AtomicUsize::new(0), AtomicUsize::new(0), Barrier::new(GUESTS + 1));
@@ -242,4 +247,28 @@ async fn who_cannot_wait_is_refused_after_a_million_deliveries_until_others_have
     hall.muster.broadcast("hall", "").await.unwrap();
     assert_eq!(hall.muster.try_broadcast("hall", ""), Ok(()));
     assert_eq!(hall.heard.lock().len(), 1002);
+}
+
+// caught by: events that are fetched from the node first, and told under another lock
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_group_is_occupied_and_vacant_in_turn_however_many_threads_come_and_go() {
+    let [muster] = cluster(&Network::new(), ["a"]).await;
+    let (mut events, mut told) = (muster.events(), 0);
+    for _ in 0..100 {
+        // no more events than wait for a reader
+        let guest = |muster: Muster| async move {
+            for _ in 0..120 {
+                drop(muster.subscribe("booth").await.unwrap());
+            }
+        };
+        (0..4).map(|_| guest(muster.clone())).collect::<JoinSet<()>>().join_all().await;
+        while let Some(event) = events.try_recv() {
+            match (event, told % 2) {
+                (Event::Status { .. }, _) => {}
+                (Event::Occupied(_), 0) | (Event::Vacant(_), 1) => told += 1,
+                (event, _) => panic!("{event:?} after {told} others"),
+            }
+        }
+    }
+    assert!(told > 100);
 }

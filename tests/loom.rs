@@ -14,7 +14,7 @@ use bytes::Bytes;
 use loom::thread;
 use muster_router::node::message::{Cast, DataMessage, Message};
 use muster_router::node::relay::{Sent, Wire};
-use muster_router::node::{JoinStart, Mutation, Node, Rules, Settings, Status, Ticket};
+use muster_router::node::{Effect, JoinStart, Mutation, Node, NodeEvent, Rules, Settings, Status, Ticket};
 use muster_router::transport::Lane;
 use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, View};
 
@@ -302,6 +302,27 @@ fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
             let known = told.iter().any(|(peer, groups)| *peer == router && groups.contains(group));
             assert!(known || router == *node.me(), "{router} was never told of {group}");
         }
+    });
+    println!("{seen} orders");
+    assert!(seen > 1);
+}
+
+// caught by: events that are queued when the shard is not locked any more
+#[test]
+fn the_last_event_of_a_group_says_what_it_is() {
+    let seen = orders(|| {
+        let node = Arc::new(node());
+        node.handle_discovery_settled(NOW);
+        let group = Group::from("room");
+        assert!(matches!(node.join(group.clone(), 1, 0, Ticket(1), NOW), JoinStart::Joined));
+        let leaver = {
+            let node = node.clone();
+            thread::spawn(move || node.leave(b"room", 1, NOW))
+        };
+        assert!(matches!(node.join(group.clone(), 2, 0, Ticket(2), NOW), JoinStart::Joined));
+        leaver.join().unwrap();
+        let last = std::iter::from_fn(|| node.poll_effect()).last();
+        assert_eq!(last, Some(Effect::Event(NodeEvent::Occupied(group))));
     });
     println!("{seen} orders");
     assert!(seen > 1);

@@ -181,7 +181,14 @@ impl EventHub {
     }
 
     pub(crate) fn publish(&self, event: Event) {
-        let woken = self.0.lock().push(&event);
+        self.publish_all(|| [event]);
+    }
+
+    /// Fetched under the lock, so that a thread that has fetched later ones cannot tell them first.
+    pub(crate) fn publish_all<I: IntoIterator<Item = Event>>(&self, fetch: impl FnOnce() -> I) {
+        let mut hub = self.0.lock();
+        let woken: Vec<Waker> = fetch().into_iter().flat_map(|event| hub.push(&event)).collect();
+        drop(hub);
         woken.into_iter().for_each(Waker::wake);
     }
 

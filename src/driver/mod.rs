@@ -297,8 +297,16 @@ impl Driver {
     /// Carries out what the node asks for. Called after every input, by whoever brought it.
     pub(crate) fn pump(&self) {
         let mut effects = Vec::new();
-        while self.node.poll_effects(&mut effects) {
+        loop {
+            let events = self.node.poll_actions(&mut effects);
+            let more = !effects.is_empty();
             effects.drain(..).for_each(|effect| self.carry_out(effect));
+            if events {
+                self.publish_events();
+            }
+            if !more {
+                return;
+            }
         }
     }
 
@@ -308,7 +316,8 @@ impl Driver {
             Effect::Work => self.work.notify_one(),
             Effect::Joined { ticket, result } => self.joins.answer(&ticket, result),
             Effect::Changed => self.publish_change(),
-            Effect::Event(event) => self.publish_event(event),
+            // fetched by `publish_events`
+            Effect::Event(_) => {}
             Effect::Settled(receipt) => self.settle(receipt),
             Effect::Release => self.casts.held.notify_one(),
             Effect::Room => self.casts.room.notify_waiters(),
@@ -336,14 +345,23 @@ impl Driver {
         self.casts.room.notify_waiters();
     }
 
-    fn publish_event(&self, event: NodeEvent) {
-        if let NodeEvent::Superseded { by } = &event {
-            let _ = self.superseded_by.set(by.clone());
-        }
-        if let NodeEvent::Partitioned { peer, missing } = &event {
+    fn publish_events(&self) {
+        let mut partitioned = Vec::new();
+        self.events.publish_all(|| {
+            let events = self.node.poll_events();
+            for event in &events {
+                if let NodeEvent::Superseded { by } = event {
+                    let _ = self.superseded_by.set(by.clone());
+                }
+                if let NodeEvent::Partitioned { peer, missing } = event {
+                    partitioned.push((peer.clone(), missing.clone()));
+                }
+            }
+            events.into_iter().map(Event::from)
+        });
+        for (peer, missing) in partitioned {
             tracing::warn!(%peer, %missing, "a node that others count on cannot be reached; broadcasts flood");
         }
-        self.events.publish(event.into());
     }
 }
 

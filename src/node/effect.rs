@@ -152,6 +152,19 @@ impl Effects {
     }
 
     pub(crate) fn poll(&mut self) -> Option<Effect> {
+        self.poll_action().or_else(|| self.poll_event().map(Effect::Event))
+    }
+
+    pub(crate) fn has_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
+    pub(crate) fn poll_event(&mut self) -> Option<NodeEvent> {
+        self.events.pop_front()
+    }
+
+    /// Anything but an event.
+    pub(crate) fn poll_action(&mut self) -> Option<Effect> {
         if let Some((ticket, result)) = self.joined.pop_front() {
             return Some(Effect::Joined { ticket, result });
         }
@@ -161,9 +174,6 @@ impl Effects {
         if let Some(peer) = self.transmit.pop_first() {
             return Some(Effect::Transmit(peer));
         }
-        if std::mem::take(&mut self.work) {
-            return Some(Effect::Work);
-        }
-        self.events.pop_front().map(Effect::Event)
+        std::mem::take(&mut self.work).then_some(Effect::Work)
     }
 }

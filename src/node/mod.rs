@@ -6,7 +6,7 @@
 //! of their own, so that a server calls it from many threads, while a simulator clones, compares and hashes
 //! whole nodes.
 //!
-//! Locks are taken in this order: gathering, chores, coordinator, effects, relay, a claim shard, an occupancy shard,
+//! Locks are taken in this order: gathering, chores, coordinator, relay, a claim shard, effects, an occupancy shard,
 //! outboxes. None is held while another of the same kind is taken. The relay's is held while frames are given to the
 //! transport, whose `try_send` must not call back; no other is while a user's code runs.
 
@@ -33,6 +33,8 @@ mod tests;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
+
+use smallvec::SmallVec;
 
 use crate::sync::{Cell, Counter, Lock};
 use crate::transport::Lane;
@@ -416,7 +418,9 @@ impl<M: Clone> Node<M> {
                 return JoinStart::Unsettled(handle);
             }
             let ctx = self.context(&published, now);
-            match shard.join(group, number, handle, ticket, &ctx, &mut asked) {
+            let admission = shard.join(group, number, handle, ticket, &ctx, &mut asked);
+            self.queue_events(&mut asked);
+            match admission {
                 Admission::Joined => JoinStart::Joined,
                 Admission::AlreadyMember => JoinStart::AlreadyMember,
                 Admission::Waiting => JoinStart::Waiting,
@@ -437,7 +441,9 @@ impl<M: Clone> Node<M> {
         let mut asked = Asked::default();
         let handle = self.claim_shard(group).with(|shard| {
             let published = self.published.load();
-            shard.leave(group, number, &self.context(&published, now), &mut asked)
+            let handle = shard.leave(group, number, &self.context(&published, now), &mut asked);
+            self.queue_events(&mut asked);
+            handle
         });
         self.carry_out(asked);
         self.debug_check();
@@ -601,6 +607,7 @@ impl<M: Clone> Node<M> {
                 if flush {
                     shard.flush(&ctx, &mut asked);
                 }
+                self.queue_events(&mut asked);
             });
             self.carry_out(asked);
         }
@@ -679,6 +686,7 @@ impl<M: Clone> Node<M> {
                 let published = self.published.load();
                 let ctx = self.context(&published, now);
                 shard.claim_acknowledged(&group, version, from, &ctx, &mut asked);
+                self.queue_events(&mut asked);
             });
             self.carry_out(asked);
         }
@@ -724,15 +732,22 @@ impl<M: Clone> Node<M> {
         self.effects.with(Effects::poll).or_else(|| self.relay.with(Relay::poll_effect))
     }
 
-    /// All that is to do now, added to `into`; `false` if that is nothing. As many calls of [`Node::poll_effect`],
-    /// with each lock taken once.
-    pub fn poll_effects(&self, into: &mut Vec<Effect>) -> bool {
-        self.effects.with(|effects| into.extend(std::iter::from_fn(|| effects.poll())));
+    /// All that is to do now but for the events, added to `into`, with each lock taken once; whether events wait.
+    pub(crate) fn poll_actions(&self, into: &mut Vec<Effect>) -> bool {
+        let events = self.effects.with(|effects| {
+            into.extend(std::iter::from_fn(|| effects.poll_action()));
+            effects.has_events()
+        });
         self.relay.with(|relay| {
             into.reserve(relay.effects());
             into.extend(std::iter::from_fn(|| relay.poll_effect()));
         });
-        !into.is_empty()
+        events
+    }
+
+    /// The events that wait. Apart from the rest, since among threads only their order matters.
+    pub(crate) fn poll_events(&self) -> SmallVec<[NodeEvent; 2]> {
+        self.effects.with(|effects| std::iter::from_fn(|| effects.poll_event()).collect())
     }
 
     /// What we owe this peer next, on any lane. Once returned it counts as sent: hand it to the transport, or
@@ -796,8 +811,17 @@ impl<M: Clone> Node<M> {
         result
     }
 
+    /// While the shard that asks is locked: so a group's events stand in the order in which they happened.
+    fn queue_events(&self, asked: &mut Asked) {
+        if !asked.events.is_empty() {
+            self.effects.with(|effects| asked.events.drain(..).for_each(|event| effects.event(event)));
+        }
+    }
+
+    /// The rest of what it asks for, when it is not locked any more.
     fn carry_out(&self, asked: Asked) {
         let Asked { claims, retracts, joined, events } = asked;
+        debug_assert!(events.is_empty(), "they are queued under the shard's lock");
         for (router, group, version) in claims {
             self.to_outbox(&router, |outbox| outbox.claim(group, version));
         }
@@ -807,10 +831,9 @@ impl<M: Clone> Node<M> {
             };
             self.to_outbox(&router, |outbox| outbox.retract(version, shard, groups));
         }
-        if !joined.is_empty() || !events.is_empty() {
+        if !joined.is_empty() {
             self.effects.with(|effects| {
                 joined.into_iter().for_each(|(ticket, result)| effects.joined(ticket, result));
-                events.into_iter().for_each(|event| effects.event(event));
             });
         }
     }

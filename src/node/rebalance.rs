@@ -198,7 +198,11 @@ impl<M: Clone> Node<M> {
             let published = self.published.load();
             let context = self.context(&published, now);
             let found = self.claims.get(place).map(|shard| {
-                shard.with_fairly(|shard| shard.gather(&plan, self.settings.work_step, &context, &mut asked))
+                shard.with_fairly(|shard| {
+                    let found = shard.gather(&plan, self.settings.work_step, &context, &mut asked);
+                    self.queue_events(&mut asked);
+                    found
+                })
             });
             self.step(now, |coordinator, step| coordinator.handle_gathered(&plan, found, step));
             true
