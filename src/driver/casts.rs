@@ -34,7 +34,8 @@ pub(crate) struct Casts {
     gates: [Gate; GATES],
     /// How many wait at all gates together.
     queued: AtomicUsize,
-    later: Mutex<VecDeque<Later>>,
+    /// `None` once the scope has stopped: nobody would take what is put off then.
+    later: Mutex<Option<VecDeque<Later>>>,
     /// The group of the one that the task has taken: its members may not have it yet. Locked after `later`.
     making: Mutex<Option<Group>>,
     later_count: AtomicUsize,
@@ -108,7 +109,7 @@ impl Casts {
             room: Notify::new(),
             gates: Default::default(),
             queued: AtomicUsize::new(0),
-            later: Mutex::default(),
+            later: Mutex::new(Some(VecDeque::new())),
             making: Mutex::default(),
             later_count: AtomicUsize::new(0),
             later_wake: Notify::new(),
@@ -118,7 +119,7 @@ impl Casts {
     /// Whoever waits for a receipt learns that there will be none.
     pub(super) fn close(&self) {
         self.receipts.close();
-        let later = std::mem::take(&mut *self.later.lock());
+        let later = self.later.lock().take().unwrap_or_default();
         self.later_count.fetch_sub(later.len(), Ordering::Relaxed);
         drop(later);
         self.room.notify_waiters();
@@ -126,6 +127,7 @@ impl Casts {
 
     pub(super) fn next_later(&self) -> Option<Later> {
         let mut all = self.later.lock();
+        let all = all.as_mut()?;
         *self.making.lock() = all.front().map(|later| later.cast.group.clone());
         let later = all.pop_front()?;
         self.later_count.fetch_sub(1, Ordering::Relaxed);
@@ -139,7 +141,7 @@ impl Casts {
 
     fn has_put_off(&self, group: &Group) -> bool {
         let all = self.later.lock();
-        !all.is_empty() || self.making.lock().as_ref() == Some(group)
+        all.as_ref().is_some_and(|all| !all.is_empty()) || self.making.lock().as_ref() == Some(group)
     }
 
     /// It was accepted, has found no room, and no caller waits for some.
@@ -148,8 +150,12 @@ impl Casts {
     }
 
     fn put_off(&self, later: Later) {
-        self.later_count.fetch_add(1, Ordering::Relaxed);
-        self.later.lock().push_back(later);
+        {
+            let mut all = self.later.lock();
+            let Some(all) = all.as_mut() else { return };
+            self.later_count.fetch_add(1, Ordering::Relaxed);
+            all.push_back(later);
+        }
         self.later_wake.notify_one();
     }
 }
@@ -631,3 +637,27 @@ impl Driver {
 
 /// Sorts of ignored frames that are logged.
 const MAX_LOGGED: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // caught by: a queue that takes more after the end: its caller waits for ever
+    #[test]
+    fn who_is_put_off_while_the_scope_stops_hears_so() {
+        let casts = Casts::new();
+        casts.close();
+        let cast = NewCast {
+            group: "room".into(),
+            body: Bytes::new(),
+            except: None,
+            headers: Vec::new(),
+            at_most_once: false,
+            audience: Audience::Group,
+            ticket: None,
+        };
+        let (reply, mut answer) = oneshot::channel();
+        casts.put_off(Later { cast, local_only: false, reply: Some(reply) });
+        assert_eq!(answer.try_recv().err(), Some(oneshot::error::TryRecvError::Closed));
+    }
+}
