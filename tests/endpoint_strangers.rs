@@ -249,3 +249,16 @@ async fn a_goodbye_does_not_wait_for_a_sink_that_only_ends_when_it_is_dropped() 
     assert!(began.elapsed() < Duration::from_millis(500), "it took {:?}", began.elapsed());
     other.await.unwrap();
 }
+
+// caught by: a dial that is not noticed because it has failed before the names of the others are known
+#[tokio::test(start_paused = true)]
+async fn a_start_does_not_wait_for_a_dial_that_has_failed_at_once() {
+    let endpoint = Endpoint::new(id("a"), LinkConfig::default());
+    let fails = |running: Running| {
+        assert!(running.attempt(&id("b")).is_some());
+        Ok([id("b")])
+    };
+    let began = tokio::time::Instant::now();
+    endpoint.start(Inbound::new(std::sync::Weak::<Log>::new(), terms("s")), fails).await.unwrap();
+    assert_eq!(began.elapsed(), Duration::ZERO);
+}

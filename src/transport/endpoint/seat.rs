@@ -22,6 +22,8 @@ const GOODBYE: Duration = Duration::from_secs(1);
 /// How many refusals are remembered as logged, and how many of those who were not dialled are logged at all.
 const NEWS: usize = 1024;
 const NEWS_OF_STRANGERS: usize = 64;
+/// How many nodes are remembered as tried before it is known whom the start waits for.
+const EARLY: usize = 1024;
 /// A timer that is later than this means that nobody has run, so nobody has read either.
 const LATE: Duration = Duration::from_millis(50);
 
@@ -43,6 +45,8 @@ pub(super) struct Seat {
     /// Nodes that were there at the start and have not been tried to the end, and how long that may take; `None` until
     /// they are known.
     untried: Option<(BTreeSet<NodeId>, Patience)>,
+    /// Those that were tried before that.
+    early: BTreeSet<NodeId>,
     longest: Duration,
     tell: watch::Sender<Progress>,
 }
@@ -67,6 +71,7 @@ impl Seat {
             arrived: VecDeque::new(),
             handled: Vec::new(),
             untried: None,
+            early: BTreeSet::new(),
             longest: config.handshake_timeout.min(Duration::from_secs(3600)),
             tell,
         }
@@ -192,13 +197,13 @@ impl Seat {
             }
             Arrival::Tried(node) => {
                 // another connection to it may be on its way up
-                if let Some((untried, _)) = &mut self.untried
-                    && !links.has_connection(&node)
-                {
-                    untried.remove(&node);
+                if !links.has_connection(&node) {
+                    self.tried(node);
                 }
             }
-            Arrival::Expect(nodes) => {
+            Arrival::Expect(mut nodes) => {
+                let early = std::mem::take(&mut self.early);
+                nodes.retain(|node| !early.contains(node));
                 self.untried = Some((nodes, Patience::new(self.life.now(), self.longest)));
             }
             Arrival::Break(node) => {
@@ -208,6 +213,15 @@ impl Seat {
                     }
                 }
             }
+        }
+    }
+
+    /// The start does not wait for this node any more.
+    fn tried(&mut self, node: NodeId) {
+        if let Some((untried, _)) = &mut self.untried {
+            untried.remove(&node);
+        } else if self.early.len() < EARLY {
+            self.early.insert(node);
         }
     }
 
@@ -291,8 +305,8 @@ impl Seat {
                     life.dials.lock().refused(node, life.now());
                 }
                 // but it may also be the one of the two ends that dials: the start does not wait for it
-                if let (Some((untried, _)), Some(node)) = (&mut self.untried, node) {
-                    untried.remove(&node);
+                if let Some(node) = node {
+                    self.tried(node);
                 }
             }
             Effect::Superseded { live } => self.superseded(live),
@@ -389,10 +403,10 @@ impl Seat {
         self.write();
         let written = async {
             while self.life.carried.load(Ordering::Acquire) > 0 {
-                self.life.wake.notified().await;
                 // connections that opened meanwhile
-                self.life.take(&mut self.arrived);
-                for arrival in self.arrived.drain(..) {
+                let mut rest = VecDeque::new();
+                self.life.take(&mut rest);
+                for arrival in self.arrived.drain(..).chain(rest) {
                     if let Arrival::Opened(wire) = arrival {
                         wire.close();
                     }
@@ -400,6 +414,7 @@ impl Seat {
                 if self.life.stopping() == Some(Stop::Abort) {
                     return;
                 }
+                self.life.wake.notified().await;
             }
         };
         let _ = tokio::time::timeout(GOODBYE, written).await;

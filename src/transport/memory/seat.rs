@@ -26,6 +26,8 @@ pub(super) struct Seat {
     network: Arc<Shared>,
     end: Arc<End>,
     connections: BTreeMap<RawId, Arc<Connection>>,
+    /// Whose the connections were that are gone; kept until the effects have been carried out.
+    closed: BTreeMap<RawId, NodeId>,
     /// Connections with frames to write, and no room.
     blocked: BTreeSet<RawId>,
     arrived: VecDeque<Arrival>,
@@ -61,6 +63,7 @@ impl Seat {
             network,
             end,
             connections: BTreeMap::new(),
+            closed: BTreeMap::new(),
             blocked: BTreeSet::new(),
             arrived: VecDeque::new(),
             late: BTreeMap::new(),
@@ -142,6 +145,8 @@ impl Seat {
                 None => self.take(&mut links, arrival.item, now),
             }
         }
+        // also if what was late has filled the batch: the bell for the inbox has rung already
+        end.take(&mut self.arrived);
         // after the input: what has arrived while nobody looked counts as heard; but not so late that peers that never
         // pause put off everybody's timers
         let more = !self.arrived.is_empty();
@@ -183,6 +188,7 @@ impl Seat {
         self.blocked.remove(&raw);
         let Some(connection) = self.connections.remove(&raw) else { return };
         let node = self.other(&connection).peer.node.clone();
+        self.closed.insert(raw, node.clone());
         if self.refused.contains(&node) {
             return;
         }
@@ -215,6 +221,7 @@ impl Seat {
         loop {
             let effects = self.end.links.lock().take_effects();
             if effects.is_empty() {
+                self.closed.clear();
                 return;
             }
             for effect in effects {
@@ -256,8 +263,9 @@ impl Seat {
             }
             Effect::Refused { raw, node: None, refusal } => {
                 tracing::warn!(me = %self.end.peer, %refusal, "link refused");
-                if let Some(connection) = self.connections.get(&raw) {
-                    let node = self.other(connection).peer.node.clone();
+                let open = self.connections.get(&raw).map(|connection| &self.other(connection).peer.node);
+                if let Some(node) = open.or_else(|| self.closed.get(&raw)).cloned() {
+                    self.redial.remove(&node);
                     self.untried.remove(&node);
                     self.refused.insert(node);
                 }
