@@ -45,7 +45,7 @@ mod tests {
             let mut turn = Turn::new();
             turn.give_way().await;
             // spawned from here it is the next one on this worker
-            let (blocking, blocked) = std::sync::mpsc::channel();
+            let (blocking, blocked) = tokio::sync::oneshot::channel();
             tokio::spawn(async move {
                 let _ = blocking.send(());
                 std::thread::sleep(blocks);
@@ -53,7 +53,7 @@ mod tests {
             let since = std::time::Instant::now();
             turn.give_way().await;
             let took = since.elapsed();
-            blocked.recv().expect("the other task has run or runs");
+            blocked.await.expect("the other task has run or runs");
             took
         };
         tokio::spawn(giving).await.expect("no panic")

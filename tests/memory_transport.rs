@@ -81,6 +81,8 @@ impl Memory {
         let patience = Duration::from_secs(60);
         let link = LinkConfig {
             ping_interval: None,
+            // so long a start waits for the others
+            suspect_after: patience / 12,
             ping_timeout: patience,
             stall_timeout: patience,
             ..LinkConfig::default()
