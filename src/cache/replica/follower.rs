@@ -259,9 +259,7 @@ impl Replica {
         }
         if let Some(all_have) = all_have.filter(|_| own) {
             self.purge_through(&all_have, ctx);
-            if self.log.is_long(ctx.config.max_log_bytes) {
-                self.log.forget_through(&all_have, ctx.config.max_log_bytes);
-            }
+            self.log.forget_through(&all_have, &epoch, ctx.config.max_log_bytes);
         }
         self.finish_snapshot();
         let flows = flows && own && !self.changed;

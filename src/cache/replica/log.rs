@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use crate::cache::store::{Entry, Write};
-use crate::cache::version::Version;
+use crate::cache::version::{Epoch, Version};
 
 /// What a write costs in memory and on the wire besides its records, about.
 const OVERHEAD: usize = 128;
-/// Of what all owners have, this part of the log's bound is kept: for one that breaks off in a moment.
-const KEPT: usize = 16;
+/// Of what all owners have, this part of the log's bound is kept for one who was an owner before them.
+const KEPT: usize = 8;
 
 /// A write of the log.
 #[derive(Clone, Debug)]
@@ -80,15 +80,17 @@ impl Log {
         }
     }
 
-    /// Whether it is worth the while to ask what all owners have, for [`Log::forget_through`].
-    pub(super) fn is_long(&self, max_bytes: usize) -> bool {
-        self.bytes > max_bytes / KEPT * 2
+    /// Whether it may still bring forward one who was an owner before this epoch, and comes back: it reaches so far, and
+    /// is short. Else it is of no use beyond what the owners lack.
+    fn is_kept(&self, epoch: &Epoch, max_bytes: usize) -> bool {
+        let first = self.start.as_ref().or(self.entries.front().map(|entry| &entry.version));
+        first.is_some_and(|first| first.epoch != *epoch) && self.bytes <= max_bytes / KEPT
     }
 
-    /// All owners have everything up to here: little of it is kept.
-    pub(super) fn forget_through(&mut self, all_have: &Version, max_bytes: usize) {
+    /// All owners of this epoch have everything up to here: it is forgotten, unless it [is kept](Log::is_kept).
+    pub(super) fn forget_through(&mut self, all_have: &Version, epoch: &Epoch, max_bytes: usize) {
         let is_had = |oldest: &Logged| oldest.version.seq <= all_have.seq;
-        while self.bytes > max_bytes / KEPT && self.entries.front().is_some_and(is_had) {
+        while self.entries.front().is_some_and(is_had) && !self.is_kept(epoch, max_bytes) {
             self.forget_oldest();
         }
     }

@@ -432,10 +432,8 @@ impl Replica {
             Err(_) => return Err(CacheError::NotActive { partition: self.id }),
         };
         self.log.push(version, write, ctx.config.max_log_bytes);
-        if self.log.is_long(ctx.config.max_log_bytes)
-            && let Some(all_have) = self.all_streams_have(ctx)
-        {
-            self.log.forget_through(&all_have, ctx.config.max_log_bytes);
+        if let Some(all_have) = self.all_streams_have(ctx) {
+            self.log.forget_through(&all_have, epoch, ctx.config.max_log_bytes);
         }
         Ok(removed)
     }

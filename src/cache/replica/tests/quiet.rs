@@ -144,3 +144,34 @@ fn what_a_learner_lacks_is_kept() {
     (0..1500).for_each(|key| put_much(&mut net, &primary, key % 10));
     assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(1500));
 }
+
+// caught by: a log that is kept though nobody is left who could need it
+#[test]
+fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
+    let (mut net, primary, copy) = Net::pair();
+    (0..100).for_each(|key| put_much(&mut net, &primary, key));
+    while net.lag(&primary) > 0 {
+        assert!(net.step());
+    }
+    put_much(&mut net, &primary, 0);
+    net.carry(&primary, &copy);
+    for owner in [primary, copy] {
+        assert!(net.nodes[&owner].replica.log.bytes() < 2000, "{owner} keeps more than one write");
+    }
+}
+
+// caught by: a log that forgets all that the owners have, also when one of them has just gone
+#[test]
+fn what_is_written_while_an_owner_is_away_is_kept_for_a_while() {
+    let (mut net, primary, copy) = Net::pair();
+    put_much(&mut net, &primary, 0);
+    net.settle();
+    let end = net.nodes[&copy].replica.end().cloned();
+    net.crash(&copy);
+    net.heal();
+    net.settle();
+    (0..100).for_each(|key| put_much(&mut net, &primary, key));
+    assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(100));
+    (0..1000).for_each(|key| put_much(&mut net, &primary, key % 10));
+    assert_eq!(net.nodes[&primary].replica.log.bytes(), 0, "it would need a snapshot in any case");
+}
