@@ -366,37 +366,47 @@ impl fmt::Display for Term {
 /// assert_eq!(user.len(), 3);
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Record(Arc<[Term]>);
+pub struct Record {
+    fields: Arc<[Term]>,
+    /// Asked for at every step of a write, and of the record that it replaces, whose fields lie far away.
+    encoded_len: usize,
+}
 
 impl Record {
     /// A record of these fields.
     pub fn new(fields: impl IntoIterator<Item = Term>) -> Self {
-        Self(fields.into_iter().collect())
+        Self::of(fields.into_iter().collect())
+    }
+
+    fn of(fields: Arc<[Term]>) -> Self {
+        let mut count = codec::Count(0);
+        write_tuple(&fields, &mut count);
+        Self { fields, encoded_len: count.0 }
     }
 
     /// A field, from 0.
     pub fn get(&self, field: usize) -> Option<&Term> {
-        self.0.get(field)
+        self.fields.get(field)
     }
 
     /// All fields.
     pub fn fields(&self) -> &[Term] {
-        &self.0
+        &self.fields
     }
 
     /// The number of fields (the arity).
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.fields.len()
     }
 
     /// Whether it has no fields.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.fields.is_empty()
     }
 
     /// The same as a tuple.
     pub fn to_term(&self) -> Term {
-        Term::Tuple(self.0.to_vec())
+        Term::Tuple(self.fields.to_vec())
     }
 
     /// Whether this may be kept, as [`Term::check`] says of its tuple.
@@ -404,7 +414,7 @@ impl Record {
     /// # Errors
     /// [`TermError::NotANumber`], [`TermError::TooDeep`].
     pub fn check(&self) -> Result<(), TermError> {
-        self.0.iter().try_for_each(|field| field.check_within(MAX_TERM_DEPTH - 1))
+        self.fields.iter().try_for_each(|field| field.check_within(MAX_TERM_DEPTH - 1))
     }
 
     /// The encoding: that of the tuple.
@@ -414,7 +424,7 @@ impl Record {
     pub fn encode(&self) -> Result<Vec<u8>, TermError> {
         self.check()?;
         let mut out = Vec::with_capacity(self.encoded_len());
-        write_tuple(&self.0, &mut out);
+        write_tuple(&self.fields, &mut out);
         Ok(out)
     }
 
@@ -431,14 +441,12 @@ impl Record {
 
     /// The length of the encoding in bytes.
     pub fn encoded_len(&self) -> usize {
-        let mut count = codec::Count(0);
-        write_tuple(&self.0, &mut count);
-        count.0
+        self.encoded_len
     }
 
     /// The stable hash of the tuple.
     pub fn stable_hash(&self) -> u64 {
-        codec::hash(|sink| write_tuple(&self.0, sink))
+        codec::hash(|sink| write_tuple(&self.fields, sink))
     }
 }
 
@@ -450,13 +458,13 @@ impl Hash for Record {
 
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        tuple(&self.0, f)
+        tuple(&self.fields, f)
     }
 }
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        tuple(&self.0, f)
+        tuple(&self.fields, f)
     }
 }
 
@@ -464,7 +472,7 @@ impl TryFrom<Term> for Record {
     type Error = TermError;
     fn try_from(mut term: Term) -> Result<Self, TermError> {
         match &mut term {
-            Term::Tuple(fields) => Ok(Self(std::mem::take(fields).into())),
+            Term::Tuple(fields) => Ok(Self::of(std::mem::take(fields).into())),
             other => Err(TermError::NotARecord { given: other.kind().into() }),
         }
     }

@@ -267,6 +267,7 @@ impl<'a> Reader<'a> {
             let given = self.term(MAX_TERM_DEPTH)?.kind().into();
             return Err(TermError::NotARecord { given });
         }
+        let before = self.0.len();
         self.byte()?;
         let count = self.count(1)?;
         let mut wrong = None;
@@ -282,7 +283,8 @@ impl<'a> Reader<'a> {
         };
         let fields = (0..count).map(|_| field()).collect();
         match wrong {
-            None => Ok(Record(fields)),
+            // a term has one encoding
+            None => Ok(Record { fields, encoded_len: before - self.0.len() }),
             Some(error) => Err(error),
         }
     }

@@ -410,6 +410,15 @@ proptest! {
         prop_assert!(terms[0] <= terms[1] && terms[1] <= terms[2] && terms[0] <= terms[2]);
     }
 
+    // caught by: a length that is counted from behind the first byte
+    #[test]
+    fn a_record_knows_its_length_however_it_was_made(fields in proptest::collection::vec(any_term(), 0..4)) {
+        let record = Record::new(fields);
+        let bytes = record.encode().unwrap();
+        prop_assert_eq!(record.encoded_len(), bytes.len());
+        prop_assert_eq!(Record::decode(&bytes).unwrap().encoded_len(), bytes.len());
+    }
+
     #[test]
     fn what_is_written_is_read(term in any_term()) {
         let bytes = term.encode().unwrap();

@@ -31,7 +31,7 @@ use crate::types::Peer;
 pub use events::CacheEvents;
 pub(crate) use events::report;
 pub(super) use outbound::Outbound;
-pub(crate) use shards::{Answer, Hosted};
+pub(crate) use shards::{Answer, Begun, Hosted};
 pub use stats::CacheStats;
 
 /// The caches of one scope on this node.

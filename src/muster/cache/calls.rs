@@ -7,7 +7,7 @@ use crate::cache::{
     Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, ReadOp, Record,
     RecordPattern, Reply, Term, Version,
 };
-use crate::driver::cache::Answer;
+use crate::driver::cache::{Answer, Begun};
 
 /// How many partitions are asked at a time.
 const WINDOW: usize = 4096;
@@ -57,8 +57,7 @@ impl Cache {
         {
             return answer;
         }
-        // on the heap: what is over at once, as most reads are, is not to carry the room for what waits
-        Box::pin(self.call_and_wait(partition, operation)).await
+        self.call_and_wait(partition, operation).await
     }
 
     /// The answer, if this node can give it now: neither the clock nor a queue is needed for that.
@@ -81,7 +80,7 @@ impl Cache {
         if let Some(found) = self.get_at_once(partition, &key) {
             return Ok(found);
         }
-        let reply = Box::pin(self.call_and_wait(partition, Operation::Read(ReadOp::Get(key)))).await?;
+        let reply = self.call_and_wait(partition, Operation::Read(ReadOp::Get(key))).await?;
         self.records(reply)
     }
 
@@ -99,24 +98,23 @@ impl Cache {
         Some(found)
     }
 
-    async fn call_and_wait(&self, partition: PartitionId, operation: Operation) -> Answer {
-        let result = self.check_open().and_then(|()| self.options());
-        let answer = match result {
-            Ok(options) => self.call_with(partition, operation, options).await,
-            Err(error) => Err(error),
+    /// Begins it now. No `async fn`: its future would carry the operation and its options while it waits.
+    fn call_and_wait(&self, partition: PartitionId, operation: Operation) -> impl Future<Output = Answer> {
+        let is_write = operation.is_write();
+        let (asked, begun) = match self.check_open().and_then(|()| self.options()) {
+            Ok(options) => {
+                let options = self.on(partition, &operation, &options);
+                self.hosted.stats.began(&operation);
+                (options.at_least.clone(), self.hosted.begin(&self.driver, partition, operation, options))
+            }
+            Err(error) => (Vec::new(), Begun::Done(Box::new(Err(error)))),
         };
-        self.hosted.stats.ended(&answer);
-        answer
-    }
-
-    async fn call_with(&self, partition: PartitionId, operation: Operation, options: Options) -> Answer {
-        let options = self.on(partition, &operation, &options);
-        self.hosted.stats.began(&operation);
-        let is_write = matches!(operation, Operation::Write(_));
-        let asked = options.at_least.clone();
-        let answer = self.hosted.begin(&self.driver, partition, operation, options).answer().await;
-        self.remember(partition, &asked, is_write, &answer);
-        answer
+        async move {
+            let answer = begun.answer().await;
+            self.remember(partition, &asked, is_write, &answer);
+            self.hosted.stats.ended(&answer);
+            answer
+        }
     }
 
     /// Operations on several partitions at once, each with its own answer, in their order.
