@@ -327,3 +327,27 @@ fn a_broadcast_of_the_whole_handle_allocates_a_bounded_number_of_times() {
     println!("allocations a broadcast, two whole nodes: {alone:.2} alone, {under_load:.2} with 256 callers");
     assert!(alone <= 24.5 && under_load <= 4.5);
 }
+
+// caught by: a log that keeps what all owners have
+#[cfg(not(debug_assertions))]
+#[test]
+fn a_put_allocates_a_few_times_and_keeps_nothing_of_what_it_replaces() {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let network = transport::memory::Network::new();
+    let muster = runtime.block_on(Muster::builder("s").transport(network.node("a")).start()).unwrap();
+    let config = cache::CacheConfig::new("c").write_mode(cache::WriteMode::Async);
+    let cache = runtime.block_on(muster.cache(config)).unwrap();
+    let puts = async |count: u32| {
+        for _ in 0..count {
+            cache.put(record!["key", &[7_u8; 100][..]]).await.unwrap();
+        }
+    };
+    runtime.block_on(puts(500));
+    let counted = measure(|| runtime.block_on(puts(1000)));
+    let (each, kept) = (counted.count_total as f64 / 1000.0, counted.bytes_current);
+    println!(
+        "allocations a put on its owner, its record included: {each:.2}; bytes kept of 1000 puts: {kept}"
+    );
+    assert!(each <= 7.5 && kept <= 1000);
+}

@@ -162,8 +162,8 @@ pub struct CacheConfig {
     /// GiB). A put beyond it is refused; in write mode `Strong` also (`Busy`) as long as writes under way may fill it.
     pub max_partition_bytes: u64,
     /// How many bytes of writes a node keeps of a partition for replicas that are behind, from `max_record_len` to 1 GiB
-    /// (default 4 MiB); beyond it they get a snapshot. Choose the bytes written in a short break of a link. What all
-    /// replicas have goes with the next write; but after a change of owners an eighth of this is kept for one that comes back.
+    /// (default 4 MiB); beyond it they get a snapshot. For one that has dropped out and may come back an eighth of it is
+    /// kept: choose eight times the bytes written in a short absence. Else what all replicas have goes with the next write.
     pub max_log_bytes: usize,
     /// How many bytes one piece of a snapshot has, 1 KiB to 16 MiB (default 256 KiB); a larger record is a piece
     /// alone.

@@ -259,7 +259,7 @@ impl Replica {
         }
         if let Some(all_have) = all_have.filter(|_| own) {
             self.purge_through(&all_have, ctx);
-            self.log.forget_through(&all_have, &epoch, ctx.config.max_log_bytes);
+            self.log.forget_through(&all_have, Some(&epoch), ctx.config.max_log_bytes);
         }
         self.finish_snapshot();
         let flows = flows && own && !self.changed;

@@ -2,13 +2,16 @@
 
 use std::collections::VecDeque;
 
+use super::stream::SMALL_COPY;
 use crate::cache::store::{Entry, Write};
 use crate::cache::version::{Epoch, Version};
 
 /// What a write costs in memory and on the wire besides its records, about.
 const OVERHEAD: usize = 128;
-/// Of what all owners have, this part of the log's bound is kept for one who was an owner before them.
+/// Of what all owners have, this part of the log's bound is kept at most, for others.
 const KEPT: usize = 8;
+/// A log that has become short keeps room for so many writes.
+const ROOM: usize = 128;
 
 /// A write of the log.
 #[derive(Clone, Debug)]
@@ -80,19 +83,30 @@ impl Log {
         }
     }
 
-    /// Whether it may still bring forward one who was an owner before this epoch, and comes back: it reaches so far, and
-    /// is short. Else it is of no use beyond what the owners lack.
-    fn is_kept(&self, epoch: &Epoch, max_bytes: usize) -> bool {
+    /// Whether it may still bring forward somebody who is no owner. Else it is of no use beyond what the owners lack.
+    fn is_kept(&self, settled: Option<&Epoch>, max_bytes: usize) -> bool {
         let first = self.start.as_ref().or(self.entries.front().map(|entry| &entry.version));
-        first.is_some_and(|first| first.epoch != *epoch) && self.bytes <= max_bytes / KEPT
+        // an owner of an earlier epoch who comes back, or a learner whose link has broken
+        let reaches_back = first.is_some_and(|first| Some(&first.epoch) != settled);
+        let fills_a_new_copy = self.start.is_none() && self.bytes as u64 <= SMALL_COPY;
+        (reaches_back || fills_a_new_copy) && self.bytes <= max_bytes / KEPT
     }
 
-    /// All owners of this epoch have everything up to here: it is forgotten, unless it [is kept](Log::is_kept).
-    pub(super) fn forget_through(&mut self, all_have: &Version, epoch: &Epoch, max_bytes: usize) {
+    /// All owners have everything up to here: it is forgotten, unless it [is kept](Log::is_kept). `settled`: their epoch,
+    /// unless others are known to be on their way to become owners.
+    pub(super) fn forget_through(&mut self, all_have: &Version, settled: Option<&Epoch>, max_bytes: usize) {
         let is_had = |oldest: &Logged| oldest.version.seq <= all_have.seq;
-        while self.entries.front().is_some_and(is_had) && !self.is_kept(epoch, max_bytes) {
+        while self.entries.front().is_some_and(is_had) && !self.is_kept(settled, max_bytes) {
             self.forget_oldest();
         }
+        if self.entries.capacity() > ROOM.max(16 * self.entries.len()) {
+            self.entries.shrink_to(ROOM);
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn room(&self) -> usize {
+        self.entries.capacity()
     }
 
     /// The writes after this one; `None` if some of them are forgotten or it is not in this history.

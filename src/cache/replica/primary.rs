@@ -433,7 +433,7 @@ impl Replica {
         };
         self.log.push(version, write, ctx.config.max_log_bytes);
         if let Some(all_have) = self.all_streams_have(ctx) {
-            self.log.forget_through(&all_have, epoch, ctx.config.max_log_bytes);
+            self.log.forget_through(&all_have, leading.settled.then_some(epoch), ctx.config.max_log_bytes);
         }
         Ok(removed)
     }

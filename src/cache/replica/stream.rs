@@ -29,7 +29,7 @@ use crate::types::Peer;
 const WINDOW: usize = 1 << 20;
 /// A copy that is begun anew and larger than this is filled by a snapshot, within the transfer rate, though the log may
 /// have all of it.
-const SMALL_COPY: u64 = 64 << 10;
+pub(super) const SMALL_COPY: u64 = 64 << 10;
 
 /// How far a stream is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -174,4 +174,5 @@ fn what_is_written_while_an_owner_is_away_is_kept_for_a_while() {
     assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(100));
     (0..1000).for_each(|key| put_much(&mut net, &primary, key % 10));
     assert_eq!(net.nodes[&primary].replica.log.bytes(), 0, "it would need a snapshot in any case");
+    assert!(net.nodes[&primary].replica.log.room() <= 128, "the memory is given back");
 }
