@@ -99,8 +99,10 @@ impl Queue {
     fn push(&self, event: Event) -> Option<Waker> {
         let mut waits = self.0.lock();
         if waits.events.len() >= CAPACITY {
-            waits.events.pop_front();
-            waits.lagged += 1;
+            waits.lagged += match waits.events.pop_front() {
+                Some(Event::Lagged(missed)) => missed,
+                _ => 1,
+            };
         }
         waits.events.push_back(event);
         waits.reader.take()
@@ -246,6 +248,22 @@ mod tests {
         assert_eq!(events.try_recv(), Some(Event::Lagged(3)));
         assert_eq!(events.try_recv(), Some(Event::Vacant(Group::from("g3"))));
         assert_eq!(std::iter::from_fn(|| events.try_recv()).count(), CAPACITY - 1);
+    }
+
+    // caught by: events for which the node had no room that are not counted, or as one
+    #[tokio::test]
+    async fn what_the_node_had_no_room_for_is_counted_too() {
+        let network = crate::transport::memory::Network::new();
+        let muster = crate::Muster::builder("s").transport(network.node("a")).start().await.unwrap();
+        let _held = muster.join_fn("room", |_| ()).await.unwrap();
+        let (driver, mut events) = (muster.driver(), muster.events());
+        let number = driver.node.local_members(b"room").slices().flatten().next().unwrap().number;
+        for _ in 0..2500 {
+            let member = driver.node.leave(b"room", number, driver.now()).unwrap();
+            driver.node.join("room".into(), number, member, driver.next_ticket(), driver.now());
+        }
+        driver.pump();
+        assert_eq!(events.try_recv(), Some(Event::Lagged(5000 - CAPACITY as u64)));
     }
 
     #[test]

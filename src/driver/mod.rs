@@ -345,10 +345,11 @@ impl Driver {
         self.casts.room.notify_waiters();
     }
 
+    /// The hub is locked first, then the node's effects.
     fn publish_events(&self) {
         let mut partitioned = Vec::new();
         self.events.publish_all(|| {
-            let events = self.node.poll_events();
+            let (lost, events) = self.node.poll_events();
             for event in &events {
                 if let NodeEvent::Superseded { by } = event {
                     let _ = self.superseded_by.set(by.clone());
@@ -357,7 +358,7 @@ impl Driver {
                     partitioned.push((peer.clone(), missing.clone()));
                 }
             }
-            events.into_iter().map(Event::from)
+            (lost > 0).then_some(Event::Lagged(lost)).into_iter().chain(events.into_iter().map(Event::from))
         });
         for (peer, missing) in partitioned {
             tracing::warn!(%peer, %missing, "a node that others count on cannot be reached; broadcasts flood");

@@ -745,9 +745,11 @@ impl<M: Clone> Node<M> {
         events
     }
 
-    /// The events that wait. Apart from the rest, since among threads only their order matters.
-    pub(crate) fn poll_events(&self) -> SmallVec<[NodeEvent; 2]> {
-        self.effects.with(|effects| std::iter::from_fn(|| effects.poll_event()).collect())
+    /// How many events found no room, and those that wait. Apart from the rest, since among threads only their order matters.
+    pub(crate) fn poll_events(&self) -> (u64, SmallVec<[NodeEvent; 2]>) {
+        self.effects.with(|effects| {
+            (std::mem::take(&mut effects.events_lost), std::iter::from_fn(|| effects.poll_event()).collect())
+        })
     }
 
     /// What we owe this peer next, on any lane. Once returned it counts as sent: hand it to the transport, or
