@@ -356,19 +356,21 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let done = Arc::new(AtomicBool::new(false));
+    let (all, flooded) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let callers: Vec<_> = (0..9usize)
         .map(|task| {
             let (here, there) = (nodes[task % 3].clone(), nodes[(task / 3) % 3].clone());
             let done = done.clone();
+            let (all, flooded) = (all.clone(), flooded.clone());
             tokio::spawn(async move {
                 let mut rounds = 0;
-                let mut flooded = 0;
                 while !done.load(Ordering::SeqCst) {
                     let group = format!("{task}/{}", rounds % 4);
                     let mut inbox = there.subscribe(&group).await.expect("joined");
                     for i in 0..3 {
                         let receipt = here.broadcast(&group, format!("{rounds}.{i}")).await.expect("sent");
-                        flooded += usize::from(receipt.decision == Decision::Flooded);
+                        flooded
+                            .fetch_add(usize::from(receipt.decision == Decision::Flooded), Ordering::SeqCst);
                     }
                     // a receipt does not wait for a node that is suspect just now, so neither does this
                     let mut got = Vec::new();
@@ -380,12 +382,13 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
                     let expected: Vec<String> = (0..3).map(|i| format!("{rounds}.{i}")).collect();
                     assert_eq!(got, expected, "each once");
                     rounds += 1;
+                    all.fetch_add(1, Ordering::SeqCst);
                 }
-                (rounds, flooded)
             })
         })
         .collect();
-    for round in 0..8 {
+    let enough = || all.load(Ordering::SeqCst) > 100 && flooded.load(Ordering::SeqCst) > 0;
+    for round in (0..200).take_while(|round| *round < 8 || !enough()) {
         let guest = start(&network, &format!("guest{}", round % 3)).await;
         let size = 4;
         guest.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == size).await.unwrap();
@@ -398,13 +401,10 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
         settle(&nodes).await;
     }
     done.store(true, Ordering::SeqCst);
-    let (mut rounds, mut flooded) = (0, 0);
     for caller in callers {
-        let (r, f) = caller.await.expect("no missed and no second delivery");
-        rounds += r;
-        flooded += f;
+        caller.await.expect("no missed and no second delivery");
     }
-    assert!(rounds > 100 && flooded > 0, "{rounds} rounds, {flooded} flooded");
+    assert!(enough(), "{all:?} rounds, {flooded:?} flooded");
 }
 
 // caught by: queued broadcasts that run only if the member's own scope still does

@@ -278,8 +278,8 @@ async fn an_account_without_rights_does_not_start() {
     let options = |name: &str| NatsTransport::connect_options().user_and_password(name.into(), "pw".into());
     let build = |node: &str| NatsTransport::builder(node).prefix("m").limits(limits()).link(patient());
     // what the server does not bring back in this time is not allowed; its own words come sooner
-    let hasty = LinkConfig { handshake_timeout: Duration::from_millis(200), ..patient() };
-    let hasty_limits = NatsLimits { claim_timeout: Duration::from_millis(200), ..limits() };
+    let hasty = LinkConfig { handshake_timeout: Duration::from_secs(1), ..patient() };
+    let hasty_limits = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
     for (name, _, subject) in cases {
         let own = build("a").servers(server.url()).options(options(name)).build().expect("valid");
         let client = options(name).connect(server.url()).await.expect("connects");

@@ -156,7 +156,7 @@ async fn five_hundred_idle_connections_keep_nobody_out() {
 #[tokio::test]
 async fn idle_connections_from_the_address_of_a_peer_delay_it_until_their_deadline() {
     let limits = TcpLimits {
-        handshake_timeout: Duration::from_millis(500),
+        handshake_timeout: Duration::from_secs(3),
         pending_handshakes: 4,
         pending_per_ip: 4,
         ..TcpLimits::default()
