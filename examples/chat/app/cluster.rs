@@ -331,8 +331,9 @@ impl Cluster {
         match stop {
             Stop::Orderly => node.leave_in_order().await,
             Stop::Crash => {
-                self.crash(&slot.name).await;
+                // First, so that no client hears what the node makes of its own end.
                 node.phase.send_replace(Phase::Crashed);
+                self.crash(&slot.name).await;
                 node.muster.shutdown().await;
             }
         }

@@ -114,9 +114,8 @@ impl Session {
         let mut phase = self.node.phase.subscribe();
         let mut look = tokio::time::interval(LOOK);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        if *phase.borrow_and_update() == Phase::Going {
-            self.outbox.event(&Event::Going);
-        }
+        // It may have changed since this socket was let in.
+        phase.mark_changed();
         loop {
             tokio::select! {
                 frame = stream.next(), if self.under_way.len() < UNDER_WAY => match frame {
@@ -298,6 +297,10 @@ impl Session {
     }
 
     fn finish(&mut self, done: Done) {
+        // A node that has crashed answers nobody: the client asks again elsewhere.
+        if *self.node.phase.borrow() == Phase::Crashed {
+            return;
+        }
         match done {
             Done::Joined { key, result } => self.seat(key, result),
             Done::Sent { re, result: Ok(receipt) } => {
