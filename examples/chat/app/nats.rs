@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::Failure;
 
-#[path = "../../../tests/nats_server/process.rs"]
+#[path = "../../support/nats_server.rs"]
 mod process;
 
 use process::NatsServer;

@@ -60,7 +60,7 @@ fn write_the_corpora() {
             }
         }
     }
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus");
     std::fs::create_dir_all(folder.join("cache_node")).unwrap();
     std::fs::create_dir_all(folder.join("cache_message")).unwrap();
     for (kind, input) in &kinds {

@@ -7,7 +7,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 #[allow(dead_code)]
-#[path = "../examples/chat/app/mod.rs"]
+#[path = "../../examples/chat/app/mod.rs"]
 mod app;
 
 use std::io::{BufRead, BufReader};

@@ -4,7 +4,7 @@
 
 // a debug build allocates for its checks, and looks at too few groups
 #[cfg(not(debug_assertions))]
-#[path = "../benches/memory/pair.rs"]
+#[path = "../../benches/memory/pair.rs"]
 mod pair;
 
 use std::collections::VecDeque;

@@ -4,7 +4,7 @@
 //! `cargo test --release --test instructions -- --nocapture` prints the counts. Needs valgrind, and says so where it skips;
 //! with `MUSTER_REQUIRE_ALL=1` a skip is a failure, but for that of a debug build, whose counts say nothing.
 
-#[path = "../benches/local/counted.rs"]
+#[path = "../../benches/local/counted.rs"]
 mod counted;
 
 #[test]

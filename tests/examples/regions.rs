@@ -7,7 +7,7 @@
     reason = "a test that cannot go on says so by panicking"
 )]
 
-#[path = "../examples/regions/app/mod.rs"]
+#[path = "../../examples/regions/app/mod.rs"]
 mod app;
 
 use app::Broken;

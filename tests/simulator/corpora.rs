@@ -16,7 +16,7 @@ fn number(name: &str) -> Option<u64> {
 
 /// The kept inputs of a target. They are not part of the published package.
 fn corpus(target: &str) -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
     let Ok(entries) = std::fs::read_dir(&folder) else {
         assert!(std::env::var_os("MUSTER_REQUIRE_ALL").is_none(), "{folder:?} is missing");
         println!("{folder:?} is missing: only invented inputs are tried");

@@ -1,0 +1,11 @@
+//! The public API on the memory transport.
+
+mod bad_input;
+mod handle;
+mod hazard_index;
+mod large_group;
+mod lifecycle;
+mod ring;
+mod sessions;
+#[path = "../support/mod.rs"]
+mod support;

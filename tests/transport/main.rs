@@ -1,0 +1,17 @@
+//! Each transport against the conformance suite, and the faults that are particular to it.
+
+mod endpoint;
+mod memory;
+mod memory_faults;
+#[cfg(feature = "nats")]
+mod nats;
+#[cfg(feature = "nats")]
+#[path = "../support/nats.rs"]
+mod nats_server;
+mod own_transport;
+#[cfg(feature = "tcp")]
+mod tcp;
+#[cfg(feature = "tcp")]
+mod tcp_discovery;
+#[cfg(feature = "tcp")]
+mod tcp_security;
