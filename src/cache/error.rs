@@ -11,6 +11,8 @@ use super::version::{Epoch, Version};
 use crate::config::ConfigError;
 use crate::types::{NodeId, Peer};
 
+mod depth;
+
 /// Whether an operation that failed has changed anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Applied {
@@ -211,6 +213,7 @@ pub enum CacheError {
         /// What the others found or did.
         found: Found,
         /// The partitions that did not answer, and why.
+        #[serde(deserialize_with = "depth::nested")]
         missing: Vec<(PartitionId, CacheError)>,
     },
     /// Parts of a batch failed; the others are applied.
@@ -219,8 +222,10 @@ pub enum CacheError {
         /// How many records were applied.
         applied: u64,
         /// The records that are not allowed, by their place in the batch, from 0, and why. They were not sent.
+        #[serde(deserialize_with = "depth::nested")]
         refused: Vec<(u64, CacheError)>,
         /// The partitions that failed, and why.
+        #[serde(deserialize_with = "depth::nested")]
         failed: Vec<(PartitionId, CacheError)>,
     },
     /// What was given as a session's token is none of this cache.

@@ -1,46 +1,49 @@
-//! How cache messages become bytes, one message after another: those of every put and get in a form of their own (`brief`),
-//! all others by postcard. A frame holds any number of them, so that what many partitions say to one peer travels together.
+//! The encoding of cache messages.
 //!
-//! # How a driver combines
-//! It takes all effects that are there, appends each message with [`encode`] to the buffer of its peer and lane, and
-//! hands a buffer over when there are no more effects or when it has grown beyond what one frame should have. Order
-//! within a peer and lane is kept by that. The receiver gives every message of [`decode`] to its node in order.
+//! The four messages of every put and get have a compact hand-written form (`brief`); all others use postcard.
+//! Messages are concatenated without a length, so that one frame carries the traffic of many partitions (`body`).
+//! The format is frozen: variants travel by position, so no message is ever extended or reordered.
 //!
-//! # Hostile bytes
-//! Decoding never panics, and holds no more than a small multiple of the length of the bytes. Nothing in a message
-//! nests without a bound: terms and patterns count their depth, and an error that holds other errors is refused, for no
-//! single operation ends with one.
-
-use crate::cache::error::{CacheError, Found};
-use crate::cache::operation::Reply;
+//! # Untrusted input
+//! Decoding never panics and allocates at most a small multiple of the input's length. Every recursive type has a
+//! depth limit: terms, patterns and errors. An answer whose error holds other errors is malformed, because no
+//! single-partition operation fails with one.
 
 use super::message::CacheMessage;
 use crate::cache::term::Reader;
 
+pub(crate) mod body;
 mod brief;
 
-/// Why bytes are no messages, or a message has no bytes. It is logged and counted, and the frame ignored.
+/// A cache message could not be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
-    /// Not what any message is written as.
-    #[error("a frame of the cache cannot be read: {reason}")]
+    /// The bytes are not the encoding of a known message.
+    #[error("malformed cache message: {reason}")]
     Malformed {
-        /// In what way.
+        /// The decoder's description of the fault.
         reason: String,
     },
-    /// A message holds what has no encoding.
-    #[error("a message of the cache cannot be written: {reason}")]
+    /// The message holds a value that has no encoding, such as NaN.
+    #[error("cannot encode cache message: {reason}")]
     Unwritable {
-        /// In what way.
+        /// The encoder's description of the fault.
         reason: String,
     },
 }
 
-/// Appends a message.
+/// Most messages in one frame. A sender starts a new frame after this many bytes, and a message takes at least
+/// one. A decoded message takes hundreds, so without the limit a frame of one-byte messages would take gigabytes.
+pub(crate) const MAX_MESSAGES: usize = 128 << 10;
+
+/// Typical encoded size of the messages of a put.
+const TYPICAL_LEN: usize = 100;
+
+/// Appends the encoding of a message to `out`.
 ///
 /// # Errors
-/// [`CodecError::Unwritable`]; nothing is appended then.
+/// [`CodecError::Unwritable`]; `out` is then unchanged.
 pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let length = out.len();
     let written = match brief::write(message, out) {
@@ -54,30 +57,26 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
     })
 }
 
-/// Reads all messages of a frame.
+/// Decodes a concatenation of messages.
 ///
 /// # Errors
-/// [`CodecError::Malformed`] if any of them cannot be read; none is given then.
+/// [`CodecError::Malformed`] if any of them cannot be decoded.
 pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
-    let mut messages = room_for(bytes);
+    let mut messages = allocate_for(bytes);
     decode_into(bytes, &mut messages)?;
     Ok(messages)
 }
 
-/// A message is large in memory: room for as many as these bytes are about, and no more than a few times what has come.
-pub(crate) fn room_for(bytes: &[u8]) -> Vec<CacheMessage> {
-    Vec::with_capacity(bytes.len().div_ceil(BYTES_EACH).min(MOST))
+fn allocate_for(bytes: &[u8]) -> Vec<CacheMessage> {
+    Vec::with_capacity(bytes.len().div_ceil(TYPICAL_LEN).min(MAX_MESSAGES))
 }
 
-/// As [`decode`], behind others.
-///
-/// # Errors
-/// As [`decode`]; some may have been added then.
-pub(crate) fn decode_into(bytes: &[u8], messages: &mut Vec<CacheMessage>) -> Result<(), CodecError> {
+/// Like [`decode`], but appends, and keeps the messages that precede an error.
+fn decode_into(bytes: &[u8], messages: &mut Vec<CacheMessage>) -> Result<(), CodecError> {
     let mut rest = bytes;
     while let Some(first) = rest.first() {
-        if messages.len() == MOST {
-            return Err(malformed("more messages than a frame has"));
+        if messages.len() == MAX_MESSAGES {
+            return Err(malformed("too many messages in one frame"));
         }
         let (message, after) = if brief::begins_with(*first) { read_brief(rest)? } else { read(rest)? };
         messages.push(message);
@@ -85,13 +84,6 @@ pub(crate) fn decode_into(bytes: &[u8], messages: &mut Vec<CacheMessage>) -> Res
     }
     Ok(())
 }
-
-/// Messages in a frame at most. Our nodes begin none behind so many bytes, and one has a byte at least; in memory it has
-/// hundreds, of which a frame that is nothing but beginnings must not make gigabytes.
-pub(crate) const MOST: usize = 128 << 10;
-
-/// So many bytes a message of a put has, about.
-const BYTES_EACH: usize = 100;
 
 fn read(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
     postcard::take_from_bytes(bytes).map_err(malformed)
@@ -107,8 +99,7 @@ fn malformed(error: impl std::fmt::Display) -> CodecError {
     CodecError::Malformed { reason: error.to_string() }
 }
 
-/// Results on the wire: an error is written as bytes of its own, so that the reader can refuse one that nests before it
-/// has read it.
+/// The wire form of an operation's result: the reply, or the error's postcard encoding as a byte string.
 pub(super) mod answered {
     use std::borrow::Cow;
 
@@ -116,16 +107,17 @@ pub(super) mod answered {
     use serde::ser::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::{CacheError, Found, Reply};
+    use crate::cache::error::CacheError;
+    use crate::cache::operation::Reply;
 
     #[derive(Serialize)]
-    enum Said<'a> {
+    enum Outgoing<'a> {
         Good(&'a Reply),
         Bad(&'a [u8]),
     }
 
     #[derive(Deserialize)]
-    enum Heard<'a> {
+    enum Incoming<'a> {
         Good(Reply),
         Bad(#[serde(borrow)] Cow<'a, [u8]>),
     }
@@ -135,10 +127,10 @@ pub(super) mod answered {
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         match result {
-            Ok(reply) => Said::Good(reply).serialize(serializer),
+            Ok(reply) => Outgoing::Good(reply).serialize(serializer),
             Err(error) => {
                 let bytes = postcard::to_stdvec(error).map_err(S::Error::custom)?;
-                Said::Bad(&bytes).serialize(serializer)
+                Outgoing::Bad(&bytes).serialize(serializer)
             }
         }
     }
@@ -146,19 +138,15 @@ pub(super) mod answered {
     pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Result<Reply, CacheError>, D::Error> {
-        match Heard::deserialize(deserializer)? {
-            Heard::Good(reply) => Ok(Ok(reply)),
-            Heard::Bad(bytes) => {
-                let batch = CacheError::Batch { applied: 0, refused: Vec::new(), failed: Vec::new() };
-                let partial = CacheError::Partial { found: Found::Removed(0), missing: Vec::new() };
-                for nesting in [batch, partial] {
-                    let nesting = postcard::to_stdvec(&nesting).map_err(D::Error::custom)?;
-                    if bytes.first() == nesting.first() {
-                        return Err(D::Error::custom("an error that holds errors"));
-                    }
+        match Incoming::deserialize(deserializer)? {
+            Incoming::Good(reply) => Ok(Ok(reply)),
+            // Check the decoded value, not its first byte: postcard accepts padded variant tags.
+            Incoming::Bad(bytes) => match postcard::from_bytes(&bytes).map_err(D::Error::custom)? {
+                CacheError::Batch { .. } | CacheError::Partial { .. } => {
+                    Err(D::Error::custom("nested error in an answer"))
                 }
-                postcard::from_bytes(&bytes).map(Err).map_err(D::Error::custom)
-            }
+                error => Ok(Err(error)),
+            },
         }
     }
 }

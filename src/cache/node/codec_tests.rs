@@ -5,9 +5,9 @@ use smallvec::smallvec;
 
 use super::*;
 use crate::cache::config::{CacheConfig, ReadMode, WriteMode};
-use crate::cache::error::{Applied, Found};
+use crate::cache::error::{Applied, CacheError, Found};
 use crate::cache::node::message::ForwardOptions;
-use crate::cache::operation::{Operation, Outcome, ReadOp, WriteOp};
+use crate::cache::operation::{Operation, Outcome, ReadOp, Reply, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::Write;
@@ -166,6 +166,18 @@ fn errors_do_not_nest() {
     assert!(matches!(decode(&said), Err(CodecError::Malformed { .. })));
 }
 
+/// Postcard accepts `92 00` for the tag `12` of `Batch`, so a check of the first byte misses it.
+#[test]
+fn a_padded_tag_does_not_hide_a_nested_error() {
+    let answer = |error: &[u8]| [&[5, 6, 1, 1][..], &postcard::to_stdvec(error).unwrap()].concat();
+    let batch = [0x92, 0, 0, 0, 0];
+    assert_eq!(answer(&batch), [5, 6, 1, 1, 5, 0x92, 0, 0, 0, 0]);
+    assert!(matches!(decode(&answer(&batch)), Err(CodecError::Malformed { .. })));
+    // Each level is a `Batch` with one refused record.
+    let deep = [0x92, 0, 0, 1, 0].repeat(100_000);
+    assert!(matches!(decode(&answer(&deep)), Err(CodecError::Malformed { .. })));
+}
+
 #[test]
 fn a_count_beyond_the_bytes_holds_no_memory() {
     // an operation that puts 2^63 records
@@ -219,8 +231,8 @@ fn a_frame_of_beginnings_is_refused() {
     let mut bytes = Vec::new();
     encode(&CacheMessage::NotOpen, &mut bytes).unwrap();
     assert_eq!(bytes.len(), 1);
-    bytes.resize(MOST, bytes[0]);
-    assert_eq!(decode(&bytes).unwrap().len(), MOST);
+    bytes.resize(MAX_MESSAGES, bytes[0]);
+    assert_eq!(decode(&bytes).unwrap().len(), MAX_MESSAGES);
     bytes.push(bytes[0]);
     assert!(matches!(decode(&bytes), Err(CodecError::Malformed { .. })));
 }

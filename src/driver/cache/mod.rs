@@ -21,6 +21,7 @@ use bytes::Bytes;
 
 use super::{Driver, random_seed};
 use crate::cache::config::NAME_LEN;
+use crate::cache::node::codec::body::Body;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::at_most;
 use crate::sync::{Mutex, RwLock};
@@ -226,9 +227,15 @@ impl Driver {
         hosted.stats.frames_in.add(1);
         match head {
             CacheHead::NotOpen { .. } => hosted.not_open(self, from, late),
-            CacheHead::Messages { .. } => match outbound::decode(body) {
-                Some(messages) => hosted.messages(self, from, messages, late),
-                None => {
+            CacheHead::Messages { .. } => match Body::decode(body, shards::SHARDS) {
+                Ok(body) => {
+                    if body.skipped > 0 {
+                        hosted.stats.messages_skipped.add(body.skipped);
+                        self.log_once(from, WireError::UnknownCacheMessage);
+                    }
+                    hosted.messages(self, from, body, late);
+                }
+                Err(_) => {
                     hosted.stats.frames_ignored.add(1);
                     self.ignore(from, WireError::Malformed);
                 }

@@ -9,11 +9,10 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::MAX_CACHES;
-use super::shards::SHARDS;
+use crate::cache::node::codec::body::BodyWriter;
 use crate::cache::node::{CacheMessage, codec};
 use crate::driver::Driver;
 use crate::sync::Mutex;
@@ -23,7 +22,7 @@ use crate::turn::Turn;
 use crate::types::Peer;
 
 /// No further message goes into a frame that has so many bytes.
-const FRAME_BYTES: usize = codec::MOST;
+const FRAME_BYTES: usize = codec::MAX_MESSAGES;
 /// What a frame may have besides its largest message: those before it, and what names and numbers take.
 pub(super) const FRAME_REST: usize = 2 * FRAME_BYTES;
 /// So many bytes of operations and answers may wait for one peer. Beyond, forwarded operations and reads are refused as
@@ -33,13 +32,11 @@ const BUDGET: usize = 64 << 20;
 const BODY_BYTES: usize = 512;
 /// A queue that is empty keeps room for so many messages.
 const KEPT_ROOM: usize = 128;
-/// What precedes the messages of a shard in a body: its number in one byte, their length in four.
-const PREFIX: usize = 5;
 
 /// A frame that is being filled.
 struct Filling {
     head: Bytes,
-    body: Body,
+    body: BodyWriter,
     /// See [`CacheMessage::weight`].
     weight: usize,
 }
@@ -102,12 +99,12 @@ impl Outbound {
         }
         self.weight.fetch_add(weight, Ordering::Relaxed);
         let length = match queue.waiting.back_mut() {
-            Some(last) if last.head == *head && last.body.bytes.len() < FRAME_BYTES => {
+            Some(last) if last.head == *head && last.body.len() < FRAME_BYTES => {
                 last.weight += weight;
                 last.body.add(shard, message)
             }
             _ => {
-                let mut body = Body::new(queue.length.clamp(BODY_BYTES, FRAME_BYTES));
+                let mut body = BodyWriter::with_capacity(queue.length.clamp(BODY_BYTES, FRAME_BYTES));
                 queue.length -= queue.length / 8;
                 let length = body.add(shard, message);
                 queue.waiting.push_back(Filling { head: head.clone(), body, weight });
@@ -129,8 +126,8 @@ impl Outbound {
         if queue.over || last.is_some_and(|last| last.head == head) {
             return;
         }
-        if queue.waiting.iter().filter(|waits| waits.body.bytes.is_empty()).count() < MAX_CACHES {
-            queue.waiting.push_back(Filling { head, body: Body::new(0), weight: 0 });
+        if queue.waiting.iter().filter(|waits| waits.body.len() == 0).count() < MAX_CACHES {
+            queue.waiting.push_back(Filling { head, body: BodyWriter::with_capacity(0), weight: 0 });
         }
     }
 
@@ -240,94 +237,11 @@ impl Outbound {
     }
 }
 
-/// The body of a frame: groups of messages, each of one shard: its number, a length in four bytes, the messages.
-struct Body {
-    bytes: Vec<u8>,
-    /// The group that is being written, and where it begins.
-    group: Option<(u8, usize)>,
-}
-
-impl Body {
-    fn new(room: usize) -> Self {
-        Self { bytes: Vec::with_capacity(room), group: None }
-    }
-
-    /// Appends a message; how long the body is then.
-    fn add(&mut self, shard: u8, message: &CacheMessage) -> usize {
-        if self.group.is_none_or(|(open, _)| open != shard) {
-            self.close();
-            self.group = Some((shard, self.bytes.len()));
-            self.bytes.push(shard);
-            self.bytes.extend_from_slice(&[0; 4]);
-        }
-        if let Err(error) = codec::encode(message, &mut self.bytes) {
-            // no message of ours
-            tracing::error!(%error);
-        }
-        self.bytes.len()
-    }
-
-    fn close(&mut self) {
-        let Some((_, start)) = self.group.take() else { return };
-        if self.bytes.len() == start + PREFIX {
-            // its only message could not be written
-            self.bytes.truncate(start);
-            return;
-        }
-        let length = u32::try_from(self.bytes.len() - start - PREFIX).unwrap_or(u32::MAX);
-        if let Some(place) = self.bytes.get_mut(start + 1..start + PREFIX) {
-            place.copy_from_slice(&length.to_le_bytes());
-        }
-    }
-
-    fn finish(mut self) -> Vec<u8> {
-        self.close();
-        self.bytes
-    }
-}
-
-/// What a body says: how many messages to which shard, and all of them one behind the other.
-#[derive(Default)]
-pub(super) struct Heard {
-    pub(super) shards: Vec<(u8, usize)>,
-    pub(super) messages: Vec<CacheMessage>,
-}
-
-/// The messages of a body, each shard's in their order; `None` if it is malformed: then none of them is taken.
-/// What no node writes, a shard that does not exist or a group without messages, is refused where it stands: so a body
-/// costs no more than its messages.
-pub(super) fn decode(body: &[u8]) -> Option<Heard> {
-    let (mut groups, mut rest) = (SmallVec::<[(u8, &[u8]); 64]>::new(), body);
-    while let Some((&[shard, a, b, c, d], after)) = rest.split_first_chunk::<PREFIX>() {
-        let length = usize::try_from(u32::from_le_bytes([a, b, c, d])).ok()?;
-        if shard >= SHARDS || length == 0 {
-            return None;
-        }
-        let (group, after) = after.split_at_checked(length)?;
-        groups.push((shard, group));
-        rest = after;
-    }
-    if !rest.is_empty() {
-        return None;
-    }
-    // stable: a shard's groups stay in their order
-    groups.sort_by_key(|(shard, _)| *shard);
-    let mut heard = Heard { shards: Vec::new(), messages: codec::room_for(body) };
-    for (shard, group) in groups {
-        let before = heard.messages.len();
-        codec::decode_into(group, &mut heard.messages).ok()?;
-        let count = heard.messages.len() - before;
-        match heard.shards.last_mut() {
-            Some((last, all)) if *last == shard => *all += count,
-            _ => heard.shards.push((shard, count)),
-        }
-    }
-    Some(heard)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::shards::SHARDS;
     use super::*;
+    use crate::cache::node::codec::body::Body;
     use crate::cache::operation::{Outcome, Reply};
     use crate::record;
 
@@ -348,12 +262,12 @@ mod tests {
         say(&out, Lane::Control, "one", 1);
         let mut batch = out.claim(Lane::Control).unwrap();
         let frame = out.next_frame(Lane::Control, &mut batch).unwrap();
-        assert_eq!(decode(&frame.body).unwrap().shards, [(0, 1), (3, 3)]);
+        assert_eq!(Body::decode(&frame.body, SHARDS).unwrap().shards, [(0, 1), (3, 3)]);
         let heads: Vec<_> = std::iter::from_fn(|| out.next_frame(Lane::Control, &mut batch))
             .map(|frame| wire::decode(&frame).unwrap())
             .collect();
-        let of = |cache: &str| wire::Heard::Cache(CacheHead::Messages { cache: cache.into() });
-        let third = wire::Heard::Cache(CacheHead::NotOpen { cache: "third".into() });
+        let of = |cache: &str| wire::Incoming::Cache(CacheHead::Messages { cache: cache.into() });
+        let third = wire::Incoming::Cache(CacheHead::NotOpen { cache: "third".into() });
         assert_eq!(heads, [of("other"), third, of("one")]);
     }
 
@@ -369,46 +283,10 @@ mod tests {
         (0..5).for_each(|_| out.push(Lane::Bulk, &head, 0, &large()));
         let mut batch = out.claim(Lane::Bulk).unwrap();
         let frames = std::iter::from_fn(|| out.next_frame(Lane::Bulk, &mut batch));
-        let counts: Vec<_> = frames.map(|frame| decode(&frame.body).unwrap().messages.len()).collect();
+        let counts: Vec<_> =
+            frames.map(|frame| Body::decode(&frame.body, SHARDS).unwrap().messages.len()).collect();
         assert_eq!(counts, [2, 2, 1]);
         assert_eq!(out.weight.load(Ordering::Relaxed), 0);
-    }
-
-    #[test]
-    fn hazard_22_a_body_that_is_cut_or_longer_is_refused() {
-        let mut body = Body::new(0);
-        (0..4).for_each(|shard| {
-            body.add(shard, &CacheMessage::NotOpen);
-        });
-        let bytes = body.finish();
-        assert_eq!(decode(&bytes).unwrap().messages.len(), 4);
-        let whole: Vec<usize> = (0..bytes.len()).filter(|end| decode(&bytes[..*end]).is_some()).collect();
-        assert_eq!(whole, [0, 6, 12, 18], "only whole groups");
-        assert!(decode(&[&bytes[..], &[1]].concat()).is_none());
-        assert!(decode(&[0, 255, 255, 255, 255, 1]).is_none(), "a length beyond the body");
-    }
-
-    // caught by: a search among 256 groups for each five bytes that say nothing
-    #[test]
-    fn what_nobody_writes_is_refused_where_it_stands() {
-        let group = |shard: u8| {
-            let mut body = Body::new(0);
-            body.add(shard, &CacheMessage::NotOpen);
-            body.finish()
-        };
-        assert!(decode(&group(SHARDS - 1)).is_some());
-        assert!(decode(&group(SHARDS)).is_none(), "there is no such shard");
-        assert!(decode(&[&group(1)[..], &[2, 0, 0, 0, 0]].concat()).is_none(), "it has nothing to say");
-        // so what cannot be written leaves no group behind
-        let outcome = Outcome::Records(vec![record![f64::NAN]]);
-        let unwritable =
-            CacheMessage::Answer { request: 1, attempt: 1, result: Ok(Reply { outcome, version: None }) };
-        let mut body = Body::new(0);
-        body.add(1, &unwritable);
-        body.add(2, &CacheMessage::NotOpen);
-        body.add(3, &unwritable);
-        let heard = decode(&body.finish()).unwrap();
-        assert_eq!((heard.shards, heard.messages), (vec![(2, 1)], vec![CacheMessage::NotOpen]));
     }
 
     #[test]

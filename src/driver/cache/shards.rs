@@ -11,8 +11,9 @@ use tokio::sync::{Notify, oneshot};
 
 use super::Late;
 use super::events::CacheHub;
-use super::outbound::{Heard, Outbound};
+use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
+use crate::cache::node::codec::body::Body;
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Shard};
 use crate::cache::replica::{Budget, CacheEvent};
 use crate::cache::{
@@ -321,11 +322,11 @@ impl Hosted {
     }
 
     /// What a peer says, shard after shard, each shard's in its order.
-    pub(super) fn messages(&self, driver: &Driver, from: &Peer, heard: Heard, late: &mut Late) {
+    pub(super) fn messages(&self, driver: &Driver, from: &Peer, body: Body, late: &mut Late) {
         let mut after = After::default();
         let now = driver.now();
-        let mut messages = heard.messages.into_iter();
-        for (index, count) in heard.shards {
+        let mut messages = body.messages.into_iter();
+        for (index, count) in body.shards {
             let cell = self.shards.get(usize::from(index));
             for begun in (0..count).step_by(STEP) {
                 let mut said = messages.by_ref().take(STEP.min(count - begun));
@@ -363,7 +364,7 @@ impl Hosted {
     pub(super) fn not_open(&self, driver: &Driver, from: &Peer, late: &mut Late) {
         let messages = vec![CacheMessage::NotOpen; SHARDS.into()];
         let shards = (0..SHARDS).map(|shard| (shard, 1)).collect();
-        self.messages(driver, from, Heard { shards, messages }, late);
+        self.messages(driver, from, Body { shards, messages, skipped: 0 }, late);
     }
 
     /// The end: says goodbye, and every operation that waits ends with `Stopped`.

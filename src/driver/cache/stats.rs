@@ -47,6 +47,8 @@ counters! {
     frames_in,
     /// Frames of this cache that could not be read.
     frames_ignored,
+    /// Unknown or malformed messages that were skipped while the rest of their frame was handled.
+    messages_skipped,
     /// Writes that lost when two sides of a split came together, as told by partitions whose primary is here.
     conflicts,
     /// Events that a reader or a callback was too slow for.

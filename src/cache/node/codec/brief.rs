@@ -243,7 +243,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
             let awaited = read_flag(reader)?;
             // each has a byte for its version and two for its record at least
             let count = reader.count(3)?;
-            if count > super::MOST {
+            if count > super::MAX_MESSAGES {
                 return Err(TermError::malformed("more writes than a message has"));
             }
             let mut entries = Writes::new();
