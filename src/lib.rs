@@ -86,6 +86,7 @@ pub use muster::{
 };
 pub use node::{Counts, Flood, Route, Status, Targets};
 pub use ring::{Ring, RingConfig, key_hash};
+pub use transport::capabilities::Capabilities;
 pub use types::{
     BroadcastId, Group, Incarnation, MAX_NODE_ID_LEN, MemberId, NameError, NodeId, Peer, Version,
 };

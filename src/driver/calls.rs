@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::{Driver, counting};
 use crate::sync::Mutex;
 use crate::transport::calls::{self, CallMessage, Declined, Service};
+use crate::transport::capabilities::Capabilities;
 use crate::transport::{Frame, SendError, wire};
 use crate::types::Peer;
 
@@ -165,6 +166,7 @@ impl Driver {
         }
         let answer = match Service::of(service) {
             Some(Service::Members) => counting::serve(&self.node, request).ok_or(Declined::Malformed),
+            Some(Service::Capabilities) => Ok(Capabilities::current().encode()),
             None => Err(Declined::Unknown),
         };
         let (message, body) = match answer {

@@ -563,15 +563,15 @@ impl Driver {
     pub(super) fn take_in(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time, late: &mut Late) {
         match wire::decode(&frame) {
             // on their own lane only
-            Ok(wire::Heard::Data(_)) => {}
-            Ok(wire::Heard::Control(message)) => {
+            Ok(wire::Incoming::Data(_)) => {}
+            Ok(wire::Incoming::Control(message)) => {
                 self.node.handle_message(peer, message, &mut Out(self), now);
             }
-            Ok(wire::Heard::Call(message)) => self.call_message(peer, message, frame.body),
+            Ok(wire::Incoming::Call(message)) => self.call_message(peer, message, frame.body),
             #[cfg(feature = "cache")]
-            Ok(wire::Heard::Cache(head)) => self.cache_frame(peer, &head, &frame.body, late),
+            Ok(wire::Incoming::Cache(head)) => self.cache_frame(peer, &head, &frame.body, late),
             #[cfg(not(feature = "cache"))]
-            Ok(wire::Heard::Cache(head)) => self.no_such_cache(peer, head),
+            Ok(wire::Incoming::Cache(head)) => self.no_such_cache(peer, head),
             Err(error) => self.ignore(peer, error),
         }
     }
@@ -626,11 +626,24 @@ impl Driver {
 
     pub(super) fn ignore(&self, peer: &Peer, error: wire::WireError) {
         self.stats.frames_ignored.add(1);
+        self.log_once(peer, error);
+    }
+
+    /// Logged at every power of two, so that the log shows a continuing loss without being flooded by it.
+    pub(super) fn undecodable_broadcast(&self, peer: &Peer, error: wire::WireError) {
+        self.stats.frames_ignored.add(1);
+        let total = self.stats.broadcasts_undecodable.increment();
+        if total.is_power_of_two() {
+            tracing::error!(%peer, %error, total, "dropped an undecodable broadcast; members may have missed it");
+        }
+    }
+
+    pub(super) fn log_once(&self, peer: &Peer, error: wire::WireError) {
         let mut logged = self.logged.lock();
         if logged.len() < MAX_LOGGED && !logged.contains(&error) {
             logged.push(error);
             drop(logged);
-            tracing::warn!(%peer, %error, "a frame is ignored; more of this sort are counted only");
+            tracing::warn!(%peer, %error, "ignored input from a peer; repeats are only counted");
         }
     }
 }

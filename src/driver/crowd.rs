@@ -202,7 +202,7 @@ impl Driver {
     pub(super) fn data(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) -> Option<u64> {
         let len = frame.len();
         let due = match (wire::decode(&frame), self.crowd.at_once()) {
-            (Ok(wire::Heard::Data(message)), Some(mut giver)) => {
+            (Ok(wire::Incoming::Data(message)), Some(mut giver)) => {
                 let delivery = self.node.handle_data_frame(peer, message, frame.body, &mut Out(self), now)?;
                 let Some(place) = self.give(peer, &delivery, 0, &mut giver) else {
                     return Some(delivery.hop);
@@ -210,13 +210,13 @@ impl Driver {
                 giver.put_back(self.waits(peer, Due::Rest(delivery, place), len));
                 return None;
             }
-            (Ok(wire::Heard::Data(message)), None) => {
+            (Ok(wire::Incoming::Data(message)), None) => {
                 Due::Received(self.node.receive_data_frame(peer, message, frame.body, &mut Out(self))?)
             }
             // on the other lanes only
             (Ok(_), _) => return None,
             (Err(error), giver) => {
-                self.ignore(peer, error);
+                self.undecodable_broadcast(peer, error);
                 // it has had its number: the frames behind it are not to wait for it
                 let hop = self.node.receive_unreadable(peer)?;
                 if giver.is_some() {

@@ -16,6 +16,7 @@ mod arrived;
 pub(crate) mod cache;
 mod callers;
 pub(crate) mod calls;
+mod capabilities;
 mod carrier;
 pub(crate) mod casts;
 pub(crate) mod counting;

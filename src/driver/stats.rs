@@ -18,6 +18,11 @@ impl Count {
         }
     }
 
+    /// Adds one and returns the new value.
+    pub(crate) fn increment(&self) -> u64 {
+        self.0.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
     pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -70,6 +75,9 @@ counters! {
     frames_ignored,
     /// Frames that the transport refused as too large.
     frames_too_large,
+    /// Broadcast frames from peers that could not be decoded; local members may have missed their messages.
+    /// They also count as `frames_ignored`.
+    broadcasts_undecodable,
 }
 
 impl Stats {

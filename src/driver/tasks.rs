@@ -3,7 +3,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use super::port::Port;
 use super::{Driver, Phase};
 use crate::panics::catch_future;
 use crate::sync::Mutex;
+use crate::transport::capabilities::Capabilities;
 use crate::transport::{Frame, Lane, SendError, wire};
 use crate::turn::Turn;
 use crate::types::Peer;
@@ -32,6 +33,8 @@ const BEGIN_ANEW: Duration = Duration::from_millis(10);
 /// The tasks that send to one peer.
 pub(super) struct Link {
     pub(super) arrived: Arc<Arrived>,
+    /// Empty until the peer has answered.
+    pub(super) capabilities: Arc<OnceLock<Capabilities>>,
     lanes: [Arc<LaneState>; 2],
     tasks: Vec<AbortHandle>,
 }
@@ -129,6 +132,7 @@ impl Driver {
         let lanes = [Arc::new(control), Arc::new(bulk)];
         let [control, bulk] = lanes.clone();
         let arrived = Arc::<Arrived>::default();
+        let capabilities = Arc::new(OnceLock::new());
         let tasks = vec![
             self.spawn_lasting("arrived", {
                 let (peer, arrived) = (peer.clone(), arrived.clone());
@@ -141,8 +145,12 @@ impl Driver {
             }),
             self.spawn_sender(peer, Lane::Control, control),
             self.spawn_sender(peer, Lane::Bulk, bulk),
+            self.spawn_lasting("capabilities", {
+                let (peer, learned) = (peer.clone(), capabilities.clone());
+                move |driver| super::capabilities::learn(driver, peer.clone(), learned.clone())
+            }),
         ];
-        let earlier = self.links.lock().insert(peer.clone(), Link { arrived, lanes, tasks });
+        let earlier = self.links.lock().insert(peer.clone(), Link { arrived, capabilities, lanes, tasks });
         if let Some(earlier) = earlier {
             earlier.end();
         }

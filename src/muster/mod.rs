@@ -659,6 +659,7 @@ impl Muster {
             view_hash: self.view_hash(),
             connected: if stopped { Vec::new() } else { peers(false) },
             suspect: if stopped { Vec::new() } else { peers(true) },
+            capabilities: if stopped { Default::default() } else { driver.peer_capabilities() },
             settled: published.settled,
             draining: published.draining,
             superseded: published.superseded,

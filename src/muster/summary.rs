@@ -1,6 +1,5 @@
 //! What a scope says of itself: short, for monitors, and long, for people.
 
-#[cfg(feature = "cache")]
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -12,7 +11,8 @@ use crate::cache::PartitionStatus;
 use crate::driver::cache::CacheStats;
 use crate::driver::stats::Counters;
 use crate::node::{Counts, Status};
-use crate::types::{Group, Peer};
+use crate::transport::capabilities::Capabilities;
+use crate::types::{Group, NodeId, Peer};
 use crate::view::{View, ViewHash};
 
 /// A scope on this node in numbers. Cheap enough to be asked every second.
@@ -44,6 +44,8 @@ pub struct Summary {
     pub connected: Vec<Peer>,
     /// Those of them whose link makes no progress.
     pub suspect: Vec<Peer>,
+    /// The capabilities of each connected peer. A peer appears one round trip after it connects.
+    pub capabilities: BTreeMap<NodeId, Capabilities>,
     /// Whether it has found out if it has peers.
     pub settled: bool,
     /// Whether it drains.
@@ -85,7 +87,7 @@ pub struct Dump {
     pub(super) claims: Vec<(Group, &'static str, usize)>,
     pub(super) rows: Vec<(Group, Peer, u64, bool)>,
     pub(super) routers: Vec<Peer>,
-    pub(super) drain_waiting_for: Vec<crate::types::NodeId>,
+    pub(super) drain_waiting_for: Vec<NodeId>,
     /// The partitions of each open cache.
     #[cfg(feature = "cache")]
     pub(super) caches: Vec<(String, Vec<PartitionStatus>)>,
@@ -109,6 +111,9 @@ impl fmt::Display for Dump {
         for peer in &s.connected {
             let mark = if s.suspect.contains(peer) { " suspect" } else { "" };
             writeln!(f, "  connected {peer}{mark}")?;
+            if let Some(capabilities) = s.capabilities.get(&peer.node) {
+                writeln!(f, "    capabilities {capabilities:?}")?;
+            }
         }
         for peer in &self.routers {
             writeln!(f, "  routes {peer}")?;

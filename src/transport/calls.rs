@@ -26,6 +26,8 @@ const SMALL: usize = 8 << 10;
 pub(crate) enum Service {
     /// Who holds a group, and with how many members.
     Members,
+    /// The peer's capabilities. Release 0.1.0 declines it as unknown.
+    Capabilities,
 }
 
 /// What travels; the request or the answer itself is the frame's body.
@@ -65,6 +67,7 @@ impl Service {
     pub(crate) const fn number(self) -> u8 {
         match self {
             Service::Members => 0,
+            Service::Capabilities => 1,
         }
     }
 
@@ -72,6 +75,7 @@ impl Service {
     pub(crate) const fn of(number: u8) -> Option<Self> {
         match number {
             0 => Some(Service::Members),
+            1 => Some(Service::Capabilities),
             _ => None,
         }
     }

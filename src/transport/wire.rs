@@ -1,16 +1,20 @@
-//! The envelope of every frame's head: three bytes, then the message in postcard.
+//! The envelope of every frame's head: a three-byte prefix, then the message in postcard.
 //!
 //! ```text
 //! | major: u8 | minor: u8 | family: u8 | message, in postcard: its kind (one byte), its fields |
 //! ```
 //!
-//! The handshake of a link has compared the major version already (`Terms::protocol`); it is repeated in each
-//! frame so that a frame can be understood alone. A payload is never in the head: it is the frame's body and is
-//! passed on without a copy.
+//! The link handshake has already compared the major version (`Terms::protocol`); each frame repeats it so that it
+//! can be decoded alone. A payload is never in the head: it is the frame's body and is passed on without a copy.
 //!
-//! A frame of a newer minor version or of an unknown kind is an answer of its own, not a mistake: a newer node may
-//! say more than we understand. Decoding never panics, and never holds more than a small multiple of the head's
-//! own length: lengths inside are checked against what is left before anything is allocated.
+//! # Extending the protocol
+//! The version stays 1.0, and existing messages are never extended or reordered. A new message gets a new kind
+//! and is sent only to peers that have announced its capability (see `capabilities.rs`). Release 0.1.0 ignores an
+//! unknown kind on the control and bulk lanes, but acknowledges and drops one on the data lane.
+//!
+//! # Untrusted input
+//! Decoding never panics and allocates at most a small multiple of the head's length: each length field is checked
+//! against the remaining bytes first.
 
 mod data;
 
@@ -27,7 +31,7 @@ use crate::node::message::{Cast, DataMessage, Message};
 
 /// The major version of the protocol; nodes of different ones refuse each other.
 pub(crate) const MAJOR: u8 = 1;
-/// The minor version: raised when a kind is added.
+/// The minor version. Never raise it: release 0.1.0 drops every frame with a higher one.
 pub(crate) const MINOR: u8 = 0;
 
 const FAMILY_CONTROL: u8 = 0;
@@ -42,7 +46,7 @@ const PREFIX: usize = 3;
 
 /// What a frame says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum Incoming {
     /// On the control or the bulk lane.
     Control(Message),
     /// On the data lane; the payload is the frame's body.
@@ -100,8 +104,12 @@ pub(crate) enum WireError {
         lane: Lane,
     },
     /// The fields make no sense.
-    #[error("a frame is malformed")]
+    #[error("malformed frame")]
     Malformed,
+    /// Part of a cache frame was skipped.
+    #[cfg(feature = "cache")]
+    #[error("unknown or malformed cache message")]
+    UnknownCacheMessage,
 }
 
 /// The head of a control or bulk frame; `None` if the message cannot be encoded, which no message of ours is.
@@ -174,7 +182,7 @@ pub(crate) fn is_groups(frame: &Frame) -> bool {
 }
 
 /// What the frame says.
-pub(crate) fn decode(frame: &Frame) -> Result<Heard, WireError> {
+pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
     let head: &[u8] = &frame.head;
     let Some((&[major, minor, family], message)) = head.split_first_chunk::<PREFIX>() else {
         return Err(WireError::Truncated);
@@ -203,11 +211,11 @@ pub(crate) fn decode(frame: &Frame) -> Result<Heard, WireError> {
         FAMILY_DATA => {
             let message = data::read(message)?;
             let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = &message;
-            if cast.fits(frame.body.len()) { Ok(Heard::Data(message)) } else { Err(WireError::Malformed) }
+            if cast.fits(frame.body.len()) { Ok(Incoming::Data(message)) } else { Err(WireError::Malformed) }
         }
-        FAMILY_CALL => fields(message).map(Heard::Call),
-        FAMILY_CACHE => fields(message).map(Heard::Cache),
-        _ => fields(message).map(Heard::Control),
+        FAMILY_CALL => fields(message).map(Incoming::Call),
+        FAMILY_CACHE => fields(message).map(Incoming::Cache),
+        _ => fields(message).map(Incoming::Control),
     }
 }
 
@@ -390,16 +398,16 @@ mod tests {
     fn every_kind_comes_back() {
         let mut heard = frames().into_iter().map(|f| decode(&f).expect("understood"));
         for message in control_messages() {
-            assert_eq!(heard.next(), Some(Heard::Control(message)));
+            assert_eq!(heard.next(), Some(Incoming::Control(message)));
         }
         for message in data_messages() {
-            assert_eq!(heard.next(), Some(Heard::Data(message)));
+            assert_eq!(heard.next(), Some(Incoming::Data(message)));
         }
         for message in call_messages() {
-            assert_eq!(heard.next(), Some(Heard::Call(message)));
+            assert_eq!(heard.next(), Some(Incoming::Call(message)));
         }
         for head in cache_heads() {
-            assert_eq!(heard.next(), Some(Heard::Cache(head)));
+            assert_eq!(heard.next(), Some(Incoming::Cache(head)));
         }
     }
 
@@ -437,7 +445,7 @@ mod tests {
             with(Lane::Data, &[1, 0, 0, 4]),
             Err(WireError::WrongLane { family: 0, lane: Lane::Data })
         );
-        assert_eq!(with(Lane::Control, &[1, 0, 0, 4]), Ok(Heard::Control(Message::Draining)));
+        assert_eq!(with(Lane::Control, &[1, 0, 0, 4]), Ok(Incoming::Control(Message::Draining)));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The public API on the memory transport.
 
 mod bad_input;
+mod compatibility;
 mod handle;
 mod hazard_index;
 mod large_group;

@@ -113,7 +113,7 @@ impl Hall {
     /// The last hop that was acknowledged to this peer.
     fn acknowledged(&self, name: &str) -> u64 {
         let hop = |(to, frame): &(Peer, Frame)| match wire::decode(frame) {
-            Ok(wire::Heard::Control(message::Message::Progress(it))) if *to == peer(name) => Some(it.hop),
+            Ok(wire::Incoming::Control(message::Message::Progress(it))) if *to == peer(name) => Some(it.hop),
             _ => None,
         };
         self.network.sent.lock().iter().rev().find_map(hop).unwrap_or(0)

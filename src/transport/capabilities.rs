@@ -1,0 +1,104 @@
+//! Feature negotiation between releases.
+//!
+//! The envelope's version stays 1.0, because release 0.1.0 drops every frame with a higher one. Instead, a node
+//! asks each peer for its capabilities once per session, through [`Service::Capabilities`]. Release 0.1.0 has no
+//! such service and declines the request as unknown, which means the empty set.
+//!
+//! Invariant: a message that release 0.1.0 does not know is sent only to a peer whose answer has the matching
+//! capability. Until the answer arrives, the peer counts as having none.
+//!
+//! The answer is a little-endian bit set of any length. Bits that this release does not know are ignored, and so
+//! is the body of the request.
+//!
+//! [`Service::Capabilities`]: super::calls::Service::Capabilities
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Serialize, Serializer};
+
+/// A protocol feature added after release 0.1.0. The discriminant is its bit on the wire: never reuse one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Capability {
+    /// The node skips a cache message that it does not know and keeps the rest of the frame.
+    CacheSkipsUnknown = 0,
+}
+
+/// Every capability of this release, with its name in summaries and logs.
+const ALL: [(Capability, &str); 1] = [(Capability::CacheSkipsUnknown, "cache-skips-unknown")];
+
+impl Capability {
+    const fn bit(self) -> u64 {
+        1 << self as u32
+    }
+}
+
+/// The protocol features that a node supports beyond release 0.1.0.
+///
+/// During a rolling upgrade, compare the entries of [`Summary::capabilities`](crate::Summary::capabilities) with
+/// [`Capabilities::current`] to find the nodes that still run an older release. Serializes as a list of names.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Capabilities(u64);
+
+impl Capabilities {
+    /// Returns the capabilities of this release.
+    pub fn current() -> Self {
+        Self(ALL.iter().fold(0, |bits, (capability, _)| bits | capability.bit()))
+    }
+
+    /// Returns true for a node of release 0.1.0.
+    pub fn is_empty(&self) -> bool {
+        self.0 == 0
+    }
+
+    /// Returns the name of each capability. Those that only a later release knows are left out.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
+        let set = *self;
+        ALL.into_iter().filter(move |(capability, _)| set.has(*capability)).map(|(_, name)| name)
+    }
+
+    pub(crate) fn has(self, capability: Capability) -> bool {
+        self.0 & capability.bit() != 0
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        Bytes::copy_from_slice(&self.0.to_le_bytes())
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        let bits = bytes.iter().take(8).rev().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
+        Self(bits & Self::current().0)
+    }
+}
+
+impl fmt::Debug for Capabilities {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.names()).finish()
+    }
+}
+
+impl Serialize for Capabilities {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.names().collect::<Vec<_>>().serialize(serializer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A bit that is set here stays set: peers of this release rely on it.
+    #[test]
+    fn golden_bytes_of_the_capabilities() {
+        assert_eq!(Capabilities::current().encode(), [1, 0, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(serde_json::to_string(&Capabilities::current()).unwrap(), r#"["cache-skips-unknown"]"#);
+    }
+
+    #[test]
+    fn an_answer_of_any_length_is_read_and_unknown_bits_are_ignored() {
+        assert!(Capabilities::decode(&[]).is_empty());
+        assert!(Capabilities::decode(&[0, 0, 0, 0, 0, 0, 0, 0x80, 1]).is_empty());
+        assert!(Capabilities::decode(&[1]).has(Capability::CacheSkipsUnknown));
+        assert_eq!(Capabilities::decode(&[0xff; 100]), Capabilities::current());
+    }
+}
