@@ -13,7 +13,7 @@ use crate::node::message::{Cast, DataMessage, Message};
 use crate::node::relay::{Audience, NewCast, Sent, Wire};
 use crate::node::{JoinStart, Node, Settings, Ticket};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId};
-use crate::transport::wire::{self as frames, Heard};
+use crate::transport::wire::{self as frames, Incoming};
 use crate::transport::{Frame, Lane, Terms};
 use crate::types::{Group, Incarnation, NodeId, Peer};
 
@@ -22,7 +22,14 @@ mod cache;
 #[cfg(feature = "consensus")]
 pub use cache::cache_strong;
 #[cfg(feature = "cache")]
-pub use cache::{cache_message, cache_node, cache_pattern, cache_store, cache_term};
+pub use cache::{
+    cache_frame, cache_message, cache_node, cache_pattern, cache_store, cache_term, session_token,
+};
+
+#[cfg(feature = "nats")]
+pub use crate::transport::nats::fuzz::nats_envelope;
+#[cfg(feature = "tcp")]
+pub use crate::transport::tcp::fuzz::{tcp_preamble, tcp_records};
 
 /// The decoder of frames: the first byte is the lane. What decodes can be said, and is then heard the same.
 pub fn wire(input: &[u8]) -> bool {
@@ -30,10 +37,10 @@ pub fn wire(input: &[u8]) -> bool {
     let hear = |head: Bytes| frames::decode(&Frame::new(lane_of(*lane), head, Bytes::new()));
     let Ok(heard) = hear(Bytes::copy_from_slice(head)) else { return false };
     let again = match &heard {
-        Heard::Control(message) => frames::encode_control(message),
-        Heard::Data(message) => frames::encode_data(message),
-        Heard::Call(message) => frames::encode_call(message),
-        Heard::Cache(head) => frames::encode_cache(head),
+        Incoming::Control(message) => frames::encode_control(message),
+        Incoming::Data(message) => frames::encode_data(message),
+        Incoming::Call(message) => frames::encode_call(message),
+        Incoming::Cache(head) => frames::encode_cache(head),
     };
     assert_eq!(again.map(hear), Some(Ok(heard)), "what was heard can be said");
     true
@@ -359,12 +366,12 @@ impl Alone {
                     Ok(heard) if self.up.contains(&peer) => {
                         self.heard += 1;
                         match heard {
-                            Heard::Control(message) => {
+                            Incoming::Control(message) => {
                                 node.handle_message(&peer, message, &mut self.wire, now)
                             }
-                            Heard::Data(message) => self.data(&peer, message),
+                            Incoming::Data(message) => self.data(&peer, message),
                             // the node knows nothing of calls and caches
-                            Heard::Call(_) | Heard::Cache(_) => {}
+                            Incoming::Call(_) | Incoming::Cache(_) => {}
                         }
                     }
                     _ => node.skip_data_frame(&peer),

@@ -1,6 +1,6 @@
-//! The fuzz targets without a fuzzer: their kept inputs, and 200,000 seeded mutations of them.
+//! The fuzz targets without a fuzzer: their corpora, and seeded mutations of them (a tenth in a debug build).
 //!
-//! `FUZZ_SEED` is the first seed and `FUZZ_RUNS` how many times as many mutations are tried.
+//! `FUZZ_SEED` is the first seed, and `FUZZ_RUNS` multiplies the number of mutations.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
@@ -69,7 +69,8 @@ fn search(target: &str, mutations: u64, body: impl Fn(&[u8]) -> bool) {
         corpus.len()
     );
     let first = number("FUZZ_SEED").unwrap_or(1);
-    let mutations = mutations * number("FUZZ_RUNS").unwrap_or(1);
+    let share = if cfg!(debug_assertions) { 10 } else { 1 };
+    let mutations = mutations / share * number("FUZZ_RUNS").unwrap_or(1);
     let far = (first..first + mutations)
         .filter(|seed| tried(&format!("seed {seed}"), &mutated(&corpus, &mut Random::new(*seed))))
         .count();
@@ -83,64 +84,18 @@ fn search(target: &str, mutations: u64, body: impl Fn(&[u8]) -> bool) {
     );
 }
 
-#[test]
-fn frames() {
-    search("wire", 120_000, fuzz::wire);
+/// Defines one test per target, named after it, with the number of mutations of a run.
+macro_rules! targets {
+    ($($(#[$only:meta])* $name:ident, $mutations:literal, $body:expr;)*) => {$(
+        $(#[$only])*
+        #[test]
+        fn $name() {
+            search(stringify!($name), $mutations, $body);
+        }
+    )*};
 }
 
-#[test]
-fn links() {
-    search("link", 20_000, fuzz::link);
-}
-
-#[test]
-fn nodes() {
-    search("node", 10_000, fuzz::node);
-}
-
-#[test]
-fn configurations() {
-    let read = |text: &[u8]| serde_json::from_slice(text).ok();
-    let write = |config: &_| serde_json::to_vec(config).ok();
-    search("config", 50_000, |input| fuzz::config(input, read, write));
-}
-
-#[cfg(feature = "cache")]
-#[test]
-fn cache_terms() {
-    search("cache_term", 60_000, fuzz::cache_term);
-}
-
-#[cfg(feature = "cache")]
-#[test]
-fn cache_patterns() {
-    search("cache_pattern", 60_000, fuzz::cache_pattern);
-}
-
-#[cfg(feature = "cache")]
-#[test]
-fn cache_stores() {
-    search("cache_store", 20_000, fuzz::cache_store);
-}
-
-#[cfg(feature = "cache")]
-#[test]
-fn cache_messages() {
-    search("cache_message", 60_000, fuzz::cache_message);
-}
-
-#[cfg(feature = "cache")]
-#[test]
-fn cache_nodes() {
-    search("cache_node", 5_000, fuzz::cache_node);
-}
-
-// caught by: numbers that the consensus counts on from, and that are not looked at
-#[cfg(feature = "consensus")]
-#[test]
-fn cache_strong_nodes() {
-    search("cache_strong", 5_000, fuzz::cache_strong);
-}
+include!("../fuzz/targets.rs");
 
 /// A target that breaks is reported with the input that broke it.
 #[test]

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Input, peer};
+use crate::cache::node::codec::body::{Body, BodyWriter};
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Shard, codec};
 use crate::cache::store::{Cursor, SnapshotHeader};
 use crate::cache::{
     CacheConfig, Entry, Epoch, Operation, Options, PartitionId, ReadMode, ReadOp, Record, RecordPattern,
-    Store, Table, Term, Write, WriteMode, WriteOp, from_term, to_term,
+    SessionToken, Store, Table, Term, Write, WriteMode, WriteOp, from_term, to_term,
 };
 use crate::record;
 use crate::types::Peer;
@@ -102,6 +103,28 @@ pub fn cache_message(input: &[u8]) -> bool {
     }
     assert_eq!(codec::decode(&said).as_ref(), Ok(&heard));
     !heard.is_empty()
+}
+
+/// Decodes the body of a cache frame. The messages that are kept must survive being written and read again.
+pub fn cache_frame(input: &[u8]) -> bool {
+    const SHARDS: u8 = 16;
+    let Ok(body) = Body::decode(input, SHARDS) else { return false };
+    let shards = body.shards.iter().flat_map(|(shard, count)| std::iter::repeat_n(*shard, *count));
+    let mut writer = BodyWriter::with_capacity(input.len());
+    for (shard, message) in shards.zip(&body.messages) {
+        writer.add(shard, message);
+    }
+    let again = Body::decode(&writer.finish(), SHARDS).map(|again| (again.messages, again.skipped));
+    assert_eq!(again, Ok((body.messages.clone(), 0)));
+    !body.messages.is_empty()
+}
+
+/// Decodes a session token, as text and as bytes. It must survive a round trip through its text.
+pub fn session_token(input: &[u8]) -> bool {
+    let from_text = std::str::from_utf8(input).ok().and_then(|text| text.parse().ok());
+    let Some(token) = from_text.or_else(|| SessionToken::decode(input).ok()) else { return false };
+    assert_eq!(token.to_string().parse(), Ok(token));
+    true
 }
 
 /// A whole cache node among peers that say anything. The input is a list of orders: the view changes, peers come and go,

@@ -34,6 +34,8 @@ mod builder;
 mod directory;
 mod end;
 mod envelope;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzz;
 mod join;
 mod seat;
 mod subject;

@@ -50,6 +50,8 @@ mod builder;
 mod connection;
 mod discovery;
 mod driver;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzz;
 mod listener;
 mod mesh;
 pub(crate) mod preamble;

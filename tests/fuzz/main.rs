@@ -1,0 +1,31 @@
+//! Runs the target that `FUZZ_TARGET` names under libFuzzer. One binary serves all, so the library is linked once.
+
+#![no_main]
+
+use std::sync::LazyLock;
+
+use muster_router::testing::fuzz;
+
+type Target = fn(&[u8]) -> bool;
+
+/// This crate enables every feature of the library, so it ignores the conditions in the list.
+macro_rules! targets {
+    ($($(#[$only:meta])* $name:ident, $mutations:literal, $body:expr;)*) => {
+        const TARGETS: &[(&str, Target)] = &[$((stringify!($name), $body)),*];
+    };
+}
+
+include!("targets.rs");
+
+static TARGET: LazyLock<Target> = LazyLock::new(|| {
+    let wanted = std::env::var("FUZZ_TARGET").unwrap_or_default();
+    let Some((_, target)) = TARGETS.iter().find(|(name, _)| *name == wanted) else {
+        eprintln!("set FUZZ_TARGET to one of {:?}", TARGETS.iter().map(|(name, _)| name).collect::<Vec<_>>());
+        std::process::exit(2);
+    };
+    *target
+});
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    TARGET(input);
+});

@@ -1,0 +1,21 @@
+// Every fuzz target: its name, which is also its folder in `corpus/`, the number of seeded mutations that
+// `tests/simulator/corpora.rs` tries, and its body. That test and `main.rs` each define the macro.
+targets! {
+    wire, 120_000, fuzz::wire;
+    link, 20_000, fuzz::link;
+    node, 10_000, fuzz::node;
+    config, 50_000, |input| {
+        fuzz::config(input, |text| serde_json::from_slice(text).ok(), |config| serde_json::to_vec(config).ok())
+    };
+    #[cfg(feature = "cache")] cache_term, 60_000, fuzz::cache_term;
+    #[cfg(feature = "cache")] cache_pattern, 60_000, fuzz::cache_pattern;
+    #[cfg(feature = "cache")] cache_store, 20_000, fuzz::cache_store;
+    #[cfg(feature = "cache")] cache_message, 60_000, fuzz::cache_message;
+    #[cfg(feature = "cache")] cache_frame, 20_000, fuzz::cache_frame;
+    #[cfg(feature = "cache")] cache_node, 5_000, fuzz::cache_node;
+    #[cfg(feature = "cache")] session_token, 60_000, fuzz::session_token;
+    #[cfg(feature = "consensus")] cache_strong, 5_000, fuzz::cache_strong;
+    #[cfg(feature = "tcp")] tcp_preamble, 20_000, fuzz::tcp_preamble;
+    #[cfg(feature = "tcp")] tcp_records, 60_000, fuzz::tcp_records;
+    #[cfg(feature = "nats")] nats_envelope, 60_000, fuzz::nats_envelope;
+}
