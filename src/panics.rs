@@ -1,4 +1,7 @@
-//! Somebody else's code, called by what has to go on: a panic in it ends that call and nothing else.
+//! Panic isolation for user callbacks: a panic fails that call, and the calling task continues.
+//!
+//! Unwind safety is asserted, not checked. Callers must not leave library state half-updated across a guarded
+//! call.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -6,11 +9,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::Poll;
 
-/// What was panicked with, as text.
+/// A caught panic, with its message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Panicked(pub(crate) String);
 
-/// Calls it, under no lock that it might want. Nothing of ours may be half changed where it panics.
+/// Calls `act` and catches a panic. The caller must not hold a lock that `act` might take.
 #[inline]
 pub(crate) fn catch<R>(act: impl FnOnce() -> R) -> Result<R, Panicked> {
     catch_unwind(AssertUnwindSafe(act)).map_err(describe)
@@ -20,15 +23,19 @@ pub(crate) fn catch<R>(act: impl FnOnce() -> R) -> Result<R, Panicked> {
 fn describe(panic: Box<dyn Any + Send>) -> Panicked {
     let text = panic.downcast_ref::<&'static str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    let panicked = Panicked(text.unwrap_or("no text").to_owned());
-    // what was thrown may itself panic when it is dropped; then it is left alone
+    let panicked = Panicked(text.unwrap_or("non-string panic payload").to_owned());
+    // Dropping the payload can panic again. Leak the second payload, whose drop could do the same.
     if let Err(second) = catch_unwind(AssertUnwindSafe(move || drop(panic))) {
         std::mem::forget(second);
     }
     panicked
 }
 
-/// The same for a future, how it is made and dropped included. Cancel-safe if the future is.
+/// Creates a future with `make` and awaits it, catching panics in creation, in polling and in the drop after
+/// completion.
+///
+/// # Cancel safety
+/// Cancel-safe if the inner future is. On cancellation, the inner future is dropped without a guard.
 pub(crate) async fn catch_future<F>(make: impl FnOnce() -> F) -> Result<F::Output, Panicked>
 where
     F: Future + Unpin,
@@ -40,16 +47,17 @@ where
         Err(panicked) => Poll::Ready(Err(panicked)),
     })
     .await;
-    // what it has brought about stands, whatever its drop says
+    // The result stands even if the drop panics.
     let _ = catch(move || drop(future));
     ended
 }
 
+/// Tests of panics in closures, futures and destructors.
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Panics when it is dropped.
+    /// Panics when dropped.
     struct Bomb;
 
     impl Drop for Bomb {
@@ -64,10 +72,10 @@ mod tests {
         assert_eq!(told(|| 7), Ok(7));
         assert_eq!(told(|| panic!("static")), Err("static".into()));
         assert_eq!(told(|| panic!("{}", "made")), Err("made".into()));
-        assert_eq!(told(|| std::panic::panic_any(Bomb)), Err("no text".into()));
+        assert_eq!(told(|| std::panic::panic_any(Bomb)), Err("non-string panic payload".into()));
     }
 
-    /// Ready at once, and its drop panics.
+    /// A future that is ready at once and panics when dropped.
     struct Last(Bomb);
 
     impl Future for Last {
@@ -77,7 +85,7 @@ mod tests {
         }
     }
 
-    // caught by: a future whose making or whose drop is not guarded
+    // Guards against leaving the creation or the drop of the future unprotected.
     #[tokio::test]
     async fn a_future_may_panic_wherever_it_likes() {
         type Boxed = Pin<Box<dyn Future<Output = u8>>>;
@@ -87,6 +95,6 @@ mod tests {
             panic!("polled")
         };
         assert_eq!(catch_future(|| -> Boxed { Box::pin(late) }).await, Err(Panicked("polled".into())));
-        assert_eq!(catch_future(|| Last(Bomb)).await, Ok(7), "it was done");
+        assert_eq!(catch_future(|| Last(Bomb)).await, Ok(7), "a panic in drop must not discard the result");
     }
 }

@@ -1,13 +1,13 @@
-//! Which node is responsible for which key: a consistent-hash ring.
+//! Consistent hashing with virtual nodes: maps each key to a node.
 //!
-//! The ring is a value: built from node names and [`RingConfig`], never edited. The same names give the
-//! same ring in every process, on every platform and in every release, whatever the order in which they
-//! were given; golden vectors in the tests pin that.
+//! A ring is immutable and depends only on the set of node names and the [`RingConfig`]. It is the same in
+//! every process, on every platform and in every release, whatever the order of the names. Nodes rely on this
+//! to agree on routers without communicating, and golden vectors in the tests pin it.
 //!
 //! ```text
 //! token = xxh3_64( vnode: u32 LE | id )      vnode = 0 .. vnodes
 //! key   = xxh3_64( bytes )
-//! owner = the node of the first token at or after the key, round the end to the lowest token
+//! owner = the node of the first token at or after the key, wrapping around to the lowest token
 //! ```
 
 use std::fmt;
@@ -24,25 +24,27 @@ use crate::types::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RingConfig {
-    /// Tokens per node, [`RingConfig::MIN_VNODES`] to [`RingConfig::MAX_VNODES`]; a ring takes the nearest
-    /// allowed number for one outside.
+    /// Tokens per node, from [`RingConfig::MIN_VNODES`] to [`RingConfig::MAX_VNODES`]. A ring clamps other
+    /// values to this range.
     pub vnodes: u32,
 }
 
 impl RingConfig {
-    /// The fewest tokens per node.
+    /// The minimum number of tokens per node.
     pub const MIN_VNODES: u32 = 1;
-    /// The most tokens per node. A token costs about 45 bytes: 1000 nodes with so many take some 180 MB a ring.
+    /// The maximum number of tokens per node. A token takes about 45 bytes, so a ring of 1000 nodes at this
+    /// limit takes about 180 MB.
     pub const MAX_VNODES: u32 = 4096;
 
-    /// The same with `vnodes` brought into the allowed range.
+    /// Clamps `vnodes` to the allowed range.
     pub(crate) fn clamped(self) -> Self {
         Self { vnodes: self.vnodes.clamp(Self::MIN_VNODES, Self::MAX_VNODES) }
     }
 }
 
 impl Default for RingConfig {
-    /// 128 tokens per node: the busiest of 50 nodes gets about 1.2 times the mean, seldom more than 1.3 times.
+    /// Uses 128 tokens per node. The busiest of 50 nodes then gets about 1.2 times the mean share, and rarely
+    /// more than 1.3 times.
     fn default() -> Self {
         Self { vnodes: 128 }
     }
@@ -61,17 +63,18 @@ impl Default for RingConfig {
 #[derive(Clone)]
 pub struct Ring {
     config: RingConfig,
+    /// Sorted and deduplicated.
     nodes: Arc<[NodeId]>,
-    /// The distinct tokens, each with the node that has it.
+    /// The lookup index over the distinct tokens.
     stretches: Arc<Stretches>,
-    /// The node of every token, in the order of (token, node): what [`Ring::owners`] walks. Here equal
-    /// tokens are all kept, so each node is met at least once on the way round.
+    /// The node index of every token, sorted by `(token, node)`, for [`Ring::owners`]. Colliding tokens are
+    /// all kept here, so a full circuit meets every node.
     order: Arc<[u32]>,
-    /// Per node, which part of the hash space it owns.
+    /// The fraction of the hash space that each node owns.
     shares: Arc<[f64]>,
 }
 
-/// Slim on purpose: with the name inside, a lookup takes twice as long.
+/// A position on the ring. Refers to its node by index, because storing the name doubles the lookup time.
 #[derive(Clone, Copy)]
 struct Token {
     at: u64,
@@ -87,7 +90,7 @@ impl Hash for Token {
     }
 }
 
-/// A key that [`key_hash`] has hashed.
+/// A key already hashed by [`key_hash`].
 struct HashedKey(u64);
 
 impl Hash for HashedKey {
@@ -96,8 +99,8 @@ impl Hash for HashedKey {
     }
 }
 
-/// Hands `hashring` the hashes that we have computed from explicit bytes. `std::hash` promises no stable
-/// bytes for what it hashes, so nothing of it may have a say in a placement.
+/// An identity hasher that passes our precomputed hashes to `hashring`. The byte stream of `std::hash::Hash`
+/// is not stable across platforms and releases, so it must not influence placement.
 #[derive(Clone, Copy, Default)]
 struct PrecomputedState;
 
@@ -118,18 +121,18 @@ impl Hasher for Precomputed {
     fn write_u64(&mut self, hash: u64) {
         self.0 = hash;
     }
-    /// Not called: [`Token`] and [`HashedKey`] write one `u64`.
+    /// Unused: [`Token`] and [`HashedKey`] each write a single `u64`.
     fn write(&mut self, bytes: &[u8]) {
         self.0 = xxh3_64_with_seed(bytes, self.0);
     }
 }
 
-/// The stable hash of a key: xxh3 (64 bits, seed 0) of its bytes.
+/// Returns the stable hash of a key: 64-bit xxh3 of its bytes, with seed 0.
 pub fn key_hash(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-/// The place of the `vnode`-th token of `node`.
+/// The ring position of virtual node `vnode` of `node`.
 fn token_hash(node: &NodeId, vnode: u32) -> u64 {
     let mut bytes = Vec::with_capacity(4 + node.as_bytes().len());
     bytes.extend_from_slice(&vnode.to_le_bytes());
@@ -138,23 +141,24 @@ fn token_hash(node: &NodeId, vnode: u32) -> u64 {
 }
 
 impl Ring {
-    /// The ring of these nodes. A node given twice counts once.
+    /// Builds the ring of `nodes`, ignoring duplicates.
     ///
-    /// For the ring of a view, also of another scope's, give it [`View::ring_nodes`](crate::View::ring_nodes) and that
-    /// scope's `vnodes`; the guide [`regions`](crate::guide::regions) shows it at work.
+    /// To reproduce the ring of a view, including another scope's, pass
+    /// [`View::ring_nodes`](crate::View::ring_nodes) and that scope's `vnodes`. The
+    /// [`regions`](crate::guide::regions) guide has an example.
     ///
     /// ```
     /// use muster_router::{Incarnation, NodeId, Peer, Ring, RingConfig, Standing, View};
     /// let member = |name| Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN);
     /// let view = View::new([(member("a"), Standing::Active), (member("b"), Standing::Draining)]);
     /// let ring = Ring::of(view.ring_nodes(), RingConfig { vnodes: 64 });
-    /// assert_eq!(ring.router_for("room:42").map(NodeId::as_str), Some("a"), "who drains routes nothing");
+    /// assert_eq!(ring.router_for("room:42").map(NodeId::as_str), Some("a"), "b is draining");
     /// ```
     pub fn of(nodes: impl IntoIterator<Item = NodeId>, config: RingConfig) -> Self {
         Self::with_tokens(nodes, config, token_hash)
     }
 
-    /// The seam through which tests make tokens collide.
+    /// Builds a ring with a custom token function, so that tests can force collisions.
     fn with_tokens(
         nodes: impl IntoIterator<Item = NodeId>,
         config: RingConfig,
@@ -176,19 +180,19 @@ impl Ring {
         Self { config, nodes: nodes.into(), stretches, order, shares }
     }
 
-    /// The node responsible for `key`; `None` if the ring has no node. Every other placement of this ring
-    /// starts from here, so there is one answer for a key and no second.
+    /// Returns the node responsible for `key`, or `None` if the ring is empty. This is always the first of
+    /// [`Ring::owners`].
     pub fn router_for(&self, key: impl AsRef<[u8]>) -> Option<&NodeId> {
         self.nodes.get(self.router_index(key)?)
     }
 
-    /// The same as an index into [`Ring::nodes`].
+    /// Like [`Ring::router_for`], but returns an index into [`Ring::nodes`].
     pub fn router_index(&self, key: impl AsRef<[u8]>) -> Option<usize> {
         self.token_of(key.as_ref()).map(|token| token.node as usize)
     }
 
-    /// The first `n` distinct nodes at and after `key`: [`Ring::router_for`] and then its replicas. Fewer
-    /// only if the ring has fewer nodes.
+    /// Returns the first `n` distinct nodes at or after `key`: the router, followed by its replicas. Returns
+    /// fewer only if the ring has fewer nodes.
     pub fn owners(&self, key: impl AsRef<[u8]>, n: usize) -> Vec<&NodeId> {
         let wanted = n.min(self.nodes.len());
         let mut owners = Vec::with_capacity(wanted);
@@ -210,24 +214,24 @@ impl Ring {
         owners
     }
 
-    /// The part of the hash space for which `node` is the router, 0.0 to 1.0; 0.0 for a node that is not
-    /// on the ring.
+    /// Returns the fraction of the hash space that `node` routes, from 0.0 to 1.0. Returns 0.0 for a node
+    /// that is not on the ring.
     pub fn share(&self, node: &NodeId) -> f64 {
         let index = self.nodes.binary_search(node).ok();
         index.and_then(|index| self.shares.get(index)).copied().unwrap_or(0.0)
     }
 
-    /// The nodes, sorted, each once.
+    /// Returns the nodes, sorted and without duplicates.
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
-    /// Whether there is no node.
+    /// Returns `true` if the ring has no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// The parameters, as used: `vnodes` is within its range.
+    /// Returns the effective parameters, with `vnodes` clamped to its range.
     pub fn config(&self) -> RingConfig {
         self.config
     }
@@ -237,29 +241,30 @@ impl Ring {
     }
 }
 
-/// How many tokens a stretch has at most in the mean, besides the one that follows it.
+/// Approximate upper bound on the mean number of tokens per segment, not counting the successor token.
 const STRETCH: usize = 8;
 
-/// The hash space in stretches of equal length, each with a `hashring` of its own: of its tokens and the first one
-/// behind it. So a lookup searches among a few tokens, however many nodes there are: what lies far apart in one long
-/// table is not fetched step by step.
+/// The hash space divided into equal segments, each with its own `hashring` of its tokens and the next token
+/// after it. A lookup searches only a few adjacent tokens regardless of cluster size, which avoids the cache
+/// misses of a binary search over one large table.
 struct Stretches {
     rings: Box<[HashRing<Token, PrecomputedState>]>,
-    /// The first bits of a hash name its stretch; so many are shifted out.
+    /// `hash >> shift` is the index of the hash's segment.
     shift: u32,
 }
 
 impl Stretches {
-    /// `tokens`: in order, each place once.
+    /// `tokens` must be sorted and have distinct positions.
     fn of(tokens: &[Token]) -> Self {
-        // two at least, so that the shift is less than the width
+        // At least two segments, so that the shift is less than 64.
         let bits = (tokens.len() / STRETCH).max(2).next_power_of_two().trailing_zeros();
         let shift = u64::BITS - bits;
         let mut rest = tokens;
         let rings = (0..1u64 << bits).map(|stretch| {
             let (own, behind) = rest.split_at(rest.partition_point(|token| token.at >> shift == stretch));
             rest = behind;
-            // round the end to the lowest token: for the library, too, which then finds nothing at or after a hash
+            // Wrap around to the lowest token. `hashring` also wraps to its lowest token when it finds none
+            // at or after a hash.
             let next = behind.first().or(tokens.first());
             let mut ring = HashRing::with_hasher(PrecomputedState);
             ring.batch_add(own.iter().chain(next).copied().collect());
@@ -273,8 +278,8 @@ impl Stretches {
     }
 }
 
-/// One token per place, the lowest node's. `hashring` would answer with any of equals, and with another one
-/// after the next build.
+/// Resolves collisions in favour of the lowest node. `hashring` would pick any of the equal tokens, and
+/// possibly a different one after a rebuild.
 fn distinct_tokens(placed: &[(u64, u32)]) -> Vec<Token> {
     let mut distinct: Vec<Token> = Vec::with_capacity(placed.len());
     for (position, &(at, node)) in (0u32..).zip(placed) {
@@ -285,7 +290,7 @@ fn distinct_tokens(placed: &[(u64, u32)]) -> Vec<Token> {
     distinct
 }
 
-/// A token owns what lies between its predecessor (without) and itself (with).
+/// Computes each node's share. A token owns the arc from its predecessor (exclusive) to itself (inclusive).
 fn shares(distinct: &[Token], nodes: usize) -> Arc<[f64]> {
     const SPACE: u128 = 1 << 64;
     let mut owned = vec![0u128; nodes];
@@ -324,6 +329,7 @@ impl fmt::Debug for Ring {
     }
 }
 
+/// Tests of token collisions, shares and the segmented lookup.
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -338,7 +344,7 @@ mod tests {
         (0..500u32).map(|index| index.to_le_bytes().to_vec())
     }
 
-    /// Few places for many tokens.
+    /// A token function with only seven positions, to force collisions.
     fn crowded(node: &NodeId, vnode: u32) -> u64 {
         (token_hash(node, vnode) % 7).wrapping_mul(0x2492_4924_9249_2492)
     }
@@ -366,7 +372,7 @@ mod tests {
         for node in all.iter().rev() {
             lowest.extend((0..5).map(|vnode| (crowded(node, vnode), node.clone())));
         }
-        assert!(lowest.len() < 20, "nothing collides");
+        assert!(lowest.len() < 20, "the test needs colliding tokens");
         for order in permutations(&all) {
             let ring = ring(order, 5, crowded);
             for key in keys() {
@@ -421,7 +427,7 @@ mod tests {
 
     #[test]
     fn shares_are_the_arcs_up_to_each_token() {
-        // Tokens at a quarter and at the half: the first owns the rest of the circle too.
+        // With tokens at 1/4 and 1/2, the first also owns the arc that wraps around.
         let ring =
             ring(nodes(&["a", "b"]), 1, |node, _| if node.as_str() == "a" { 1 << 62 } else { 1 << 63 });
         assert_eq!(ring.share(&ring.nodes()[0]), 0.75);
@@ -437,7 +443,7 @@ mod tests {
         assert_eq!(ring.owners(key, 2), ring.nodes().iter().collect::<Vec<_>>());
     }
 
-    /// A lookup in a stretch against one in the library's ring of all tokens.
+    /// Asserts that the segmented lookup matches a single `hashring` of all tokens.
     fn same_as_one_ring(ring: &Ring, tokens: &[u64], hashes: impl IntoIterator<Item = u64>) {
         let mut whole = HashRing::with_hasher(PrecomputedState);
         whole.batch_add(tokens.iter().map(|&at| HashedKey(at)).collect());
@@ -457,7 +463,7 @@ mod tests {
             hashes in proptest::collection::vec(proptest::prelude::any::<u64>(), 50),
         ) {
             let names: Vec<NodeId> = (0..count).map(|n| NodeId::new(format!("n{n}")).unwrap()).collect();
-            // squeezed, all tokens lie at one end of the space, and most stretches have none
+            // A large `squeeze` moves all tokens to one end of the hash space and leaves most segments empty.
             let place = |node: &NodeId, vnode| {
                 let at = token_hash(node, vnode) >> squeeze;
                 if up { !at } else { at }

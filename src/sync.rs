@@ -1,5 +1,8 @@
-//! The few shared cells of the library. The checker and the shipped library use the same ones, so that
-//! what is checked is what ships; they can be cloned, compared and hashed when nobody else holds them.
+//! Synchronisation primitives that ignore poisoning and can be model-checked.
+//!
+//! [`Lock`], [`Cell`] and [`Counter`] implement `Clone`, `Eq` and `Hash` by value, so the model checker can
+//! copy and compare the same node type that a server runs. The results are meaningful only while no other
+//! thread uses the value. Under `cfg(muster_loom)`, these three are built on loom's primitives.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -12,10 +15,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[cfg(muster_loom)]
 use loom::sync::atomic::{AtomicU64, Ordering};
 
-/// A mutex that stays open when a thread panics. Whoever waits for it sleeps.
+/// A `std` mutex that ignores poisoning. Waiters sleep.
 ///
-/// (The one of `parking_lot` has a waiter give way by `sched_yield` seven times before it sleeps. Where the processors are
-/// busy, each time costs a turn of everybody else: a lock that was held for a millisecond took tens of them to get.)
+/// `parking_lot` is avoided because its waiters call `sched_yield` seven times before they sleep. On busy
+/// processors each call costs a full scheduling round, so a lock held for 1 ms took tens of milliseconds to
+/// acquire.
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
 
@@ -41,13 +45,13 @@ impl<T> Mutex<T> {
         self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads it, so that it is near when it is locked; what comes back says nothing.
+    /// Reads the mutex to prefetch its cache line before it is locked. The return value is meaningless.
     pub(crate) fn look_ahead(&self) -> bool {
         self.0.is_poisoned()
     }
 }
 
-/// The same for many readers.
+/// A `std` reader-writer lock that ignores poisoning.
 #[cfg(feature = "cache")]
 #[derive(Debug, Default)]
 pub(crate) struct RwLock<T>(std::sync::RwLock<T>);
@@ -63,10 +67,11 @@ impl<T> RwLock<T> {
     }
 }
 
-/// A lock that is held for one step: never across an await, never while user code runs.
+/// A mutex with closure-scoped access, so it cannot be held across an `await`. Callers must not run user
+/// callbacks under it.
 #[derive(Default)]
 pub(crate) struct Lock<T> {
-    /// Held by the one who waits next.
+    /// A turnstile, held by the thread that is next in line for `inner`.
     #[cfg(not(muster_loom))]
     next: Mutex<()>,
     #[cfg(not(muster_loom))]
@@ -87,6 +92,7 @@ impl<T> Lock<T> {
         }
     }
 
+    /// Runs `step` under the lock. Takes a free lock at once, even ahead of a waiter.
     pub(crate) fn with<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
         #[cfg(not(muster_loom))]
         return step(&mut self.inner.try_lock().unwrap_or_else(|| self.lock_next()));
@@ -97,8 +103,8 @@ impl<T> Lock<T> {
         };
     }
 
-    /// The same for one step of many: whoever waits comes before the next one. Else the thread that works would take the
-    /// lock again and again before another has woken up.
+    /// Like [`Lock::with`], but lets a waiting thread go first. For long work done in steps, which would
+    /// otherwise retake the lock each time before the waiter has woken up.
     pub(crate) fn with_fairly<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
         #[cfg(not(muster_loom))]
         return step(&mut self.lock_next());
@@ -106,7 +112,7 @@ impl<T> Lock<T> {
         self.with(step)
     }
 
-    /// Behind the one who waits already.
+    /// Acquires the lock through the turnstile, behind the thread that is already waiting.
     #[cfg(not(muster_loom))]
     fn lock_next(&self) -> MutexGuard<'_, T> {
         let _next = self.next.lock();
@@ -140,7 +146,7 @@ impl<T: fmt::Debug> fmt::Debug for Lock<T> {
     }
 }
 
-/// A value that is replaced whole and read without a lock.
+/// An atomically replaceable value with lock-free reads (read-copy-update).
 pub(crate) struct Cell<T> {
     #[cfg(not(muster_loom))]
     inner: arc_swap::ArcSwap<T>,
@@ -158,7 +164,7 @@ impl<T> Cell<T> {
         }
     }
 
-    /// The value, kept alive for as long as the caller likes.
+    /// Returns the current value, which the caller may keep indefinitely.
     pub(crate) fn load(&self) -> Arc<T> {
         #[cfg(not(muster_loom))]
         return self.inner.load_full();
@@ -166,7 +172,7 @@ impl<T> Cell<T> {
         return self.inner.with(|value| value.clone());
     }
 
-    /// Reads the value without touching its reference count.
+    /// Calls `look` with the current value, normally without updating its reference count.
     pub(crate) fn read<R>(&self, look: impl FnOnce(&Arc<T>) -> R) -> R {
         #[cfg(not(muster_loom))]
         return look(&self.inner.load());
@@ -214,7 +220,7 @@ impl<T: fmt::Debug> fmt::Debug for Cell<T> {
     }
 }
 
-/// Counts up from 1; every number is given once.
+/// An atomic counter that starts at 1 and returns each number once.
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
@@ -226,7 +232,7 @@ impl Counter {
         self.0.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// The number that `next` would give.
+    /// Returns the next number without consuming it.
     pub(crate) fn peek(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
@@ -258,11 +264,13 @@ impl fmt::Debug for Counter {
     }
 }
 
+/// Tests of the lock's fairness.
 #[cfg(all(test, not(muster_loom)))]
 mod tests {
     use super::*;
 
-    // caught by: `with_fairly` that locks like `with`: the thread that works has the lock again before the other is awake
+    // Guards against a `with_fairly` that behaves like `with` and retakes the lock before the waiter wakes
+    // up.
     #[test]
     fn who_waits_comes_before_the_next_step_of_many() {
         let served = Lock::new(false);

@@ -1,27 +1,33 @@
-//! A moment for others: what they have to say can travel with what is there already.
+//! A cooperative yield with a time limit, used to let other tasks add to a batch before it is sent.
+//!
+//! Tokio puts a task that calls `yield_now` on a list local to its worker, from which other workers cannot
+//! steal. If the next task on that worker blocks, the yielding task is stuck for as long. Racing the yield
+//! against a timer lets any free worker resume it.
 
 use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
 
-/// How long it takes at most, where a task blocks the worker on which this one gives way.
+/// The delay after which another worker resumes the task if its own worker is blocked.
 const LONGEST: Duration = Duration::from_millis(1);
 
-/// Lets the tasks that are ready run first. One that only yields stands in a list of its worker, at which no other worker
-/// looks: if the next task there blocks, it waits for as long as that does. So it is called by time as well, wherever a
-/// worker is free.
+/// A reusable yield point that owns its fallback timer.
 pub(crate) struct Turn(Pin<Box<Sleep>>);
 
 impl Turn {
-    /// Within a runtime.
+    /// Must be called within a Tokio runtime.
     pub(crate) fn new() -> Self {
         Self(Box::pin(tokio::time::sleep(LONGEST)))
     }
 
-    /// Cancel-safe.
+    /// Yields to the other runnable tasks.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: the only state is the timer, which the next call reuses.
     pub(crate) async fn give_way(&mut self) {
-        // an alarm that is set yet comes a little early: that is cheaper than to set it for each turn
+        // Reuse a timer that is still armed. It may fire early, which is harmless and cheaper than resetting
+        // it on every call.
         if self.0.is_elapsed() {
             self.0.as_mut().reset(Instant::now() + LONGEST);
         }
@@ -33,18 +39,19 @@ impl Turn {
     }
 }
 
+/// Tests that a blocked worker does not delay the yield.
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
 
-    /// Gives way on a worker that is blocked next, while another one is free; how long it took.
+    /// Measures a yield on a worker that then blocks for `blocks`, while another worker is free.
     async fn beside_a_blocker(blocks: Duration) -> Duration {
         let giving = async move {
             let mut turn = Turn::new();
             turn.give_way().await;
-            // spawned from here it is the next one on this worker
+            // A task spawned from here runs next on this worker.
             let (blocking, blocked) = tokio::sync::oneshot::channel();
             tokio::spawn(async move {
                 let _ = blocking.send(());
@@ -53,13 +60,13 @@ mod tests {
             let since = std::time::Instant::now();
             turn.give_way().await;
             let took = since.elapsed();
-            blocked.await.expect("the other task has run or runs");
+            blocked.await.expect("the blocking task must have started");
             took
         };
-        tokio::spawn(giving).await.expect("no panic")
+        tokio::spawn(giving).await.expect("the task must not panic")
     }
 
-    // caught by: a turn that only yields
+    // Guards against a plain `yield_now` without the timer.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_task_that_blocks_does_not_keep_the_turn() {
         let blocks = Duration::from_secs(2);

@@ -1,4 +1,8 @@
-//! Who speaks, about what, and in which order: the identities of the protocol.
+//! The protocol's identifiers: nodes, incarnations, groups, members, versions and broadcasts.
+//!
+//! A node keeps its name across restarts but gets a higher incarnation number each time. Member numbers,
+//! versions and broadcast numbers are scoped to one incarnation, so they can restart from 1 without
+//! persistent state and are never confused with those of an earlier incarnation.
 
 pub(crate) mod known;
 
@@ -11,25 +15,25 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// The longest [`NodeId`], in bytes.
+/// The maximum length of a [`NodeId`], in bytes.
 pub const MAX_NODE_ID_LEN: usize = 255;
 
-/// Why a name was refused. Nothing has changed when this is returned.
+/// A node id or group name has an invalid length. The failed call has changed no state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NameError {
-    /// A node id has to be 1 to 255 bytes long.
+    /// The node id is empty or longer than 255 bytes.
     #[error("a node id of {given} bytes was given; 1 to {MAX_NODE_ID_LEN} bytes are allowed")]
     NodeIdLength {
-        /// How many bytes the id had.
+        /// The length of the rejected id, in bytes.
         given: usize,
     },
-    /// A group name has to be 1 to `max` bytes long.
+    /// The group name is empty or longer than `max` bytes.
     #[error("a group name of {given} bytes was given; 1 to {max} bytes are allowed")]
     GroupLength {
-        /// How many bytes the name had.
+        /// The length of the rejected name, in bytes.
         given: usize,
-        /// The longest name that this scope allows (`Config::max_group_len`).
+        /// The scope's limit in bytes (`Config::max_group_len`).
         max: usize,
     },
 }
@@ -47,7 +51,7 @@ pub enum NameError {
 #[serde(transparent)]
 pub struct NodeId(Arc<str>);
 
-// Names are compared all the time, and mostly one is a clone of the other.
+// Comparisons are frequent and usually between clones of one name, so they check pointer identity first.
 
 impl PartialEq for NodeId {
     #[inline]
@@ -77,10 +81,10 @@ impl Hash for NodeId {
 }
 
 impl NodeId {
-    /// Takes a name.
+    /// Creates a node id from a name.
     ///
     /// # Errors
-    /// [`NameError::NodeIdLength`] if it is empty or longer than 255 bytes.
+    /// [`NameError::NodeIdLength`] if the name is empty or longer than 255 bytes.
     pub fn new(name: impl AsRef<str>) -> Result<Self, NameError> {
         let name = name.as_ref();
         if name.is_empty() || name.len() > MAX_NODE_ID_LEN {
@@ -89,17 +93,17 @@ impl NodeId {
         Ok(Self(name.into()))
     }
 
-    /// Stands where a name was refused.
+    /// A placeholder for use where no valid name is available.
     pub(crate) fn unnamed() -> Self {
         Self("?".into())
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The name as bytes, the order and the hash input of everything that names nodes.
+    /// Returns the name's UTF-8 bytes, which determine its order and its ring tokens.
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -107,12 +111,12 @@ impl NodeId {
 
 impl<'de> Deserialize<'de> for NodeId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // not by way of a `String`: that would be a second allocation for each name that comes in
+        // Visit a `&str`, because going through `String` would allocate for every name received.
         struct Visitor;
         impl serde::de::Visitor<'_> for Visitor {
             type Value = NodeId;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("the name of a node")
+                f.write_str("a node id")
             }
             fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<NodeId, E> {
                 known::node_of(name).map_err(E::custom)
@@ -160,26 +164,26 @@ impl TryFrom<String> for NodeId {
     }
 }
 
-/// Tells two lives of one [`NodeId`] apart: never zero, higher in every later life.
+/// Distinguishes the starts of one [`NodeId`]. Never zero, and higher after each restart.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(NonZeroU64);
 
 impl Incarnation {
-    /// The lowest incarnation.
+    /// The lowest incarnation, 1.
     pub const MIN: Self = Self(NonZeroU64::MIN);
 
-    /// `None` for zero.
+    /// Creates an incarnation, or returns `None` if `value` is zero.
     pub fn new(value: u64) -> Option<Self> {
         NonZeroU64::new(value).map(Self)
     }
 
-    /// The number.
+    /// Returns the raw value, which is at least 1.
     pub fn get(self) -> u64 {
         self.0.get()
     }
 
-    /// The next higher incarnation (the highest stays itself).
+    /// Returns the next higher incarnation, saturating at `u64::MAX`.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
@@ -197,22 +201,24 @@ impl fmt::Debug for Incarnation {
     }
 }
 
-/// One life of one node. Everything a node says is said by a peer, never by a bare name.
+/// One incarnation of a node. Protocol state is attributed to a peer rather than a name, so a restarted node
+/// inherits none.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Peer {
-    /// The stable name.
+    /// The name, which is stable across restarts.
     pub node: NodeId,
-    /// Which life of it.
+    /// Identifies this start of the node.
     pub incarnation: Incarnation,
 }
 
 impl Peer {
-    /// One life of `node`.
+    /// Creates the peer for one incarnation of `node`.
     pub fn new(node: NodeId, incarnation: Incarnation) -> Self {
         Self { node, incarnation }
     }
 
-    /// Whether it is equal because it is a clone of the same name, which is cheap to see. `false` tells nothing.
+    /// A fast equality check by pointer identity of the name. `false` is inconclusive: equal names can have
+    /// different allocations.
     pub(crate) fn is_very(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation && Arc::ptr_eq(&self.node.0, &other.node.0)
     }
@@ -230,10 +236,11 @@ impl fmt::Debug for Peer {
     }
 }
 
-/// The name of a group: opaque bytes, compared byte by byte (no normalising, no end at NUL).
+/// The name of a group: opaque bytes, compared bytewise, with no normalisation and no special meaning for
+/// NUL.
 ///
-/// How long it may be is an option of the scope (`Config::max_group_len`), checked where a call keeps
-/// a name. Cloning copies no bytes.
+/// The scope limits the length (`Config::max_group_len`), and calls that store a name check it. Cloning does
+/// not copy the bytes.
 ///
 /// ```
 /// use muster_router::Group;
@@ -243,15 +250,15 @@ impl fmt::Debug for Peer {
 pub struct Group(Arc<[u8]>);
 
 impl Group {
-    /// The bytes of the name.
+    /// Returns the name's bytes, which need not be UTF-8.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Checks the length against the scope's limit.
+    /// Checks that the name is 1 to `max` bytes long.
     ///
     /// # Errors
-    /// [`NameError::GroupLength`] naming the length and the limit.
+    /// [`NameError::GroupLength`] if the name is empty or too long.
     pub fn check(&self, max: usize) -> Result<(), NameError> {
         if self.0.is_empty() || self.0.len() > max {
             return Err(NameError::GroupLength { given: self.0.len(), max });
@@ -333,18 +340,18 @@ impl fmt::Debug for Group {
     }
 }
 
-/// The place of one statement among all that one peer says; versions of different peers are never
-/// compared. Ordered by incarnation, then by sequence number.
+/// A logical timestamp of one node, ordered by incarnation and then by sequence number. Versions of different
+/// nodes are not meaningfully comparable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
-    /// The life of the peer that says it.
+    /// The incarnation that issued the version.
     pub incarnation: Incarnation,
-    /// The how-manieth of its statements it is, from 1.
+    /// The sequence number within that incarnation, from 1.
     pub seq: u64,
 }
 
 impl Version {
-    /// The `seq`-th statement of a life.
+    /// Creates version `seq` of `incarnation`.
     pub fn new(incarnation: Incarnation, seq: u64) -> Self {
         Self { incarnation, seq }
     }
@@ -362,17 +369,17 @@ impl fmt::Debug for Version {
     }
 }
 
-/// A member of groups: the peer it lives on and a number that is its own there.
+/// Identifies a member across the cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MemberId {
-    /// The node, in the life, that owns the member.
+    /// The node incarnation that hosts the member.
     pub peer: Peer,
-    /// Which member of that peer.
+    /// The member's number, unique within that incarnation.
     pub number: u64,
 }
 
 impl MemberId {
-    /// The member `number` of `peer`.
+    /// Creates the id of member `number` on `peer`.
     pub fn new(peer: Peer, number: u64) -> Self {
         Self { peer, number }
     }
@@ -390,17 +397,17 @@ impl fmt::Debug for MemberId {
     }
 }
 
-/// Names one broadcast in the whole cluster; receivers use it to drop second copies.
+/// Identifies a broadcast across the cluster. Receivers use it to drop duplicates.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BroadcastId {
-    /// The peer where it began.
+    /// The node incarnation that started the broadcast.
     pub origin: Peer,
-    /// The how-manieth broadcast of that peer it is, from 1.
+    /// The sequence number among that incarnation's broadcasts, from 1.
     pub seq: u64,
 }
 
 impl BroadcastId {
-    /// The `seq`-th broadcast of `origin`.
+    /// Creates the id of broadcast `seq` of `origin`.
     pub fn new(origin: Peer, seq: u64) -> Self {
         Self { origin, seq }
     }

@@ -1,4 +1,9 @@
-//! Whom a node counts on: the view, and the hash by which nodes compare views.
+//! Membership views, and the hash by which nodes compare them.
+//!
+//! A view is sorted by node and has at most one incarnation of each, so equal sets have one canonical
+//! encoding. The hash covers all inputs of routing: names, incarnations, standings and ring parameters. Nodes
+//! with equal hashes therefore choose the same router for every group. The encoding is part of the wire
+//! format and must not change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,18 +15,19 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::ring::RingConfig;
 use crate::types::{NodeId, Peer};
 
-/// Whether a member of a view takes routing work.
+/// Whether a view member takes part in routing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Standing {
-    /// It has its tokens on the ring.
+    /// The member owns tokens on the ring.
     Active,
-    /// It is on its way out: still a member, source and caller, but no router unless all members drain.
+    /// The member is preparing to leave. It still has group members and sends broadcasts, but owns no tokens
+    /// unless all view members are draining.
     Draining,
 }
 
 impl Standing {
-    /// The byte that stands for it in the canonical form of a view.
+    /// The byte for this standing in a view's canonical encoding.
     const fn code(self) -> u8 {
         match self {
             Standing::Active => 0,
@@ -30,26 +36,28 @@ impl Standing {
     }
 }
 
-/// Equal hashes mean equal views and equal ring parameters.
+/// A 64-bit fingerprint of a view and its ring parameters. Nodes treat equal hashes as equal views.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ViewHash(u64);
 
 impl ViewHash {
-    /// What a caller that is not ready says. No view has it, so no router accepts it.
+    /// The hash that a caller presents while it is not `Ready`. No view has this hash, so every router
+    /// rejects it.
     pub const UNSETTLED: Self = Self(0);
 
-    /// The hash of a view and of the parameters of the ring that is made of it: xxh3 (64 bits, seed 0) over
+    /// Computes the hash of a view and its ring parameters: 64-bit xxh3, with seed 0, of
     ///
     /// ```text
     /// vnodes: u32 LE | members: u32 LE
     /// then per member, sorted by id:  len(id): u32 LE | id | incarnation: u64 LE | standing: u8
     /// ```
     ///
-    /// with 1 in the place of 0, which is [`ViewHash::UNSETTLED`].
+    /// A result of 0 is replaced by 1, because 0 is [`ViewHash::UNSETTLED`].
     ///
-    /// With the view of another scope this is the tag for its routers ([`Muster::targets`](crate::Muster::targets));
-    /// the guide [`regions`](crate::guide::regions) shows it at work.
+    /// For another scope's view, this is the hash to present to that scope's routers
+    /// ([`Muster::targets`](crate::Muster::targets)). The [`regions`](crate::guide::regions) guide has an
+    /// example.
     ///
     /// ```
     /// use muster_router::{Incarnation, NodeId, Peer, RingConfig, Standing, View, ViewHash};
@@ -59,23 +67,23 @@ impl ViewHash {
     ///     ViewHash::of(&view, &RingConfig::default())
     /// };
     /// assert_eq!(hash(1), hash(1));
-    /// assert_ne!(hash(1), hash(2), "a node that was started again is another member");
+    /// assert_ne!(hash(1), hash(2), "a restarted node is a different member");
     /// ```
     pub fn of(view: &View, ring: &RingConfig) -> Self {
         Self::settled(xxh3_64(&view.canonical_bytes(ring)))
     }
 
-    /// The hash of a view, which is never taken for [`ViewHash::UNSETTLED`].
+    /// Wraps a computed hash, mapping 0 to 1 so that it never equals [`ViewHash::UNSETTLED`].
     const fn settled(hash: u64) -> Self {
         Self(if hash == 0 { 1 } else { hash })
     }
 
-    /// The number.
+    /// Returns the raw value, for storage or transmission.
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// A hash that came from elsewhere.
+    /// Wraps a raw value obtained from [`ViewHash::get`].
     pub const fn from_raw(hash: u64) -> Self {
         Self(hash)
     }
@@ -93,8 +101,8 @@ impl fmt::Debug for ViewHash {
     }
 }
 
-/// The peers that a node has committed to: sorted by [`NodeId`], at most one life per node. Cloning is
-/// cheap.
+/// The set of peers that a node has committed to, sorted by [`NodeId`], with at most one incarnation per
+/// node. Cloning is cheap.
 ///
 /// ```
 /// use muster_router::{Incarnation, NodeId, Peer, Standing, View};
@@ -107,8 +115,8 @@ impl fmt::Debug for ViewHash {
 pub struct View(Arc<[(Peer, Standing)]>);
 
 impl View {
-    /// The view of these peers. Of two lives of one node the later one stays; of one life given twice
-    /// `Draining` stays, because a drain is never taken back.
+    /// Builds a view. If a node appears more than once, its highest incarnation wins. For the same
+    /// incarnation, `Draining` wins, because draining is irreversible.
     pub fn new(members: impl IntoIterator<Item = (Peer, Standing)>) -> Self {
         let mut latest: BTreeMap<NodeId, (Peer, Standing)> = BTreeMap::new();
         for (peer, standing) in members {
@@ -123,55 +131,55 @@ impl View {
         Self(latest.into_values().collect())
     }
 
-    /// The view of these peers, which are sorted by node and of which no two have the same.
+    /// Builds a view from members that are already strictly sorted by node.
     pub(crate) fn of_sorted(members: impl ExactSizeIterator<Item = (Peer, Standing)>) -> Self {
         let view = Self(members.collect());
         debug_assert!(view.0.is_sorted_by(|a, b| a.0.node < b.0.node));
         view
     }
 
-    /// The view of a node that knows no other.
+    /// Builds a view with `peer` as its only, active member.
     pub fn alone(peer: Peer) -> Self {
         Self(Arc::new([(peer, Standing::Active)]))
     }
 
-    /// How many members.
+    /// Returns the number of members, including draining ones.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is no member. A running node's view has at least itself.
+    /// Returns `true` if the view has no members. A running node's view always contains the node itself.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The members with their standing, sorted by node.
+    /// Iterates over the members and their standings, sorted by node.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Peer, Standing)> + ExactSizeIterator + Clone {
         self.0.iter().map(|(peer, standing)| (peer, *standing))
     }
 
-    /// The members, sorted by node.
+    /// Iterates over the members, sorted by node.
     pub fn peers(&self) -> impl DoubleEndedIterator<Item = &Peer> + ExactSizeIterator + Clone {
         self.0.iter().map(|(peer, _)| peer)
     }
 
-    /// Whether exactly this life of the node is a member.
+    /// Returns `true` if this exact incarnation is a member.
     pub fn contains(&self, peer: &Peer) -> bool {
         self.standing(peer).is_some()
     }
 
-    /// The life of `node` that is a member.
+    /// Returns the incarnation of `node` that is a member, if any.
     pub fn peer_of(&self, node: &NodeId) -> Option<&Peer> {
         self.entry(node).map(|(peer, _)| peer)
     }
 
-    /// The standing of exactly this life of the node; `None` if it is no member.
+    /// Returns the standing of this exact incarnation, or `None` if it is not a member.
     pub fn standing(&self, peer: &Peer) -> Option<Standing> {
         self.entry(&peer.node).filter(|(member, _)| member == peer).map(|(_, standing)| *standing)
     }
 
-    /// The nodes that own tokens: the active members, or all of them if none is active (the last node that
-    /// drains still has to route for itself).
+    /// Returns the nodes that own tokens: the active members, or all members if none is active. Groups still
+    /// need routers when every node is draining.
     pub fn ring_nodes(&self) -> Vec<NodeId> {
         let any_active = self.0.iter().any(|(_, standing)| *standing == Standing::Active);
         self.iter()
@@ -180,7 +188,7 @@ impl View {
             .collect()
     }
 
-    /// See [`ViewHash::of`].
+    /// Computes the view's hash; see [`ViewHash::of`].
     pub fn hash(&self, ring: &RingConfig) -> ViewHash {
         ViewHash::of(self, ring)
     }
@@ -190,8 +198,8 @@ impl View {
         self.0.get(index)
     }
 
-    /// See [`ViewHash::of`]. Every part has a fixed size or its length before it, so two different views
-    /// never have the same bytes.
+    /// The encoding documented at [`ViewHash::of`]. Every field has a fixed size or a length prefix, so
+    /// different views have different encodings.
     fn canonical_bytes(&self, ring: &RingConfig) -> Vec<u8> {
         let names: usize = self.peers().map(|peer| peer.node.as_bytes().len()).sum();
         let mut bytes = Vec::with_capacity(8 + names + 13 * self.len());
@@ -209,14 +217,14 @@ impl View {
 }
 
 impl<'de> Deserialize<'de> for View {
-    /// Refuses a view that names a node twice: no node sends one.
+    /// Rejects a view that lists a node twice, which no correct node sends.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let members = Vec::<(Peer, Standing)>::deserialize(deserializer)?;
         let given = members.len();
         let view = Self::new(members);
         if view.len() != given {
             return Err(serde::de::Error::custom(format_args!(
-                "a view names each node once; {given} members name {} nodes",
+                "duplicate node in view: {given} members name {} nodes",
                 view.len()
             )));
         }
@@ -251,6 +259,7 @@ impl fmt::Debug for View {
     }
 }
 
+/// Tests that the reserved hash is never computed.
 #[cfg(test)]
 mod tests {
     use super::*;

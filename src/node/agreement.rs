@@ -1,4 +1,18 @@
-//! Who agrees with our view, and who is owed data: one record a connected peer, freed with its connection.
+//! Per-peer state of the view protocol: the peer's agreement, and the row transfers in both directions.
+//!
+//! A peer *agrees* with this node if its latest statement announces our view hash. Statements travel on two
+//! lanes and can be reordered, so [`Agreement`] is a last-writer-wins register ordered by the peer's
+//! versions. In particular, a delayed announcement cannot undo a later `Leaving`.
+//!
+//! Agreement also certifies data: it means that our table has all of the peer's rows for that view. A source
+//! therefore withholds its announcement while it has an unacknowledged [`Transfer`] to a router, and the
+//! transfer's last chunk carries the view hash instead. Otherwise an announcement on the control lane could
+//! overtake the rows on the bulk lane, and the router would become `Ready` with an incomplete table.
+//!
+//! A transfer uses go-back-N with cumulative acknowledgements. Once cut, a chunk keeps its index, contents
+//! and `last` flag across retransmissions.
+//!
+//! A [`PeerRecord`] lives as long as its connection, so a peer that reconnects starts without agreement.
 
 use std::collections::VecDeque;
 
@@ -9,14 +23,14 @@ use super::Time;
 use super::digest::Digest;
 use super::message::DataKind;
 
-/// What a peer has last said about its view. Versions are the peer's own.
+/// A peer's latest statement about its view. The versions come from that peer's counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Agreement {
-    /// Nothing yet.
+    /// No statement has arrived on this connection.
     Unknown,
-    /// It is about to leave the view that it had.
+    /// The peer is preparing a view change in round `since` and has revoked its announcement.
     InTransition { since: u64 },
-    /// It has committed to this view and owes us nothing.
+    /// The peer has committed to view `hash`, and all its rows for this node have been applied.
     With { hash: ViewHash, version: u64 },
 }
 
@@ -29,7 +43,7 @@ impl Agreement {
         }
     }
 
-    /// Takes a newer statement; an older or equal one changes nothing.
+    /// Adopts `newer` if its version is strictly higher.
     pub(crate) fn update(&mut self, newer: Agreement) {
         if newer.version() > self.version() {
             *self = newer;
@@ -41,38 +55,42 @@ impl Agreement {
     }
 }
 
-/// Data on its way to a router: kept until the router has applied all of it.
+/// The sending side of a row transfer to one router.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Transfer {
+    /// Version of the commit or repair. It identifies the transfer and becomes the version of every row in
+    /// it.
     pub(crate) round: u64,
     pub(crate) kind: DataKind,
-    /// Those that the router has not acknowledged. The others are freed as it does so: half a million at once would take
-    /// many milliseconds, for which everybody else would wait.
+    /// The unacknowledged groups. They are freed chunk by chunk, because dropping half a million at once
+    /// would hold the coordinator lock for many milliseconds.
     pub(crate) groups: VecDeque<Group>,
-    /// The gather has ended: no group will be added.
+    /// True once the gather has finished and no more groups will be added.
     pub(crate) complete: bool,
-    /// Where each chunk that was sent ends.
+    /// The end offset of each chunk cut so far, counted from the start of the transfer.
     ends: Vec<usize>,
-    /// How many chunks are to be considered sent, and how many the router has applied.
+    /// Index of the next chunk to send. A timeout rewinds it to `acknowledged`.
     sent: usize,
+    /// Number of chunks that the router has applied.
     acknowledged: usize,
-    /// Which chunk is the last one, once it has been cut. A chunk that was sent as one before the last stays that
-    /// when it is sent again, even if nothing follows it by now: its first copy may have been applied, and then the
-    /// receiver takes no second one.
+    /// Index of the final chunk, once it has been cut. A chunk first sent as non-final stays non-final even
+    /// if no groups follow it: the router may have applied the first transmission, and would ignore the flag
+    /// on a duplicate.
     last: Option<usize>,
+    /// Time of the last send or acknowledgement.
     progress: Time,
-    /// Whether the peer had not acknowledged the data before this.
+    /// True if this transfer replaced an unacknowledged one. It is then sent even if empty.
     pub(crate) was_owed: bool,
 }
 
-/// A chunk to send.
+/// An outgoing chunk of a transfer.
 pub(crate) struct Chunk {
     pub(crate) index: u32,
     pub(crate) groups: Vec<Group>,
     pub(crate) last: bool,
 }
 
-/// Chunks on their way at a time; more would only wait in the transport.
+/// Maximum number of unacknowledged chunks. More would only queue up in the transport.
 const WINDOW: usize = 16;
 
 impl Transfer {
@@ -91,26 +109,29 @@ impl Transfer {
         }
     }
 
+    /// Number of groups in the first `chunks` chunks.
     fn end_of(&self, chunks: usize) -> usize {
         chunks.checked_sub(1).and_then(|last| self.ends.get(last)).copied().unwrap_or(0)
     }
 
-    /// How many groups there are in all, those that are acknowledged included.
+    /// Total number of groups, including the acknowledged ones.
     pub(crate) fn len(&self) -> usize {
         self.end_of(self.acknowledged) + self.groups.len()
     }
 
+    /// True if the window is open and a chunk is ready: `limit` groups are waiting, or the gather has
+    /// finished.
     pub(crate) fn can_send(&self, limit: usize) -> bool {
         let waiting = self.len() - self.end_of(self.sent);
         !self.is_finished() && self.sent < self.acknowledged + WINDOW && (self.complete || waiting >= limit)
     }
 
-    /// Whether the last chunk is among those sent.
+    /// True if the final chunk has been sent and is not due for retransmission.
     fn is_finished(&self) -> bool {
         self.last.is_some_and(|last| self.sent > last)
     }
 
-    /// The next chunk: at most `limit` groups and about `bytes` bytes.
+    /// Returns the next chunk, with at most `limit` groups and about `bytes` bytes.
     pub(crate) fn next_chunk(&mut self, limit: usize, bytes: usize, now: Time) -> Option<Chunk> {
         if !self.can_send(limit) {
             return None;
@@ -119,7 +140,7 @@ impl Transfer {
         let start = self.end_of(self.sent);
         let waiting = self.groups.iter().skip(start - freed);
         let end = match self.ends.get(self.sent) {
-            Some(end) => *end, // sent before, and asked for again
+            Some(end) => *end, // a retransmission keeps its boundaries
             None => {
                 let end = start + chunk_length(waiting.clone(), limit, bytes);
                 self.ends.push(end);
@@ -137,6 +158,7 @@ impl Transfer {
         Some(Chunk { index, groups, last })
     }
 
+    /// Handles a cumulative acknowledgement of the first `chunks` chunks.
     pub(crate) fn acknowledge(&mut self, chunks: u32, now: Time) {
         let chunks = chunks as usize;
         if chunks > self.acknowledged && chunks <= self.ends.len() {
@@ -148,7 +170,7 @@ impl Transfer {
         }
     }
 
-    /// Sends again from the first unacknowledged chunk when nothing has moved for `patience`.
+    /// Rewinds to the first unacknowledged chunk after `patience` without progress. Returns `true` if it did.
     pub(crate) fn retry(&mut self, now: Time, patience: Time) -> bool {
         let stuck = self.sent > self.acknowledged
             && self.progress.saturating_add(patience) <= now
@@ -161,6 +183,7 @@ impl Transfer {
     }
 }
 
+/// Number of groups for the next chunk. Allows 3 bytes per length prefix, and always admits the first group.
 fn chunk_length<'a>(groups: impl Iterator<Item = &'a Group>, limit: usize, bytes: usize) -> usize {
     let (mut size, mut length) = (0, 0);
     for group in groups.take(limit) {
@@ -173,41 +196,55 @@ fn chunk_length<'a>(groups: impl Iterator<Item = &'a Group>, limit: usize, bytes
     length
 }
 
-/// A source's data that is arriving.
+/// The receiving side of a transfer: its version and the number of chunks applied so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Incoming {
     pub(crate) round: u64,
     pub(crate) chunks: u32,
 }
 
-/// Everything about one connected peer.
+/// The view protocol's state for one connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PeerRecord {
     pub(crate) peer: Peer,
     pub(crate) slot: u32,
     pub(crate) suspect: bool,
     pub(crate) draining: bool,
-    /// Whether it is in our committed view.
+    /// True if the peer is in our committed view.
     pub(crate) member: bool,
-    // what it says
+    // State received from the peer.
     pub(crate) agreement: Agreement,
+    /// Version of the last transfer that was applied completely.
     pub(crate) applied: u64,
+    /// The partly applied snapshot or delta.
     pub(crate) incoming: Option<Incoming>,
+    /// The partly applied repair.
     pub(crate) repairing: Option<Incoming>,
+    /// The digest in the peer's previous heartbeat.
     pub(crate) their_digest: Option<Digest>,
+    /// Our last two digests of the peer's rows, oldest first.
     pub(crate) seen_digests: [Option<Digest>; 2],
+    /// Number of consecutive heartbeats with a view hash other than ours.
     pub(crate) disagreements: u32,
-    // what we owe it
+    // State from which outgoing messages are derived.
+    /// The round of the last `Leaving` sent. Reset to 0 to force a retransmission.
     pub(crate) leaving_sent: u64,
+    /// The peer's round that we have to acknowledge.
     pub(crate) leaving_ack: Option<u64>,
+    /// Version of the last announcement sent.
     pub(crate) announced: u64,
     pub(crate) told_draining: bool,
+    /// The digest for a pending heartbeat.
     pub(crate) beat: Option<Digest>,
+    /// A pending `DataAck`, as `(round, chunks, complete)`.
     pub(crate) data_ack: Option<(u64, u32, bool)>,
     pub(crate) transfer: Option<Box<Transfer>>,
     pub(crate) repair: Option<Box<Transfer>>,
+    /// The digest buckets that we want the peer to resend.
     pub(crate) repair_request: Option<Vec<u8>>,
+    /// True if our view is to be sent in a `Members` message.
     pub(crate) members_due: bool,
+    /// A later incarnation of the peer, to be reported to it.
     pub(crate) superseded_by: Option<Peer>,
 }
 
@@ -240,11 +277,13 @@ impl PeerRecord {
         }
     }
 
+    /// True until the peer has acknowledged the whole transfer of the last commit.
     pub(crate) fn is_owed(&self) -> bool {
         self.transfer.is_some()
     }
 }
 
+/// Tests of agreement ordering, and of chunking and retransmission in transfers.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -312,12 +351,12 @@ mod tests {
         assert_eq!(
             (transfer.groups.len(), transfer.len()),
             (30 - 2 * 7, 30),
-            "what is acknowledged is freed"
+            "acknowledged groups must be freed"
         );
     }
 
-    // caught by: the last chunk worked out anew at each sending (the receiver, which has the first copy, would wait
-    // for a last one for ever)
+    // Guards against recomputing the `last` flag on retransmission. The router would ignore the duplicate and
+    // wait forever for a final chunk.
     #[test]
     fn a_chunk_that_was_not_the_last_one_is_not_the_last_one_when_it_is_sent_again() {
         let mut transfer = Transfer::new(1, DataKind::Snapshot, false, Time::ZERO);

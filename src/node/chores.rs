@@ -1,4 +1,8 @@
-//! Work in the background, in bounded steps: sweeping the table, working out digests, collecting repairs.
+//! Timers and cursors of the periodic background work: table sweeps, digest scans and repair scans.
+//!
+//! Each task is an incremental scan that can be resumed after the shard lock was released. At most one sweep,
+//! one digest scan and one repair scan per peer are scheduled at a time. The `rebalance` module runs the
+//! steps.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +14,7 @@ use super::digest::{Digest, bucket_of};
 use super::settings::Settings;
 use crate::types::Group;
 
-/// Where a walk over shards stands: which shard, and the place below which it has not been.
+/// The position of a scan over all shards. Entries of `shard` below index `at` are still to be visited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Walk {
     pub(super) shard: usize,
@@ -18,10 +22,10 @@ pub(super) struct Walk {
 }
 
 impl Walk {
-    /// Before the first shard's last place; places are capped by each shard.
+    /// The end of the first shard. Each shard clamps the index to its length.
     pub(super) const START: Walk = Walk { shard: 0, at: usize::MAX };
 
-    /// On to place `at`, or to the next shard when this one is done.
+    /// Moves to index `at`, or to the end of the next shard if `at` is 0.
     pub(super) fn advance(&mut self, at: usize) {
         if at == 0 {
             *self = Walk { shard: self.shard + 1, at: usize::MAX };
@@ -31,20 +35,24 @@ impl Walk {
     }
 }
 
-/// Digests being worked out: of what we hold, then of what we see.
+/// A digest computation in progress: first over the claim shards, then over the routing table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Scan {
     pub(super) held_walk: Walk,
     pub(super) seen_walk: Walk,
+    /// Digests of this node's claims, by router.
     pub(super) held: BTreeMap<NodeId, Digest>,
+    /// Digests of this node's table rows, by source slot.
     pub(super) seen: BTreeMap<u32, Digest>,
 }
 
-/// Groups being collected for one peer's repair.
+/// A scan that collects the claimed groups in the buckets that router `to` has requested.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RepairScan {
     pub(super) to: Peer,
+    /// The view of the request. The result is discarded if the view has changed.
     pub(super) hash: ViewHash,
+    /// The version of the repair's rows.
     pub(super) version: u64,
     pub(super) buckets: Vec<u8>,
     pub(super) walk: Walk,
@@ -57,12 +65,13 @@ impl RepairScan {
     }
 }
 
-/// What is due, and where the walks stand.
+/// The next due time of each timer, and the scans in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Chores {
     pub(super) flush_at: Time,
     pub(super) beat_at: Time,
     pub(super) sweep_at: Time,
+    /// When the node stops waiting for discovery.
     pub(super) singleton_at: Time,
     pub(super) sweep: Option<Walk>,
     pub(super) scan: Option<Scan>,
@@ -82,10 +91,12 @@ impl Chores {
         }
     }
 
+    /// Restarts the sweep from the beginning.
     pub(super) fn sweep_again(&mut self) {
         self.sweep = Some(Walk::START);
     }
 
+    /// Starts a digest scan unless one is in progress.
     pub(super) fn scan_again(&mut self) {
         if self.scan.is_none() {
             self.scan = Some(Scan {
@@ -102,7 +113,7 @@ impl Chores {
     }
 }
 
-/// Moves a due time on past `now`; says whether it was due.
+/// Returns `true` if the timer `at` has expired, and then rearms it for `now + interval`.
 pub(super) fn due(at: &mut Time, interval: Time, now: Time) -> bool {
     if *at > now {
         return false;

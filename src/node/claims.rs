@@ -1,20 +1,49 @@
-//! What this node tells the routers of its groups: the state machine of one shard.
+//! The source side of routing: local members, and the claims that register their groups with the routers.
+//!
+//! Each group has its own state machine; a [`ClaimShard`] holds those of one shard.
 //!
 //! ```text
-//!                    join, router elsewhere              acknowledged
-//!        Vacant ────────────────────────────▶ Claiming ───────────────▶ Held
-//!          │  ▲                                │   ▲                    │  ▲
-//!          │  │ acknowledged          timed out │   │ join     last leave│  │ join
-//!          │  └───────── Flushing ◀──┐          ▼   │                    ▼  │
-//!          │                │        └────── Retracting ◀──────────── Cooldown
-//!          │                └── commit, no answer ──▲        cooldown over
-//!          └─ join, router is this node: straight to Held; its last leave goes straight to Vacant
+//!                  join, remote router                 acknowledged
+//!        Vacant ─────────────────────────▶ Claiming ───────────────▶ Held
+//!          ▲                                │    ▲                   │  ▲
+//!          │ acknowledged         timed out │    │ join   last leave │  │ join
+//!          │               flush            ▼    │                   ▼  │
+//!       Flushing ◀──────────────────────── Retracting ◀──────────── Cooldown
+//!          │                                   ▲     cooldown expired
+//!          └───────── commit or timeout ───────┘
 //! ```
 //!
-//! A commit walks all groups once (the *gather*): what moved to another router, or to one that must be told
-//! everything, goes into that router's transfer; a claim in flight is also made again under a new version.
-//! A join to a group that the walk has not reached yet walks that group first, so that no claim can slip
-//! between the old ring and the new one.
+//! Not drawn: a join in `Flushing` leads to `Claiming`, and an acknowledged claim whose joins were all
+//! cancelled leads to `Cooldown`. A group that this node routes itself needs no row, so it moves directly
+//! between `Vacant` and `Held`.
+//!
+//! # Claims
+//!
+//! The first join of a group waits until the router acknowledges the claim; concurrent joins share that
+//! claim. Later joins need no message. After the last leave the row is kept for a cooldown, so that a group
+//! whose members come and go causes no traffic. Retractions are then sent in batches.
+//!
+//! Every claim and retraction batch takes a fresh version under the shard lock, and the router keeps the
+//! highest. The final row is therefore independent of arrival order and of retransmissions. An
+//! acknowledgement counts only for the version, and a claim's only for the router, that the entry is waiting
+//! for. A claim that times out may still have been applied, so it is retracted rather than forgotten.
+//!
+//! # Gathers
+//!
+//! A commit changes routers, so it starts a *gather*: one incremental pass over all groups. A claimed group
+//! goes into its router's transfer if the router has changed or needs a snapshot. This includes groups in
+//! `Cooldown`, because a join revives those without a message. A pending claim is also reissued to the
+//! current router under a new version. Joins and leaves continue during the pass; a join first gathers its
+//! own group, so it never acts on state from the old ring. Joins need not wait for the transfer, because the
+//! router cannot become `Ready` before it has applied it.
+//!
+//! # Invariants
+//!
+//! * A group has members if and only if it is `Held`.
+//! * The router of a `Held` or `Cooldown` group has its row, or does not count this node as agreeing until it
+//!   has.
+//! * Every `Cooldown`, `Retracting` and `Flushing` group is in the corresponding queue or batch.
+//! * A gather visits each group that existed at its start exactly once, unless the group is removed first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -33,16 +62,21 @@ use super::published::Published;
 use super::rules::Mutation;
 use super::{Settings, Time};
 
-/// Retractions that travel in one message.
+/// Maximum number of groups in one `Retract` message.
 const RETRACT_BATCH: usize = 500;
 
-/// The claim state of one group. `Vacant` is not stored: it is the absence of an entry.
+/// The claim state of one group. `Vacant` is represented by the absence of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum State<M> {
+    /// The claim is unacknowledged, and joins wait for it.
     Claiming(Box<Claiming<M>>),
+    /// The group has local members.
     Held,
+    /// The group has no members, but the router keeps its row.
     Cooldown { until: Time },
+    /// The retraction waits for the next flush.
     Retracting,
+    /// The retraction was sent in batch `version` and is unacknowledged.
     Flushing { version: u64 },
 }
 
@@ -54,6 +88,7 @@ struct Claiming<M> {
     waiters: Vec<Waiter<M>>,
 }
 
+/// A join that waits for the claim's acknowledgement.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Waiter<M> {
     ticket: Ticket,
@@ -64,33 +99,33 @@ struct Waiter<M> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry<M> {
     state: State<M>,
-    /// The gather that last saw it.
+    /// The shard's epoch when this entry was created or last gathered.
     epoch: u32,
-    /// Whether it waits in `cooling`.
+    /// True while the group is in the shard's `cooling` queue, which holds it at most once.
     cooling: bool,
-    /// Not empty exactly in `Held`.
+    /// Non-empty if and only if the state is `Held`.
     members: Members<M>,
 }
 
-/// What a commit wants from every shard.
+/// The parameters of a gather, shared by all shards: the published state before and after the commit.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct GatherPlan {
     pub(crate) old: Arc<Published>,
     pub(crate) new: Arc<Published>,
-    /// By the new ring's order of nodes: whether this router must be told everything.
+    /// For each node of the new ring, by index: true if it needs a snapshot rather than a delta.
     pub(crate) full: Vec<bool>,
 }
 
-/// What a step of a gather has found in a shard.
+/// The result of one gather step in one shard.
 #[derive(Default)]
 pub(crate) struct Gathered {
-    /// Each with its new router, by the order of the new ring's nodes.
+    /// The groups to transfer, each with the index of its router among the new ring's nodes.
     pub(crate) groups: Vec<(usize, Group)>,
-    /// Whether all of the shard has been seen.
+    /// True once the whole shard has been visited.
     pub(crate) done: bool,
 }
 
-/// A retraction on its way.
+/// An unacknowledged batch of retractions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Batch {
     router: Peer,
@@ -98,7 +133,7 @@ struct Batch {
     sent: Time,
 }
 
-/// What a step of the shard needs to know.
+/// The node state that a shard operation reads.
 pub(crate) struct Context<'a> {
     pub(crate) published: &'a Published,
     pub(crate) versions: &'a Counter,
@@ -106,40 +141,46 @@ pub(crate) struct Context<'a> {
     pub(crate) now: Time,
 }
 
-/// What a step of the shard asks for, carried out when its lock is free.
+/// The output of a shard operation. The node queues the events under the shard lock and applies the rest
+/// after releasing it.
 #[derive(Debug, Default)]
 pub(crate) struct Asked {
-    /// Claims to send.
+    /// Claims to send, as `(router, group, version)`.
     pub(crate) claims: Vec<(Peer, Group, u64)>,
-    /// Retraction batches to send.
+    /// Retraction batches to send, as `(router, version, groups)`.
     pub(crate) retracts: Vec<(Peer, u64, Vec<Group>)>,
-    /// Joins that are answered.
+    /// Pending joins that have completed or failed.
     pub(crate) joined: Vec<(Ticket, Result<(), JoinRefused>)>,
-    /// Events.
     pub(crate) events: Vec<NodeEvent>,
 }
 
-/// How a join left the shard.
+/// The immediate result of a join.
 pub(crate) enum Admission {
     Joined,
     AlreadyMember,
     Waiting,
 }
 
-/// The claims and the members of the groups that hash to this shard.
+/// The claim state and local members of the groups that hash to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct ClaimShard<M> {
     entries: IndexMap<Group, Entry<M>, SeededState>,
+    /// Incremented at the start of each gather.
     epoch: u32,
+    /// The gather in progress in this shard.
     plan: Option<Arc<GatherPlan>>,
-    /// Entries at and above this place are gathered.
+    /// Entries at this index and above have been gathered.
     cursor: usize,
-    /// Gathered groups, with their router's place in the new ring's nodes.
+    /// Groups gathered since the last step; see [`Gathered::groups`].
     gathered: Vec<(usize, Group)>,
+    /// Cooldown expiry times. An item may be stale, so the entry's state is checked when it is due.
     cooling: VecDeque<(Time, Group)>,
     retracting: BTreeSet<Group>,
+    /// Unacknowledged retraction batches, by version.
     batches: BTreeMap<u64, Batch>,
+    /// Claim deadlines in ascending order. Items of completed claims are removed lazily.
     deadlines: VecDeque<(Time, Group)>,
+    /// Total number of members in all entries.
     members: usize,
 }
 
@@ -208,13 +249,13 @@ impl<M: Clone> ClaimShard<M> {
         self.entries.get(group).is_some_and(|entry| entry.members.contains(number))
     }
 
-    /// Groups with members, entries in all, members.
+    /// Returns `(groups with members, entries, members)`.
     pub(crate) fn counts(&self) -> (usize, usize, usize) {
         let held = self.entries.values().filter(|e| !e.members.is_empty()).count();
         (held, self.entries.len(), self.members)
     }
 
-    /// The sizes of everything that must not grow without bound.
+    /// Total length of all collections, for leak checks.
     pub(crate) fn footprint(&self) -> usize {
         self.entries.len()
             + self.cooling.len()
@@ -224,12 +265,14 @@ impl<M: Clone> ClaimShard<M> {
             + self.gathered.len()
     }
 
-    /// Every group with the name of its state and its number of members.
+    /// Lists the entries as `(group, state name, member count)`.
     pub(crate) fn list(&self) -> Vec<(Group, &'static str, usize)> {
         self.entries.iter().map(|(group, e)| (group.clone(), e.state.name(), e.members.len())).collect()
     }
 
-    /// Visits up to `limit` groups below place `from` that a router should have a row for; the place to go on.
+    /// Scans up to `limit` entries below index `from` and visits the claimed ones. Returns the index to
+    /// resume from, or 0 at the end. A removal between two calls can cause a group to be visited twice, but
+    /// not skipped.
     pub(crate) fn visit_claimed(&self, from: usize, limit: usize, mut visit: impl FnMut(&Group)) -> usize {
         let from = from.min(self.entries.len());
         let to = from.saturating_sub(limit);
@@ -245,7 +288,7 @@ impl<M: Clone> ClaimShard<M> {
         self.entries.len()
     }
 
-    /// What must hold after every step.
+    /// Checks the shard's invariants.
     pub(crate) fn check(&self, published: &Published) -> Result<(), String> {
         for (group, entry) in &self.entries {
             let held = matches!(entry.state, State::Held);
@@ -253,22 +296,25 @@ impl<M: Clone> ClaimShard<M> {
                 return Err(format!("{group}: {} with {} members", entry.state.name(), entry.members.len()));
             }
             if entry.epoch > self.epoch {
-                return Err(format!("{group}: gathered in epoch {} before {}", entry.epoch, self.epoch));
+                return Err(format!(
+                    "{group}: entry epoch {} is ahead of shard epoch {}",
+                    entry.epoch, self.epoch
+                ));
             }
             if matches!(entry.state, State::Retracting) && !self.retracting.contains(group) {
-                return Err(format!("{group}: Retracting but in no queue"));
+                return Err(format!("{group}: Retracting but not in the retraction queue"));
             }
             if matches!(entry.state, State::Cooldown { .. }) && !entry.cooling {
-                return Err(format!("{group}: Cooldown but in no queue"));
+                return Err(format!("{group}: Cooldown but not in the cooldown queue"));
             }
             if let State::Flushing { version } = entry.state
                 && !self.batches.contains_key(&version)
             {
-                return Err(format!("{group}: Flushing in no batch"));
+                return Err(format!("{group}: Flushing but its batch is missing"));
             }
             let own = *published.router(group.as_bytes()) == published.me;
             if own && self.plan.is_none() && matches!(entry.state, State::Claiming(_)) {
-                return Err(format!("{group}: claimed from {} but routed here", published.me));
+                return Err(format!("{group}: Claiming although {} is its own router", published.me));
             }
         }
         Ok(())
@@ -277,7 +323,7 @@ impl<M: Clone> ClaimShard<M> {
 
 // Commands.
 impl<M: Clone> ClaimShard<M> {
-    /// `ticket` is asked for one only if the join has to wait.
+    /// Adds a member or queues it behind a claim. Calls `ticket` only in the latter case.
     pub(crate) fn join(
         &mut self,
         group: Group,
@@ -324,7 +370,7 @@ impl<M: Clone> ClaimShard<M> {
                 claiming.waiters.push(Waiter { ticket: ticket(), number, handle });
                 Admission::Waiting
             }
-            // the router still has our row: nobody need be told
+            // The row was never retracted, so no claim is needed.
             State::Cooldown { .. } => {
                 entry.state = State::Held;
                 entry.members.insert(number, handle);
@@ -342,7 +388,8 @@ impl<M: Clone> ClaimShard<M> {
                     asked.events.push(NodeEvent::Occupied(group));
                     return Admission::Joined;
                 }
-                // a retraction may be on its way: the claim is newer, so it wins in either order of arrival
+                // A retraction may be in flight. The claim has a higher version, so it wins in either arrival
+                // order.
                 let waiters = vec![Waiter { ticket: ticket(), number, handle }];
                 entry.state = claim(&group, router, deadline, waiters, ctx, asked);
                 self.deadlines.push_back((deadline, group));
@@ -352,7 +399,7 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// Forgets a waiting join; the handle comes back if it was still waiting.
+    /// Cancels a pending join and returns its handle. The claim itself continues.
     pub(crate) fn cancel(&mut self, group: &[u8], ticket: Ticket) -> Option<M> {
         let entry = self.entries.get_mut(group)?;
         let State::Claiming(claiming) = &mut entry.state else { return None };
@@ -385,7 +432,7 @@ impl<M: Clone> ClaimShard<M> {
 
 // Inputs.
 impl<M: Clone> ClaimShard<M> {
-    /// The router `from` has the claim of this version in its table.
+    /// Handles the acknowledgement of claim `version` by router `from`.
     pub(crate) fn claim_acknowledged(
         &mut self,
         group: &Group,
@@ -396,7 +443,8 @@ impl<M: Clone> ClaimShard<M> {
     ) {
         let Some(entry) = self.entries.get_mut(group) else { return };
         let State::Claiming(claiming) = &mut entry.state else { return };
-        // an answer to an earlier claim, or from an earlier router, says nothing about this one
+        // An acknowledgement of an earlier claim, or from an earlier router, does not prove that the current
+        // router has the row: a retraction may have followed it.
         let other = claiming.version != version && !ctx.settings.rules.breaks(Mutation::StaleClaimAck);
         if other || claiming.router != *from {
             return;
@@ -405,7 +453,8 @@ impl<M: Clone> ClaimShard<M> {
         self.admit(group, waiters, ctx, asked);
     }
 
-    /// The router has the tombstones of this batch.
+    /// Handles the acknowledgement of a retraction batch. Groups that were joined again in the meantime are
+    /// kept.
     pub(crate) fn retract_acknowledged(&mut self, version: u64, ctx: &Context<'_>) {
         let Some(batch) = self.batches.remove(&version) else { return };
         for group in batch.groups {
@@ -421,19 +470,20 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// Starts a gather. The new ring is published already: every later step of this shard sees it.
+    /// Starts a gather, replacing any unfinished one. The new ring must already be published, so that every
+    /// later operation on this shard uses it.
     pub(crate) fn begin_gather(&mut self, plan: Arc<GatherPlan>) {
         self.epoch = self.epoch.wrapping_add(1);
         self.plan = Some(plan);
         self.cursor = self.entries.len();
         self.gathered.clear();
-        // a retraction on its way went to the router of the old ring; it is made again to the new one
+        // Unacknowledged retractions went to routers of the old ring. Reissue them on the new one.
         for (_, batch) in std::mem::take(&mut self.batches) {
             self.back_to_retracting(batch);
         }
     }
 
-    /// Gathers up to `limit` groups for this plan, unless a newer one has taken its place.
+    /// Gathers up to `limit` groups. No-op if `plan` is not the shard's current plan.
     pub(crate) fn gather(
         &mut self,
         plan: &Arc<GatherPlan>,
@@ -444,7 +494,7 @@ impl<M: Clone> ClaimShard<M> {
         if !self.plan.as_ref().is_some_and(|current| Arc::ptr_eq(current, plan)) {
             return Gathered::default();
         }
-        // from the end down: a removal swaps a group that was seen already into the hole
+        // Iterate from the end, so that a `swap_remove` never moves an unvisited entry behind the cursor.
         for _ in 0..limit {
             if self.cursor == 0 {
                 break;
@@ -462,7 +512,7 @@ impl<M: Clone> ClaimShard<M> {
         Gathered { groups: std::mem::take(&mut self.gathered), done }
     }
 
-    /// Fails claims whose time is over, ends cooldowns, gives up on retractions without an answer.
+    /// Fails expired claims, ends expired cooldowns and requeues unacknowledged retraction batches.
     pub(crate) fn handle_timeout(&mut self, ctx: &Context<'_>, asked: &mut Asked) {
         while self.deadlines.front().is_some_and(|(at, _)| *at <= ctx.now) {
             let Some((_, group)) = self.deadlines.pop_front() else { break };
@@ -486,7 +536,7 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// Sends the retractions that wait, to the routers of now.
+    /// Sends the queued retractions to their current routers. Those for a disconnected router stay queued.
     pub(crate) fn flush(&mut self, ctx: &Context<'_>, asked: &mut Asked) {
         let mut by_router: BTreeMap<Peer, Vec<Group>> = BTreeMap::new();
         for group in &self.retracting {
@@ -512,14 +562,15 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// The version at which this group is not held here, if it is not.
+    /// Returns a version for a `NotHeld` message if the group is `Vacant`. The version is drawn under the
+    /// shard lock, so any later claim wins over the resulting tombstone.
     pub(crate) fn not_held(&self, group: &[u8], ctx: &Context<'_>) -> Option<u64> {
         let vacant = !self.entries.contains_key(group);
         (vacant || ctx.settings.rules.breaks(Mutation::NotHeldWhileHeld)).then(|| ctx.versions.next())
     }
 }
 
-// Steps.
+// Internal helpers.
 impl<M: Clone> ClaimShard<M> {
     fn flush_batch(&mut self, router: &Peer, groups: &[Group], ctx: &Context<'_>, asked: &mut Asked) {
         let version = ctx.versions.next();
@@ -562,7 +613,7 @@ impl<M: Clone> ClaimShard<M> {
             entry.state = State::Retracting;
             self.retracting.insert(group);
         } else {
-            // it was held again in between, and has been empty for less than the cooldown
+            // The group was joined and left again since this item was queued, which restarted its cooldown.
             entry.cooling = true;
             self.cooling.push_back((until, group));
         }
@@ -581,19 +632,19 @@ impl<M: Clone> ClaimShard<M> {
         if ctx.settings.rules.breaks(Mutation::LateClaimForgotten) {
             return self.forget(group);
         }
-        // the claim may have landed all the same
+        // The router may have applied the claim even though no acknowledgement arrived.
         entry.state = State::Retracting;
         self.retracting.insert(group.clone());
     }
 
-    /// What no rule allows: see [`Mutation::LateClaimForgotten`].
+    /// Removes the entry without a retraction. Used only by [`Mutation::LateClaimForgotten`].
     fn forget(&mut self, group: &Group) {
         if let Some(index) = self.entries.get_index_of(group) {
             self.remove_at(index);
         }
     }
 
-    /// The claim is with the router: the waiters become members.
+    /// Turns the waiters into members, once the claim is acknowledged or this node has become the router.
     fn admit(&mut self, group: &Group, waiters: Vec<Waiter<M>>, ctx: &Context<'_>, asked: &mut Asked) {
         let Some((index, _, entry)) = self.entries.get_full_mut(group) else { return };
         for waiter in waiters {
@@ -608,12 +659,12 @@ impl<M: Clone> ClaimShard<M> {
         } else if *ctx.published.router(group.as_bytes()) == ctx.published.me {
             self.remove_at(index);
         } else {
-            // everyone who waited has gone: as after the last leave
+            // All joins were cancelled. Proceed as after the last leave.
             self.cool(group, ctx);
         }
     }
 
-    /// Gathers this group if a gather is under way that has not seen it.
+    /// Gathers `group` if a gather is in progress and has not visited it yet.
     fn gather_first(&mut self, group: &Group, ctx: &Context<'_>, asked: &mut Asked) {
         let Some(plan) = self.plan.clone() else { return };
         let epoch = self.epoch;
@@ -652,7 +703,7 @@ impl<M: Clone> ClaimShard<M> {
                     self.gathered.push((place, group.clone()));
                 }
                 if let State::Claiming(claiming) = &mut entry.state {
-                    // the earlier claim may have gone to a router that does not count any more
+                    // The earlier claim may have gone to a former router, or been lost with a link.
                     claiming.version = ctx.versions.next();
                     claiming.router = router.clone();
                     asked.claims.push((router.clone(), group.clone(), claiming.version));
@@ -661,8 +712,8 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// Removes an entry; the last one takes its place, so the cursor of a gather that has not come so far
-    /// still sees every group (from the end down, the last one was seen).
+    /// Removes an entry by `swap_remove`. This is safe during a gather: the last entry either has been
+    /// gathered or moves to an index that is still below the cursor.
     fn remove_at(&mut self, index: usize) {
         let last = self.entries.len().saturating_sub(1);
         self.entries.swap_remove_index(index);
@@ -671,7 +722,8 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// Stale tokens leave the queues when they are next, as most are soon, or outnumber the groups.
+    /// Drops the deadlines of completed claims: from the front of the queue, where most of them are, and from
+    /// the whole queue once they far outnumber the entries.
     fn trim_queues(&mut self) {
         let entries = &self.entries;
         let waits = |(at, group): &(Time, Group)| {
@@ -687,6 +739,7 @@ impl<M: Clone> ClaimShard<M> {
     }
 }
 
+/// Issues a claim under a fresh version and returns the state that waits for it.
 fn claim<M>(
     group: &Group,
     router: &Peer,
@@ -711,7 +764,7 @@ impl<M> State<M> {
         }
     }
 
-    /// Whether the router has, or is being given, a row for it.
+    /// True if the router should have a row for the group.
     fn claimed(&self) -> bool {
         matches!(self, State::Claiming(_) | State::Held | State::Cooldown { .. })
     }

@@ -1,17 +1,53 @@
-//! The view of this node and how it changes: peers come and go, and every change is prepared.
+//! Group membership: the committed view, the two-phase view change and the node's status.
+//!
+//! There is no leader and no consensus. Each node derives its target view from its own connections, and nodes
+//! detect agreement by comparing view hashes.
 //!
 //! ```text
-//!                  a peer came, went, was reborn, or drains
-//!      settled ───────────────────────────────────────────▶ round: Leaving sent to all of the old view
-//!       ▲  ▲                                                  │   │ further change: a new round
-//!       │  └── back to the committed view, nobody lost ───────┘   │
-//!       │      (cancel: announced again, under a new version)     │ all have acknowledged or gone down
-//!       │                                                         ▼
-//!       └──────────────── all groups gathered ◀──────────────── commit: new ring published, gather
+//!              a peer connects, disconnects, restarts or drains
+//!      stable ─────────────────────────────────────────────▶ round: Leaving sent to the old view
+//!       ▲  ▲                                                   │   │  (a further change starts a new round)
+//!       │  └── target equals the view again, no link lost ─────┘   │
+//!       │      (cancel: announce again under a new version)        │ all connected members acknowledged
+//!       │                                                          ▼
+//!       └───────────────── all shards gathered ◀────────────── commit: publish the new ring, gather
 //! ```
 //!
-//! The coordinator alone writes `Published`. It keeps what it owes to whom as state, not as a queue of
-//! effects: [`Coordinator::poll_transmit`] works out what a peer must hear next.
+//! # Why every change is prepared
+//!
+//! An announcement is a promise: "my groups are claimed at the routers of this view, and new ones will be
+//! too". A `Ready` peer relies on that promise when it sends a broadcast through a router instead of
+//! flooding. A node must therefore revoke the promise before it uses another ring. It sends `Leaving` to
+//! every connected member of its old view. Each of them stops being `Ready` and only then acknowledges. The
+//! node commits when all have acknowledged; until then it keeps claiming on the old ring.
+//!
+//! Skipping this for a view that only shrinks is tempting, since the removed node appears dead. But it may
+//! only be cut off from this node. Take source S, router R and origin U, all `Ready`:
+//!
+//! 1. S loses its link to R and commits a view without R. R has not detected the loss yet, and U is still
+//!    connected to both.
+//! 2. A member joins a group on S. S claims the group at its new router, and the join returns.
+//! 3. U broadcasts to the group through R. Both are `Ready` in the old view, so R trusts its table, which has
+//!    no row for S. The member misses the broadcast.
+//!
+//! With the prepare phase, U leaves `Ready` before step 2 and floods in step 3. R cannot be asked and need
+//! not be: a broadcast is guaranteed only between connected nodes, and the origins connected to S have all
+//! acknowledged. A suspect member is still connected, so a round waits until it acknowledges or goes down.
+//!
+//! # Invariants
+//!
+//! * Outside a round, the view consists of this node and exactly the connected peers (unless the node is
+//!   superseded).
+//! * A round waits only for connected peers, and for at least one. Only acknowledgements with its version
+//!   count.
+//! * No announcement or heartbeat is sent during a round or gather, or to a peer with an unacknowledged
+//!   transfer.
+//! * A view member whose link broke has discarded this node's rows. Even if the same incarnation reconnects,
+//!   the round must commit, so that the member gets a snapshot.
+//! * The coordinator is the only writer of [`Published`], which is current after every step.
+//!
+//! Outgoing messages are not queued. [`Coordinator::poll_transmit`] derives them from per-peer state, so a
+//! slow peer costs no extra memory and an obsolete message is never produced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -32,26 +68,28 @@ use super::published::{Connected, Published, Status};
 use super::rules::{Mutation, Rules};
 use super::{Settings, Time};
 
-/// A change of the view that is being prepared.
+/// The prepare phase of a view change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Round {
+    /// Connected members of the old view that have not acknowledged yet.
     awaiting: BTreeSet<Peer>,
     version: u64,
+    /// When to retransmit `Leaving` to the peers in `awaiting`.
     retry_at: Time,
 }
 
-/// A gather under way, after a commit.
+/// The progress of the gather that follows a commit.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Gather {
     pub(super) plan: Arc<GatherPlan>,
-    /// The shard that is being walked.
+    /// Index of the claim shard being gathered.
     pub(super) shard: usize,
 }
 
-/// What a change of the coordinator's asks of the rest of the node, at once and in this order.
+/// Work that the node must perform after a coordinator step, before it releases the coordinator lock.
 #[derive(Default)]
 pub(super) struct Consequences {
-    /// A commit: every claim shard starts this gather.
+    /// Set by a commit: the gather to start in every claim shard.
     pub(super) gather: Option<Arc<GatherPlan>>,
 }
 
@@ -64,23 +102,27 @@ pub(super) struct Coordinator {
     chunk_groups: usize,
     chunk_bytes: usize,
     beat_peers: usize,
-    /// The last peer that has had its turn in the heartbeats; `None` as long as all fit into one.
+    /// The last peer in the previous heartbeat rotation; `None` until a rotation is needed.
     beat_last: Option<NodeId>,
+    /// True once initial discovery has finished or the singleton timeout has expired.
     settled: bool,
     draining: bool,
     superseded: bool,
+    /// The connected peers, whether or not they are in the view yet.
     pub(super) peers: BTreeMap<NodeId, PeerRecord>,
     view: View,
     hash: ViewHash,
-    /// How many members of the view agree with it: counted, not looked for, because every message asks.
+    /// Number of other view members that agree with `hash`. Maintained incrementally, because most messages
+    /// recompute the status.
     agreeing: usize,
-    /// Whether who is connected, or suspect, has changed since it was published.
+    /// True if the connections or their suspect flags have changed since they were last published.
     connections_stale: bool,
-    /// Members of the view whose link broke since the commit: what was on its way to them is gone.
+    /// View members whose link broke since the last commit. They have lost our rows and any messages in
+    /// flight, and need a snapshot.
     lost: BTreeSet<Peer>,
     round: Option<Round>,
     pub(super) gather: Option<Gather>,
-    /// The version of what we announce now.
+    /// Version of the current announcement.
     announced: u64,
     published: Published,
 }
@@ -133,12 +175,12 @@ impl Coordinator {
         &self.published
     }
 
-    /// The record of exactly this peer.
+    /// Returns the record of `peer` if this exact incarnation is connected.
     pub(super) fn record(&mut self, peer: &Peer) -> Option<&mut PeerRecord> {
         self.peers.get_mut(&peer.node).filter(|record| record.peer == *peer)
     }
 
-    /// Whether the view is neither changing nor being gathered.
+    /// True if neither a round nor a gather is in progress.
     pub(super) fn is_quiet(&self) -> bool {
         self.round.is_none() && self.gather.is_none()
     }
@@ -158,7 +200,7 @@ impl Coordinator {
             && self.agreeing + 1 == self.view.len()
     }
 
-    /// Whether this peer is a member of our view and agrees with it.
+    /// True if the peer is in our view and has announced our view hash.
     fn agrees(&self, record: &PeerRecord) -> bool {
         record.member && record.agreement.is_with(self.hash)
     }
@@ -173,7 +215,8 @@ impl Coordinator {
         }
     }
 
-    /// Who has not yet taken over from this draining node, or is still owed data by it.
+    /// Returns the peers that have not yet agreed to a view in which this node drains, or have not
+    /// acknowledged their transfer.
     pub(super) fn drain_waiting_for(&self) -> Vec<NodeId> {
         let done = |record: &&PeerRecord| {
             self.is_quiet() && record.agreement.is_with(self.hash) && !record.is_owed()
@@ -182,13 +225,13 @@ impl Coordinator {
         self.peers.values().filter(|r| !(flagged && done(r))).map(|r| r.peer.node.clone()).collect()
     }
 
-    /// What must hold after every step.
+    /// Checks the coordinator's invariants.
     pub(super) fn check(&self) -> Result<(), String> {
         let connected: BTreeSet<&Peer> = self.peers.values().map(|r| &r.peer).chain([&self.me]).collect();
         if self.round.is_none() && !self.superseded {
             let view: BTreeSet<&Peer> = self.view.peers().collect();
             if view != connected {
-                return Err(format!("no round, but the view is {view:?} and connected are {connected:?}"));
+                return Err(format!("view {view:?} differs from connections {connected:?} outside a round"));
             }
         }
         if let Some(round) = &self.round {
@@ -196,29 +239,30 @@ impl Coordinator {
                 return Err(format!("round {} waits for {gone}, which is not connected", round.version));
             }
             if round.awaiting.is_empty() {
-                return Err(format!("round {} waits for nobody and is not committed", round.version));
+                return Err(format!("round {} is fully acknowledged but not committed", round.version));
             }
         }
         let agreeing = self.peers.values().filter(|record| self.agrees(record)).count();
         if agreeing != self.agreeing {
-            return Err(format!("{agreeing} members agree, {} are counted", self.agreeing));
+            return Err(format!("{agreeing} members agree, but the cached count is {}", self.agreeing));
         }
         if let Some(record) = self.peers.values().find(|r| r.member != self.view.contains(&r.peer)) {
-            return Err(format!(
-                "{} is taken for a member, or not, and the view says otherwise",
-                record.peer
-            ));
+            return Err(format!("member flag of {} contradicts the view", record.peer));
         }
         if self.connections_stale {
-            return Err("who is connected has changed and is not published".into());
+            return Err("connection change was not published".into());
         }
         if self.published.status != self.status() || self.published.hash != self.hash {
-            return Err(format!("published {} but are {}", self.published.status, self.status()));
+            return Err(format!(
+                "published state is stale: {}, actual {}",
+                self.published.status,
+                self.status()
+            ));
         }
-        // a lost member is owed a snapshot by the commit to come
+        // A lost member has no transfer until the next commit creates its snapshot.
         let settled = |r: &PeerRecord| r.member && !self.lost.contains(&r.peer) && !r.is_owed();
         if self.gather.is_some() && self.peers.values().any(settled) {
-            return Err("a gather is under way, but a member is owed nothing".into());
+            return Err("a view member has no transfer during a gather".into());
         }
         Ok(())
     }
@@ -226,7 +270,7 @@ impl Coordinator {
 
 // Inputs.
 impl Coordinator {
-    /// Takes a new connection. The caller has seen to it that no other life of the node is connected.
+    /// Registers a new connection. The caller must have removed any other incarnation of that node.
     pub(super) fn handle_peer_up(&mut self, peer: &Peer, slot: u32, step: &mut Step<'_>) {
         let record = PeerRecord::new(peer.clone(), slot, self.view.contains(peer));
         let earlier = self.peers.insert(peer.node.clone(), record);
@@ -286,6 +330,7 @@ impl Coordinator {
         }
     }
 
+    /// Handles a peer's prepare message: revokes its agreement and schedules the acknowledgement.
     pub(super) fn handle_leaving(&mut self, from: &Peer, round: u64, step: &mut Step<'_>) {
         let careless = self.rules.breaks(Mutation::AckWithoutMark);
         if !careless {
@@ -293,7 +338,8 @@ impl Coordinator {
         }
         let Some(record) = self.record(from) else { return };
         record.leaving_ack = Some(record.leaving_ack.map_or(round, |earlier| earlier.max(round)));
-        // published before the acknowledgement can be fetched: nobody reads `Ready` after it is sent
+        // Publish before the acknowledgement can be polled. The peer may commit as soon as it receives it,
+        // and by then no thread here may still see `Ready`.
         self.republish(step);
         step.effects.transmit(from);
     }
@@ -309,7 +355,7 @@ impl Coordinator {
         }
     }
 
-    /// A peer has committed to a view, and we have applied all that it owed us.
+    /// Records that a peer has committed to view `hash` and that all its rows for this node are in the table.
     pub(super) fn handle_agreement(
         &mut self,
         from: &Peer,
@@ -321,7 +367,7 @@ impl Coordinator {
         self.republish(step);
     }
 
-    /// Takes what a peer says about its view, if it is newer than what it has said before.
+    /// Updates a peer's agreement, if `newer` has a higher version, and keeps `agreeing` in step.
     fn note_agreement(&mut self, from: &Peer, newer: Agreement) {
         let hash = self.hash;
         let Some(record) = self.record(from) else { return };
@@ -347,14 +393,16 @@ impl Coordinator {
         }
         transfer.acknowledge(chunks, now);
         if complete && transfer.complete {
-            // its last chunk carried our hash: a later announcement that was withheld goes out now
+            // The last chunk served as the announcement of version `round`. If a later announcement was
+            // withheld, it is sent now.
             record.transfer = None;
             record.announced = round;
         }
         step.effects.transmit(from);
     }
 
-    /// Another node's committed view: is somebody in it who has replaced us, or whom we cannot see?
+    /// Diagnoses a lasting disagreement from a peer's view. Detects a later incarnation of this node, a node
+    /// that we have no link to, and a connected peer that has been superseded.
     pub(super) fn handle_members(&mut self, from: &Peer, view: &View, step: &mut Step<'_>) {
         for peer in view.peers() {
             if peer.node == self.me.node {
@@ -376,6 +424,8 @@ impl Coordinator {
         }
     }
 
+    /// Retires this node if `by` is a later incarnation of it: the node never becomes `Ready` again and
+    /// refuses joins.
     pub(super) fn supersede(&mut self, by: &Peer, step: &mut Step<'_>) {
         let later = by.node == self.me.node && by.incarnation > self.me.incarnation;
         if later && !std::mem::replace(&mut self.superseded, true) {
@@ -384,7 +434,7 @@ impl Coordinator {
         }
     }
 
-    /// Repeats what has had no answer for long.
+    /// Retransmits `Leaving` messages and transfer chunks that have been unacknowledged for `rpc_timeout`.
     pub(super) fn handle_timeout(&mut self, step: &mut Step<'_>) {
         let patience = self.rpc_timeout;
         let mut again: Vec<Peer> = Vec::new();
@@ -406,9 +456,9 @@ impl Coordinator {
     }
 }
 
-// The way of a change.
+// View changes.
 impl Coordinator {
-    /// Who is connected, and this node: the view that is to be, in the order of nodes.
+    /// The target view: this node and all connected peers, sorted by node.
     fn target(&self) -> impl Iterator<Item = (&Peer, Standing)> {
         let standing = |draining| if draining { Standing::Draining } else { Standing::Active };
         let member = move |record: &'_ PeerRecord| standing(record.draining);
@@ -419,12 +469,13 @@ impl Coordinator {
         )
     }
 
-    /// What is connected has changed: prepare the view that follows from it, or go back to ours.
+    /// Reacts to a change of the target view. Starts a new round, replacing any current one, or cancels the
+    /// round if the committed view is valid again.
     fn retarget(&mut self, step: &mut Step<'_>) {
         let back = self.view.len() == self.peers.len() + 1 && self.target().eq(self.view.iter());
         if back && self.lost.is_empty() {
             if self.round.take().is_some() && !self.rules.breaks(Mutation::QuietCancel) {
-                // above the round's version, or the members that acknowledged it would take it for old
+                // Peers that acknowledged the round ignore announcements with a version below the round's.
                 self.announced = step.versions.next();
                 self.wake_members(step);
             }
@@ -451,7 +502,8 @@ impl Coordinator {
         }
     }
 
-    /// Everyone who counted on the old view knows that we leave it: take the new one.
+    /// Commits the target view and starts the gather. Requires that every connected member of the old view
+    /// has revoked our agreement.
     fn commit(&mut self, step: &mut Step<'_>) {
         if self.round.take().is_none() {
             return;
@@ -460,7 +512,8 @@ impl Coordinator {
         let members: Vec<_> = self.target().map(|(peer, standing)| (peer.clone(), standing)).collect();
         self.view = View::of_sorted(members.into_iter());
         self.hash = hash_of(&self.view, &self.ring, self.rules);
-        // taken before any shard is locked: whatever a shard says from its gather on is newer
+        // Drawn before any shard starts the gather. Claims and retractions issued from then on have higher
+        // versions, so they win over the transfer in any arrival order.
         let version = step.versions.next();
         self.announced = version;
         let lost = std::mem::take(&mut self.lost);
@@ -477,6 +530,8 @@ impl Coordinator {
 
         let cut = self.gather.is_some();
         for record in self.peers.values_mut() {
+            // A delta is valid only if the peer is known to have all our rows of the old view. A new member,
+            // a lost one, or one with an unfinished transfer gets a snapshot.
             let was_owed = record.is_owed() && !(cut && self.rules.breaks(Mutation::GatherCut));
             let full =
                 !std::mem::replace(&mut record.member, true) || lost.contains(&record.peer) || was_owed;
@@ -491,12 +546,14 @@ impl Coordinator {
         let full = self.published.ring.nodes().iter().map(|node| self.is_full(node)).collect();
         let plan = Arc::new(GatherPlan { old, new: Arc::new(self.published.clone()), full });
         self.gather = Some(Gather { plan: plan.clone(), shard: 0 });
-        // the new ring is there for all to read before the first shard is gathered
+        // Publish the new ring before the first shard is gathered. In the opposite order, a join could claim
+        // on the old ring in a shard that the gather has already passed.
         step.publish(&self.published);
         step.effects.work();
         step.consequences.gather = Some(plan);
     }
 
+    /// True if `node` is to receive a snapshot rather than a delta.
     fn is_full(&self, node: &NodeId) -> bool {
         self.peers
             .get(node)
@@ -504,14 +561,15 @@ impl Coordinator {
             .is_some_and(|transfer| transfer.kind == DataKind::Snapshot)
     }
 
-    /// Takes what was found for the routers of this plan; `None` if no shard is left.
+    /// Appends the groups from one gather step to their routers' transfers. `found` is `None` after the last
+    /// shard.
     pub(super) fn handle_gathered(
         &mut self,
         plan: &Arc<GatherPlan>,
         found: Option<Gathered>,
         step: &mut Step<'_>,
     ) {
-        // a commit has come between: everything is gathered again, for another plan
+        // Discard the result if a later commit has replaced the plan; its gather starts from the beginning.
         let Some(gather) = self.gather.as_mut().filter(|gather| Arc::ptr_eq(&gather.plan, plan)) else {
             return;
         };
@@ -529,7 +587,8 @@ impl Coordinator {
         }
     }
 
-    /// All groups are gathered: whoever gets nothing is owed nothing.
+    /// Finishes the gather. An empty transfer is dropped in favour of a plain announcement, unless it
+    /// replaces an unfinished one that the peer may have applied in part.
     fn end_gather(&mut self, step: &mut Step<'_>) {
         self.gather = None;
         for record in self.peers.values_mut() {
@@ -549,7 +608,7 @@ impl Coordinator {
         }
     }
 
-    /// Works out what is published from the state, and publishes it if it differs.
+    /// Recomputes the published state and stores it if it has changed.
     fn republish(&mut self, step: &mut Step<'_>) {
         let before = (self.published.status, self.published.settled, self.published.draining);
         self.published.status = self.status();
@@ -567,6 +626,8 @@ impl Coordinator {
         }
     }
 
+    /// Refreshes the connection lists in `self.published`, without storing it. Returns `true` if they were
+    /// stale.
     fn publish_connections(&mut self) -> bool {
         if !std::mem::take(&mut self.connections_stale) {
             return false;
@@ -586,7 +647,8 @@ impl Coordinator {
 
 // Heartbeats.
 impl Coordinator {
-    /// The digests of what we hold for each router and of what we see of each source are worked out.
+    /// Records the result of a digest scan and schedules heartbeats. `held` summarises our claims by router;
+    /// `seen` summarises our table by source slot.
     pub(super) fn beat(
         &mut self,
         held: &BTreeMap<NodeId, Digest>,
@@ -604,9 +666,10 @@ impl Coordinator {
         }
     }
 
-    /// Whose turn it is in this heartbeat; `None`: everybody's. All to all would be the square of the cluster,
-    /// every time. Where nothing is amiss a heartbeat is only the net under the events, so it may take turns;
-    /// where something is (this node is not `Ready`) everybody gets it.
+    /// Selects the peers for this heartbeat; `None` means all.
+    ///
+    /// All-to-all heartbeats cost O(n²) messages per interval. In a `Ready` cluster they only back up the
+    /// event-driven protocol, so the node rotates through its peers. A node that is not `Ready` sends to all.
     fn beat_turn(&mut self) -> Option<BTreeSet<NodeId>> {
         if self.peers.len() <= self.beat_peers || !self.is_ready() {
             return None;
@@ -621,6 +684,8 @@ impl Coordinator {
         Some(turn.into_iter().collect())
     }
 
+    /// Treats a heartbeat as an announcement, then compares digests and requests a repair if they keep
+    /// differing.
     pub(super) fn handle_heartbeat(
         &mut self,
         from: &Peer,
@@ -635,7 +700,8 @@ impl Coordinator {
         let agreed = quiet && record.agreement.is_with(ours);
         if quiet && hash != ours {
             record.disagreements = record.disagreements.saturating_add(1);
-            // twice is no race any more; then seldom
+            // One mismatch can be a race with a view change. Send our view from the second one on, with
+            // exponential backoff.
             if record.disagreements >= 2 && record.disagreements.is_power_of_two() {
                 record.members_due = true;
                 step.effects.transmit(from);
@@ -658,7 +724,7 @@ impl Coordinator {
 
 // Outputs.
 impl Coordinator {
-    /// What this peer must hear next, on this lane. Given once is sent.
+    /// Returns the next message for `to` on `lane` and marks it as sent.
     pub(super) fn poll_transmit(&mut self, to: &Peer, lane: Lane, now: Time) -> Option<Outgoing> {
         let message = match lane {
             Lane::Control => self.poll_control(to),
@@ -724,7 +790,7 @@ impl Coordinator {
         }
         let repair = record.repair.as_mut()?;
         let chunk = repair.next_chunk(limit, bytes, now)?;
-        // nobody acknowledges a repair: a difference that stays is found again
+        // Repairs are not acknowledged. If one is lost, later heartbeats find the difference again.
         repair.acknowledge(chunk.index.saturating_add(1), now);
         let (round, kind) = (repair.round, repair.kind.clone());
         if chunk.last {
@@ -740,13 +806,14 @@ impl Coordinator {
     }
 }
 
-/// What a step may use and what it leaves behind.
+/// The inputs and outputs of one coordinator step.
 pub(super) struct Step<'a> {
     pub(super) now: Time,
     pub(super) versions: &'a Counter,
     pub(super) effects: &'a mut Effects,
     pub(super) cell: &'a crate::sync::Cell<Published>,
     pub(super) consequences: Consequences,
+    /// Set if the step published a `Ready` state; the node then restarts the sweep.
     pub(super) became_ready: bool,
 }
 
@@ -757,6 +824,7 @@ impl Step<'_> {
     }
 }
 
+/// The view hash, weakened if the rules ask for a mutation.
 fn hash_of(view: &View, ring: &RingConfig, rules: Rules) -> ViewHash {
     if rules.breaks(Mutation::NamesOnlyHash) {
         let anonymous = view.iter().map(|(p, s)| (Peer::new(p.node.clone(), Incarnation::MIN), s));

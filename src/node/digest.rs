@@ -1,5 +1,11 @@
-//! Digests: what a source holds for a router in 256 buckets, so that the two can find out cheaply that
-//! their tables differ and where.
+//! Anti-entropy by digests: detects and locates differences between a source's claims and a router's rows.
+//!
+//! A digest splits a set of groups into 256 buckets by hash, and keeps a count and an XOR of the hashes for
+//! each. It is independent of insertion order and identical on every node. Heartbeats carry the source's
+//! digest, and the router requests the buckets that differ.
+//!
+//! Digests are computed incrementally while claims are in flight, so a single mismatch proves nothing. A
+//! bucket is repaired only if it differs and has stayed the same on both sides for two consecutive digests.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +14,11 @@ use crate::types::Group;
 
 use super::message::Bucket;
 
-/// Buckets in rising order, the empty ones left out.
+/// Maps each non-empty bucket to its group count and the XOR of its group hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Digest(BTreeMap<u8, (u32, u64)>);
 
-/// The stable hash of a group and the bucket it falls into.
+/// Returns the group's bucket (the top 8 bits of its stable hash) and the hash itself.
 pub(crate) fn bucket_of(group: &Group) -> (u8, u64) {
     let hash = key_hash(group.as_bytes());
     ((hash >> 56) as u8, hash)
@@ -41,7 +47,8 @@ impl Digest {
         self.0.get(&index).copied().unwrap_or_default()
     }
 
-    /// The buckets that differ although neither side has changed since its digest before.
+    /// Returns the buckets that differ although neither side has changed. Each argument is
+    /// `[previous, current]`.
     pub(crate) fn settled_differences(theirs: [&Digest; 2], ours: [&Digest; 2]) -> Vec<u8> {
         (0..=u8::MAX)
             .filter(|index| {
@@ -53,6 +60,7 @@ impl Digest {
     }
 }
 
+/// Tests of order independence and of the two-digest rule.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,4 +1,8 @@
-//! What the node asks of those who drive it.
+//! The outputs of the state machine: effects for the driver, and events for observers.
+//!
+//! Requests to transmit, to work and to reload the published state are level-triggered and coalesce, so they
+//! need bounded memory however slowly the driver polls. Join results are never dropped. Events go into a
+//! bounded queue that drops the oldest.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -8,108 +12,110 @@ use crate::types::{Group, NodeId, Peer};
 use super::message::Message;
 use super::relay::Settled;
 
-/// Names one waiting join; chosen by the caller, never used twice.
+/// Correlates a pending join or broadcast with its result. The caller chooses it and must not reuse it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// How a join began.
+/// The immediate result of [`super::Node::join`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinStart<M> {
-    /// The member is registered.
+    /// The member was added to the group.
     Joined,
-    /// This member was registered before.
+    /// The member was already in the group and keeps its earlier handle.
     AlreadyMember,
-    /// The router is asked; [`Effect::Joined`] answers.
+    /// The join waits for the router to acknowledge the claim. The result arrives as [`Effect::Joined`].
     Waiting,
-    /// The node does not know yet if it has peers: try again when it has settled. Here is the handle.
+    /// Initial discovery has not finished. Retry with the returned handle once it has.
     Unsettled(M),
-    /// Refused; nothing has changed.
+    /// The join was refused, and no state has changed.
     Refused(JoinRefused),
 }
 
-/// Why a join was refused. The member is not registered.
+/// The reason why a join failed. The member was not added.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum JoinRefused {
-    /// The node that routes the group could not be told in time.
+    /// The group's router did not acknowledge the claim within the join timeout.
     RouterUnreachable {
-        /// That node.
+        /// The router that the claim was last sent to.
         router: NodeId,
     },
-    /// This node drains.
+    /// This node is draining.
     Draining,
-    /// A later life of this node's name has taken its place.
+    /// A later incarnation of this node has replaced it.
     Superseded,
 }
 
-/// One thing to do. [`super::Node::poll_effect`] gives them one by one.
+/// An action that the driver must perform, returned by [`super::Node::poll_effect`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// There is something to send to this peer: see [`super::Node::poll_transmit`].
+    /// Messages may be pending for this peer: call [`super::Node::poll_transmit`] until it returns `None`.
     Transmit(Peer),
-    /// There is background work: call [`super::Node::work`] until it says that there is no more.
+    /// Background work is pending: call [`super::Node::work`] until it returns `false`.
     Work,
-    /// A waiting join is answered.
+    /// A pending join has completed.
     Joined {
-        /// Which.
+        /// The ticket that was passed to the join.
         ticket: Ticket,
-        /// How.
+        /// `Ok` if the member is now in the group.
         result: Result<(), JoinRefused>,
     },
-    /// What is published has changed.
+    /// The published state has changed.
     Changed,
-    /// A broadcast's receipt.
+    /// A broadcast's receipt is available.
     Settled(Settled),
-    /// Broadcasts are held back for others to travel with: call [`super::Node::release`] when those who are ready to run
-    /// have run.
+    /// Broadcasts are held for batching: yield to the other runnable tasks, then call
+    /// [`super::Node::release`].
     Release,
-    /// There is room again for broadcasts that were refused as busy.
+    /// Capacity may have been freed: retry the broadcasts that were refused as busy.
     Room,
-    /// Something worth telling.
+    /// An event to pass on to observers.
     Event(NodeEvent),
 }
 
-/// Something worth telling a person or a monitor.
+/// A state change of interest to applications and monitoring.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeEvent {
-    /// A peer is connected.
+    /// A peer has connected.
     PeerUp(Peer),
-    /// A peer is gone.
+    /// A peer has disconnected.
     PeerDown(Peer),
-    /// A peer's link makes no progress.
+    /// A peer's link has stopped making progress.
     PeerSuspect(Peer),
-    /// A suspect peer's link is back.
+    /// A suspect link has recovered without losing frames.
     PeerResumed(Peer),
-    /// This node has its first member of the group.
+    /// The group has gained its first local member.
     Occupied(Group),
-    /// This node has lost its last member of the group.
+    /// The group has lost its last local member.
     Vacant(Group),
-    /// A later life of this node's name is in the cluster; this one takes no part any more.
+    /// A later incarnation of this node is in the cluster. This one refuses joins and never becomes `Ready`
+    /// again.
     Superseded {
-        /// The later life.
+        /// The later incarnation.
         by: Peer,
     },
-    /// `peer` counts on a node to which we have no link. While that lasts, the cluster floods.
+    /// The view of `peer` contains a node that this node has no link to. Broadcasts are flooded while this
+    /// partial network partition lasts.
     Partitioned {
-        /// Who told us.
+        /// The peer that reported its view.
         peer: NodeId,
-        /// The node that we cannot see.
+        /// The node that is unreachable from here.
         missing: NodeId,
     },
 }
 
-/// A message on its way to a peer.
+/// A message for the driver to send to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Outgoing {
-    /// The lane that it must travel on.
+    /// The lane that the message must be sent on.
     pub lane: Lane,
-    /// What is said.
+    /// The message, not yet encoded.
     pub message: Message,
 }
 
-/// Events that nobody has fetched yet are kept up to this many; older ones are dropped and counted.
+/// Capacity of the event queue. On overflow, the oldest event is dropped and counted.
 const MAX_EVENTS: usize = 4096;
 
-/// What is to be done, held as state: one entry a peer, however often it was woken.
+/// The pending effects of all components except the relay. Repeated requests coalesce.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Effects {
     joined: VecDeque<(Ticket, Result<(), JoinRefused>)>,
@@ -117,6 +123,7 @@ pub(crate) struct Effects {
     transmit: BTreeSet<Peer>,
     work: bool,
     events: VecDeque<NodeEvent>,
+    /// Number of events dropped on overflow since the driver last took this count.
     pub(crate) events_lost: u64,
 }
 
@@ -163,7 +170,7 @@ impl Effects {
         self.events.pop_front()
     }
 
-    /// Anything but an event.
+    /// Returns the next effect that is not an event.
     pub(crate) fn poll_action(&mut self) -> Option<Effect> {
         if let Some((ticket, result)) = self.joined.pop_front() {
             return Some(Effect::Joined { ticket, result });

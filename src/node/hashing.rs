@@ -1,12 +1,15 @@
-//! Hashing inside one node: fixed for a seed, so that one seed is one run; the driver draws the seed at
-//! random, so that nobody outside can choose group names that collide.
+//! Seeded hashing for the node's in-memory tables and shard selection.
+//!
+//! The hash depends only on the seed and the key, so a simulation with a fixed seed is reproducible. The
+//! driver picks a random seed, which makes it hard for clients to choose colliding group names (hash
+//! flooding). These hashes never leave the node.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 
 use indexmap::IndexMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Hashes with a seed.
+/// A [`BuildHasher`] for xxh3 with the given seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SeededState(pub(crate) u64);
 
@@ -28,12 +31,13 @@ impl Hasher for Seeded {
         self.0 = xxh3_64_with_seed(bytes, self.0);
     }
 
-    // the length that precedes a slice of bytes adds nothing to one hash of all of them
+    // Skip the length prefix of a byte slice: the key is hashed in a single call, which already covers its
+    // length.
     fn write_usize(&mut self, _length: usize) {}
 }
 
-/// Room for one more in a table that stays large for long: an eighth more when it is full, not twice as much, which
-/// would leave a third of it empty in the mean.
+/// Reserves capacity for one more entry. Grows a full table by an eighth, because doubling would leave about
+/// a third of a large, long-lived table unused on average.
 pub(crate) fn make_room<K: Hash + Eq, V>(table: &mut IndexMap<K, V, SeededState>) {
     if table.len() == table.capacity() {
         table.reserve_exact((table.len() / 8).max(4));

@@ -1,15 +1,18 @@
-//! What must hold after every step, by name: checked after each input in debug builds and by the simulator.
+//! Runs the invariant checks of the relay, the coordinator and the claim shards.
+//!
+//! Debug builds check after state changes; the simulator also calls the full check in release builds.
 
 use super::Node;
 
-/// Above this many groups in a shard the debug build leaves the shard's checks to the simulator.
+/// The debug check skips claim shards with more groups than this, to keep its cost bounded.
 const SMALL: usize = 32;
 
 impl<M: Clone> Node<M> {
-    /// Checks every part of the node; meant for tests, it visits every group.
+    /// Checks the invariants of the relay, the coordinator and every claim shard. Visits every group, so it
+    /// is meant for tests.
     ///
     /// # Errors
-    /// The name of the part and what is wrong with it.
+    /// A description of the first violation, prefixed with the component's name.
     pub fn check_invariants(&self) -> Result<(), String> {
         self.check_up_to(usize::MAX)
     }

@@ -1,35 +1,37 @@
-//! The members of one group on this node.
+//! The local members of one group, as a copy-on-write sorted set.
 //!
-//! They live in chunks behind an `Arc`: reading takes no copy, and a change copies one chunk at most (none
-//! while nobody reads).
+//! A broadcast takes a snapshot under the shard lock and delivers after releasing it. Members are stored in
+//! reference-counted chunks, so a snapshot costs O(1). While a snapshot exists, a join or leave copies one
+//! chunk and the list of chunk pointers; otherwise it updates in place.
+//!
+//! Members are sorted by number within and across chunks, and no chunk is empty.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// How many members a chunk holds before it is split.
+/// Maximum number of members in a chunk.
 const CHUNK: usize = 128;
 
-/// A member as the routing core knows it.
+/// A local member of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct MemberRef<M> {
-    /// Its number on this node.
+    /// The member's number, unique within this incarnation of the node.
     pub number: u64,
-    /// How it is reached.
+    /// The handle through which the driver delivers to the member.
     pub handle: M,
 }
 
 type Chunk<M> = Arc<Vec<MemberRef<M>>>;
 
-/// The members, in the order of their numbers.
+/// A set of members, sorted by number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Members<M> {
-    /// Exactly one, as in most groups: it needs no chunk.
+    /// A single member, stored inline because this is the common case.
     One(MemberRef<M>),
-    /// Two at least, `CHUNK` at most.
+    /// One chunk of 2 to `CHUNK` members.
     Few(Chunk<M>),
-    /// More; no chunk is empty.
+    /// Two or more chunks.
     Many(Arc<Vec<Chunk<M>>>),
-    /// Nobody.
     None,
 }
 
@@ -60,7 +62,7 @@ impl<M: Clone> Members<M> {
         chunk.binary_search_by_key(&number, |m| m.number).is_ok()
     }
 
-    /// Adds a member; `false` if the number is there already (the older handle stays).
+    /// Adds a member. Returns `false`, and keeps the existing handle, if the number is already present.
     pub(crate) fn insert(&mut self, number: u64, handle: M) -> bool {
         let member = MemberRef { number, handle };
         match self {
@@ -104,7 +106,7 @@ impl<M: Clone> Members<M> {
         }
     }
 
-    /// Removes a member and gives its handle back.
+    /// Removes a member and returns its handle.
     pub(crate) fn remove(&mut self, number: u64) -> Option<M> {
         match self {
             Members::None => None,
@@ -140,7 +142,7 @@ impl<M: Clone> Members<M> {
     }
 }
 
-/// The first chunk whose last member is not below `number`.
+/// Index of the first chunk whose last member is at or above `number`.
 fn place<M>(chunks: &[Chunk<M>], number: u64) -> usize {
     chunks.partition_point(|chunk| chunk.last().is_some_and(|m| m.number < number))
 }
@@ -160,7 +162,8 @@ fn remove_from<M: Clone>(chunk: &mut Chunk<M>, number: u64) -> Option<M> {
     Some(Arc::make_mut(chunk).remove(at).handle)
 }
 
-/// Splits an overfull chunk. Numbers mostly rise, so an overfull last chunk keeps all but the newest.
+/// Splits an overfull chunk in half. The last chunk stays full instead, because numbers mostly ascend and its
+/// lower half would never fill up again.
 fn split<M: Clone>(chunks: &mut Vec<Chunk<M>>, at: usize) {
     let last = at + 1 == chunks.len();
     let Some(chunk) = chunks.get_mut(at) else { return };
@@ -169,7 +172,7 @@ fn split<M: Clone>(chunks: &mut Vec<Chunk<M>>, at: usize) {
     chunks.insert(at + 1, Arc::new(tail));
 }
 
-/// A snapshot of the members of one group on this node. Members that join or leave later do not change it.
+/// A snapshot of one group's local members. Later joins and leaves do not affect it.
 #[derive(Clone, Debug)]
 pub struct LocalMembers<M>(Members<M>);
 
@@ -178,27 +181,27 @@ impl<M: Clone> LocalMembers<M> {
         Self(members)
     }
 
-    /// Of a group without members here.
+    /// Returns an empty snapshot.
     pub fn none() -> Self {
         Self(Members::None)
     }
 
-    /// How many there are.
+    /// Returns the number of members.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the group had no local members.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The members in the order of their numbers.
+    /// Iterates over the members in ascending order of number.
     pub fn iter(&self) -> impl Iterator<Item = &MemberRef<M>> {
         self.slices().flatten()
     }
 
-    /// The same as they lie in memory.
+    /// Iterates over the members as contiguous slices, in the same order. A slice may be empty.
     pub(crate) fn slices(&self) -> impl Iterator<Item = &[MemberRef<M>]> {
         let (few, many): (&[MemberRef<M>], &[Chunk<M>]) = match &self.0 {
             Members::None => (&[], &[]),
@@ -210,6 +213,7 @@ impl<M: Clone> LocalMembers<M> {
     }
 }
 
+/// Tests against a `BTreeMap` model, and of chunk occupancy.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -230,7 +234,7 @@ mod tests {
                 } else {
                     prop_assert_eq!(members.remove(number), truth.remove(&number));
                 }
-                prop_assert_eq!(before.iter().count(), count, "a snapshot does not change");
+                prop_assert_eq!(before.iter().count(), count, "a snapshot must not change");
                 prop_assert_eq!(members.len(), truth.len());
                 prop_assert_eq!(members.contains(number), truth.contains_key(&number));
                 prop_assert_eq!(members.is_empty(), truth.is_empty());

@@ -1,8 +1,11 @@
-//! What nodes say to one another.
+//! The messages of the routing protocol.
 //!
-//! Every message is said by a [`Peer`] (the link knows which), so a version travels as its sequence number:
-//! the incarnation is the speaker's. Encoded with postcard; a kind is never changed, only added
-//! (`transport/wire.rs` has the envelope).
+//! [`Message`] travels on the control and bulk lanes, [`DataMessage`] on the data lane. Each lane is FIFO,
+//! but lanes can overtake each other. The link identifies the sending [`Peer`], so a version is transmitted
+//! as a bare sequence number of that incarnation.
+//!
+//! These types define the wire format: `transport::wire` writes them in postcard's encoding, behind an
+//! envelope. Existing kinds must never be changed or reordered; new ones may be added.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,153 +14,159 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::types::{BroadcastId, Group, MemberId, Peer};
 use crate::view::{View, ViewHash};
 
-/// How a round's data relates to what the router already has of the source.
+/// How a transfer affects the rows that the router already has for the source.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DataKind {
-    /// All that the source holds for this router; older rows of the source become tombstones.
+    /// All groups that the source claims at this router. The source's older rows become tombstones.
     Snapshot,
-    /// Only the groups that moved to this router; removes nothing.
+    /// Only the groups that have moved to this router. Existing rows are kept.
     Delta,
-    /// All that the source holds in these digest buckets; older rows in them become tombstones.
+    /// All groups that the source claims in these digest buckets. Its older rows in those buckets become
+    /// tombstones.
     Repair(Vec<u8>),
 }
 
-/// One bucket of a digest: which, how many groups, and the xor of their hashes.
+/// One non-empty bucket of an anti-entropy digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Bucket {
-    /// The top 8 bits of the groups' hashes.
+    /// The top 8 bits of the hashes of the bucket's groups.
     pub index: u8,
-    /// How many groups.
+    /// The number of groups in the bucket.
     pub count: u32,
-    /// The xor of their hashes.
+    /// The XOR of the groups' hashes.
     pub xor: u64,
 }
 
-/// A message of the protocol, on the control lane unless it says otherwise.
+/// A control message. All kinds use the control lane except [`Message::Data`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Message {
-    /// "I am about to leave the view that you count on; do not trust my agreement."
+    /// Prepares a view change. The receiver must stop counting the sender as agreeing, then acknowledge.
     Leaving {
-        /// The round, as a version of the sender.
+        /// The sender's version that identifies the round.
         round: u64,
     },
-    /// "I count on you no longer, since this round of yours."
+    /// Confirms that the sender has revoked the receiver's agreement.
     LeavingAck {
-        /// The round that is acknowledged.
+        /// The round from the `Leaving` message.
         round: u64,
     },
-    /// "This is my committed view, and you have all that I owe you."
+    /// Announces the sender's committed view, and certifies that the receiver has all of the sender's rows
+    /// for it.
     Announce {
-        /// The version of this announcement.
+        /// Orders this announcement relative to the sender's rounds and other announcements.
         version: u64,
-        /// The view, by hash.
+        /// The hash of the committed view.
         hash: ViewHash,
     },
-    /// The announcement again, with what the sender holds for the receiver, as a digest.
+    /// Repeats the current announcement periodically and adds a digest for anti-entropy.
     Heartbeat {
-        /// The version of the last announcement.
+        /// The version of the current announcement.
         version: u64,
-        /// The view, by hash.
+        /// The hash of the committed view.
         hash: ViewHash,
-        /// Whether the sender drains.
+        /// True if the sender is draining.
         draining: bool,
-        /// The groups that the sender holds for the receiver; empty buckets are left out.
+        /// A digest of the groups that the sender claims at the receiver. Empty buckets are omitted.
         digest: Vec<Bucket>,
     },
-    /// "I drain: I stay member, source and caller, but route nothing."
+    /// Declares that the sender is draining. It remains a view member, source and origin, but gives up its
+    /// ring tokens.
     Draining,
-    /// A chunk of a round's data (bulk lane). Chunks of one round arrive in order.
+    /// One chunk of a row transfer, sent on the bulk lane. The receiver applies chunks in index order.
     Data {
-        /// The round, as a version of the sender; the version of every row in it.
+        /// The version of the commit or repair, which becomes the version of every row in the transfer.
         round: u64,
-        /// What it is.
+        /// Whether the transfer is a snapshot, a delta or a repair.
         kind: DataKind,
-        /// Which chunk, from 0.
+        /// The chunk's position in the transfer, from 0.
         index: u32,
-        /// On the last chunk: the view that the sender has committed to.
+        /// The sender's view hash, on the last chunk only. For a snapshot or delta it acts as the
+        /// announcement.
         last: Option<ViewHash>,
-        /// The groups.
+        /// The groups claimed in this chunk. May be empty.
         groups: Vec<Group>,
     },
-    /// "I have applied the chunks below this one."
+    /// Cumulatively acknowledges the chunks of a snapshot or delta.
     DataAck {
-        /// The round.
+        /// The version of the transfer.
         round: u64,
-        /// How many chunks of it are applied.
+        /// The number of chunks applied so far.
         chunks: u32,
-        /// Whether the last one was among them.
+        /// True if the last chunk has been applied.
         complete: bool,
     },
-    /// "I hold these groups now", each with its version.
+    /// Registers the sender as a source of these groups.
     Claims {
-        /// Names this message in its acknowledgement.
+        /// A per-connection request id, echoed in the acknowledgement.
         call: u64,
-        /// The groups and their versions.
+        /// Each group with the version of its claim.
         claims: Vec<(Group, u64)>,
     },
-    /// "The rows of these calls are in my table."
+    /// Confirms that claims have been applied to the routing table.
     ClaimsAck {
-        /// The calls.
+        /// The request ids of the `Claims` messages.
         calls: Vec<u64>,
     },
-    /// "I hold these groups no longer."
+    /// Unregisters the sender as a source of these groups.
     Retract {
-        /// The version of all of them; also names the batch.
+        /// The version of every tombstone in the batch. Also identifies the batch.
         version: u64,
-        /// The groups.
+        /// The groups that the sender no longer holds.
         groups: Vec<Group>,
     },
-    /// "The tombstones of these batches are in my table."
+    /// Confirms that retractions have been applied to the routing table.
     RetractAck {
-        /// The batches.
+        /// The versions of the `Retract` messages.
         versions: Vec<u64>,
     },
-    /// "You sent me a broadcast of a group that I do not hold."
+    /// Reports stale rows: the sender received targeted broadcasts for groups that it does not hold. Acts as
+    /// an unacknowledged retraction.
     NotHeld {
-        /// The group and the version at which it was not held.
+        /// Each group with the version for its tombstone.
         groups: Vec<(Group, u64)>,
     },
-    /// "My digest of you differs from yours; send these buckets again."
+    /// Asks a source to resend the digest buckets that differ from the router's table.
     RepairRequest {
-        /// The view in which that was seen.
+        /// The view in which the digests were compared. The source ignores the request in any other view.
         hash: ViewHash,
-        /// The buckets.
+        /// The indices of the differing buckets.
         buckets: Vec<u8>,
     },
-    /// The sender's committed view, said when two nodes keep disagreeing.
+    /// The sender's full view, sent for diagnosis when heartbeats keep showing different view hashes.
     Members {
-        /// The view.
+        /// The sender's committed view.
         view: View,
     },
-    /// "I know a later life of your name."
+    /// Informs the receiver that a later incarnation of it is in the cluster.
     Superseded {
-        /// That life.
+        /// The later incarnation.
         by: Peer,
     },
-    /// How far the receiver's broadcasts have been handled here.
+    /// Acknowledges data-lane frames and returns routing results.
     Progress(Progress),
 }
 
-/// Acknowledgements of the data lane: state, not queue entries, so they travel in batches.
+/// The acknowledgements for one data lane. Built from link state at send time, so one message covers many
+/// frames.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Progress {
-    /// All frames of the data lane up to this hop number have been handled.
+    /// Cumulative acknowledgement: all frames up to and including this hop number have been handled.
     pub hop: u64,
-    /// Answers of this node, as router, to broadcasts of the receiver.
+    /// The sender's results, as router, for broadcasts that the receiver originated.
     pub routed: Vec<Routed>,
 }
 
-/// A router's answer to the origin of one broadcast.
+/// A router's response to one [`DataMessage::Route`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Routed {
-    /// The broadcast's number at its origin.
+    /// The sequence number of the broadcast, or of the first broadcast in a batch.
     pub seq: u64,
-    /// What the router did.
+    /// The routing result.
     pub outcome: RoutedOutcome,
 }
 
 impl Routed {
-    /// How many peers it names.
+    /// Returns the number of peers listed in the outcome, which dominates its encoded size.
     pub fn named(&self) -> usize {
         let (RoutedOutcome::Targeted { failed: peers, .. }
         | RoutedOutcome::Flooded { covered: peers }
@@ -166,55 +175,62 @@ impl Routed {
     }
 }
 
-/// What a router did with a broadcast.
+/// How a router handled a broadcast, and which peers the origin still has to send it to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RoutedOutcome {
-    /// It knew who holds the group.
+    /// The router used its table. Every holder has handled the broadcast, or has been sent it by the origin,
+    /// except those in `failed`.
     Targeted {
-        /// How many nodes hold it, the origin and the router included.
+        /// The number of holders, counting the origin and the router if they hold the group. In a batch, this
+        /// refers to the first group.
         nodes: u32,
-        /// Of a run whose groups are not all held by so many: how many hold that of each turn.
+        /// The number of holders for each [`Turn`] of a batch. Empty if all its groups have the same holders.
         turns: Vec<u32>,
-        /// Holders that it could not serve; the origin sends to those itself.
+        /// Holders that the router could not reach. The origin sends to them directly.
         failed: Vec<Peer>,
     },
-    /// It could not be sure and sent to all its peers.
+    /// The router could not trust its table and sent to all its peers.
     Flooded {
-        /// The peers that have it (the router included); the origin sends to the rest of its own.
+        /// The peers that have handled the broadcast, including the router. The origin sends to its remaining
+        /// peers.
         covered: Vec<Peer>,
     },
-    /// The origin has sent it to others than hold the group ([`DataMessage::Route`], `sent_to`); it sends to the rest itself.
+    /// The `sent_to` checksum of [`DataMessage::Route`] did not match the holders. The router has forwarded
+    /// nothing; the origin sends to the holders that it missed.
     Holders {
-        /// How many nodes hold it, the origin and the router included.
+        /// The number of holders, counting the origin and the router if they hold the group.
         nodes: u32,
-        /// Those besides the origin and the router.
+        /// All holders other than the origin and the router.
         holders: Vec<Peer>,
     },
 }
 
-/// A frame of the data lane; the payload is the frame's body. Sent with `C = &Cast`: what is sent is kept, too.
+/// The header of a data-lane frame, whose body is the payload. Senders use `C = &Cast`, because they retain
+/// the broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DataMessage<C = Cast> {
-    /// Caller to router: find out who must hear this.
+    /// From origin to router: forward this broadcast to the holders of its group.
     Route {
-        /// The broadcast.
+        /// The broadcast or batch to route.
         cast: C,
-        /// The caller's view, or `UNSETTLED`.
+        /// The origin's view hash. The router floods unless it is `Ready` with the same hash.
         hash: ViewHash,
-        /// The caller has sent it to these already, which it takes for all other holders: the router only says if they are.
+        /// For a hot group, a checksum of the holders that the origin sends to directly. The router then
+        /// verifies that set instead of forwarding.
         sent_to: Option<PeersMark>,
     },
-    /// To a source: give this to your members.
+    /// From a router or an origin: deliver this broadcast to the local members.
     Deliver {
-        /// The broadcast.
+        /// The broadcast or batch to deliver.
         cast: C,
-        /// Whether the sender knows that the receiver holds the group (then "not held" is worth telling).
+        /// True if the sender chose the receiver from its routing table. A receiver that does not hold the
+        /// group then replies with [`Message::NotHeld`].
         targeted: bool,
     },
 }
 
 impl DataMessage<&Cast> {
-    /// One that may be kept.
+    /// Clones the borrowed broadcast into an owned message.
     pub fn cloned(self) -> DataMessage {
         match self {
             DataMessage::Route { cast, hash, sent_to } => {
@@ -225,61 +241,66 @@ impl DataMessage<&Cast> {
     }
 }
 
-/// Stands for a set of peers, in any order: the sum of xxh3 (64 bits) of each one's name, seeded with its incarnation.
+/// An order-independent checksum of a set of peers: the wrapping sum of the 64-bit xxh3 hash of each name,
+/// seeded with its incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeersMark(pub u64);
 
 impl<'a> FromIterator<&'a Peer> for PeersMark {
-    /// Each peer once.
+    /// Computes the checksum. The iterator must not yield a peer twice.
     fn from_iter<I: IntoIterator<Item = &'a Peer>>(peers: I) -> Self {
         let mark = |peer: &Peer| xxh3_64_with_seed(peer.node.as_bytes(), peer.incarnation.get());
         Self(peers.into_iter().map(mark).fold(0, u64::wrapping_add))
     }
 }
 
-/// One broadcast, without its payload.
+/// The metadata of one broadcast, or of a batch of broadcasts from one origin. The payloads travel in the
+/// frame body.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cast {
-    /// Counts the data frames from this sender to this receiver since the link came up, from 1.
+    /// The frame's sequence number on this link, counted from 1 per connection and direction.
     pub hop: u64,
-    /// Which broadcast.
+    /// The id of the broadcast, or of the first broadcast in a batch.
     pub id: BroadcastId,
-    /// Every broadcast of the origin below this number is settled and never sent again.
+    /// The origin's low watermark. All its broadcasts below this number are complete, and receivers drop them
+    /// as duplicates.
     pub floor: u64,
-    /// The group.
+    /// The destination group; in a batch, that of the first broadcast.
     pub group: Group,
-    /// A member that must not get it.
+    /// A member to exclude from delivery.
     pub except: Option<MemberId>,
-    /// Whether it is sent once, without acknowledgement (`Delivery::AtMostOnce`).
+    /// True for `Delivery::AtMostOnce`: the broadcast is not retained, resent or deduplicated.
     pub at_most_once: bool,
-    /// The user's headers.
+    /// Application-defined headers, as name and value.
     pub headers: Vec<(String, bytes::Bytes)>,
-    /// Where this is a run, several broadcasts that have all of the above but number and group in common: how long each
-    /// payload is. They lie back to back in the frame's body. Empty for a single broadcast.
+    /// For a batch, the length in bytes of each payload; the payloads are concatenated in the frame body.
+    /// Empty for a single broadcast. The broadcasts of a batch differ only in number, group and payload.
     pub lengths: Vec<u32>,
-    /// Where a run does not go on with the next number and the same group.
+    /// The positions at which a batch changes group or skips sequence numbers, in ascending order.
     pub turns: Vec<Turn>,
 }
 
-/// From here on a run has another group or has left out numbers.
+/// The start of a new segment in a batch. Within a segment, the group is constant and sequence numbers are
+/// consecutive.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Turn {
-    /// Before which of its broadcasts, counted from 0.
+    /// The index in the batch of the segment's first broadcast. At least 1.
     pub place: u32,
-    /// That one's number.
+    /// The sequence number of that broadcast.
     pub seq: u64,
-    /// Its group.
+    /// The group of the segment.
     pub group: Group,
 }
 
-/// How many broadcasts a run may have.
+/// The maximum number of broadcasts in a batch.
 pub const MOST_IN_RUN: usize = 256;
 
 impl Cast {
-    /// Whether a body of so many bytes can belong to it, and a run is one.
+    /// Validates the batch layout against a frame body of `body` bytes: the lengths must add up, and the
+    /// turns must be strictly ascending and in range. A single broadcast must have no turns.
     pub fn fits(&self, body: usize) -> bool {
         let lengths: u64 = self.lengths.iter().map(|length| u64::from(*length)).sum();
-        // the first one is named in front
+        // The first segment starts at index 0 and is described by `id` and `group`.
         let places = std::iter::once(0).chain(self.turns.iter().map(|turn| turn.place as usize));
         match self.lengths.len() {
             0 => self.turns.is_empty(),
@@ -291,7 +312,7 @@ impl Cast {
         }
     }
 
-    /// The number and the group of each broadcast in it.
+    /// Iterates over the sequence number and group of each broadcast.
     pub fn items(&self) -> impl Iterator<Item = (u64, &Group)> {
         let (mut next, mut group, mut turns) = (self.id.seq, &self.group, self.turns.iter().peekable());
         (0..self.lengths.len().max(1)).map(move |place| {
@@ -299,24 +320,25 @@ impl Cast {
                 (next, group) = (turn.seq, &turn.group);
             }
             let seq = next;
-            // whoever numbers so high is no node of ours
+            // Only a faulty peer can reach `u64::MAX`; saturate instead of panicking.
             next = seq.saturating_add(1);
             (seq, group)
         })
     }
 
-    /// The number and the group of each, and its payload.
+    /// Iterates over the sequence number, group and payload of each broadcast, without copying `body`.
     pub fn payloads(&self, body: &Bytes) -> impl Iterator<Item = (u64, &Group, Bytes)> {
         let (single, mut rest) = (self.lengths.is_empty(), body.clone());
         self.items().enumerate().map(move |(place, (seq, group))| {
-            // what the lengths claim has been held against the body where the frame was read
+            // The decoder has already validated the lengths against the body.
             let length = self.lengths.get(place).map_or(0, |length| *length as usize);
             let end = if single { rest.len() } else { length.min(rest.len()) };
             (seq, group, rest.split_to(end))
         })
     }
 
-    /// Lengthens a run. One without payloads begins with this one.
+    /// Appends a broadcast to the batch. If `lengths` is empty, it becomes the first one and replaces the
+    /// number and group.
     pub fn push(&mut self, seq: u64, group: &Group, length: u32) {
         let place = self.lengths.len();
         if place == 0 {
@@ -333,7 +355,8 @@ impl Cast {
         self.lengths.push(length);
     }
 
-    /// The broadcasts of a run that are wanted, by their places; `None` if none is.
+    /// Builds a batch of the broadcasts whose index satisfies `wanted`, copying their payloads. Returns
+    /// `None` if there are none, or if `self` is not a batch.
     pub fn only(&self, body: &Bytes, wanted: impl Fn(usize) -> bool) -> Option<(Self, Bytes)> {
         let (mut lengths, mut payloads) = (self.lengths.iter(), Vec::new());
         let mut part = Self { lengths: Vec::new(), turns: Vec::new(), ..self.clone() };

@@ -1,14 +1,50 @@
-//! The decisions of one node: sans-IO, so that the code that ships is the code that is checked.
+//! The routing protocol of one node, as a sans-IO state machine.
 //!
-//! A [`Node`] takes inputs (a peer came, a message arrived, time went by) together with the time, and says
-//! through [`Node::poll_effect`] and [`Node::poll_transmit`] what is to be done. It reads no clock, draws no
-//! random number, opens no socket and starts no task. Its methods take `&self`: the parts sit behind locks
-//! of their own, so that a server calls it from many threads, while a simulator clones, compares and hashes
-//! whole nodes.
+//! A [`Node`] takes inputs (a peer connected, a message arrived, a timer fired) together with the current
+//! time. The driver collects the outputs with [`Node::poll_effect`] and [`Node::poll_transmit`]. The node
+//! reads no clock, draws no random number and performs no I/O, so the simulator and the model checker run the
+//! same protocol code as a server. Methods take `&self` and each component has its own lock: a server calls
+//! one node from many threads, and a checker clones, compares and hashes whole nodes.
 //!
-//! Locks are taken in this order: gathering, chores, coordinator, relay, a claim shard, effects, an occupancy shard,
-//! outboxes. None is held while another of the same kind is taken. The relay's is held while frames are given to the
-//! transport, whose `try_send` must not call back; no other is while a user's code runs.
+//! # Roles
+//!
+//! Each node commits to a *view*, a set of peers. A consistent-hash ring over the view assigns one *router*
+//! to each group. A node with local members of a group is a *source* (or *holder*) of it, and registers with
+//! the router by a *claim*. The router stores one *row* per group and source. A broadcast travels from its
+//! *origin* to the router, from there to the sources, and from each source to its local members.
+//!
+//! # Safety argument
+//!
+//! Suppose that a join returns on node S and a broadcast to that group then begins on node U. As long as S
+//! and U stay connected, the member must receive the broadcast. The routing table is only an optimisation: a
+//! node that cannot prove the table complete *floods*, that is, sends to every connected peer. A flood costs
+//! frames but misses no member. The table is used only if origin and router are both [`Status::Ready`] with
+//! the same view hash, and these rules make it complete in that case:
+//!
+//! 1. **Claim before join.** The first join of a group returns only after the router has acknowledged the
+//!    claim.
+//! 2. **Agreement.** A node is `Ready` only if its view equals its set of connections and every other view
+//!    member has announced the same view hash.
+//! 3. **Data before agreement.** After a view change, a source *gathers* its groups and transfers them to
+//!    their new routers. It announces the new view to a router only with or after the last chunk of that
+//!    transfer.
+//! 4. **Prepare before commit.** A node revokes its announcement, and waits until every connected member of
+//!    its old view has acknowledged that, before it uses a new ring (a two-phase view change).
+//!
+//! Rule 4 also applies to a view that only shrinks, because failure detectors disagree. If S dropped router R
+//! at once, it would claim new groups at another router while U and R were still `Ready` in the old view. R
+//! would then answer a broadcast from U out of a table without the new claim. The prepare phase makes U leave
+//! `Ready`, and therefore flood, before S can make that claim.
+//!
+//! [`relay`] covers failures after a broadcast has begun: acknowledgements, the fallback to flooding, and
+//! deduplication.
+//!
+//! # Lock order
+//!
+//! Locks are acquired in this order: `gathering`, `chores`, `coordinator`, `relay`, a claim shard, `effects`,
+//! an occupancy shard, `outboxes`. No thread holds two shards of the same kind. The relay lock is held during
+//! [`Wire::try_send`], which must therefore not call back into the node. No lock is held while a broadcast is
+//! delivered to members.
 
 mod agreement;
 mod chores;
@@ -58,35 +94,36 @@ pub use published::{Connected, Flood, Published, Route, Status};
 pub use rules::{Mutation, Rules};
 pub use settings::Settings;
 
-/// Time since the node's start, from a clock that only goes forward.
+/// Monotonic time since the node started.
 pub type Time = std::time::Duration;
 
-/// The nodes that must hear a broadcast: each once, this node among them if it holds the group. May be empty.
+/// The nodes that must receive a broadcast, each listed once. Includes the router if it holds the group. May
+/// be empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Targets(Vec<NodeId>);
 
 impl Targets {
-    /// The nodes.
+    /// Returns the nodes as a slice, in no particular order.
     pub fn as_slice(&self) -> &[NodeId] {
         &self.0
     }
 
-    /// How many.
+    /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nobody holds the group.
+    /// Returns `true` if no node holds the group.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether this node is one of them.
+    /// Returns `true` if `node` is a target.
     pub fn contains(&self, node: &NodeId) -> bool {
         self.0.contains(node)
     }
 
-    /// The nodes, one by one.
+    /// Iterates over the nodes, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &NodeId> {
         self.0.iter()
     }
@@ -100,36 +137,45 @@ impl IntoIterator for Targets {
     }
 }
 
-/// How much a node holds, in numbers.
+/// The sizes of a node's membership and routing tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Counts {
-    /// Groups with members on this node.
+    /// Groups with at least one local member.
     pub groups: usize,
-    /// Members on this node, counted once a group.
+    /// Local memberships: a member of two groups counts twice.
     pub members: usize,
-    /// Groups with a claim state, those without members included.
+    /// Groups with claim state. Includes groups without members that are being claimed, in cooldown or being
+    /// retracted.
     pub claims: usize,
-    /// Rows of other nodes in this node's table.
+    /// Live rows in this node's routing table: one per group and remote source.
     pub rows: usize,
-    /// Tombstones in this node's table.
+    /// Tombstones in this node's routing table.
     pub tombstones: usize,
 }
 
-/// One node's routing state and decisions. `M` is how a member is reached.
+/// The routing state machine of one node. `M` is the handle through which the driver reaches a member.
+///
+/// Methods fall into four groups: getters, commands, inputs (`handle_*`) and outputs (`poll_*`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Node<M> {
     me: Peer,
     settings: Arc<Settings>,
     hasher: SeededState,
+    /// The single version sequence of this incarnation. Rounds, announcements, transfers, claims and
+    /// retractions all draw from it, so a peer can order any two of them, even across lanes.
     versions: Counter,
+    /// Allocates member numbers.
     numbers: Counter,
+    /// Allocates connection slots; see [`Connected::slot`].
     slots: Counter,
     published: Cell<Published>,
     chores: Lock<Chores>,
     coordinator: Lock<Coordinator>,
-    /// Held for a step of a gather.
+    /// Serialises the steps of a gather.
     gathering: Lock<()>,
+    /// This node's state as a source, sharded by group.
     claims: Box<[Lock<ClaimShard<M>>]>,
+    /// This node's table as a router, sharded like `claims`.
     occupancy: Box<[Lock<OccupancyShard>]>,
     relay: Lock<Relay>,
     outboxes: Lock<BTreeMap<NodeId, Outbox>>,
@@ -150,9 +196,9 @@ impl<M: Clone> World for Node<M> {
     }
 }
 
-// Getters: what is published, read without a lock, and single shards.
+// Getters. The published state is read without a lock; shards are locked one at a time.
 impl<M: Clone> Node<M> {
-    /// A node that has just started: `Converging`, alone in its view, not settled.
+    /// Creates a node that is `Converging`, alone in its view and waiting for discovery to settle.
     pub fn new(me: Peer, settings: Settings, now: Time) -> Self {
         let coordinator = Coordinator::new(me.clone(), &settings);
         let hasher = SeededState(settings.hash_seed);
@@ -176,27 +222,32 @@ impl<M: Clone> Node<M> {
         }
     }
 
-    /// Who this node is.
+    /// Returns this node's name and incarnation.
     pub fn me(&self) -> &Peer {
         &self.me
     }
 
-    /// The options that the node runs with.
+    /// Returns the settings that the node was created with.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// What everybody may read: one immutable value.
+    /// Returns an immutable snapshot of the node's view, status and connections.
     pub fn published(&self) -> Arc<Published> {
         self.published.load()
     }
 
-    /// Reads what is published, without touching its reference count.
+    /// Calls `look` with the published state. Cheaper than [`Node::published`], because it leaves the
+    /// reference count alone.
     pub fn with_published<R>(&self, look: impl FnOnce(&Published) -> R) -> R {
         self.published.read(|published| look(published))
     }
 
-    /// Where a caller sends a broadcast to this group.
+    /// Returns the destination of a broadcast to `group`: the router, or all connected peers while the node
+    /// is `Rebalancing`.
+    ///
+    /// A `Converging` node also names the router. Its [`Published::sender_hash`] matches no view, so that
+    /// router responds with [`Flood`].
     pub fn router(&self, group: &[u8]) -> Route {
         self.published.read(|published| match published.status {
             Status::Ready | Status::Converging => Route::Router(published.router(group).node.clone()),
@@ -206,24 +257,24 @@ impl<M: Clone> Node<M> {
         })
     }
 
-    /// Whether this node would decide for a caller of that view.
+    /// Returns `true` if this node is `Ready` and its view hash equals `sender`.
     pub fn can_decide(&self, sender: ViewHash) -> bool {
         self.published.read(|published| self.may_decide(published, sender))
     }
 
-    /// As the router of `group`: the nodes that hold it.
+    /// Returns the nodes that hold `group`, for a caller whose view hash is `sender`.
     ///
     /// # Errors
-    /// [`Flood`] if this node is not `Ready`, the caller's view is another, the group is not routed here, or
-    /// the view changed while the table was read.
+    /// [`Flood`] if this node is not `Ready`, has a different view hash or is not the group's router, or if
+    /// the published state changed during the lookup.
     pub fn targets(&self, group: &[u8], sender: ViewHash) -> Result<Targets, Flood> {
         self.decide(group, sender, |peer| peer.node.clone()).map(Targets)
     }
 
-    /// The same as [`Node::targets`], as peers.
+    /// Like [`Node::targets`], but includes each target's incarnation.
     ///
     /// # Errors
-    /// As [`Node::targets`].
+    /// [`Flood`] under the same conditions as [`Node::targets`].
     pub fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood> {
         self.decide(group, sender, Peer::clone)
     }
@@ -234,7 +285,9 @@ impl<M: Clone> Node<M> {
             && (published.hash == sender || rules.breaks(Mutation::NoHashCheck))
     }
 
-    /// The check and the read are one decision: if what is published changes in between, it is no answer.
+    /// Looks up the holders with an optimistic read, as in a seqlock: check the published state, read the
+    /// table, then verify that the state was not replaced. Without the second check, a concurrent view change
+    /// could remove rows between the first check and the read.
     fn decide<T>(&self, group: &[u8], sender: ViewHash, name: impl Fn(&Peer) -> T) -> Result<Vec<T>, Flood> {
         self.published.read(|before| {
             if !self.may_decide(before, sender) || *before.router(group) != self.me {
@@ -253,8 +306,9 @@ impl<M: Clone> Node<M> {
         })
     }
 
-    /// The nodes that the table names for this group, this one included, without asking whether the table
-    /// can be trusted: for inspection.
+    /// Returns the recorded holders of `group`, sorted, including this node if it has members.
+    ///
+    /// For diagnostics only: unlike [`Node::targets`], this does not check that the table is complete.
     pub fn occupancy(&self, group: &[u8]) -> Vec<NodeId> {
         let published = self.published.load();
         let mut nodes: Vec<NodeId> = self.occupancy_shard(group).with(|shard| {
@@ -271,22 +325,22 @@ impl<M: Clone> Node<M> {
         nodes
     }
 
-    /// The members of this group on this node, as they are now.
+    /// Returns a snapshot of the local members of `group`.
     pub fn local_members(&self, group: &[u8]) -> LocalMembers<M> {
         self.claim_shard(group).with(|shard| shard.local_members(group))
     }
 
-    /// Whether this node has members of this group.
+    /// Returns `true` if `group` has at least one local member.
     pub fn holds(&self, group: &[u8]) -> bool {
         self.claim_shard(group).with(|shard| shard.holds(group))
     }
 
-    /// Whether this member of this group is registered here.
+    /// Returns `true` if local member `number` belongs to `group`. A pending join does not count.
     pub fn is_local_member(&self, group: &[u8], number: u64) -> bool {
         self.claim_shard(group).with(|shard| shard.contains(group, number))
     }
 
-    /// How much the node holds. Visits every shard, one at a time.
+    /// Counts the node's table entries. Locks one shard at a time, so the totals are not an atomic snapshot.
     pub fn counts(&self) -> Counts {
         let mut counts = Counts::default();
         for shard in &self.claims {
@@ -303,15 +357,15 @@ impl<M: Clone> Node<M> {
         counts
     }
 
-    /// Every group with a claim state: its name, the state's name, its number of members.
+    /// Lists the groups with claim state as `(group, state name, member count)`, sorted.
     pub fn claims(&self) -> Vec<(Group, &'static str, usize)> {
         let mut all: Vec<_> = self.claims.iter().flat_map(|shard| shard.with(|shard| shard.list())).collect();
         all.sort();
         all
     }
 
-    /// Every row of the table: group, source, version, and whether it is present (or a tombstone). Rows of
-    /// connections that are gone are left out; the sweep takes them away.
+    /// Lists the routing table as `(group, source, version, present)`, sorted. `present` is `false` for a
+    /// tombstone. Omits rows of closed connections that the sweep has not removed yet.
     pub fn rows(&self) -> Vec<(Group, Peer, u64, bool)> {
         let published = self.published.load();
         let mut all = Vec::new();
@@ -327,28 +381,31 @@ impl<M: Clone> Node<M> {
         all
     }
 
-    /// The version of what this node announces now: whatever it said up to that version was said before it
-    /// committed to its view.
+    /// Returns the version of this node's current announcement. Claims and retractions with a lower version
+    /// predate the last commit or cancelled round.
     pub fn announced(&self) -> u64 {
         self.coordinator.with(|coordinator| coordinator.announced())
     }
 
-    /// Who has not yet taken over from this draining node; empty when the drain is done.
+    /// Returns the peers that have not yet taken over from this draining node. Empty once the drain is
+    /// complete.
     pub fn drain_waiting_for(&self) -> Vec<NodeId> {
         self.coordinator.with(|coordinator| coordinator.drain_waiting_for())
     }
 
-    /// Broadcasts of this node that are not settled everywhere, and broadcasts of others that it relays.
+    /// Returns the number of this node's open broadcasts, and the number of frames that it is relaying for
+    /// other origins.
     pub fn in_flight(&self) -> (usize, usize) {
         self.relay.with(|relay| (relay.open(), relay.serving()))
     }
 
-    /// Frames of peers that did not fit the contract.
+    /// Returns the number of protocol violations seen on the data lane; see [`Relay::violations`].
     pub fn violations(&self) -> u64 {
         self.relay.with(|relay| relay.violations())
     }
 
-    /// How many entries all queues, maps and tables of this node have together.
+    /// Returns the total number of entries in the claim shards, routing table, outboxes and relay. Tests use
+    /// it to detect leaks.
     pub fn footprint(&self) -> usize {
         let claims: usize = self.claims.iter().map(|s| s.with(|s| s.footprint())).sum();
         let rows: usize = self.occupancy.iter().map(|s| s.with(|s| s.len())).sum();
@@ -383,18 +440,23 @@ impl<M: Clone> Node<M> {
 
 // Commands.
 impl<M: Clone> Node<M> {
-    /// A number for a new member, unique on this node.
+    /// Allocates a member number that is unique within this incarnation.
     pub fn next_member_number(&self) -> u64 {
         self.numbers.next()
     }
 
-    /// Registers a member, at once or after the group's router has been told.
+    /// Adds member `number` to `group`.
+    ///
+    /// If the group's router must acknowledge a claim first, returns [`JoinStart::Waiting`]; the result then
+    /// arrives as an [`Effect::Joined`] with `ticket`.
     pub fn join(&self, group: Group, number: u64, handle: M, ticket: Ticket, now: Time) -> JoinStart<M> {
         self.join_with(group, number, handle, || ticket, now)
     }
 
-    /// The same for a caller who makes a ticket only if the join has to wait. `ticket` is called at most once, and
-    /// before an answer can come; it must not call this node.
+    /// Like [`Node::join`], but creates the ticket only if the join has to wait.
+    ///
+    /// `ticket` is called at most once, before the join can complete. It runs under a shard lock and must not
+    /// call this node.
     pub fn join_with(
         &self,
         group: Group,
@@ -406,7 +468,8 @@ impl<M: Clone> Node<M> {
         let mut asked = Asked::default();
         let shard = self.claim_shard(group.as_bytes());
         let start = shard.with(|shard| {
-            // read under the shard's lock: the old ring before the group is gathered, or the new one after
+            // Load the ring under the shard lock. A join that sees the old ring then precedes the shard's
+            // gather, which moves the group to its new router.
             let published = self.published.load();
             if published.superseded {
                 return JoinStart::Refused(JoinRefused::Superseded);
@@ -431,12 +494,12 @@ impl<M: Clone> Node<M> {
         start
     }
 
-    /// Forgets a join that waits, and gives its handle back; `None` if it is answered already.
+    /// Cancels a pending join and returns its handle. Returns `None` if the join has already completed.
     pub fn cancel_join(&self, group: &[u8], ticket: Ticket) -> Option<M> {
         self.claim_shard(group).with(|shard| shard.cancel(group, ticket))
     }
 
-    /// Takes a member out of a group and gives its handle back; `None` if it is not in it.
+    /// Removes member `number` from `group` and returns its handle. Returns `None` if it was not a member.
     pub fn leave(&self, group: &[u8], number: u64, now: Time) -> Option<M> {
         let mut asked = Asked::default();
         let handle = self.claim_shard(group).with(|shard| {
@@ -450,27 +513,28 @@ impl<M: Clone> Node<M> {
         handle
     }
 
-    /// Begins a broadcast.
+    /// Starts a broadcast; see [`Relay::broadcast`].
     pub fn broadcast(&self, cast: NewCast, wire: &mut impl Wire) -> Begun {
         self.begin(cast, wire).0
     }
 
-    /// The same; whether there are effects now is said as well, since mostly there are none.
+    /// Like [`Node::broadcast`], but also returns whether the relay has pending effects. It usually has none,
+    /// and the caller can skip polling.
     pub(crate) fn begin(&self, cast: NewCast, wire: &mut impl Wire) -> (Begun, bool) {
         self.relay.with(|relay| (relay.broadcast(cast, self, wire), relay.effects() > 0))
     }
 
-    /// Sends the broadcasts that are held back for others to travel with; see [`Effect::Release`].
+    /// Sends the broadcasts that were held for batching. Call it in response to [`Effect::Release`].
     pub fn release(&self, wire: &mut impl Wire) {
         self.relay.with(|relay| relay.release(wire));
     }
 
-    /// Nobody waits for the receipt of this node's broadcast `seq` any more.
+    /// Discards the receipt of this node's broadcast `seq`. The broadcast itself still completes.
     pub fn abandon(&self, seq: u64) {
         self.relay.with(|relay| relay.abandon(seq));
     }
 
-    /// Starts to drain: joins are refused and the ring's tokens go to others. It cannot be taken back.
+    /// Starts draining: the node refuses joins and hands its ring tokens to the other nodes. Irreversible.
     pub fn drain(&self, now: Time) {
         self.step(now, |coordinator, step| coordinator.drain(step));
     }
@@ -478,7 +542,10 @@ impl<M: Clone> Node<M> {
 
 // Inputs.
 impl<M: Clone> Node<M> {
-    /// A peer is connected. When this returns, broadcasts of this node reach it.
+    /// Handles a new connection. Once this returns, broadcasts from this node reach the peer.
+    ///
+    /// A connected earlier incarnation of the peer is treated as down. The call is ignored if the same or a
+    /// later incarnation is already connected.
     pub fn handle_peer_up(&self, peer: Peer, wire: &mut impl Wire, now: Time) {
         let earlier = self.coordinator.with(|c| c.peers.get(&peer.node).map(|record| record.peer.clone()));
         match earlier {
@@ -490,32 +557,36 @@ impl<M: Clone> Node<M> {
             self.step(now, |coordinator, step| coordinator.supersede(&peer, step));
             return;
         }
-        // before it is published: whoever reads that it is connected can send to it
+        // Create the relay link first: a thread that sees the peer in the published state must be able to
+        // send to it.
         self.relay.with(|relay| relay.handle_peer_up(&peer, wire));
         let slot = u32::try_from(self.slots.next()).unwrap_or(u32::MAX);
         self.step(now, |coordinator, step| {
-            // before anything can be routed to it
+            // The outbox must exist before a claim can be routed to the peer.
             self.outboxes.with(|all| all.insert(peer.node.clone(), Outbox::new(peer.clone(), slot)));
             coordinator.handle_peer_up(&peer, slot, step);
         });
     }
 
-    /// A peer's link makes no progress; what is sent to it is kept for now.
+    /// Handles a link that has stopped making progress. The peer stays in the view and its queued frames are
+    /// kept.
     pub fn handle_peer_suspect(&self, peer: &Peer, wire: &mut impl Wire, now: Time) {
         self.step(now, |coordinator, step| coordinator.handle_suspect(peer, true, step));
         self.relay.with(|relay| relay.handle_peer_suspect(peer, wire));
     }
 
-    /// A suspect peer's link is back and nothing was lost.
+    /// Handles the recovery of a suspect link that lost no frames.
     pub fn handle_peer_resumed(&self, peer: &Peer, wire: &mut impl Wire, now: Time) {
         self.relay.with(|relay| relay.handle_peer_resumed(peer, wire));
         self.step(now, |coordinator, step| coordinator.handle_suspect(peer, false, step));
     }
 
-    /// A peer is gone. Its rows, its agreement and what it is owed go with it.
+    /// Handles the loss of a peer: invalidates its rows and its agreement, and drops the messages queued for
+    /// it.
     pub fn handle_peer_down(&self, peer: &Peer, wire: &mut impl Wire, now: Time) {
         self.step(now, |coordinator, step| {
-            // what is published comes first: nobody reads `Ready` and then misses the rows
+            // One store publishes both the lost connection and the status, so a reader never sees `Ready`
+            // together with a table that lacks this peer's rows.
             coordinator.handle_peer_down(peer, step);
             self.outboxes.with(|all| {
                 if all.get(&peer.node).is_some_and(|outbox| outbox.peer == *peer) {
@@ -526,12 +597,13 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.handle_peer_down(peer, wire));
     }
 
-    /// The transport has tried every address that it knows.
+    /// Records that the transport has tried every known address. The node accepts joins from now on.
     pub fn handle_discovery_settled(&self, now: Time) {
         self.step(now, |coordinator, step| coordinator.settle(step));
     }
 
-    /// A message of a connected peer; anybody else's is ignored.
+    /// Handles a control-lane or bulk-lane message. It is ignored if `from` is not connected, except for
+    /// [`Message::Members`] and [`Message::Superseded`].
     pub fn handle_message(&self, from: &Peer, message: Message, wire: &mut impl Wire, now: Time) {
         match message {
             Message::Leaving { round } => self.step(now, |c, step| c.handle_leaving(from, round, step)),
@@ -574,7 +646,8 @@ impl<M: Clone> Node<M> {
         }
     }
 
-    /// Time has gone by: repeat, expire, flush, beat. Cheap when nothing is due.
+    /// Runs the timers: retransmissions, expiries, retraction flushes, sweeps and heartbeats. Call it every
+    /// [`Settings::tick`]; it is cheap when no timer is due.
     pub fn handle_timeout(&self, wire: &mut impl Wire, now: Time) {
         let settings = &self.settings;
         let (flush, beat, sweep, alone) = self.chores.with(|chores| {
@@ -620,8 +693,9 @@ impl<M: Clone> Node<M> {
         self.debug_check();
     }
 
-    /// A frame of the data lane. What comes back is for this node's members; when they have it, say
-    /// [`Node::delivered`].
+    /// Handles a data-lane frame and returns the broadcasts in it that are new to this node.
+    ///
+    /// Deliver them to the local members, then call [`Node::delivered`].
     pub fn handle_data_frame(
         &self,
         from: &Peer,
@@ -633,7 +707,8 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.handle_data(from, message, body, self, wire, now))
     }
 
-    /// Its first half, for a frame that has to wait for its turn with the members: see [`Relay::receive`].
+    /// The first phase of [`Node::handle_data_frame`], for a driver that queues deliveries; see
+    /// [`Relay::receive`].
     pub(crate) fn receive_data_frame(
         &self,
         from: &Peer,
@@ -644,7 +719,7 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.receive(from, message, body, self, wire))
     }
 
-    /// Its second half: see [`Relay::dedupe`].
+    /// The second phase of [`Node::handle_data_frame`]; see [`Relay::dedupe`].
     pub(crate) fn dedupe(&self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
         self.relay.with(|relay| relay.dedupe(received, now))
     }
@@ -654,17 +729,17 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.receive_unreadable(from))
     }
 
-    /// A frame of the data lane that cannot be read, of a newer kind perhaps: it counts as handled.
+    /// Acknowledges and drops a data-lane frame that could not be decoded, such as one of a newer kind.
     pub fn skip_data_frame(&self, from: &Peer) {
         self.relay.with(|relay| relay.skip(from));
     }
 
-    /// The members here have what came as this hop.
+    /// Records that the frames from `from` up to and including `hop` were delivered to the local members.
     pub fn delivered(&self, from: &Peer, hop: u64) {
         self.relay.with(|relay| relay.delivered(from, hop));
     }
 
-    /// The transport has room again for this peer.
+    /// Retries the frames queued for `peer` after the transport has regained send capacity.
     pub fn handle_room(&self, peer: &Peer, wire: &mut impl Wire) {
         self.relay.with(|relay| relay.handle_room(peer, wire));
     }
@@ -713,7 +788,10 @@ impl<M: Clone> Node<M> {
         self.debug_check();
     }
 
-    /// A broadcast that `router` sent to us by its table found no group here: tell it, if that is so.
+    /// Reports a stale row to `router` after a targeted broadcast found no local member (read repair).
+    ///
+    /// Has no effect while the group has claim state, because the row is then intended or already being
+    /// retracted.
     pub fn tell_not_held(&self, router: &Peer, group: &Group, now: Time) {
         let version = self.claim_shard(group.as_bytes()).with(|shard| {
             let published = self.published.load();
@@ -727,12 +805,13 @@ impl<M: Clone> Node<M> {
 
 // Outputs.
 impl<M: Clone> Node<M> {
-    /// The next thing to do; `None` when there is nothing. Call it until then after every input.
+    /// Returns the next pending effect. After every input or command, call this until it returns `None`.
     pub fn poll_effect(&self) -> Option<Effect> {
         self.effects.with(Effects::poll).or_else(|| self.relay.with(Relay::poll_effect))
     }
 
-    /// All that is to do now but for the events, added to `into`, with each lock taken once; whether events wait.
+    /// Appends all pending effects except events to `into`, taking each lock once. Returns `true` if events
+    /// are pending.
     pub(crate) fn poll_actions(&self, into: &mut Vec<Effect>) -> bool {
         let events = self.effects.with(|effects| {
             into.extend(std::iter::from_fn(|| effects.poll_action()));
@@ -745,20 +824,26 @@ impl<M: Clone> Node<M> {
         events
     }
 
-    /// How many events found no room, and those that wait. Apart from the rest, since among threads only their order matters.
+    /// Takes the pending events, and the number dropped on overflow since the last call.
+    ///
+    /// Separate from [`Node::poll_actions`] because events are the only effects whose order must be preserved
+    /// across threads.
     pub(crate) fn poll_events(&self) -> (u64, SmallVec<[NodeEvent; 2]>) {
         self.effects.with(|effects| {
             (std::mem::take(&mut effects.events_lost), std::iter::from_fn(|| effects.poll_event()).collect())
         })
     }
 
-    /// What we owe this peer next, on any lane. Once returned it counts as sent: hand it to the transport, or
-    /// see the peer go down.
+    /// Returns the next control-lane or bulk-lane message for `to`.
+    ///
+    /// The node treats a returned message as sent. The caller must pass it to the transport or report the
+    /// peer as down.
     pub fn poll_transmit(&self, to: &Peer, now: Time) -> Option<Outgoing> {
         Lane::ALL.into_iter().find_map(|lane| self.poll_transmit_on(to, lane, now))
     }
 
-    /// The same on one lane.
+    /// Like [`Node::poll_transmit`], restricted to one lane. Always `None` for the data lane, which uses
+    /// [`Wire`].
     pub fn poll_transmit_on(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outgoing> {
         if let Some(outgoing) = self.coordinator.with(|c| c.poll_transmit(to, lane, now)) {
             return Some(outgoing);
@@ -778,13 +863,14 @@ impl<M: Clone> Node<M> {
     }
 }
 
-// Steps.
+// Internal helpers.
 impl<M: Clone> Node<M> {
     fn context<'a>(&'a self, published: &'a Published, now: Time) -> Context<'a> {
         Context { published, versions: &self.versions, settings: &self.settings, now }
     }
 
-    /// One step of the coordinator, and what follows from it in the shards, before anybody else steps it.
+    /// Runs `act` on the coordinator. If it commits a view, starts the gather in every claim shard before the
+    /// coordinator lock is released, so the shards see commits in order.
     fn step<R>(&self, now: Time, act: impl FnOnce(&mut Coordinator, &mut Step<'_>) -> R) -> R {
         let (result, became_ready) = self.coordinator.with(|coordinator| {
             let (result, consequences, became_ready) = self.effects.with(|effects| {
@@ -813,17 +899,18 @@ impl<M: Clone> Node<M> {
         result
     }
 
-    /// While the shard that asks is locked: so a group's events stand in the order in which they happened.
+    /// Queues a shard's events. Must be called under the shard lock, so that the events of one group stay in
+    /// order.
     fn queue_events(&self, asked: &mut Asked) {
         if !asked.events.is_empty() {
             self.effects.with(|effects| asked.events.drain(..).for_each(|event| effects.event(event)));
         }
     }
 
-    /// The rest of what it asks for, when it is not locked any more.
+    /// Applies the rest of a shard's output. Called after the shard lock is released.
     fn carry_out(&self, asked: Asked) {
         let Asked { claims, retracts, joined, events } = asked;
-        debug_assert!(events.is_empty(), "they are queued under the shard's lock");
+        debug_assert!(events.is_empty(), "events must be queued under the shard lock");
         for (router, group, version) in claims {
             self.to_outbox(&router, |outbox| outbox.claim(group, version));
         }
@@ -840,7 +927,8 @@ impl<M: Clone> Node<M> {
         }
     }
 
-    /// Gives a peer's outbox something, if exactly this peer is connected, and wakes its sender.
+    /// Updates the outbox of `peer` and requests a transmit if it has output. No-op unless this exact
+    /// incarnation is connected.
     fn to_outbox(&self, peer: &Peer, give: impl FnOnce(&mut Outbox)) {
         let wake = self.outboxes.with(|all| {
             let Some(outbox) = all.get_mut(&peer.node).filter(|outbox| outbox.peer == *peer) else {

@@ -1,8 +1,13 @@
-//! Who holds what: the router's table, one shard of it.
+//! One shard of the routing table: the remote sources of each group.
 //!
-//! A row is a last-writer-wins register keyed by (group, connection of the source): `Present` beats an older
-//! version strictly, a tombstone beats an older *or equal* one. A retraction writes a tombstone and never
-//! deletes, so that a late claim cannot bring the group back.
+//! A row is a last-writer-wins register keyed by group and connection slot. The higher version wins, and a
+//! tombstone wins a tie. Writes are therefore commutative and idempotent: claims, retractions and transfers
+//! give the same table in any arrival order. A retraction writes a tombstone instead of deleting the row, so
+//! that a delayed claim cannot resurrect it.
+//!
+//! Slots are never reused, so the rows of a closed connection become invisible as soon as it is unpublished,
+//! and the sweep removes them later. This node's own members have no rows; a lookup consults the claim shard
+//! for them.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -16,14 +21,14 @@ use super::Time;
 use super::hashing::{SeededState, make_room};
 use super::rules::{Mutation, Rules};
 
-/// One register. The version is its sequence number; the incarnation is the slot's.
+/// One register. The slot identifies the source's incarnation, so the version is a bare sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Row {
-    /// The connection whose row it is.
+    /// The source's connection slot.
     pub(crate) slot: u32,
-    /// When it was written, in tenths of a second since the node's start; counts for tombstones.
+    /// Time of the last write in units of 100 ms since the node started. Used to expire tombstones.
     written: u32,
-    /// The version, and in the lowest bit whether the group is present.
+    /// `version << 1 | present`, packed to keep a row at 16 bytes.
     word: u64,
 }
 
@@ -41,17 +46,17 @@ impl Row {
         self.word & 1 == 1
     }
 
-    /// Since when it is a tombstone, to a tenth of a second, rounded down.
+    /// Time of the last write, rounded down to 100 ms.
     pub(crate) fn written(self) -> Time {
         Time::from_millis(u64::from(self.written) * 100)
     }
 }
 
-/// What the sweep finds about a row.
+/// The sweep's decision for one row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Keep,
-    /// It becomes a tombstone of its own version.
+    /// Replace the row with a tombstone of the same version.
     Bury,
     Drop,
 }
@@ -59,8 +64,9 @@ pub(crate) enum Verdict {
 #[derive(Clone, Debug)]
 pub(crate) struct OccupancyShard {
     rows: IndexMap<Group, SmallVec<[Row; 1]>, SeededState>,
-    /// Rows of each connection, tombstones included.
+    /// Number of rows per slot, including tombstones.
     counts: BTreeMap<u32, usize>,
+    /// Number of rows that are not tombstones.
     present: usize,
     rules: Rules,
 }
@@ -86,7 +92,7 @@ impl OccupancyShard {
         Self { rows: IndexMap::with_hasher(hasher), counts: BTreeMap::new(), present: 0, rules }
     }
 
-    /// The connections with a row for this group.
+    /// Iterates over the slots that have a live row for `group`.
     pub(crate) fn read(&self, group: &[u8]) -> impl Iterator<Item = u32> {
         let rows = self.rows.get(group).map(|rows| rows.as_slice()).unwrap_or_default();
         rows.iter().filter(|row| row.present()).map(|row| row.slot)
@@ -96,13 +102,13 @@ impl OccupancyShard {
         self.rows.len()
     }
 
-    /// Present rows and tombstones.
+    /// Returns `(live rows, tombstones)`.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let all: usize = self.counts.values().sum();
         (self.present, all.saturating_sub(self.present))
     }
 
-    /// Whether this connection has any row here.
+    /// True if the shard has a row or tombstone for this slot.
     pub(crate) fn knows(&self, slot: u32) -> bool {
         self.counts.contains_key(&slot)
     }
@@ -111,7 +117,7 @@ impl OccupancyShard {
         self.rows.iter().flat_map(|(group, rows)| rows.iter().map(move |row| (group, row)))
     }
 
-    /// Writes one register; says whether the write won.
+    /// Writes one register. Returns `true` if the write took effect.
     pub(crate) fn apply(&mut self, group: &Group, slot: u32, version: u64, present: bool, now: Time) -> bool {
         if !present && self.rules.breaks(Mutation::DeleteInsteadOfTombstone) {
             return self.delete(group, slot, version);
@@ -140,7 +146,8 @@ impl OccupancyShard {
         wins
     }
 
-    /// Turns the older rows of a connection into tombstones of this version, those that `matches`.
+    /// Replaces the slot's rows older than `version` with tombstones of that version, in the groups selected
+    /// by `matches`.
     pub(crate) fn bury_older(
         &mut self,
         slot: u32,
@@ -161,7 +168,8 @@ impl OccupancyShard {
         }
     }
 
-    /// Judges up to `limit` groups below place `from`; the place to go on, 0 at the end of the walk.
+    /// Applies `judge` to the rows of up to `limit` groups below index `from`. Returns the index to resume
+    /// from, or 0 at the end.
     pub(crate) fn sweep(
         &mut self,
         from: usize,
@@ -191,7 +199,8 @@ impl OccupancyShard {
                 }
             });
             if rows.is_empty() {
-                // the last group takes its place: it was judged already
+                // The scan runs from the end, so the group swapped into this index is not one that it still
+                // has to visit.
                 self.rows.swap_remove_index(at);
             }
         }
@@ -201,7 +210,8 @@ impl OccupancyShard {
         at
     }
 
-    /// Visits up to `limit` groups below place `from`; the place to go on.
+    /// Visits the rows of up to `limit` groups below index `from`. Returns the index to resume from, or 0 at
+    /// the end.
     pub(crate) fn visit(&self, from: usize, limit: usize, mut visit: impl FnMut(&Group, Row)) -> usize {
         let from = from.min(self.rows.len());
         let to = from.saturating_sub(limit);
@@ -211,6 +221,7 @@ impl OccupancyShard {
         to
     }
 
+    /// Removes a row without leaving a tombstone. Used only by [`Mutation::DeleteInsteadOfTombstone`].
     fn delete(&mut self, group: &Group, slot: u32, version: u64) -> bool {
         let Some(rows) = self.rows.get_mut(group.as_bytes()) else { return false };
         let Some(at) = rows.iter().position(|row| row.slot == slot && row.version() <= version) else {
@@ -235,6 +246,7 @@ fn uncount(counts: &mut BTreeMap<u32, usize>, slot: u32) {
     }
 }
 
+/// Tests of the last-writer-wins rules and of the incremental sweep.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -287,7 +299,7 @@ mod tests {
     }
 
     proptest! {
-        /// Registers commute and are idempotent: any order of the same writes ends in the same table.
+        /// Writes are commutative and idempotent: shuffling and duplicating them gives the same table.
         #[test]
         fn writes_commute(
             writes in prop::collection::vec((0u8..3, 1u32..3, 1u64..6, any::<bool>()), 0..24),
@@ -311,7 +323,7 @@ mod tests {
             prop_assert_eq!(a.counts(), b.counts());
         }
 
-        /// A sweep sees every group, also while it removes some.
+        /// An incremental sweep visits every group, even while it removes some.
         #[test]
         fn a_sweep_in_steps_misses_no_group(names in prop::collection::btree_set(any::<u16>(), 0..200), limit in 1usize..50) {
             let mut shard = shard();

@@ -1,5 +1,12 @@
-//! What is on its way to one peer, apart from the view protocol: claims and retractions until they are
-//! acknowledged, and the acknowledgements that we owe.
+//! Per-connection queues for claims, retractions, their acknowledgements and `NotHeld` reports.
+//!
+//! Claims are batched into requests and retransmitted until acknowledged; duplicates are harmless, because
+//! row writes are idempotent. Retractions are only tracked here: on a timeout, the claim shard reissues them.
+//! Both have a window that limits the unacknowledged messages, and both are split by size to fit the
+//! transport's frame limit.
+//!
+//! An outbox is dropped with its connection. The commit that follows reissues the pending claims and
+//! retractions.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,37 +15,41 @@ use crate::types::{Group, Peer};
 use super::Time;
 use super::message::Message;
 
-/// Claims that travel in one message (fewer, if their names are long), and how many messages may be
-/// unacknowledged.
+/// Maximum number of claims in one message. Long group names lower it.
 const CLAIMS_PER_CALL: usize = 256;
+/// Maximum number of unacknowledged `Claims` messages.
 const CALLS_IN_FLIGHT: usize = 32;
-/// Retraction batches that may be unacknowledged.
+/// Maximum number of unacknowledged retraction batches.
 const RETRACTS_IN_FLIGHT: usize = 32;
-/// Acknowledgements and "not held" notes that are kept for a peer that does not read; beyond, they are
-/// dropped: the peer asks again, and a stale row is told again at its next use.
+/// Capacity of each queue of acknowledgements and `NotHeld` reports, for a peer that stops reading. Dropping
+/// the excess is safe: the peer retransmits its request, and a stale row is reported again at its next use.
 const MAX_OWED: usize = 4096;
-/// Acknowledgements that travel in one message.
+/// Maximum number of acknowledgements in one message.
 const ACKS_PER_MESSAGE: usize = 1024;
 
+/// An unacknowledged `Claims` message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Call {
     claims: Vec<(Group, u64)>,
     sent: Time,
 }
 
-/// One peer's.
+/// The queues for one connected peer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Outbox {
     pub(crate) peer: Peer,
     pub(crate) slot: u32,
+    /// Unsent claims, as `(group, version)`.
     claims: VecDeque<(Group, u64)>,
+    /// Unacknowledged `Claims` messages, by request id.
     calls: BTreeMap<u64, Call>,
+    /// Ids of the calls that are due for retransmission.
     again: VecDeque<u64>,
     next_call: u64,
     claim_acks: Vec<u64>,
-    /// Version, shard, groups.
+    /// Unsent retraction batches, as `(version, shard, groups)`.
     retracts: VecDeque<(u64, usize, Vec<Group>)>,
-    /// By version: the shard, and when it was sent.
+    /// Unacknowledged retraction batches: version to `(shard, send time)`.
     retracts_in_flight: BTreeMap<u64, (usize, Time)>,
     retract_acks: Vec<u64>,
     not_held: VecDeque<(Group, u64)>,
@@ -62,6 +73,7 @@ impl Outbox {
         }
     }
 
+    /// True if a message is queued and its window allows sending it.
     pub(crate) fn has_some(&self) -> bool {
         !self.claim_acks.is_empty()
             || !self.retract_acks.is_empty()
@@ -71,7 +83,7 @@ impl Outbox {
             || (!self.retracts.is_empty() && self.retracts_in_flight.len() < RETRACTS_IN_FLIGHT)
     }
 
-    /// The sizes of everything that must not grow without bound.
+    /// Total length of the queues, for leak checks.
     pub(crate) fn footprint(&self) -> usize {
         self.claims.len()
             + self.calls.values().map(|c| c.claims.len()).sum::<usize>()
@@ -114,7 +126,7 @@ impl Outbox {
 
 // Inputs.
 impl Outbox {
-    /// The claims of these calls are in the peer's table.
+    /// Completes the acknowledged calls and returns their claims. Unknown ids are ignored.
     pub(crate) fn claims_acknowledged(&mut self, calls: &[u64]) -> Vec<(Group, u64)> {
         let mut claims = Vec::new();
         for call in calls {
@@ -125,12 +137,12 @@ impl Outbox {
         claims
     }
 
-    /// The shard of a batch that the peer has acknowledged.
+    /// Completes a retraction batch and returns the index of its claim shard.
     pub(crate) fn retract_acknowledged(&mut self, version: u64) -> Option<usize> {
         self.retracts_in_flight.remove(&version).map(|(shard, _)| shard)
     }
 
-    /// Calls without an answer for `patience` are made again; batches are the shards' to repeat.
+    /// Schedules the retransmission of calls that have been unacknowledged for `patience`.
     pub(crate) fn handle_timeout(&mut self, now: Time, patience: Time) {
         for (id, call) in &mut self.calls {
             if call.sent.saturating_add(patience) <= now && now > call.sent {
@@ -140,14 +152,15 @@ impl Outbox {
                 }
             }
         }
-        // the shard makes the retraction again, under a new version
+        // Only free the window slot: the claim shard reissues an expired batch under a new version.
         self.retracts_in_flight.retain(|_, (_, sent)| sent.saturating_add(patience) > now || now <= *sent);
     }
 }
 
 // Outputs.
 impl Outbox {
-    /// What to say next, with about `bytes` bytes of names; acknowledgements first, they are what the peer waits for.
+    /// Returns the next message, with about `bytes` bytes of group names at most. Acknowledgements go first,
+    /// because joins on the peer wait for them.
     pub(crate) fn poll(&mut self, now: Time, bytes: usize) -> Option<Message> {
         if !self.claim_acks.is_empty() {
             let count = self.claim_acks.len().min(ACKS_PER_MESSAGE);
@@ -184,10 +197,10 @@ impl Outbox {
     }
 }
 
-/// What a name costs in a message besides its bytes, with the version beside it.
+/// Upper estimate of the bytes that a length prefix and a version add to each group name.
 const NAME_REST: usize = 16;
 
-/// How many of these names travel in one message: no more than `max`, and about `bytes` bytes; one at least.
+/// Returns how many of `groups` go into one message: at most `max` and about `bytes` bytes, but at least one.
 pub(super) fn within<'a>(groups: impl Iterator<Item = &'a Group>, max: usize, bytes: usize) -> usize {
     let mut size = 0usize;
     let fits = |group: &&Group| {
@@ -197,12 +210,14 @@ pub(super) fn within<'a>(groups: impl Iterator<Item = &'a Group>, max: usize, by
     groups.take(max).take_while(fits).count().max(1)
 }
 
+/// Tests of message splitting.
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::types::{Incarnation, NodeId};
 
-    // caught by: a batch that is cut by its number alone (a transport with a limit would drop it, for ever)
+    // Guards against splitting by count alone. A transport with a frame limit would drop the oversized
+    // message on every retransmission.
     #[test]
     fn long_names_travel_in_several_messages() {
         let peer = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
@@ -222,6 +237,6 @@ mod tests {
         }
         assert_eq!(sizes, [3, 3, 3, 1, 3, 3, 3, 1]);
         let one = [long(1)];
-        assert_eq!(within(one.iter(), 256, 10), 1, "a name longer than that travels alone");
+        assert_eq!(within(one.iter(), 256, 10), 1, "an oversized name must be sent alone");
     }
 }

@@ -1,4 +1,7 @@
-//! What everybody may read: one immutable value, swapped whole by the coordinator.
+//! The node's routing state as an immutable snapshot for lock-free readers.
+//!
+//! The coordinator replaces the whole value atomically (read-copy-update). A reader therefore always sees a
+//! status, view, ring and connection list that belong together.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -10,14 +13,17 @@ use crate::ring::Ring;
 use crate::types::{NodeId, Peer};
 use crate::view::{View, ViewHash};
 
-/// How sure a node is of its routing table.
+/// Whether a node can route by its tables. In any status but `Ready`, it floods broadcasts to all connected
+/// peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Status {
-    /// The view is committed, but not every member has said that it has the same one.
+    /// The view is committed, but not every member has announced the same view, or initial discovery is still
+    /// running.
     Converging,
-    /// Every member agrees: routing tables are exact and trusted.
+    /// Every member has announced this view, so the routing table contains every source of the groups routed
+    /// here.
     Ready,
-    /// The view is changing: broadcasts are flooded.
+    /// A view change is being prepared, or the local groups are being gathered for their new routers.
     Rebalancing,
 }
 
@@ -31,47 +37,47 @@ impl fmt::Display for Status {
     }
 }
 
-/// A connected peer as `Published` lists it.
+/// One connection in [`Published::connected`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Connected {
-    /// Numbers this connection among all that the node has had; rows in the occupancy table carry it, so
-    /// that rows of an earlier connection are nobody's.
+    /// Identifies the connection among all that this node has had. Table rows are keyed by it, so rows from
+    /// an earlier connection to the same peer are ignored.
     pub slot: u32,
-    /// Who.
+    /// The name and incarnation of the remote node.
     pub peer: Peer,
-    /// Whether its link makes no progress.
+    /// True while the link makes no progress.
     pub suspect: bool,
 }
 
-/// The coordinator's word to all readers.
+/// A consistent snapshot of a node's view, status and connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// Who we are.
+    /// The name and incarnation of this node.
     pub me: Peer,
-    /// How sure we are.
+    /// Whether this node routes by its tables or floods.
     pub status: Status,
-    /// The committed view.
+    /// The committed view. During a round it differs from `connected`.
     pub view: View,
-    /// Its hash.
+    /// The hash of `view` and the ring parameters.
     pub hash: ViewHash,
-    /// The ring of the committed view.
+    /// The ring built from `view`.
     pub ring: Ring,
-    /// The peers of the ring's nodes, in the ring's order of nodes.
+    /// The peer for each entry of [`Ring::nodes`], at the same index.
     pub routers: Arc<[Peer]>,
-    /// Every peer that the transport has connected, sorted by node: whom a flood reaches.
+    /// All connected peers, sorted by node, whether or not they are in the view. A flood goes to these.
     pub connected: Arc<[Connected]>,
-    /// Slots in rising order, each with its place in `connected`.
+    /// `(slot, index into connected)` pairs, sorted by slot.
     pub slots: Arc<[(u32, u32)]>,
-    /// Whether the node has found out, after its start, if it has peers.
+    /// True once initial discovery has finished or timed out. Joins are deferred until then.
     pub settled: bool,
-    /// Whether this node drains: it takes no joins and routes nothing.
+    /// True once this node has started draining. It then refuses joins.
     pub draining: bool,
-    /// Whether a later life of this node's name was seen: it takes no part any more.
+    /// True once a later incarnation of this node has been seen. It then refuses joins and is never `Ready`.
     pub superseded: bool,
 }
 
 impl Hash for Published {
-    /// The view decides its hash, its ring and its routers, so they need not be hashed again.
+    /// Skips the fields that are derived from `view` and `connected`.
     fn hash<H: Hasher>(&self, state: &mut H) {
         (&self.me, self.status, &self.view, &self.connected).hash(state);
         (self.settled, self.draining, self.superseded).hash(state);
@@ -79,44 +85,49 @@ impl Hash for Published {
 }
 
 impl Published {
-    /// The peer that routes `group` in the committed view.
+    /// Returns the router of `group` in the committed view.
     pub fn router(&self, group: &[u8]) -> &Peer {
         self.ring.router_index(group).and_then(|index| self.routers.get(index)).unwrap_or(&self.me)
     }
 
-    /// What this node tags a hop with: its view hash while it is `Ready`, else `UNSETTLED`.
+    /// Returns the hash to present to a router: the view hash if this node is `Ready`, otherwise
+    /// [`ViewHash::UNSETTLED`].
     pub fn sender_hash(&self) -> ViewHash {
         if self.status == Status::Ready { self.hash } else { ViewHash::UNSETTLED }
     }
 
-    /// The connected peer with this slot.
+    /// Returns the connection with this slot, or `None` if it is closed.
     pub fn by_slot(&self, slot: u32) -> Option<&Connected> {
         let found = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
         self.connected.get(self.slots.get(found)?.1 as usize)
     }
 
-    /// The connection to exactly this peer, if there is one.
+    /// Returns the connection to this exact incarnation, if there is one.
     pub fn connection(&self, peer: &Peer) -> Option<&Connected> {
         let index = self.connected.binary_search_by(|c| c.peer.node.cmp(&peer.node)).ok()?;
         self.connected.get(index).filter(|c| c.peer == *peer)
     }
 
-    /// Whether exactly this peer is connected and its link makes progress.
+    /// Returns `true` if this exact incarnation is connected and not suspect.
     pub fn serves(&self, peer: &Peer) -> bool {
         self.connection(peer).is_some_and(|c| !c.suspect)
     }
 }
 
-/// Where a caller sends a broadcast.
+/// The first hop of a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// To this node, which decides.
+    /// Send to this node, which looks up the holders of the group.
     Router(NodeId),
-    /// To all of these, and to the caller's own members.
+    /// Send to all of these peers. The list excludes the calling node, which must also deliver to its own
+    /// members.
     Flood(Arc<[NodeId]>),
 }
 
-/// "I cannot be sure": the answer of a router that is not `Ready` or whose view differs from the sender's.
+/// The router cannot guarantee a complete list of targets, so the caller must send to all connected peers.
+///
+/// Returned if the node is not `Ready`, has a different view than the sender, is not the group's router, or
+/// changed state during the lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this node cannot decide for the sender's view; flood")]
+#[error("cannot determine the targets for the sender's view; flood instead")]
 pub struct Flood;

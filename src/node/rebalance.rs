@@ -1,5 +1,25 @@
-//! What a commit sends to whom, and what arrives: gathering, transfers, sweeping and repairs, in bounded
-//! steps.
+//! Applies incoming row transfers, and runs the background work: gather, sweep, repair and digest scan.
+//!
+//! # Transfers
+//!
+//! A router applies the chunks of a transfer strictly in order, and ignores a transfer older than the newest
+//! one that it has seen. It writes the rows first and records the source's agreement last, so a `Ready`
+//! router never lacks a transferred row. The end of a snapshot turns the source's older rows into tombstones.
+//! Claims that overtook the snapshot have higher versions and survive.
+//!
+//! # Sweep
+//!
+//! The sweep garbage-collects the routing table. An extra row only costs a frame, whereas a missing row loses
+//! a broadcast, so each rule errs towards keeping the row:
+//!
+//! * Rows of closed connections are dropped.
+//! * A row for a group that is routed elsewhere becomes a tombstone, but only if the source has announced our
+//!   view and the row is not newer than that announcement. A newer row may belong to a view that the source
+//!   has committed and we have not. The source would not send that row again.
+//! * A tombstone is dropped after `tombstone_ttl`, but only if the source has announced a view and none of
+//!   its transfers is partly applied. Otherwise a late chunk could resurrect the row.
+//!
+//! All background work runs in steps of bounded size, so that it delays joins and broadcasts only briefly.
 
 use std::sync::Arc;
 
@@ -16,7 +36,7 @@ use super::published::Published;
 use super::rules::Mutation;
 use super::{Node, Time};
 
-/// A chunk of a source's data, as it arrives.
+/// The fields of a received `Data` message.
 pub(super) struct Chunk {
     pub(super) round: u64,
     pub(super) kind: DataKind,
@@ -25,16 +45,17 @@ pub(super) struct Chunk {
     pub(super) groups: Vec<Group>,
 }
 
-/// What the sweep must know of a connection.
+/// The sweep's snapshot of one connection.
 struct Source {
     slot: u32,
-    /// Rows up to this version were said in the view that we have, too.
+    /// The version of the source's announcement, if it announced our view. Only rows up to this version may
+    /// be judged by our ring.
     watermark: Option<u64>,
-    /// Whether no data of an earlier round can still arrive.
+    /// True if the source has announced a view and has no transfer or repair partly applied.
     steady: bool,
 }
 
-// Receiving.
+// Incoming transfers and repair requests.
 impl<M: Clone> Node<M> {
     pub(super) fn handle_data(&self, from: &Peer, chunk: Chunk, now: Time) {
         let Some(slot) = self.slot_of(from) else { return };
@@ -63,7 +84,8 @@ impl<M: Clone> Node<M> {
         }
     }
 
-    /// Whether this is the chunk that is due. One that was applied before is acknowledged again.
+    /// Returns `true` if `chunk` is the next one expected. Otherwise repeats the cumulative acknowledgement
+    /// of its transfer, if there is one, in case the sender missed it.
     fn accept_round(&self, from: &Peer, chunk: &Chunk, now: Time) -> bool {
         let careless = self.settings.rules.breaks(Mutation::OldRoundApplied);
         self.step(now, |coordinator, step| {
@@ -90,7 +112,8 @@ impl<M: Clone> Node<M> {
         })
     }
 
-    /// A repair counts only between rounds: a round that is under way says more.
+    /// Returns `true` if `chunk` is the next one of a repair. A snapshot or delta that is newer or partly
+    /// applied takes precedence.
     fn accept_repair(&self, from: &Peer, chunk: &Chunk) -> bool {
         self.coordinator.with(|coordinator| {
             let Some(record) = coordinator.record(from) else { return false };
@@ -107,12 +130,13 @@ impl<M: Clone> Node<M> {
         })
     }
 
-    /// The rows are in the table: only now may the source count as agreeing.
+    /// Acknowledges an applied chunk; the last one also records the source's agreement. Must run after the
+    /// rows are written, because agreement can make this node `Ready`.
     fn finish_chunk(&self, from: &Peer, chunk: &Chunk, now: Time) {
         self.step(now, |coordinator, step| {
             let Some(record) = coordinator.record(from) else { return };
             let chunks = chunk.index.saturating_add(1);
-            // digests of a table that was still being filled say nothing
+            // Digests taken while the table was being filled are not comparable.
             record.seen_digests = [None, None];
             record.data_ack = Some((chunk.round, chunks, chunk.last.is_some()));
             step.effects.transmit(from);
@@ -132,6 +156,8 @@ impl<M: Clone> Node<M> {
         }
     }
 
+    /// Schedules a scan for the requested buckets, unless our view differs or data for that peer is already
+    /// pending.
     pub(super) fn handle_repair_request(&self, from: &Peer, hash: ViewHash, mut buckets: Vec<u8>) {
         let wanted = self.coordinator.with(|coordinator| {
             let ours = coordinator.is_quiet() && coordinator.hash() == hash;
@@ -141,7 +167,8 @@ impl<M: Clone> Node<M> {
             return;
         }
         buckets.truncate(256);
-        // taken before the first shard is read: what a shard says later is newer
+        // Drawn before the first shard is scanned, so claims and retractions made during the scan win over
+        // the repair.
         let version = self.versions.next();
         self.chores.with(|chores| {
             chores.repairs.entry(from.node.clone()).or_insert(RepairScan {
@@ -159,16 +186,18 @@ impl<M: Clone> Node<M> {
 
 // Background work.
 impl<M: Clone> Node<M> {
-    /// One bounded step of background work: the gather first, it is what others wait for. Says whether there
-    /// is more.
+    /// Performs one bounded step of background work. Returns `true` if it should be called again.
+    ///
+    /// A gather takes priority, because peers cannot become `Ready` until it finishes.
     pub fn work(&self, now: Time) -> bool {
         if self.gather_step(now) {
             return true;
         }
-        // a chore is taken out while its step runs: a second caller finds another one, or none
+        // A task is taken out of the shared state while its step runs, so concurrent callers never run the
+        // same step.
         if let Some(mut walk) = self.chores.with(|chores| chores.sweep.take()) {
             if self.sweep_step(&mut walk, now) {
-                // unless a new sweep was asked for meanwhile
+                // A sweep that was restarted in the meantime takes precedence.
                 self.chores.with(|chores| chores.sweep.get_or_insert(walk).at);
             }
         } else if let Some((node, mut repair)) = self.chores.with(|chores| chores.repairs.pop_first()) {
@@ -185,13 +214,14 @@ impl<M: Clone> Node<M> {
         more
     }
 
-    /// Gathers some groups of one shard. Says whether a gather was under way.
+    /// Gathers some groups of one shard. Returns `false` if no gather is in progress.
     ///
-    /// Only that shard is locked while its groups are visited. Whoever sends or hears anything needs the coordinator, and
-    /// would wait not for this step alone, but for as long as its thread has no processor.
+    /// The coordinator lock is released while the shard is visited. All control traffic needs that lock, and
+    /// would stall for the whole step, or longer if this thread were preempted.
     fn gather_step(&self, now: Time) -> bool {
         let mut asked = Asked::default();
-        // one step at a time, or a gather could end before the groups of another step are handed over
+        // Steps are serialised. Otherwise one thread could finish the gather while another still holds groups
+        // that it has not added to the transfers.
         let gathering = self.gathering.with(|()| {
             let under_way = self.coordinator.with(|c| c.gather.as_ref().map(|g| (g.plan.clone(), g.shard)));
             let Some((plan, place)) = under_way else { return false };
@@ -211,7 +241,7 @@ impl<M: Clone> Node<M> {
         gathering
     }
 
-    /// Judges some groups of the table; says whether there is more.
+    /// Sweeps some groups of the routing table. Returns `true` if more remain.
     fn sweep_step(&self, walk: &mut Walk, now: Time) -> bool {
         let Some(shard) = self.occupancy.get(walk.shard) else { return false };
         let (published, sources) = self.sources();
@@ -224,8 +254,8 @@ impl<M: Clone> Node<M> {
         walk.shard < self.occupancy.len()
     }
 
-    /// What the peers have agreed to, and the view in which that was so: a commit between the two would have rows judged by
-    /// the ring of one view and the agreements of another.
+    /// Reads the published state and the peers' agreements, sorted by slot, under one coordinator lock. A
+    /// commit between the two reads would pair the ring of one view with the agreements of another.
     fn sources(&self) -> (Arc<Published>, Vec<Source>) {
         let (published, mut sources) = self.coordinator.with(|coordinator| {
             let hash = coordinator.hash();
@@ -250,6 +280,7 @@ impl<M: Clone> Node<M> {
         (published, sources)
     }
 
+    /// Applies the sweep rules from the module documentation to one row.
     fn judge(
         &self,
         group: &Group,
@@ -260,7 +291,7 @@ impl<M: Clone> Node<M> {
     ) -> Verdict {
         let source = sources.binary_search_by_key(&row.slot, |source| source.slot).ok();
         let Some(source) = source.and_then(|place| sources.get(place)) else {
-            // gone, unless it has come since
+            // The connection is closed, unless it was opened after `sources` was read.
             let is_up = self.published.read(|now| now.by_slot(row.slot).is_some());
             return if is_up { Verdict::Keep } else { Verdict::Drop };
         };
@@ -270,7 +301,7 @@ impl<M: Clone> Node<M> {
             return if old && (source.steady || careless) { Verdict::Drop } else { Verdict::Keep };
         }
         let elsewhere = *published.router(group.as_bytes()) != self.me;
-        // a row above the watermark was said in a view that we do not know yet, and may be right there
+        // A row above the watermark may belong to a view that we have not committed yet.
         if elsewhere && source.watermark.is_some_and(|watermark| row.version() <= watermark) {
             Verdict::Bury
         } else {
@@ -278,7 +309,8 @@ impl<M: Clone> Node<M> {
         }
     }
 
-    /// Collects some groups of one shard for a repair; says whether there is more.
+    /// Collects some groups for a repair. After the last shard, starts the transfer if the view is unchanged.
+    /// Returns `true` if more steps remain.
     fn repair_step(&self, repair: &mut RepairScan, now: Time) -> bool {
         if let Some(shard) = self.claims.get(repair.walk.shard) {
             let published = self.published.load();
@@ -309,7 +341,8 @@ impl<M: Clone> Node<M> {
         false
     }
 
-    /// Adds some groups to the digests; at the end, beats. Says whether there is more.
+    /// Adds some groups to the digests: first the claims, then the routing table. The final step schedules
+    /// the heartbeats. Returns `true` if more steps remain.
     fn scan_step(&self, scan: &mut Scan, now: Time) -> bool {
         let limit = 4 * self.settings.work_step;
         if let Some(shard) = self.claims.get(scan.held_walk.shard) {
@@ -331,7 +364,7 @@ impl<M: Clone> Node<M> {
             let seen = &mut scan.seen;
             let at = shard.with_fairly(|shard| {
                 shard.visit(scan.seen_walk.at, limit, |group, row| {
-                    // rows of groups that are routed elsewhere are the sweep's
+                    // Rows of groups that are routed elsewhere are left to the sweep.
                     if row.present() && *published.router(group.as_bytes()) == self.me {
                         seen.entry(row.slot).or_default().add(group);
                     }

@@ -1,95 +1,97 @@
-//! Ways to break the protocol on purpose, so that the checks can be checked.
+//! Mutation testing: switches that each disable one protocol rule, to prove that the checkers detect its
+//! absence.
 //!
-//! A rule can be broken only in a build with the `testing` feature; elsewhere [`Rules`] is empty and every
-//! question to it is the constant `false`.
+//! Mutations exist only with the `testing` feature. Without it, [`Rules`] is zero-sized and [`Rules::breaks`]
+//! is the constant `false`, so the faulty branches are compiled out.
 
-/// One broken rule.
+/// A deliberate protocol bug. Each variant describes the faulty behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Mutation {
-    /// A view that grows is committed without being prepared.
+    /// A view that grows is committed without the prepare phase.
     NoPrepareGrow,
-    /// A view that only shrinks is committed without being prepared.
+    /// A view that only shrinks is committed without the prepare phase.
     NoPrepareShrink,
-    /// A caller that is not `Ready` asks the router all the same, with its view's hash.
+    /// A `Converging` origin sends through the router with its view hash instead of flooding.
     UnreadySenderTrusted,
-    /// The view hash covers names, not incarnations.
+    /// The view hash omits incarnations.
     NamesOnlyHash,
-    /// A member that is still owed data gets an announcement.
+    /// A view is announced to a peer that has not acknowledged its transfer.
     AnnounceOwed,
-    /// The sweep judges rows that their source has not yet agreed to.
+    /// The sweep judges a row by the local ring even if its source has not announced that view.
     NoWatermark,
-    /// A link that broke and came back within a round is not remembered as lost.
+    /// A view member that disconnects and reconnects within a round is not marked as needing a snapshot.
     ForgetLost,
-    /// A cancelled round is not announced again.
+    /// A cancelled round is not followed by a new announcement.
     QuietCancel,
-    /// A snapshot leaves out the groups that are being claimed, and does not claim them again.
+    /// A gather neither transfers nor reissues a pending claim whose router is unchanged.
     OmitClaiming,
-    /// A gather that was cut short by the next commit is forgotten.
+    /// A commit that interrupts a gather ignores that gather's unfinished transfers.
     GatherCut,
-    /// Every router gets a delta, also one that is new to us.
+    /// Every router gets a delta, even one that needs a snapshot.
     DeltaAlways,
     /// A retraction deletes the row instead of leaving a tombstone.
     DeleteInsteadOfTombstone,
-    /// An older claim beats a newer tombstone.
+    /// A claim overwrites a newer tombstone.
     ClaimAlwaysWins,
-    /// A Leaving is acknowledged without marking the peer as in transition.
+    /// `Leaving` is acknowledged without revoking the sender's agreement.
     AckWithoutMark,
-    /// A router decides without comparing the caller's view with its own.
+    /// A router uses its table without comparing the origin's view hash with its own.
     NoHashCheck,
-    /// A router decides while it is not `Ready`.
+    /// A router uses its table while it is not `Ready`.
     UnreadyRouterDecides,
-    /// A router leaves its own members out of its targets.
+    /// A router omits itself from the targets although it holds the group.
     SelfLeftOut,
-    /// A join is answered before the router has the claim.
+    /// A join completes before the router has acknowledged the claim.
     AnswerBeforeAck,
-    /// The retraction of a batch that was overtaken by a new claim still empties the group.
+    /// A retraction's acknowledgement removes a group that has been joined again since.
     StaleRetractAck,
-    /// A group in cooldown is not told to a new router.
+    /// A gather skips groups in cooldown.
     ForgetCooldown,
-    /// An older round is applied after a newer one.
+    /// An older transfer is applied after a newer one.
     OldRoundApplied,
-    /// A group that is held is said to be not held.
+    /// `NotHeld` is sent for a group that still has claim state.
     NotHeldWhileHeld,
     /// Broadcasts that wait for a dead or suspect router are not flooded.
     NoFloodOnDeadRouter,
-    /// Receivers do not drop second copies.
+    /// Receivers do not drop duplicates.
     NoDedupe,
-    /// The origin does not send to the targets that its router could not serve.
+    /// The origin does not send to the targets that the router left to it.
     FailedNotResent,
-    /// The origin says that all its broadcasts are settled while some are open.
+    /// The origin's low watermark advances past broadcasts that are still open.
     FloorRunsAhead,
-    /// An acknowledgement of a round that was given up counts for the next one.
+    /// An acknowledgement of an abandoned round counts for the current one.
     StaleLeavingAck,
-    /// A round is committed when the first member has acknowledged it.
+    /// A round commits on its first acknowledgement.
     CommitOnFirstAck,
-    /// A snapshot leaves its source's older rows as they are.
+    /// A snapshot keeps the source's older rows.
     SnapshotKeepsOlder,
-    /// A delta removes the source's older rows, as only a snapshot may.
+    /// A delta removes the source's older rows as if it were a snapshot.
     DeltaRemoves,
-    /// A request for a repair is not answered.
+    /// Repair requests are ignored.
     RepairsIgnored,
-    /// The view hash leaves out who drains.
+    /// The view hash omits the members' standing.
     DrainOutsideHash,
-    /// A claim that timed out is forgotten instead of taken back.
+    /// A claim that timed out is forgotten instead of retracted.
     LateClaimForgotten,
-    /// The acknowledgement of an earlier claim answers a later one.
+    /// The acknowledgement of an earlier claim completes a later one.
     StaleClaimAck,
-    /// A tombstone is dropped while an earlier round of its source is still arriving.
+    /// An expired tombstone is dropped while older data from its source can still arrive.
     TombstoneDroppedEarly,
-    /// A claim beats a tombstone of its own version.
+    /// A claim overwrites a tombstone of the same version.
     ClaimWinsEqual,
-    /// A router does not compare whom the origin has sent to with who holds the group.
+    /// A router does not verify the origin's holder set for a hot group.
     HotNotChecked,
-    /// A caller that begins to send to a holder itself does not send it what may still be on its way there.
+    /// An origin that starts sending directly to a holder does not first send it the earlier broadcasts that
+    /// are still with the router.
     HotOvertakes,
-    /// A router does not look again, after its read, whether the view is still the same. Only threads can show
-    /// it: the checker of their orders does.
+    /// A router does not recheck the published state after reading its table. This needs a thread
+    /// interleaving, so only the loom test detects it.
     NoSecondLook,
 }
 
 impl Mutation {
-    /// All of them.
+    /// Every mutation, in declaration order.
     pub const ALL: &[Mutation] = &[
         Mutation::NoPrepareGrow,
         Mutation::NoPrepareShrink,
@@ -133,7 +135,7 @@ impl Mutation {
     ];
 }
 
-/// The rules in force: all of them, or all but one.
+/// The set of protocol rules in force: all of them, or all but one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Rules {
     #[cfg(feature = "testing")]
@@ -141,18 +143,18 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// The protocol as written.
+    /// Returns the correct protocol, without a mutation.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// The protocol with one rule broken.
+    /// Returns the protocol with `mutation` enabled.
     #[cfg(feature = "testing")]
     pub fn broken(mutation: Mutation) -> Self {
         Self { broken: Some(mutation) }
     }
 
-    /// Whether this rule is broken.
+    /// Returns `true` if `mutation` is enabled.
     #[inline]
     pub fn breaks(self, mutation: Mutation) -> bool {
         #[cfg(feature = "testing")]

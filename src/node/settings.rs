@@ -1,53 +1,60 @@
-//! What the core must know of the configuration.
+//! The state machine's parameters: the relevant part of [`Config`], plus tuning constants that tests
+//! override.
 
 use super::Time;
 use super::rules::Rules;
 use crate::config::Config;
 use crate::ring::RingConfig;
 
-/// The options of a [`super::Node`]. Times are durations; nothing here reads a clock.
+/// The parameters of a [`super::Node`]. All times are durations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Settings {
-    /// The ring's parameters; equal on all nodes.
+    /// The ring parameters. Must be equal on all nodes.
     pub ring: RingConfig,
-    /// How many shards share the groups; each node's own affair.
+    /// The number of lock shards for groups. May differ between nodes.
     pub shards: usize,
-    /// How long a group without members is still claimed.
+    /// How long a group stays claimed after its last member leaves. Does not apply to groups that this node
+    /// routes itself.
     pub vacancy_cooldown: Time,
-    /// How often retractions are sent.
+    /// The interval at which queued retractions are sent.
     pub flush_interval: Time,
-    /// How often the announcement is repeated, with a digest.
+    /// The interval between digest scans and the heartbeats that follow them.
     pub heartbeat_interval: Time,
-    /// After how long without a peer a node takes itself to be alone.
+    /// The time after startup at which the node stops waiting for discovery and accepts joins, even without
+    /// peers.
     pub singleton_timeout: Time,
-    /// After how long without an answer something is said again.
+    /// The retransmission timeout for `Leaving` messages, transfers, claims and retractions.
     pub rpc_timeout: Time,
-    /// How long a join waits for its router.
+    /// How long a join waits for the router to acknowledge its claim.
     pub join_timeout: Time,
-    /// How long a tombstone is kept.
+    /// The minimum lifetime of a tombstone, and of the unused deduplication window of a disconnected origin.
     pub tombstone_ttl: Time,
-    /// How often the table is swept.
+    /// The interval between sweeps of the routing table.
     pub sweep_interval: Time,
-    /// Broadcasts of one origin that a receiver can tell apart.
+    /// Limits the broadcasts in flight. An origin stays within half this many sequence numbers of its low
+    /// watermark, and a router relays at most this many frames per origin.
     pub dedupe_window: u64,
-    /// Bytes of payload that an origin keeps until they are acknowledged.
+    /// The bytes of payloads, headers and group names that an origin retains for open broadcasts. A single
+    /// broadcast may exceed it.
     pub max_unacknowledged: usize,
-    /// So many broadcasts of this node have to be under way before one waits for others to travel with.
+    /// The number of open broadcasts at which new ones are held for batching.
     pub run_from: usize,
-    /// So many broadcasts of this node in a row to one group, while others are under way, make it send to the group's
-    /// holders itself.
+    /// The number of consecutive broadcasts to one group, at the end of the newest open batch, at which the
+    /// origin starts sending directly to that group's holders.
     pub hot_from: usize,
-    /// Groups that one step of background work visits.
+    /// The number of groups that one gather or sweep step visits. Digest and repair scans visit four times as
+    /// many.
     pub work_step: usize,
-    /// Groups in one chunk of a transfer.
+    /// The maximum number of groups in one transfer chunk.
     pub chunk_groups: usize,
-    /// Bytes of group names in one chunk of a transfer, about.
+    /// The approximate limit, in bytes, on the group names in one transfer chunk or control message.
     pub chunk_bytes: usize,
-    /// How many peers a node that is `Ready` gives a heartbeat at a time; with more peers they take turns.
+    /// The number of peers that a `Ready` node sends a heartbeat to per interval. With more peers, it rotates
+    /// through them.
     pub beat_peers: usize,
-    /// Seeds the hash maps: drawn at random by the driver, fixed in a simulation.
+    /// The seed for in-memory hash tables: random in production, fixed in simulations.
     pub hash_seed: u64,
-    /// Which rules are in force; all of them outside the checkers.
+    /// The protocol rules in force. Only mutation tests disable one.
     pub rules: Rules,
 }
 
@@ -79,8 +86,8 @@ impl From<&Config> for Settings {
 }
 
 impl Settings {
-    /// How often [`super::Node::handle_timeout`] should be called: often enough for the shortest interval
-    /// here, and at most every quarter of a second.
+    /// Returns the interval at which to call [`super::Node::handle_timeout`]: half the shortest timer
+    /// interval, clamped to between 1 and 250 ms.
     pub fn tick(&self) -> Time {
         let shortest = [
             self.flush_interval,

@@ -1,5 +1,5 @@
-//! Whole nodes against one another, every message delivered in order: the plain way of each rule. The wide
-//! search is the simulator's and the model's.
+//! Tests of whole nodes on an in-order network: one straightforward scenario per protocol rule. The simulator
+//! and the model checker explore the other interleavings.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::config::Config;
 use crate::types::Incarnation;
 
-/// Frames of the data lane on their way.
+/// Data-lane frames in flight, as `(from, to, header, body)`. While `busy` is set, every send is refused.
 #[derive(Default)]
 struct DataNet {
     frames: VecDeque<(Peer, Peer, DataMessage, bytes::Bytes)>,
@@ -30,7 +30,7 @@ impl Wire for Out<'_> {
 
 struct Cluster {
     data: std::cell::RefCell<DataNet>,
-    /// Node, group, payload.
+    /// Deliveries to members, as `(node, group, payload)`.
     got: Vec<(Peer, Group, bytes::Bytes)>,
     receipts: Vec<relay::Settled>,
     nodes: BTreeMap<Peer, Node<u8>>,
@@ -102,7 +102,7 @@ impl Cluster {
         }
     }
 
-    /// Carries out effects and delivers messages until nothing moves.
+    /// Performs effects and delivers messages until the cluster is quiescent.
     fn run(&mut self) {
         loop {
             let mut moved = false;
@@ -201,7 +201,7 @@ impl Cluster {
         hashes.len() == 1 && self.status().iter().all(|status| *status == Status::Ready)
     }
 
-    /// Every table against the truth.
+    /// Asserts that all nodes are `Ready` and that the live rows match the sources' claims exactly.
     fn assert_exact(&self) {
         assert!(self.all_ready(), "{:?}", self.status());
         let mut truth = Vec::new();
@@ -292,7 +292,7 @@ fn a_drained_node_routes_nothing_and_stays_a_member() {
     let published = cluster.nodes[&peer("b", 1)].published();
     assert!((0..30).all(|i| published.router(format!("g{i}").as_bytes()).node.as_str() != "a"));
     assert_eq!(cluster.nodes[&a].counts().groups, 30);
-    // the last two drain as well: then all members have tokens again
+    // Once all nodes drain, all of them own tokens again.
     for who in ["b", "c"] {
         cluster.nodes[&peer(who, 1)].drain(cluster.now);
     }
@@ -365,7 +365,7 @@ fn a_join_whose_router_never_answers_fails_and_registers_nothing() {
     });
     assert_eq!(refused, Some(Err(JoinRefused::RouterUnreachable { router: NodeId::new("b").unwrap() })));
     assert!(!node.holds(group.as_bytes()));
-    // the claim lands after all: the retraction takes it back
+    // The claim arrives late, and the retraction must remove its row.
     cluster.pass(Time::from_secs(40));
     cluster.assert_exact();
     assert_eq!(cluster.nodes[&a].counts().claims, 0);
@@ -412,20 +412,20 @@ fn hazard_27_a_broadcast_whose_router_dies_or_falls_silent_is_flooded_at_once() 
         cluster.join(&c, &group);
         cluster.run();
         cluster.cast(&a, &group, "hello");
-        assert_eq!(cluster.data.borrow().frames.len(), 1, "it is on its way to the router");
+        assert_eq!(cluster.data.borrow().frames.len(), 1, "only the frame to the router is in flight");
         if silent {
             let held = cluster.data.borrow_mut().frames.pop_front();
             cluster.nodes[&a].handle_peer_suspect(&b, &mut Out(&a, &cluster.data), cluster.now);
             cluster.run();
-            assert_eq!(cluster.got.len(), 1, "c has it without the router");
-            assert_eq!(cluster.receipts.len(), 1, "the receipt does not wait for a suspect");
-            assert_eq!(cluster.nodes[&a].in_flight(), (1, 0), "but the broadcast stays open");
+            assert_eq!(cluster.got.len(), 1, "the flood must reach c");
+            assert_eq!(cluster.receipts.len(), 1, "the receipt must not wait for a suspect peer");
+            assert_eq!(cluster.nodes[&a].in_flight(), (1, 0), "the broadcast must stay open");
             cluster.data.borrow_mut().frames.extend(held);
             cluster.nodes[&a].handle_peer_resumed(&b, &mut Out(&a, &cluster.data), cluster.now);
             cluster.run();
             let mut got: Vec<Peer> = cluster.got.iter().map(|(who, ..)| who.clone()).collect();
             got.sort();
-            assert_eq!(got, [b, c], "once each, though the router relayed it as well");
+            assert_eq!(got, [b, c], "the router's late duplicate must be dropped");
         } else {
             cluster.kill(&b);
             cluster.run();

@@ -1,6 +1,7 @@
-//! The same few names of nodes come in again and again: so many are kept by each thread, each at the place that its hash
-//! names. What comes in many times then lies there once a thread, with
-//! every record that tells who wrote it, as long as no other name takes its place.
+//! Interns node ids during decoding, in a thread-local direct-mapped cache.
+//!
+//! The same few names arrive in every frame and cache record. Interning lets them share one allocation per
+//! thread. A collision evicts the previous name, so the cache has a fixed size and never affects the result.
 
 use std::cell::RefCell;
 
@@ -8,13 +9,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{NameError, NodeId};
 
+/// Number of cache slots per thread.
 const NAMES: usize = 64;
 
 thread_local! {
     static KNOWN: RefCell<[Option<NodeId>; NAMES]> = const { RefCell::new([const { None }; NAMES]) };
 }
 
-/// The node of this name, as [`NodeId::new`] makes it.
+/// Like [`NodeId::new`], but reuses the cached allocation for `name` if there is one.
 pub(crate) fn node_of(name: &str) -> Result<NodeId, NameError> {
     let known = KNOWN.try_with(|known| {
         let Ok(mut known) = known.try_borrow_mut() else { return NodeId::new(name) };
@@ -25,10 +27,11 @@ pub(crate) fn node_of(name: &str) -> Result<NodeId, NameError> {
             _ => Ok(place.insert(NodeId::new(name)?).clone()),
         }
     });
-    // a thread that ends keeps none any more
+    // The cache is unavailable while the thread is exiting.
     known.unwrap_or_else(|_| NodeId::new(name))
 }
 
+/// Tests of slot collisions and invalid names.
 #[cfg(test)]
 mod tests {
     use super::*;

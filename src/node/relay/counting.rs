@@ -1,4 +1,5 @@
-//! What a peer says or keeps back that changes what is counted.
+//! Tests of the relay's accounting with silent, failing or faulty peers: node counts in receipts, and memory
+//! bounds.
 use super::*;
 use crate::config::Config;
 use crate::node::message::{Routed, RoutedOutcome};
@@ -7,6 +8,7 @@ use crate::ring::{Ring, RingConfig};
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;
 
+/// Accepts and records every frame.
 struct All(Vec<(Peer, DataMessage)>);
 impl Wire for All {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, _body: &Bytes) -> Sent {
@@ -14,6 +16,7 @@ impl Wire for All {
         Sent::Accepted
     }
 }
+/// A `Ready` node (the first peer) whose groups are all routed by the second peer.
 struct W(Peer, Peer);
 impl World for W {
     fn published(&self) -> Arc<Published> {
@@ -57,7 +60,8 @@ fn origin() -> (Relay, All, W) {
     (relay, wire, W(peer("a"), peer("r")))
 }
 
-/// r handled the Route, then fell silent before its answer; t handled the flooded copy: a, r and t have it.
+/// Router r acknowledges the frame but becomes suspect before it responds; t acknowledges the flood. The
+/// receipt counts a, r and t.
 #[test]
 fn a_receipt_counts_a_router_that_had_its_copy_and_fell_silent() {
     let (mut relay, mut wire, world) = origin();
@@ -69,18 +73,18 @@ fn a_receipt_counts_a_router_that_had_its_copy_and_fell_silent() {
     assert_eq!((settled.reach, settled.nodes), (Reach::Flooded, 3));
 }
 
-/// A hop number that was never sent settles nothing.
+/// An acknowledgement of a frame that was never sent is rejected.
 #[test]
 fn progress_beyond_what_was_sent_settles_nothing() {
     let (mut relay, mut wire, world) = origin();
     relay.broadcast(cast(false, 1), &world, &mut wire);
-    relay.handle_peer_suspect(&peer("r"), &mut wire); // flooded: t has hop 1 in flight
+    relay.handle_peer_suspect(&peer("r"), &mut wire); // the flood sends frame 1 to t
     relay.handle_progress(&peer("t"), Progress { hop: u64::MAX, routed: vec![] }, &mut wire);
-    assert_eq!(relay.link(&peer("t")).unwrap().in_flight(), 1, "t cannot have handled hop 2^64-1");
+    assert_eq!(relay.link(&peer("t")).unwrap().in_flight(), 1, "the invalid acknowledgement must be ignored");
     assert_eq!(relay.violations(), 1);
 }
 
-/// A peer that takes frames and never acknowledges.
+/// At-most-once frames must not accumulate for a peer that never acknowledges.
 #[test]
 fn frames_that_nobody_waits_for_are_not_kept() {
     let (mut relay, mut wire, world) = origin();
@@ -91,7 +95,7 @@ fn frames_that_nobody_waits_for_are_not_kept() {
     assert!(relay.footprint() < 10_000, "{} entries", relay.footprint());
 }
 
-/// A node with a hot group that t holds, and a second broadcast to it that is held back.
+/// An origin with a hot group that t holds, and a second broadcast to it held for batching.
 fn hot() -> (Relay, All, W) {
     let settings = Settings { run_from: 0, hot_from: 0, ..Settings::from(&Config::default()) };
     let (mut relay, mut wire, world) = (Relay::new(peer("a"), &settings), All(Vec::new()), origin().2);
@@ -139,7 +143,7 @@ fn a_receipt_counts_a_holder_that_had_its_copy_before_the_router_was_gone() {
     assert_eq!((settled.reach, settled.nodes), (Reach::Flooded, 3), "a, t and u");
 }
 
-/// Such names cost memory, and each new broadcast to the group a look at them.
+/// An oversized holder list would cost memory, and a scan on every broadcast to the group.
 #[test]
 fn of_thousands_of_holders_that_nobody_knows_few_are_kept() {
     let (mut relay, mut wire, _) = hot();

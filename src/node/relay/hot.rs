@@ -1,14 +1,21 @@
-//! Hot groups: whoever broadcasts much to one group sends to its holders itself, and the router only says whether they were
-//! all. So a group that the whole cluster talks to costs its router one frame for a run, as it costs each holder, and the
-//! copies are made by those who talk.
+//! Hot groups: an origin that broadcasts heavily to one group sends directly to its holders.
 //!
-//! Nothing rests on what the caller remembers. The router decides about each run when it gets it, as about any other; if
-//! others hold the group than were sent to, its answer names them, and the caller sends to the rest before the
-//! broadcast is settled.
+//! This moves the fan-out from the router to the origins. A group that the whole cluster sends to then costs
+//! its router one frame per batch, like any holder.
 //!
-//! Order: from the first broadcast that goes to a holder directly, all that the router has not answered go there directly as
-//! well, also those that it may be passing on. Both ways keep their order, and the holder drops second copies. A run may
-//! have other groups besides: then what is earlier of those goes along, too.
+//! # Safety
+//!
+//! The origin's holder list is a cache that the router validates for every batch. The route request carries a
+//! checksum of the list. If it does not match the table, the router responds with the actual holders, and the
+//! origin sends to the missing ones before the broadcast closes. A stale list therefore delays delivery but
+//! never loses it, and a join needs no invalidation message.
+//!
+//! # Ordering
+//!
+//! A direct frame could overtake earlier broadcasts that the router is still forwarding. So when the origin
+//! learns of a new holder, it first sends it all broadcasts to the group that the router has not responded
+//! to, oldest first. Each path is FIFO and the holder drops duplicates, so it delivers in order. Those
+//! batches may contain other groups, whose earlier batches are included for the same reason.
 
 use std::collections::BTreeSet;
 
@@ -20,26 +27,28 @@ use crate::view::ViewHash;
 use super::origin::{Question, Way};
 use super::{NewCast, Relay, Wire};
 
-/// Groups that are hot at a time; others go by their routers.
+/// Maximum number of hot groups per origin. Further groups use their routers as usual.
 const MOST: usize = 64;
 
-/// A group that this node sends to by itself.
+/// The origin's cached holder list for one hot group. Valid only for `router` and the view `hash`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Hot {
     router: Peer,
     hash: ViewHash,
-    /// Besides this node and the router, as the router has last said.
+    /// The holders that the router last reported, excluding this node and the router.
     pub(super) holders: Vec<Peer>,
+    /// The checksum of `holders`.
     mark: PeersMark,
-    /// The number of the first broadcast that went this way, and of the last.
+    /// The number of the broadcast that made the group hot. Responses to earlier ones are ignored.
     since: u64,
+    /// The number of the last broadcast for which `holders` was used.
     last: u64,
-    /// What was held back last for these holders.
+    /// The batch most recently held for exactly these holders.
     pub(super) run: Option<u64>,
 }
 
 impl Hot {
-    /// Nobody is known to hold it, so the first answer will say who does.
+    /// Starts with an empty holder list, which the router's first response corrects.
     fn new(router: Peer, hash: ViewHash, seq: u64) -> Self {
         let mark = PeersMark::default();
         Self { router, hash, holders: Vec::new(), mark, since: seq, last: seq, run: None }
@@ -47,10 +56,11 @@ impl Hot {
 }
 
 impl Relay {
-    /// Takes the way past the router, if the group is hot.
+    /// Adds the cached holders to a path through the router if the group is hot, or becomes hot with this
+    /// broadcast.
     pub(super) fn heat(&mut self, cast: &NewCast, way: Way) -> Way {
         let Way::Router(router, question, nobody) = way else { return way };
-        // nobody would wait for the router's word
+        // An at-most-once broadcast is not retained, so the origin could not make up for a stale list.
         if cast.at_most_once {
             return Way::Router(router, question, nobody);
         }
@@ -67,7 +77,8 @@ impl Relay {
         let links = &self.links;
         let serves = |peer: &Peer| links.get(peer).is_some_and(|link| !link.suspect && !link.is_full());
         match self.hot.get_mut(&cast.group) {
-            // the router may reach those that we do not
+            // Send directly only if every holder's link is usable. Otherwise the router may have better
+            // links.
             Some(hot) if hot.holders.iter().all(serves) => {
                 hot.last = seq;
                 Way::Router(router, Question { sent_to: Some(hot.mark), ..question }, hot.holders.clone())
@@ -79,12 +90,13 @@ impl Relay {
         }
     }
 
+    /// True if the newest open batch ends with at least `hot_from` broadcasts to `group`.
     fn is_hot(&self, group: &Group) -> bool {
         let in_a_row = self.open.last().map_or(0, |(_, open)| open.in_a_row(group));
         in_a_row >= self.hot_from
     }
 
-    /// This run is held back: others may join it, if it is for a hot group.
+    /// Records batch `seq` as the one that further broadcasts to its hot group may be appended to.
     pub(super) fn note_hot_run(&mut self, seq: u64) {
         let Some(open) = self.open.get(seq) else { return };
         if let Some(hot) = self.hot.get_mut(&open.cast.group).filter(|hot| hot.last == seq) {
@@ -92,14 +104,15 @@ impl Relay {
         }
     }
 
-    /// The router has named the holders of a hot group.
+    /// Updates the cached holders from the router's response to batch `seq`, and sends new holders the
+    /// batches that direct frames could overtake.
     pub(super) fn learn(&mut self, seq: u64, holders: &[Peer], wire: &mut impl Wire) {
         let Some(group) = self.open.get(seq).map(|open| open.cast.group.clone()) else { return };
-        // one more than there are links is enough to know that we cannot reach them all
+        // Bound the list. One more holder than we have links already proves that one is unreachable.
         let most = self.links.iter().len() + 1;
         let holders: Vec<Peer> = holders.iter().take(most).cloned().collect();
         let mark = holders.iter().collect();
-        // all that are under way are answered alike
+        // All batches in flight get the same correction; only the first one changes the cache.
         let news = |hot: &&mut Hot| hot.since <= seq && hot.mark != mark;
         let Some(hot) = self.hot.get_mut(&group).filter(news) else { return };
         let before: BTreeSet<Peer> =
@@ -114,7 +127,8 @@ impl Relay {
         }
     }
 
-    /// This one, and what its router may be passing on and a holder of the group must not get after it; the last one first.
+    /// Returns, newest first, batch `seq` and the batches without a router response that contain `group`.
+    /// Transitively includes earlier batches that share another group with those.
     fn not_answered(&self, seq: u64, group: &Group) -> Vec<u64> {
         let (mut groups, mut late) = (BTreeSet::from([group]), Vec::new());
         for (of, open) in self.open.iter().rev() {
@@ -127,10 +141,11 @@ impl Relay {
         late
     }
 
-    /// Forgets groups that have cooled down. None of their broadcasts may be under way, or the next one might overtake it.
+    /// Evicts hot groups that were idle for a whole timer tick, and those whose router is disconnected. An
+    /// idle group must also have no open broadcast, which the next one could overtake through the router.
     pub(super) fn cool(&mut self) {
         let quiet = self.floor().min(std::mem::replace(&mut self.before, self.next_seq));
-        // one that found no room has no number yet
+        // A broadcast refused as busy set `last` to a number that has not been assigned yet.
         let (links, given) = (&self.links, self.next_seq - 1);
         self.hot.retain(|_, hot| hot.last.min(given) >= quiet && links.get(&hot.router).is_some());
     }

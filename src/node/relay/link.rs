@@ -1,4 +1,10 @@
-//! The data lane to one connected peer: numbered hops there and back.
+//! The data-lane state of one connection: frame numbering and cumulative acknowledgement in both directions.
+//!
+//! Frames are numbered from 1. The transport delivers them in order, so the numbers serve acknowledgement and
+//! error detection only, not retransmission.
+//!
+//! Invariants: `confirmed <= sent` for outgoing frames, and `acknowledged <= handled <= received` for
+//! incoming ones.
 
 use std::collections::VecDeque;
 
@@ -9,23 +15,23 @@ use super::numbered::Numbered;
 use super::origin::Rest;
 use super::router::Serving;
 
-/// Whose a frame on its way is.
+/// The broadcast to update when a frame is acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Errand {
-    /// A broadcast of this node.
+    /// The open batch of this node with that number.
     Own(u64),
-    /// A broadcast that this node relays as router.
+    /// The batch of that origin and number, which this node forwarded as router.
     Served(Peer, u64),
-    /// A frame that nobody waits for: only its number counts.
+    /// An at-most-once frame, which only consumes a frame number.
     Nobody,
 }
 
-/// How a frame's number fits.
+/// How an incoming frame number compares with the expected one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Arrival {
     Next,
     Repeated,
-    /// Frames are missing before it: the transport has broken its contract.
+    /// Earlier frames are missing, in violation of the transport contract.
     Gap,
 }
 
@@ -33,22 +39,25 @@ pub(super) enum Arrival {
 pub(super) struct Link {
     pub(super) peer: Peer,
     pub(super) suspect: bool,
-    /// The number of the last frame that was accepted for sending.
+    /// The number of the last frame that the transport accepted.
     sent: u64,
-    /// The number of the last frame that the peer has said to have handled.
+    /// The highest frame number that the peer has acknowledged.
     confirmed: u64,
+    /// The unacknowledged tracked frames, by ascending frame number.
     in_flight: VecDeque<(u64, Errand)>,
-    /// Own broadcasts that found the queue full or are held back, in order.
+    /// This node's batches that wait for send capacity or are held for batching, in send order.
     pub(super) unsent: VecDeque<(u64, Rest)>,
-    /// They are held back: nobody has tried to send them.
+    /// True if `unsent` is waiting for a release rather than for send capacity.
     pub(super) held: bool,
-    /// The number of the last frame received, of the last one handled, and of the last one acknowledged.
+    /// The number of the last frame received.
     received: u64,
+    /// The number of the last frame delivered to the local members.
     handled: u64,
+    /// The last value of `handled` that was sent to the peer.
     acknowledged: u64,
-    /// Answers to the peer's broadcasts.
+    /// Routing results that have not been sent to the peer yet.
     pub(super) answers: VecDeque<Routed>,
-    /// Broadcasts of the peer that are being relayed.
+    /// The peer's batches that this node is relaying, by their first number.
     pub(super) serving: Numbered<Serving>,
 }
 
@@ -70,7 +79,7 @@ impl Link {
         }
     }
 
-    /// Whether the queue to the peer has no room, as far as is known.
+    /// True if frames are queued because the transport had no capacity.
     pub(super) fn is_full(&self) -> bool {
         !self.unsent.is_empty() && !self.held
     }
@@ -83,21 +92,21 @@ impl Link {
         self.sent + 1
     }
 
-    /// The frame with the next number is accepted for sending.
+    /// Records that the transport accepted frame [`Link::next_hop`].
     pub(super) fn sent(&mut self, errand: Errand) {
         self.sent += 1;
-        // kept, these would pile up for a peer that takes frames and never acknowledges
+        // Tracking at-most-once frames would use unbounded memory if the peer never acknowledged.
         if errand != Errand::Nobody {
             self.in_flight.push_back((self.sent, errand));
         }
     }
 
-    /// The number of the last frame that the peer has said to have handled.
     pub(super) fn confirmed(&self) -> u64 {
         self.confirmed
     }
 
-    /// The peer has handled every frame up to this one; `None` if it was never sent.
+    /// Applies a cumulative acknowledgement and returns the owners of the newly acknowledged frames. Returns
+    /// `None` if frame `hop` was never sent.
     pub(super) fn progress(&mut self, hop: u64) -> Option<Vec<Errand>> {
         if hop > self.sent {
             return None;
@@ -118,13 +127,13 @@ impl Link {
         Arrival::Next
     }
 
-    /// The next frame has arrived and cannot be read; its number.
+    /// Consumes and returns the next frame number, for a frame that could not be decoded.
     pub(super) fn skip(&mut self) -> u64 {
         self.received += 1;
         self.received
     }
 
-    /// A frame that has arrived is handled; says whether there is something new to acknowledge.
+    /// Marks the frames up to `hop` as delivered. Returns `true` if that advances the acknowledgement.
     pub(super) fn handled(&mut self, hop: u64) -> bool {
         if hop > self.received || hop <= self.handled {
             return false;
@@ -137,6 +146,7 @@ impl Link {
         self.handled > self.acknowledged || !self.answers.is_empty()
     }
 
+    /// Returns the cumulative acknowledgement and marks it as sent.
     pub(super) fn acknowledge(&mut self) -> u64 {
         self.acknowledged = self.handled;
         self.handled

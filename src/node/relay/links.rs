@@ -1,13 +1,15 @@
-//! The links to all connected peers.
+//! The links to all connected peers, in a vector sorted by node name with at most one link per name.
+//!
+//! A lookup by [`Peer`] matches the incarnation too, so a stale peer never finds its successor's link.
 
 use super::link::Link;
 use crate::types::{NodeId, Peer};
 
-/// Sorted by name, one of each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Links(Vec<Link>);
 
-/// So many are looked at for the very name that is asked for, which compares no bytes; most clusters have no more.
+/// Number of leading links that a lookup checks by pointer identity before it falls back to binary search.
+/// This avoids string comparisons and covers most clusters entirely.
 const NEAR: usize = 8;
 
 impl Links {
@@ -20,12 +22,12 @@ impl Links {
         self.0.get_mut(place)
     }
 
-    /// The one of this name, in whichever life.
+    /// Returns the link to `node`, whatever its incarnation.
     pub(super) fn named(&self, node: &NodeId) -> Option<&Link> {
         self.0.get(self.search(node).ok()?)
     }
 
-    /// Takes the place of another one of that name.
+    /// Adds a link, replacing any link to the same node.
     pub(super) fn insert(&mut self, link: Link) {
         match self.search(&link.peer.node) {
             Ok(place) => {
@@ -64,6 +66,7 @@ impl Links {
     }
 }
 
+/// Tests of lookup by name and incarnation.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,7 +87,7 @@ mod tests {
             let life = if number == 7 { 2 } else { 1 };
             let there = links.named(&peer(number, 9).node).unwrap().peer.clone();
             assert_eq!(there, peer(number, life));
-            // by the name itself, and by one that only reads the same
+            // Look up both by the same allocation and by an equal name in another allocation.
             for asked in [there, peer(number, life)] {
                 assert_eq!(links.get(&asked).map(|link| &link.peer), Some(&asked));
                 assert_eq!(links.get_mut(&asked).map(|link| link.peer.clone()), Some(asked));
@@ -92,7 +95,7 @@ mod tests {
             assert!(links.get(&peer(number, 3)).is_none());
         }
         links.remove(&peer(7, 1));
-        assert!(links.get(&peer(7, 2)).is_some(), "that was another life");
+        assert!(links.get(&peer(7, 2)).is_some(), "removing another incarnation must have no effect");
         links.remove(&peer(7, 2));
         assert!(links.named(&peer(7, 2).node).is_none() && links.iter().len() == 29);
     }

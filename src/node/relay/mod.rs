@@ -1,18 +1,52 @@
-//! Broadcasts in flight: the three hops, their acknowledgements, and what happens when a hop fails.
+//! Reliable broadcast on the data lane: forwarding, acknowledgement, fallback to flooding, and deduplication.
 //!
-//! * An **origin** keeps a broadcast *open* until the router has answered (or was given up and the broadcast
-//!   flooded) and every peer that it sent to itself has handled it or gone down. The receipt is given
-//!   earlier: it does not wait for suspects.
-//! * A **router** gives it to its own members, sends it to the others that hold the group, and answers when
-//!   all have handled it, naming those that it could not serve.
-//! * A **receiver** drops second copies by the broadcast's id and acknowledges the hop when its members have
-//!   the message.
+//! The relay sends at least once and deduplicates at the receiver, so each connected holder delivers a
+//! broadcast exactly once. A node plays three roles:
 //!
-//! Why an open broadcast waits for suspects: every frame carries the *floor*, the origin's lowest open
-//! number, and receivers take what is below it for a second copy. If the floor passed a broadcast whose only
-//! copy still lies in a suspect peer's queue, that peer would drop it as seen when it resumes.
+//! * The **origin** sends a broadcast to the group's router and retains it. The broadcast stays *open* until
+//!   the router has responded or been given up, and every peer that the origin sent it to has acknowledged it
+//!   or gone down.
+//! * The **router** forwards the broadcast to the other holders. It responds once they have all acknowledged
+//!   it or failed, and lists the failed ones. It retains no payload and never retries: the origin sends to
+//!   those holders directly.
+//! * A **receiver** drops duplicates by broadcast id, and acknowledges a frame after delivering it to its
+//!   members.
 //!
-//! Frames go out by [`Wire::try_send`] while the relay is stepped, so that their numbers are their order.
+//! Frames are numbered per link and acknowledged cumulatively. The relay never retransmits on a link: the
+//! transport either delivers in order or reports the peer as down. Frames are passed to [`Wire::try_send`]
+//! while the relay is borrowed mutably, so their numbers match their order on the wire.
+//!
+//! # Flooding
+//!
+//! A flood goes to every connected peer, in the view or not, and so does not depend on any table. Receivers
+//! do not forward it.
+//!
+//! * The origin floods a new broadcast if it is not `Ready`, or if the router is suspect or disconnected.
+//! * The origin floods an open broadcast if the router becomes suspect or goes down before it responds. The
+//!   router may have forwarded it to some holders already; those drop the duplicate.
+//! * The router floods if it cannot trust its table. It reports the peers that it reached, and the origin
+//!   sends to the rest of its own peers, because the two may have different connections.
+//!
+//! # Deduplication
+//!
+//! A receiver keeps a sliding window of the sequence numbers seen from each origin. Every frame carries the
+//! origin's *low watermark* ([`Cast::floor`]), its lowest open number. The receiver treats all lower numbers
+//! as duplicates and forgets them. The origin refuses new broadcasts when it gets too far ahead of its
+//! watermark, which bounds the window.
+//!
+//! This is why a broadcast stays open for a suspect peer. If the watermark passed a broadcast that was still
+//! queued for that peer, a frame on another path could bring it the higher watermark first, and it would drop
+//! the broadcast unseen. The *receipt* does not wait for suspect peers, so it can be issued before the
+//! broadcast closes.
+//!
+//! An at-most-once broadcast takes a single path. It is not retained, resent or deduplicated, and has no
+//! receipt.
+//!
+//! # Invariants
+//!
+//! * An open broadcast waits for at least one peer, and only for connected peers.
+//! * A relayed broadcast waits for at least one peer, and only for connected peers that are not suspect.
+//! * The low watermark never exceeds the number of an open broadcast.
 
 #[cfg(test)]
 mod counting;
@@ -53,163 +87,178 @@ use numbered::Numbered;
 use origin::{Open, Question};
 use window::{Seen, Window};
 
-/// Answers that travel in one message.
+/// Maximum number of routing results in one `Progress` message.
 const ANSWERS: usize = 256;
-/// Peers that they name, about.
+/// Maximum number of peers listed in those results, unless the first result alone has more.
 const NAMES: usize = 4096;
-/// Origins whose windows are kept; the one that was used least lately goes first.
+/// Maximum number of deduplication windows. The least recently used one is evicted, after which duplicates of
+/// that origin's open broadcasts go undetected.
 const MAX_WINDOWS: usize = 65_536;
 
-/// What the relay must know of the rest of the node.
+/// The relay's read-only access to the rest of the node.
 pub trait World {
-    /// What is published.
+    /// Returns the current published state.
     fn published(&self) -> Arc<Published>;
-    /// The same for a look at it.
+    /// Calls `look` with the current published state. Implementations can override this to avoid cloning the
+    /// `Arc`.
     fn with_published<R>(&self, look: impl FnOnce(&Published) -> R) -> R {
         look(&self.published())
     }
-    /// The router's decision.
+    /// Returns the holders of `group`, for an origin whose view hash is `sender`.
     ///
     /// # Errors
-    /// [`Flood`] if this node cannot be sure.
+    /// [`Flood`] if this node cannot guarantee that the list is complete.
     fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood>;
 }
 
-/// What became of a frame.
+/// The result of [`Wire::try_send`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
-    /// It is on its way.
+    /// The transport has queued the frame.
     Accepted,
-    /// The queue is full.
+    /// The send queue is full; the frame was not queued.
     Busy,
-    /// There is no link to this peer.
+    /// The peer is not connected; the frame was not queued.
     NoLink,
 }
 
-/// The way out for frames of the data lane. Must not call back into the relay.
+/// The sink for data-lane frames. Implementations must not call back into the relay or the node.
 pub trait Wire {
-    /// Hands over one frame without waiting.
+    /// Queues one frame for `to` without blocking.
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent;
 }
 
-/// Who should get a broadcast.
+/// The recipients of a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Audience {
-    /// All members of the group.
+    /// The group's members on all nodes.
     Group,
-    /// The members on one node.
+    /// The group's members on one node. The broadcast bypasses the router.
     Node(Peer),
 }
 
-/// A broadcast that is to begin.
+/// A request to start a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewCast {
-    /// The group.
+    /// The destination group.
     pub group: Group,
-    /// The payload.
+    /// The payload, opaque to the relay.
     pub body: Bytes,
-    /// A member that must not get it.
+    /// A member to exclude from delivery.
     pub except: Option<MemberId>,
-    /// The user's headers.
+    /// Application-defined headers, as name and value.
     pub headers: Vec<(String, Bytes)>,
-    /// Whether it is sent once, without acknowledgement.
+    /// True to send once, without retries or a receipt.
     pub at_most_once: bool,
-    /// Who should get it.
+    /// The nodes whose members receive the broadcast.
     pub audience: Audience,
-    /// Who waits for the receipt; nobody for `None`.
+    /// Identifies the receipt. `None` if the caller wants no receipt.
     pub ticket: Option<Ticket>,
 }
 
-/// How a broadcast began.
+/// The immediate result of [`Relay::broadcast`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
-    /// No room: nothing was sent, and here it is again.
+    /// Too many broadcasts are open, or the queue to the router is full. The request is returned unsent.
     Busy(Box<NewCast>),
-    /// The one node that it is for is not connected: nothing was sent, and here it is again.
+    /// The peer in [`Audience::Node`] is not connected. The request is returned unsent.
     NoLink(Box<NewCast>),
-    /// It is on its way, or done; [`Relay::poll_settled`] gives the receipt.
+    /// The broadcast was accepted. Its receipt, if any, comes from [`Relay::poll_settled`].
     Sent {
-        /// Its id.
+        /// The id assigned to the broadcast.
         id: BroadcastId,
-        /// Whether this node's own members should get it, now.
+        /// True if the caller must now deliver the broadcast to this node's members.
         deliver_here: bool,
     },
 }
 
-/// How it was decided who must hear a broadcast.
+/// How the recipients of a broadcast were chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reach {
-    /// The router knew.
+    /// From a routing table, or named by the caller.
     Targeted,
-    /// It went to everybody.
+    /// The origin or the router sent to all its connected peers.
     Flooded,
 }
 
-/// The receipt of a broadcast.
+/// The receipt of a broadcast: every recipient that is neither suspect nor down has acknowledged it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Settled {
-    /// Who waits for it.
+    /// The ticket from [`NewCast::ticket`].
     pub ticket: Ticket,
-    /// The broadcast.
+    /// The id that was assigned to the broadcast.
     pub id: BroadcastId,
-    /// How it went.
+    /// Whether the broadcast was targeted or flooded.
     pub reach: Reach,
-    /// How many nodes have it, this one included.
+    /// If targeted, the number of nodes that hold the group (1 for [`Audience::Node`]). If flooded, the
+    /// number of nodes known to have received the broadcast, including the origin.
     pub nodes: usize,
 }
 
-/// A broadcast for the members on this node, or a run of them.
+/// A received broadcast or batch, to be delivered to the local members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalDelivery {
-    /// What is said of it.
+    /// The metadata of the broadcast or batch.
     pub cast: Cast,
-    /// The payload, or those of a run one after the other.
+    /// The payload, or the concatenated payloads of a batch.
     pub body: Bytes,
-    /// Whether a router sent it by its table: then "not held" is worth telling it.
+    /// True if the sender chose this node from its routing table, and should be notified if the group is not
+    /// held here.
     pub targeted: bool,
-    /// Names the hop for [`Relay::delivered`].
+    /// The frame number to pass to [`Relay::delivered`].
     pub hop: u64,
 }
 
-/// The broadcasts in flight at one node.
+/// The data-lane state of one node, in its roles as origin, router and receiver.
+///
+/// Methods fall into four groups: getters, commands, inputs (`handle_*`) and outputs (`poll_*`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Relay {
     me: Peer,
     rules: Rules,
+    /// See [`Settings::dedupe_window`].
     window: u64,
+    /// The limit for `open_bytes`.
     max_bytes: usize,
     window_ttl: Time,
     next_seq: u64,
-    /// By the number of a run's first broadcast.
+    /// This node's open batches, by the number of their first broadcast.
     open: Numbered<Open>,
-    /// How many broadcasts they are.
+    /// Number of broadcasts in `open`, counting each one of a batch.
     under_way: usize,
+    /// Bytes retained in `open`.
     open_bytes: usize,
     run_from: usize,
-    /// Some links hold broadcasts back.
+    /// True if a batch has been held since the last [`Relay::release`].
     held: bool,
-    /// Nobody has been told yet.
+    /// True if an [`Effect::Release`] is due.
     untold: bool,
-    /// Runs are of one group each until the next timer: a router had no room for one of the holders.
+    /// Restricts batches to a single group until the next timer tick. Set when a router fails to reach a
+    /// holder of a mixed batch: the origin then has to send it the whole batch, including groups that it does
+    /// not hold.
     apart: bool,
-    /// Groups that this node sends to by itself.
+    /// The groups whose holders this node sends to directly.
     hot: BTreeMap<Group, Hot>,
     hot_from: usize,
-    /// The next number when time was last told.
+    /// The value of `next_seq` at the previous timer tick.
     before: u64,
     links: Links,
+    /// The deduplication window of each origin.
     windows: BTreeMap<Peer, Window>,
-    /// Frames between [`Relay::receive`] and [`Relay::dedupe`]: any of them may be a second copy, so no window expires.
+    /// Number of frames between [`Relay::receive`] and [`Relay::dedupe`]. Any of them may be a duplicate, so
+    /// no window expires while this is non-zero.
     undecided: usize,
     settled: VecDeque<Settled>,
+    /// Peers for which a `Progress` message is pending.
     wake: BTreeSet<Peer>,
+    /// True if an [`Effect::Room`] is due.
     room: bool,
     violations: u64,
 }
 
 // Getters.
 impl Relay {
-    /// No broadcast in flight, no peer connected.
+    /// Creates a relay with no links and no open broadcasts.
     pub fn new(me: Peer, settings: &Settings) -> Self {
         Self {
             me,
@@ -238,22 +287,23 @@ impl Relay {
         }
     }
 
-    /// Broadcasts of this node that are not settled everywhere.
+    /// Returns the number of this node's open broadcasts.
     pub fn open(&self) -> usize {
         self.under_way
     }
 
-    /// Broadcasts of others that this node relays.
+    /// Returns the number of frames that this node has forwarded as router and not yet responded to.
     pub fn serving(&self) -> usize {
         self.links.iter().map(|link| link.serving.len()).sum()
     }
 
-    /// Frames that did not fit the contract: out of order, out of range, or of unknown peers.
+    /// Returns the number of protocol violations by peers: gaps in frame numbers, acknowledgements of unsent
+    /// frames, sequence numbers outside the window, and route requests that did not come from the origin.
     pub fn violations(&self) -> u64 {
         self.violations
     }
 
-    /// How many entries all queues, maps and windows have together.
+    /// Returns the total number of entries in all queues, maps and windows. Tests use it to detect leaks.
     pub fn footprint(&self) -> usize {
         self.under_way
             + self.serving()
@@ -263,36 +313,36 @@ impl Relay {
             + self.hot.values().map(|hot| 1 + hot.holders.len()).sum::<usize>()
     }
 
-    /// What must hold after every step.
+    /// Checks the relay's invariants and cached counters.
     ///
     /// # Errors
-    /// What is wrong.
+    /// A description of the first violation.
     pub fn check_invariants(&self) -> Result<(), String> {
         let bytes: usize = self.open.iter().map(|(_, open)| open.size()).sum();
         if bytes != self.open_bytes {
-            return Err(format!("{bytes} bytes are open, {} are counted", self.open_bytes));
+            return Err(format!("{bytes} bytes are open, but the cached count is {}", self.open_bytes));
         }
         let count: u64 = self.open.iter().map(|(_, open)| open.count()).sum();
         if count != self.under_way as u64 {
-            return Err(format!("{count} broadcasts are open, {} are counted", self.under_way));
+            return Err(format!("{count} broadcasts are open, but the cached count is {}", self.under_way));
         }
         if !self.held && self.links.iter().any(|link| link.held) {
-            return Err("a link holds broadcasts back, and nobody knows".to_owned());
+            return Err("a link holds a batch, but no release is pending".to_owned());
         }
         for (seq, open) in self.open.iter() {
             if let Some(gone) = open.waits_for().find(|p| self.link(p).is_none()) {
                 return Err(format!("broadcast {seq} waits for {gone}, which is not connected"));
             }
             if open.is_done() {
-                return Err(format!("broadcast {seq} waits for nothing and is open"));
+                return Err(format!("broadcast {seq} is complete but still open"));
             }
         }
         for (origin, seq, serving) in self.all_serving() {
             if let Some(gone) = serving.pending.iter().find(|p| self.link(p).is_none_or(|l| l.suspect)) {
-                return Err(format!("{origin}:{seq} waits for {gone}, which cannot answer"));
+                return Err(format!("{origin}:{seq} waits for {gone}, which is suspect or down"));
             }
             if serving.pending.is_empty() {
-                return Err(format!("{origin}:{seq} waits for nothing and is served"));
+                return Err(format!("{origin}:{seq} has no pending target but no response"));
             }
         }
         Ok(())
@@ -310,7 +360,7 @@ impl Relay {
         self.links.iter().map(|link| link.peer.clone()).collect()
     }
 
-    /// Everything of this node below this number is settled and never sent again.
+    /// The low watermark: all of this node's broadcasts below this number are closed.
     fn floor(&self) -> u64 {
         if self.rules.breaks(Mutation::FloorRunsAhead) {
             return self.next_seq;
@@ -321,7 +371,7 @@ impl Relay {
 
 // Inputs.
 impl Relay {
-    /// A peer is connected: from now on broadcasts reach it.
+    /// Creates the link to a newly connected peer. An existing link to that node is first treated as down.
     pub fn handle_peer_up(&mut self, peer: &Peer, wire: &mut impl Wire) {
         if let Some(earlier) = self.links.named(&peer.node).map(|link| link.peer.clone()) {
             self.handle_peer_down(&earlier, wire);
@@ -329,7 +379,8 @@ impl Relay {
         self.links.insert(Link::new(peer.clone()));
     }
 
-    /// A peer's link makes no progress: what waits for it as router is flooded, and nothing else waits for it.
+    /// Marks a link as suspect. Broadcasts that wait for the peer as router are flooded. Receipts and routing
+    /// results stop waiting for it, but broadcasts sent to it stay open.
     pub fn handle_peer_suspect(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
         link.suspect = true;
@@ -338,14 +389,15 @@ impl Relay {
         self.give_receipts();
     }
 
-    /// A suspect peer's link is back, and nothing was lost.
+    /// Clears the suspect flag of a link that lost no frames, and retries its queue.
     pub fn handle_peer_resumed(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
         link.suspect = false;
         self.handle_room(peer, wire);
     }
 
-    /// A peer is gone, and with it all that was on its way to it.
+    /// Removes a link and its queue. Broadcasts that wait for the peer as router are flooded, and all others
+    /// stop waiting for it.
     pub fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
         if self.link(peer).is_none() {
             return;
@@ -359,8 +411,12 @@ impl Relay {
         self.room = true;
     }
 
-    /// A frame of the data lane. What this node's members must get comes back; [`Relay::delivered`] says that
-    /// they have it.
+    /// Handles a data-lane frame: forwards it if it is a route request, and returns the broadcasts that are
+    /// new to this node.
+    ///
+    /// If this returns `Some`, deliver to the local members and then call [`Relay::delivered`].
+    /// Acknowledgements are cumulative and a duplicate is acknowledged at once, so finish each delivery
+    /// before passing in the next frame from that peer.
     pub fn handle_data(
         &mut self,
         from: &Peer,
@@ -379,8 +435,8 @@ impl Relay {
         delivery
     }
 
-    /// The first half of [`Relay::handle_data`]: the frame is counted, and passed on if this node routes it. What comes
-    /// back may be a second copy.
+    /// The first phase of [`Relay::handle_data`]: checks the frame number and forwards a route request. The
+    /// result may still be a duplicate, and must be passed to [`Relay::dedupe`].
     pub(super) fn receive(
         &mut self,
         from: &Peer,
@@ -396,7 +452,7 @@ impl Relay {
             Arrival::Next => {}
             Arrival::Repeated => return None,
             Arrival::Gap => {
-                // never acknowledged, so its sender does not take it for handled
+                // The frame is never acknowledged, so its sender cannot mistake it for delivered.
                 self.violations += 1;
                 return None;
             }
@@ -412,38 +468,45 @@ impl Relay {
         Some(LocalDelivery { cast, body, targeted, hop })
     }
 
-    /// The second half: what of it members here have not had. It may come any time later, also when the link has ended, as
-    /// long as the frames of all peers keep the order in which they were received.
+    /// The second phase of [`Relay::handle_data`]: removes the broadcasts that were delivered before.
+    ///
+    /// It may run arbitrarily late, even after the link has closed, but must see the frames of all peers in
+    /// the order of their arrival. Otherwise a later frame could raise the low watermark past a broadcast
+    /// that is still queued.
     pub(super) fn dedupe(&mut self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
         self.undecided = self.undecided.saturating_sub(1);
         let (cast, body) = self.new_to_us(received.cast, received.body, now)?;
         Some(LocalDelivery { cast, body, ..received })
     }
 
-    /// A frame that cannot be read has arrived: it has had a number, and nothing is done with it.
+    /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames
+    /// are accepted.
     pub fn skip(&mut self, from: &Peer) {
         if let Some(hop) = self.receive_unreadable(from) {
             self.delivered(from, hop);
         }
     }
 
-    /// The same without its acknowledgement, which stands for all frames before it; the number of its hop.
+    /// Like [`Relay::skip`], but returns the frame number instead of acknowledging it. The acknowledgement is
+    /// cumulative, so it has to wait for earlier frames that are still queued.
     pub(super) fn receive_unreadable(&mut self, from: &Peer) -> Option<u64> {
         self.link_mut(from).map(Link::skip)
     }
 
-    /// This node's members have what arrived as this hop.
+    /// Records that all frames from `from` up to and including `hop` were delivered, and schedules the
+    /// acknowledgement.
     pub fn delivered(&mut self, from: &Peer, hop: u64) {
         if self.link_mut(from).is_some_and(|link| link.handled(hop)) {
             self.wake(from);
         }
     }
 
-    /// A peer says how far it has come with our frames, and answers our broadcasts as router.
+    /// Handles a peer's cumulative acknowledgement and its routing results.
     pub fn handle_progress(&mut self, from: &Peer, progress: Progress, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(from) else { return };
         let moved = progress.hop > link.confirmed();
-        // what cannot have been handled settles nothing, or a broadcast would be closed that nobody has
+        // Reject an acknowledgement of frames that were never sent: it could close broadcasts that the peer
+        // has not received.
         let Some(done) = link.progress(progress.hop) else {
             self.violations += 1;
             return;
@@ -462,7 +525,7 @@ impl Relay {
         }
     }
 
-    /// The queue to this peer may have room again.
+    /// Sends the frames queued or held for `peer`, in order, until the transport reports that it is full.
     pub fn handle_room(&mut self, peer: &Peer, wire: &mut impl Wire) {
         if let Some(link) = self.link_mut(peer) {
             link.held = false;
@@ -481,7 +544,8 @@ impl Relay {
         }
     }
 
-    /// Time has gone by: windows of origins that are long gone are freed, full queues are tried again.
+    /// Runs the timers: expires idle hot groups and the windows of disconnected origins, and retries queued
+    /// frames.
     pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
         self.apart = false;
         self.cool();
@@ -502,12 +566,13 @@ impl Relay {
         }
     }
 
-    /// What of it members here have not had yet.
+    /// Records the broadcasts of a frame in their origin's window and returns those not seen before.
     fn new_to_us(&mut self, cast: Cast, body: Bytes, now: Time) -> Option<(Cast, Bytes)> {
+        // The origin has already delivered to its own members.
         if cast.id.origin == self.me {
             return None;
         }
-        // sent once by its origin and once by its router: there is no second copy to drop
+        // An at-most-once broadcast takes a single path and is never resent, so it has no duplicates.
         if cast.at_most_once || self.rules.breaks(Mutation::NoDedupe) {
             return Some((cast, body));
         }
@@ -529,7 +594,8 @@ impl Relay {
         if new.iter().all(|new| *new) {
             return Some((cast, body));
         }
-        // seldom: one copy came by the router and one by the origin, and only one of them was the whole run
+        // A plain duplicate yields `None`. Rarely a batch is partly new: the router forwarded a part of it,
+        // and the origin then sent all of it.
         cast.only(&body, |place| new.get(place).is_some_and(|new| *new))
     }
 }
@@ -546,12 +612,12 @@ impl Relay {
 
 // Outputs.
 impl Relay {
-    /// A peer for which [`Relay::poll_progress`] has something.
+    /// Returns the next peer for which [`Relay::poll_progress`] should be called.
     pub fn poll_wake(&mut self) -> Option<Peer> {
         self.wake.pop_first()
     }
 
-    /// What we owe this peer as acknowledgement.
+    /// Returns the pending acknowledgement and routing results for `to`. Call it until it returns `None`.
     pub fn poll_progress(&mut self, to: &Peer) -> Option<Progress> {
         let link = self.link_mut(to).filter(|link| link.owes_progress())?;
         let mut names = 0;
@@ -559,18 +625,20 @@ impl Relay {
             names += answer.named();
             names <= NAMES
         };
-        // one is always sent: no cluster is so large that a message could not name it
+        // Always include the first result, to make progress. Even a list of the whole cluster fits into one
+        // message.
         let count = link.answers.iter().take(ANSWERS).take_while(fit).count().max(1).min(link.answers.len());
         let routed = link.answers.drain(..count).collect();
         Some(Progress { hop: link.acknowledge(), routed })
     }
 
-    /// How many things [`Relay::poll_effect`] has.
+    /// Number of pending effects.
     pub(super) fn effects(&self) -> usize {
         self.wake.len() + self.settled.len() + usize::from(self.room) + usize::from(self.untold)
     }
 
-    /// The next thing to do: wake a sender, give a receipt, tell of room.
+    /// Returns the next effect: transmit requests first, then the release request, receipts and the capacity
+    /// notification.
     pub(super) fn poll_effect(&mut self) -> Option<Effect> {
         if let Some(peer) = self.poll_wake() {
             return Some(Effect::Transmit(peer));
@@ -584,12 +652,13 @@ impl Relay {
         }
     }
 
-    /// The next receipt.
+    /// Returns the next receipt.
     pub fn poll_settled(&mut self) -> Option<Settled> {
         self.settled.pop_front()
     }
 
-    /// Whether room has appeared since this was last asked: those who were told `Busy` may try again.
+    /// Returns `true` if capacity may have been freed since the last call, so that broadcasts refused with
+    /// [`Begun::Busy`] can be retried.
     pub fn poll_room(&mut self) -> bool {
         std::mem::take(&mut self.room)
     }

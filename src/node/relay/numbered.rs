@@ -1,20 +1,22 @@
-//! What is under way, by its number.
+//! An ordered map keyed by sequence number, optimised for insertion and removal in ascending order.
+//!
+//! It is a sorted deque with lazy deletion, which avoids the entry moves of a B-tree on every insertion and
+//! removal. A removed entry leaves a gap until it reaches an end or the deque is compacted.
+//!
+//! Invariants: the first and last entries are live, and the gaps outnumber the live entries by at most
+//! [`GAPS`].
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
-/// A map from numbers that are nearly always given in rising order, whose entries nearly always end in that order. A
-/// queue, because a tree moves its entries about with every one that comes and goes.
-///
-/// The first and the last entry are there, and of those between no more are gone than there, or a few.
 #[derive(Clone, Debug)]
 pub(super) struct Numbered<T> {
     entries: VecDeque<(u64, Option<T>)>,
-    /// How many are there.
+    /// Number of live entries.
     count: usize,
 }
 
-/// So many may be gone before it is worth while to close the gaps.
+/// How far the gaps may outnumber the live entries before the deque is compacted.
 const GAPS: usize = 32;
 
 impl<T> Numbered<T> {
@@ -30,7 +32,7 @@ impl<T> Numbered<T> {
         self.count == 0
     }
 
-    /// The lowest number.
+    /// Returns the lowest key.
     pub(super) fn first(&self) -> Option<u64> {
         self.entries.front().map(|(number, _)| *number)
     }
@@ -49,12 +51,12 @@ impl<T> Numbered<T> {
         self.entries.get_mut(place)?.1.as_mut()
     }
 
-    /// The highest number.
+    /// Returns the entry with the highest key.
     pub(super) fn last(&self) -> Option<(u64, &T)> {
         self.entries.back().and_then(|(number, entry)| Some((*number, entry.as_ref()?)))
     }
 
-    /// Of an entry that is there already the value is replaced.
+    /// Inserts an entry, replacing the value of an existing one.
     pub(super) fn insert(&mut self, number: u64, value: T) {
         if self.entries.back().is_none_or(|(last, _)| *last < number) {
             self.entries.push_back((number, Some(value)));
@@ -81,7 +83,7 @@ impl<T> Numbered<T> {
         Some(value)
     }
 
-    /// Removes one that nobody needs any more; it is not moved.
+    /// Like [`Numbered::remove`], but drops the value in place instead of moving it out.
     pub(super) fn discard(&mut self, number: u64) {
         let place = self.place(number).ok();
         if let Some((_, entry)) = place.and_then(|place| self.entries.get_mut(place))
@@ -92,6 +94,7 @@ impl<T> Numbered<T> {
         }
     }
 
+    /// Restores the invariants after an entry became a gap.
     fn removed(&mut self) {
         self.count -= 1;
         while self.entries.front().is_some_and(|(_, entry)| entry.is_none()) {
@@ -105,20 +108,20 @@ impl<T> Numbered<T> {
         }
     }
 
-    /// In rising order.
+    /// Iterates in ascending key order.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &T)> {
         self.entries.iter().filter_map(|(number, entry)| Some((*number, entry.as_ref()?)))
     }
 
-    /// In rising order.
+    /// Iterates in ascending key order.
     pub(super) fn iter_mut(&mut self) -> impl DoubleEndedIterator<Item = (u64, &mut T)> {
         self.entries.iter_mut().filter_map(|(number, entry)| Some((*number, entry.as_mut()?)))
     }
 
-    /// Where it is, or belongs.
+    /// Returns the index of `number`, or the index at which to insert it.
     fn place(&self, number: u64) -> Result<usize, usize> {
         let ahead = self.first().map_or(0, |first| number.saturating_sub(first));
-        // without gaps it lies right there, and with gaps before that
+        // If the keys are consecutive, the offset from the first key is the index.
         let place = usize::try_from(ahead).unwrap_or(usize::MAX).min(self.entries.len());
         match self.entries.get(place) {
             Some((there, _)) if *there == number => Ok(place),
@@ -128,7 +131,7 @@ impl<T> Numbered<T> {
 }
 
 impl<T: PartialEq> PartialEq for Numbered<T> {
-    /// Gaps tell of the past only.
+    /// Compares live entries only; gaps depend on the history of removals.
     fn eq(&self, other: &Self) -> bool {
         self.count == other.count && self.iter().eq(other.iter())
     }
@@ -143,6 +146,7 @@ impl<T: Hash> Hash for Numbered<T> {
     }
 }
 
+/// Tests against a `BTreeMap` model, and of equality in the presence of gaps.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -155,7 +159,7 @@ mod tests {
             let (mut numbered, mut truth, mut next) = (Numbered::new(), BTreeMap::new(), 0);
             for (act, number) in steps {
                 match act {
-                    // mostly as it is meant: the next one, now and then with a gap
+                    // The common case: append the next key, occasionally skipping one.
                     0..4 => {
                         next += 1 + number / 250;
                         numbered.insert(next, number);

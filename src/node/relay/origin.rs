@@ -1,4 +1,25 @@
-//! The origin's side: from a new broadcast to its receipt.
+//! The origin's role: chooses a broadcast's path, retains it until it is acknowledged, and issues the
+//! receipt.
+//!
+//! ```text
+//!   new ──▶ waiting for the router
+//!    │         │ response: send to the peers that it left out
+//!    │         │ router suspect or down: flood
+//!    │         ▼                     receipt
+//!    └────▶ waiting for peers ───────────────────▶ waiting for suspect peers only ──▶ closed
+//!    flood, or this node is the router
+//! ```
+//!
+//! The origin is the only node that retains the payload, so all recovery happens here (the end-to-end
+//! principle).
+//!
+//! # Invariants
+//!
+//! * A sequence number is consumed only if the broadcast is accepted.
+//! * The origin sends a batch to each peer at most once, in FIFO order per link.
+//! * The low watermark in a frame never exceeds the frame's own first sequence number.
+//! * A batch is sealed before its first frame is sent, so all frames from the origin contain the same
+//!   broadcasts.
 
 use std::collections::BTreeSet;
 
@@ -16,31 +37,32 @@ use super::link::{Errand, Link};
 use super::peers::Receivers;
 use super::{Audience, Begun, NewCast, Reach, Relay, Sent, Settled, Wire, World};
 
-/// A broadcast of this node that is not settled everywhere, or a run of them.
+/// An open batch of this node's broadcasts. A single broadcast is a batch of one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Open {
-    /// As it is sent; number of the hop and floor are those of each moment, and 0 in between.
+    /// The frame header. `hop` and `floor` are set for each send and are 0 otherwise.
     pub(super) cast: Cast,
     body: Bytes,
-    /// While others may join it: the payloads so far, in place of `body`.
+    /// The concatenated payloads while the batch is unsealed. `body` is empty until then.
     joined: Option<Vec<u8>>,
-    /// The names of the groups that its turns name, in bytes.
+    /// Total bytes of the group names in `cast.turns`.
     named: usize,
-    /// Of each broadcast, until the receipts are given.
+    /// One item per broadcast. Emptied when the receipts are issued.
     pub(super) tickets: SmallVec<[Option<Ticket>; 1]>,
     pub(super) receivers: Receivers,
     pub(super) reach: Reach,
+    /// The node count for the receipts; see [`Settled::nodes`].
     pub(super) nodes: usize,
-    /// Where the groups of a run are held by different numbers of nodes: those of each turn.
+    /// The number of holders for each turn, if the groups of the batch have different holders.
     turns: Vec<u32>,
 }
 
-/// Of a payload that is short enough for a run.
+/// The length of a batched payload, which is always short enough for a `u32`.
 fn length(payload: &[u8]) -> u32 {
     u32::try_from(payload.len()).unwrap_or(u32::MAX)
 }
 
-/// What a broadcast keeps of its caller's.
+/// The bytes that a broadcast counts against the limit on retained data.
 fn kept_bytes(group: &Group, headers: &[(String, Bytes)], body: &Bytes) -> usize {
     let headers: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
     group.as_bytes().len() + headers + body.len()
@@ -52,24 +74,24 @@ impl Open {
         kept_bytes(&self.cast.group, &self.cast.headers, &self.body) + self.named + joined
     }
 
-    /// How many broadcasts it is.
+    /// Number of broadcasts in the batch.
     pub(super) fn count(&self) -> u64 {
         self.cast.lengths.len().max(1) as u64
     }
 
-    /// Others may join it until it is sent.
+    /// Turns a single broadcast into an unsealed batch.
     pub(super) fn hold_back(&mut self) {
         let body = std::mem::take(&mut self.body);
         self.cast.lengths = vec![length(&body)];
         self.joined = Some(body.into());
     }
 
-    /// How many broadcasts it has and their bytes, if others may join them.
+    /// Returns `(broadcasts, bytes)` if the batch is unsealed.
     pub(super) fn joined(&self) -> Option<(usize, usize)> {
         self.joined.as_ref().map(|_| (self.cast.lengths.len(), self.size()))
     }
 
-    /// Another one travels with it.
+    /// Appends a broadcast. No-op if the batch is sealed.
     pub(super) fn join(&mut self, seq: u64, cast: &NewCast) {
         let Some(joined) = &mut self.joined else { return };
         joined.extend_from_slice(&cast.body);
@@ -81,12 +103,12 @@ impl Open {
         self.tickets.push(cast.ticket);
     }
 
-    /// The group of the last one that has joined.
+    /// The group of the last broadcast in the batch.
     pub(super) fn last_group(&self) -> &Group {
         self.cast.turns.last().map_or(&self.cast.group, |turn| &turn.group)
     }
 
-    /// How many broadcasts to this group it ends with.
+    /// Number of consecutive broadcasts to `group` at the end of the batch.
     pub(super) fn in_a_row(&self, group: &Group) -> usize {
         let turns = self.cast.turns.iter().map(|turn| (turn.place as usize, &turn.group));
         let places: SmallVec<[_; 4]> = std::iter::once((0, &self.cast.group)).chain(turns).collect();
@@ -94,14 +116,14 @@ impl Open {
         first.map_or(0, |(place, _)| self.count() as usize - place)
     }
 
-    /// How many nodes hold the group of the broadcast at this place of a run.
+    /// The node count for the broadcast at index `place`.
     fn nodes_at(&self, place: usize) -> usize {
         let turns = self.cast.turns.partition_point(|turn| turn.place as usize <= place);
         let turn = turns.checked_sub(1).and_then(|turn| self.turns.get(turn));
         turn.map_or(self.nodes, |nodes| *nodes as usize)
     }
 
-    /// Nobody joins it any more.
+    /// Closes the batch to further broadcasts. A batch of one reverts to the single-broadcast encoding.
     pub(super) fn seal(&mut self) {
         let Some(joined) = self.joined.take() else { return };
         self.body = joined.into();
@@ -146,14 +168,14 @@ impl Open {
         }
     }
 
-    /// It has not begun after all.
+    /// Converts a refused broadcast back into the caller's request.
     fn back(self, audience: Audience) -> Box<NewCast> {
         let Self { cast: Cast { group, except, at_most_once, headers, .. }, body, mut tickets, .. } = self;
         let ticket = tickets.pop().flatten();
         Box::new(NewCast { group, body, except, headers, at_most_once, audience, ticket })
     }
 
-    /// Sends it to whoever is at the other end of this link, with what else there is to say.
+    /// Seals the batch and tries to send it as the next frame on `link`.
     fn send(&mut self, link: &mut Link, floor: u64, rest: Rest, wire: &mut impl Wire) -> Sent {
         self.seal();
         (self.cast.hop, self.cast.floor) = (link.next_hop(), floor);
@@ -172,37 +194,42 @@ impl Open {
     }
 }
 
-/// What a frame says besides the broadcast.
+/// The kind of [`DataMessage`] to send, with its fields other than the broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Rest {
     Route(Question),
     Deliver { targeted: bool },
 }
 
-/// What a router is asked.
+/// The parameters of a route request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Question {
-    /// The view in which it is the router.
+    /// The view in which the receiver is the group's router.
     pub(super) hash: ViewHash,
-    /// Whom we send to ourselves; `None` if that is for the router to do.
+    /// For a hot group, the checksum of the holders that the origin sends to. `None` asks the router to
+    /// forward.
     pub(super) sent_to: Option<PeersMark>,
 }
 
-/// Where a new broadcast goes first.
+/// The first hop of a new broadcast.
 pub(super) enum Way {
-    /// To the router, and of a hot group to these as well: its other holders, as far as is known.
+    /// To the router, and for a hot group also to the listed holders.
     Router(Peer, Question, Vec<Peer>),
-    /// To these, by our own decision; the number of nodes that hold the group.
+    /// Directly to these peers, because this node is the router or the caller named the node. The number is
+    /// the receipt's node count.
     Targets(Vec<Peer>, usize),
+    /// To all connected peers.
     Flood,
 }
 
 // Commands.
 impl Relay {
-    /// Begins a broadcast.
+    /// Starts a broadcast: sends it, queues it, or adds it to a batch.
+    ///
+    /// The relay does not deliver to this node's members; see [`Begun::Sent`].
     pub fn broadcast(&mut self, cast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
-        // receivers tell apart what lies within a window above the lowest open number: what counts is how far
-        // the numbers have run ahead of it, not how many are open
+        // Receivers deduplicate within a window above the low watermark. The limit is therefore on the
+        // distance from the watermark, not on the number of open broadcasts.
         let full = self.next_seq - self.floor() >= self.window / 2
             || (!self.open.is_empty()
                 && self.open_bytes + kept_bytes(&cast.group, &cast.headers, &cast.body) > self.max_bytes);
@@ -229,14 +256,14 @@ impl Relay {
             return Begun::Sent { id, deliver_here };
         }
         if !waits {
-            // what is held back comes before it
+            // Send the held batches first, to preserve order.
             self.release(wire);
         }
         let seq = self.next_seq;
         let id = BroadcastId::new(self.me.clone(), seq);
         match way {
             Way::Router(router, question, holders) => {
-                // the first frame decides whether it begins at all: before it nothing has an id
+                // Refuse before the sequence number is consumed, so that the caller can retry.
                 if self.link(&router).is_some_and(Link::is_full) {
                     return Begun::Busy(Box::new(cast));
                 }
@@ -259,7 +286,7 @@ impl Relay {
                         }
                     }
                     Sent::Busy => return Begun::Busy(open.back(Audience::Group)),
-                    // its end is about to be reported
+                    // The transport is about to report the router as down; flood.
                     Sent::NoLink => self.send_to_peers(self.peers(), false, open, wire),
                 }
             }
@@ -278,9 +305,10 @@ impl Relay {
         Begun::Sent { id, deliver_here }
     }
 
-    /// Nobody waits for this receipt any more; the broadcast itself is finished all the same.
+    /// Discards the receipt of broadcast `seq`. The broadcast itself still completes.
     pub fn abandon(&mut self, seq: u64) {
-        // its run began with it or before, and mostly as one of the last that did: others begin while one is held back
+        // Batches are keyed by their first number and their numbers can interleave, so search backwards from
+        // `seq`. The match is usually among the first few.
         for (_, open) in self.open.iter_mut().rev().skip_while(|(first, _)| *first > seq) {
             if let Some(place) = open.cast.items().position(|(number, _)| number == seq) {
                 if let Some(ticket) = open.tickets.get_mut(place) {
@@ -291,6 +319,8 @@ impl Relay {
         }
     }
 
+    /// Chooses the first hop. Uses a router only if this node is `Ready` and the router's link is not
+    /// suspect.
     pub(super) fn way(&self, cast: &NewCast, world: &impl World) -> Way {
         if let Audience::Node(peer) = &cast.audience {
             let targets: Vec<Peer> = (*peer != self.me).then(|| peer.clone()).into_iter().collect();
@@ -325,7 +355,7 @@ impl Relay {
     }
 }
 
-// Steps.
+// Internal helpers.
 impl Relay {
     fn ask_router(
         &mut self,
@@ -334,7 +364,7 @@ impl Relay {
         question: Question,
         wire: &mut impl Wire,
     ) -> Sent {
-        // this broadcast is open from now on, so the floor is at most its own number
+        // The broadcast is not in `open` yet, but the low watermark must not pass it.
         let floor = self.floor().min(open.cast.id.seq);
         let Some(link) = self.links.get_mut(router) else { return Sent::NoLink };
         open.send(link, floor, Rest::Route(question), wire)
@@ -346,7 +376,7 @@ impl Relay {
         self.keep(open);
     }
 
-    /// It is under way from now on.
+    /// Registers a new broadcast as open.
     pub(super) fn keep(&mut self, open: Open) {
         self.under_way += 1;
         self.open_bytes += open.size();
@@ -367,7 +397,8 @@ impl Relay {
         self.give_receipt(seq);
     }
 
-    /// One try each, and it is forgotten.
+    /// Sends an at-most-once broadcast with one attempt per peer. Skips peers with queued frames, which it
+    /// must not overtake.
     fn send_once(&mut self, peers: &[Peer], targeted: bool, mut open: Open, wire: &mut impl Wire) {
         let floor = self.floor().min(open.cast.id.seq);
         for peer in peers {
@@ -377,12 +408,13 @@ impl Relay {
         }
     }
 
-    /// Sends an open broadcast to a peer, in order behind what waits for room there.
+    /// Adds `peer` as a receiver of open batch `seq` and sends to it, or queues behind the link's unsent
+    /// frames. No-op if the peer is not connected or is already a receiver.
     pub(super) fn send_or_queue(&mut self, seq: u64, peer: Peer, targeted: bool, wire: &mut impl Wire) {
         let floor = self.floor().min(seq);
         let (links, open) = (&mut self.links, self.open.get_mut(seq));
         let (Some(link), Some(open)) = (links.get_mut(&peer), open) else { return };
-        // whoever is sent to besides those who were meant gets what has joined so far
+        // Seal even if the frame is only queued: later broadcasts are not meant for this additional receiver.
         open.seal();
         if !open.receivers.insert(peer, false) {
             return;
@@ -393,8 +425,10 @@ impl Relay {
         }
     }
 
-    /// Tries to send an open broadcast to a peer that it waits for. Gives no receipt: the caller may have more
-    /// peers to send to, and a broadcast that waits for nobody in between would be closed before it has been.
+    /// Tries to send open batch `seq` to one of its receivers.
+    ///
+    /// Does not check for completion. The caller may have more receivers to add, and the batch must not close
+    /// before it has.
     pub(super) fn send_own(&mut self, seq: u64, peer: &Peer, rest: Rest, wire: &mut impl Wire) -> Sent {
         let floor = self.floor().min(seq);
         match (self.links.get_mut(peer), self.open.get_mut(seq)) {
@@ -403,7 +437,7 @@ impl Relay {
         }
     }
 
-    /// A peer has handled one of our frames.
+    /// Handles the acknowledgement of one frame.
     pub(super) fn hop_done(&mut self, from: &Peer, errand: Errand) {
         match errand {
             Errand::Nobody => {}
@@ -421,18 +455,19 @@ impl Relay {
         }
     }
 
-    /// A router's answer: who it could not serve, or whom a flood of its has reached.
+    /// Handles a router's response, and sends directly to the peers that the router did not cover.
     pub(super) fn handle_routed(&mut self, from: &Peer, answer: Routed, wire: &mut impl Wire) {
         let Some(open) = self.open.get_mut(answer.seq) else { return };
         let Some(router) = open.receivers.get_mut(from).filter(|router| router.asked) else {
-            return; // given up and flooded meanwhile
+            return; // the router was given up and the batch flooded
         };
         router.asked = false;
         let careless = self.rules.breaks(Mutation::FailedNotResent);
         let rest = match answer.outcome {
             RoutedOutcome::Targeted { nodes, turns, failed } => {
                 (open.nodes, open.turns) = (nodes as usize, turns);
-                // they get the whole run from us, and may hold one group of it: no more of that for a while
+                // The failed holders get the whole batch from us, although they may hold only one of its
+                // groups. Stop mixing groups for a while.
                 self.apart |= !failed.is_empty() && !open.cast.turns.is_empty();
                 failed
             }
@@ -443,7 +478,8 @@ impl Relay {
             }
             RoutedOutcome::Flooded { covered } => {
                 open.reach = Reach::Flooded;
-                // those that we have sent to, the router among them, count when they have handled that
+                // Our own receivers, including the router, are counted when they acknowledge. Do not count
+                // them twice.
                 let others = covered.iter().filter(|peer| !open.receivers.contains(peer)).count();
                 open.nodes = 1 + others + open.receivers.reached();
                 let covered: BTreeSet<Peer> = covered.into_iter().collect();
@@ -456,7 +492,7 @@ impl Relay {
         self.give_receipt(answer.seq);
     }
 
-    /// There is no link any more for what was held back or found no room.
+    /// Handles a queued frame whose link has closed. If it was the route request, floods the batch.
     pub(super) fn not_sent(&mut self, seq: u64, rest: Rest, wire: &mut impl Wire) {
         if matches!(rest, Rest::Route(_))
             && let Some(open) = self.open.get_mut(seq)
@@ -470,8 +506,10 @@ impl Relay {
         self.give_receipt(seq);
     }
 
-    /// This peer will not answer as router: what waits for it goes to everybody, at once. Its own copy lies
-    /// in the queue to it, so it still waits for that.
+    /// Floods every batch that waits for a response from `router`.
+    ///
+    /// The router itself is not sent a second frame. If it is only suspect, the route request is still queued
+    /// for it and the batch stays open until it is acknowledged.
     pub(super) fn give_up_router(&mut self, router: &Peer, wire: &mut impl Wire) {
         let careless = self.rules.breaks(Mutation::NoFloodOnDeadRouter);
         let mut waiting = Vec::new();
@@ -480,7 +518,7 @@ impl Relay {
             open.receivers.answered();
             if !careless {
                 open.reach = Reach::Flooded;
-                // the router may have handled its own copy and owe only the answer
+                // The router may have acknowledged the frame without having responded yet.
                 open.nodes = 1 + open.receivers.reached();
                 waiting.push(seq);
             }
@@ -492,11 +530,11 @@ impl Relay {
         }
     }
 
-    /// This peer is gone: nothing waits for it.
+    /// Stops waiting for a disconnected peer in all open batches.
     pub(super) fn forget_target(&mut self, peer: &Peer) {
         for (_, open) in self.open.iter_mut() {
             if open.receivers.lost(peer) {
-                // it may come back, and must not miss what would join
+                // The peer may reconnect. A broadcast appended after that would never be sent to it.
                 open.seal();
             }
         }
@@ -507,7 +545,8 @@ impl Relay {
         all.into_iter().for_each(|seq| self.give_receipt(seq));
     }
 
-    /// Gives the receipt when nobody but suspects is waited for, and closes the broadcast when nobody is.
+    /// Checks batch `seq` for completion. Once no router response is pending, issues the receipts if only
+    /// suspect peers remain, and closes the batch if none remain.
     pub(super) fn give_receipt(&mut self, seq: u64) {
         let links = &self.links;
         let Some(open) = self.open.get_mut(seq) else { return };
@@ -534,7 +573,7 @@ impl Relay {
     }
 }
 
-/// See [`Relay::send_own`].
+/// Sends a batch on `link`, and stops waiting for the peer if the transport has no link to it.
 fn send_open(open: &mut Open, link: &mut Link, floor: u64, rest: Rest, wire: &mut impl Wire) -> Sent {
     let sent = open.send(link, floor, rest, wire);
     if sent == Sent::NoLink {

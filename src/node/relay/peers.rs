@@ -1,17 +1,22 @@
-//! A small set of peers: a broadcast waits for two or three of them, and in a flood for all.
+//! Small sorted sets that track the recipients of one broadcast.
+//!
+//! A targeted broadcast typically has two or three recipients, so two are stored inline; a flood has all
+//! peers. A peer is never removed from [`Receivers`], which is how the origin avoids sending it the same
+//! batch twice.
 
 use smallvec::SmallVec;
 
 use crate::types::Peer;
 
+/// Number of leading items that a lookup checks by pointer identity before it falls back to binary search.
 const NEAR: usize = 4;
 
-/// Sorted; two fit without a list of their own.
+/// A sorted set of peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Peers(SmallVec<[Peer; 2]>);
 
 impl Peers {
-    /// Whether it was not there.
+    /// Returns `true` if the peer was not yet in the set.
     pub(super) fn insert(&mut self, peer: Peer) -> bool {
         match self.0.binary_search(&peer) {
             Ok(_) => false,
@@ -22,9 +27,10 @@ impl Peers {
         }
     }
 
-    /// Whether it was there.
+    /// Returns `true` if the peer was in the set.
     pub(super) fn remove(&mut self, peer: &Peer) -> bool {
-        // most sets are small, and hold the very name that is asked for: then no bytes are compared
+        // Most sets are small and hold a clone of the same name, so pointer identity avoids string
+        // comparisons.
         let near = self.0.iter().take(NEAR).position(|there| there.is_very(peer));
         let place = near.or_else(|| self.0.binary_search(peer).ok());
         place.is_some_and(|place| {
@@ -42,24 +48,24 @@ impl Peers {
     }
 }
 
-/// Who is sent a broadcast.
+/// The origin's state for one recipient of a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Receiver {
     pub(super) peer: Peer,
-    /// It has not handled it.
+    /// True until the peer acknowledges the frame or goes down.
     pub(super) waits: bool,
-    /// It has.
+    /// True once the peer has acknowledged the frame.
     has: bool,
-    /// It is the router, whose answer decides who else must get it.
+    /// True if the peer is the router and its response is pending.
     pub(super) asked: bool,
 }
 
-/// Everyone a broadcast was sent to or is about to be, each once. Sorted; two fit without a list of their own.
+/// All peers that a batch was sent to or is queued for, sorted. At most one is the router.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Receivers(SmallVec<[Receiver; 2]>);
 
 impl Receivers {
-    /// One who has to handle it; `false` if it is there already, whatever became of it.
+    /// Adds a recipient. Returns `false`, and changes nothing, if the peer was added before.
     pub(super) fn insert(&mut self, peer: Peer, asked: bool) -> bool {
         match self.0.binary_search_by(|there| there.peer.cmp(&peer)) {
             Ok(_) => false,
@@ -71,13 +77,13 @@ impl Receivers {
     }
 
     pub(super) fn get_mut(&mut self, peer: &Peer) -> Option<&mut Receiver> {
-        // see `Peers::remove`
+        // The same fast path as in `Peers::remove`.
         let near = self.0.iter().take(NEAR).position(|there| there.peer.is_very(peer));
         let place = near.or_else(|| self.0.binary_search_by(|there| there.peer.cmp(peer)).ok());
         self.0.get_mut(place?)
     }
 
-    /// This one has handled it; whether anybody waited for that.
+    /// Records the peer's acknowledgement. Returns `true` if it was pending.
     pub(super) fn handled(&mut self, peer: &Peer) -> bool {
         let there = self.get_mut(peer).filter(|there| there.waits);
         there.is_some_and(|there| {
@@ -86,39 +92,40 @@ impl Receivers {
         })
     }
 
-    /// This one is gone; whether anybody waited for it.
+    /// Stops waiting for a disconnected peer. Returns `true` if its acknowledgement was pending.
     pub(super) fn lost(&mut self, peer: &Peer) -> bool {
         self.get_mut(peer).is_some_and(|there| std::mem::take(&mut there.waits))
     }
 
-    /// Whether it is there, whatever became of it.
+    /// True if the peer was ever added, whatever its state.
     pub(super) fn contains(&self, peer: &Peer) -> bool {
         self.0.binary_search_by(|there| there.peer.cmp(peer)).is_ok()
     }
 
-    /// How many have handled it.
+    /// Number of recipients that have acknowledged.
     pub(super) fn reached(&self) -> usize {
         self.0.iter().filter(|there| there.has).count()
     }
 
-    /// Nobody is asked any more; the one who was.
+    /// Stops waiting for the router's response. Returns the router if its response was pending.
     pub(super) fn answered(&mut self) -> Option<&Receiver> {
         let there = self.0.iter_mut().find(|there| there.asked)?;
         there.asked = false;
         Some(there)
     }
 
-    /// Who is asked.
+    /// The router, while its response is pending.
     pub(super) fn router(&self) -> Option<&Peer> {
         self.0.iter().find(|there| there.asked).map(|there| &there.peer)
     }
 
-    /// Who has not handled it.
+    /// The recipients whose acknowledgement is pending.
     pub(super) fn waiting(&self) -> impl Iterator<Item = &Peer> {
         self.0.iter().filter(|there| there.waits).map(|there| &there.peer)
     }
 }
 
+/// Tests of `Peers` against a `BTreeSet` model, and of the state transitions in `Receivers`.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,8 +154,8 @@ mod tests {
         let peer = |life| Peer::new(NodeId::new("a").unwrap(), Incarnation::new(life).unwrap());
         let mut receivers = Receivers::default();
         assert!(receivers.insert(peer(3), false) && receivers.insert(peer(2), true));
-        assert!(!receivers.insert(peer(2), false), "it is there");
-        assert_eq!(receivers.router(), Some(&peer(2)), "and still asked");
+        assert!(!receivers.insert(peer(2), false), "a duplicate must be rejected");
+        assert_eq!(receivers.router(), Some(&peer(2)), "the duplicate must not clear the router flag");
         assert!(receivers.waiting().eq(&[peer(2), peer(3)]));
         assert!(receivers.handled(&peer(2)) && !receivers.handled(&peer(2)) && !receivers.handled(&peer(9)));
         assert!(receivers.waiting().eq(&[peer(3)]));
@@ -158,6 +165,6 @@ mod tests {
         );
         assert_eq!(receivers.router(), None);
         assert_eq!(receivers.answered(), None);
-        assert!(!receivers.insert(peer(2), false), "nobody gets it twice");
+        assert!(!receivers.insert(peer(2), false), "a completed receiver must not be added again");
     }
 }

@@ -1,4 +1,13 @@
-//! The router's side: from a caller's question to the answer.
+//! The router's role: forwards a broadcast to the holders of its group and reports the result to the origin.
+//!
+//! The router makes one attempt per target and retains no payload. A target that is suspect, disconnected or
+//! without send capacity is left to the origin, so one slow holder cannot make the router buffer.
+//!
+//! Invariant: the router responds only after every target has acknowledged or been given up, and the response
+//! lets the origin identify those given up. A targeted response lists the failures. After a flood, it lists
+//! the successes instead, because the origin may have peers that the router does not know.
+//!
+//! For a hot group the router only verifies the origin's holder list; see the `hot` module.
 
 use std::collections::BTreeSet;
 
@@ -15,28 +24,31 @@ use super::origin::Question;
 use super::peers::Peers;
 use super::{Relay, Sent, Wire, World};
 
-/// A broadcast of another node that is being relayed.
+/// Another node's batch that this node has forwarded and not yet responded to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Serving {
-    /// Who has not handled it yet.
+    /// Targets that have not acknowledged yet.
     pub(super) pending: Peers,
-    /// Who has, in a flood, besides this node.
+    /// Targets that have acknowledged. Recorded for floods only.
     reached: Vec<Peer>,
+    /// Targets that the origin must send to itself.
     failed: Vec<Peer>,
-    /// The number of holders if we knew them, of the first group and of each turn if they differ; `None` for a flood.
+    /// The holder counts for the response: of the first group, and of each turn if the holders differ. `None`
+    /// for a flood.
     holders: Option<(u32, Vec<u32>)>,
 }
 
-/// Who must get a broadcast, or a run.
+/// The result of the table lookup for a batch.
 struct Decision {
+    /// The union of the holders of all its groups.
     targets: Vec<Peer>,
-    /// Those of the first group of a run and of each turn, if they differ.
+    /// The holders of each segment of the batch. Empty if they are all the same.
     apart: Vec<Vec<Peer>>,
     holders: Option<(u32, Vec<u32>)>,
 }
 
 impl Decision {
-    /// What this target must get of a run whose groups have different ones.
+    /// Extracts the broadcasts whose group `target` holds.
     fn part(&self, cast: &Cast, body: &Bytes, target: &Peer) -> Option<(Cast, Bytes)> {
         cast.only(body, |place| {
             let turns = cast.turns.partition_point(|turn| turn.place as usize <= place);
@@ -49,19 +61,19 @@ fn count(peers: &[Peer]) -> u32 {
     u32::try_from(peers.len()).unwrap_or(u32::MAX)
 }
 
-/// Who holds the group of a broadcast, or the groups of a run.
+/// Looks up the holders of every group in a batch. Fails if any lookup does, so the whole batch is flooded.
 fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, Flood> {
     let first = world.target_peers(cast.group.as_bytes(), hash)?;
     let (nodes, mut apart) = (count(&first), Vec::new());
     let mut last = &cast.group;
     for (place, turn) in cast.turns.iter().enumerate() {
-        // the next number of the same group
+        // This turn only skips sequence numbers, so the holders are unchanged.
         if turn.group == *last && apart.is_empty() {
             continue;
         }
         last = &turn.group;
         let targets = world.target_peers(turn.group.as_bytes(), hash)?;
-        // mostly the same: then there is nothing to keep
+        // Segments usually share their holders. Keep separate lists only once they differ.
         if !apart.is_empty() || targets != first {
             apart.resize(place + 1, first.clone());
             apart.push(targets);
@@ -76,7 +88,8 @@ fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, F
 }
 
 impl Relay {
-    /// Decides who must hear a broadcast, and sends it there.
+    /// Handles a route request: forwards the batch to the holders, or to all peers if the table cannot be
+    /// trusted.
     pub(super) fn route(
         &mut self,
         origin: &Peer,
@@ -86,7 +99,7 @@ impl Relay {
         world: &impl World,
         wire: &mut impl Wire,
     ) {
-        // only its origin may ask for a broadcast: the answer goes back on the same link
+        // Only the origin may request routing, because the response goes back on the same link.
         if cast.id.origin != *origin {
             self.violations += 1;
             return;
@@ -96,6 +109,7 @@ impl Relay {
         if link.serving.contains(seq) {
             return;
         }
+        // Bound the state per origin. Above the limit, all targets are left to the origin.
         let crowded = link.serving.len() as u64 >= window;
         let mut decision = decide(cast, question.hash, world).unwrap_or_else(|_| Decision {
             targets: self.peers(),
@@ -110,7 +124,7 @@ impl Relay {
         }
         let mut serving =
             Serving { pending: Peers::default(), reached: Vec::new(), failed: Vec::new(), holders };
-        // the origin has given it to its own members, and ours get it from this frame
+        // The origin delivers to its own members, and ours are served from the route request itself.
         for peer in targets {
             if peer == *origin || peer == self.me {
                 continue;
@@ -137,7 +151,8 @@ impl Relay {
         }
     }
 
-    /// Says whether the origin, which has sent it to the holders itself, has sent it to all of them.
+    /// Responds to a hot group's route request: confirms the origin's checksum, or returns the actual
+    /// holders.
     fn confirm(&mut self, origin: &Peer, seq: u64, mark: PeersMark, nodes: u32, mut holders: Vec<Peer>) {
         holders.retain(|peer| peer != origin && *peer != self.me);
         let all = holders.iter().collect::<PeersMark>() == mark || self.rules.breaks(Mutation::HotNotChecked);
@@ -148,8 +163,8 @@ impl Relay {
         self.reply(origin, Routed { seq, outcome });
     }
 
-    /// Sends a copy to one peer, if it can be counted on to handle it. `whole`: the number of what is served, of which
-    /// this may be a part.
+    /// Forwards a frame to one target. Returns `false` if the link is missing, suspect or full. `whole` is
+    /// the first number of the original batch, of which `cast` may be a part.
     fn pass_on(
         &mut self,
         cast: &mut Cast,
@@ -174,7 +189,7 @@ impl Relay {
         accepted
     }
 
-    /// A target has handled its copy.
+    /// Handles a target's acknowledgement, and responds to the origin after the last one.
     pub(super) fn served(&mut self, origin: &Peer, seq: u64, by: &Peer) {
         let Some(link) = self.link_mut(origin) else { return };
         let Some(serving) = link.serving.get_mut(seq) else { return };
@@ -188,7 +203,7 @@ impl Relay {
         }
     }
 
-    /// This peer cannot be counted on: what waits for it is the origins' to send.
+    /// Marks a suspect or disconnected peer as failed in every relayed batch that waits for it.
     pub(super) fn give_up_serving(&mut self, peer: &Peer) {
         let mut finished = Vec::new();
         for link in self.links.iter_mut() {
@@ -209,7 +224,7 @@ impl Relay {
         finished.into_iter().for_each(|(origin, seq, serving)| self.answer(&origin, seq, serving));
     }
 
-    /// Everything that is being relayed: whose, its number.
+    /// Iterates over all relayed batches as `(origin, first number, state)`.
     pub(super) fn all_serving(&self) -> impl Iterator<Item = (&Peer, u64, &Serving)> {
         self.links.iter().flat_map(|link| link.serving.iter().map(|(seq, it)| (&link.peer, seq, it)))
     }

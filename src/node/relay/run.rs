@@ -1,12 +1,20 @@
-//! Runs: broadcasts that are made in a row while others are under way, and go the same way, travel as one. The hops, what
-//! is kept and what is acknowledged are paid once for all of them, and the table's decision once for a group.
+//! Batching: under load, consecutive broadcasts with the same path share one frame.
 //!
-//! The first one is *held back*: it has its number and waits in the `unsent` of its links, as one that found no room
-//! does. Others join it until [`Relay::release`] sends it, which whoever drives the node calls when those who are ready
-//! to run have run. So nobody waits for company that may not come.
+//! A batch needs one frame per hop, one open entry, one acknowledgement and one table lookup per group. Like
+//! Nagle's algorithm, batching starts only when earlier broadcasts are unacknowledged, so an idle node adds
+//! no latency.
 //!
-//! A router takes a run apart if its groups are held by different nodes. So a receiver knows broadcasts by their own
-//! numbers, and not by those of their runs.
+//! The first broadcast of a batch is *held*: it has its sequence number and waits in the `unsent` queues of
+//! its links. Later ones are appended until the driver calls [`Relay::release`], which it does after yielding
+//! to the other runnable tasks. A batch thus never waits for a broadcast that may not come.
+//!
+//! # Invariants
+//!
+//! * A broadcast is appended only if it would take the same path on its own: the same router and view hash,
+//!   or the same targets. Otherwise it could follow a routing decision that predates a completed join.
+//! * Appending never lets a broadcast overtake an earlier one to the same group.
+//! * A router splits a batch whose groups have different holders. Receivers therefore deduplicate individual
+//!   broadcasts, not batches.
 
 use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
@@ -15,21 +23,24 @@ use crate::types::{BroadcastId, Peer};
 use super::origin::{Open, Question, Rest, Way};
 use super::{Audience, NewCast, Relay, Wire, World};
 
-/// Their bytes together: with what a frame says besides, less than any transport has to take.
+/// Maximum bytes of payloads and group names in a batch. With the header, this stays below the frame size
+/// that every transport must accept.
 const MOST_BYTES: usize = 32 << 10;
-/// A longer payload travels alone, and is not copied.
+/// Maximum payload size in bytes for batching. A larger payload is sent alone, without being copied.
 const SHORT: usize = 2 << 10;
 
-/// Runs that wait at one link: whoever makes so many without a pause sends them, and learns when there is no room.
+/// Maximum number of batches held on one link. The next broadcast releases them, so a caller that never
+/// yields still sends and sees backpressure.
 const RUNS: usize = 32;
 
-/// Whether a broadcast may join this run, as far as room goes.
+/// True if the batch is unsealed and has capacity for this broadcast.
 fn fits(run: &Open, cast: &NewCast) -> bool {
     let more = cast.group.as_bytes().len() + cast.body.len();
     run.joined().is_some_and(|(count, bytes)| count < MOST_IN_RUN && bytes + more <= MOST_BYTES)
 }
 
-/// Whether it has nothing to itself but its payload.
+/// True if a broadcast is eligible for batching: small, acknowledged, for the whole group, and without
+/// headers or an excluded member.
 fn is_plain(cast: &NewCast) -> bool {
     !cast.at_most_once
         && cast.audience == Audience::Group
@@ -39,7 +50,7 @@ fn is_plain(cast: &NewCast) -> bool {
 }
 
 impl Relay {
-    /// Whether this broadcast may be held back, or join those that are.
+    /// True if this broadcast may be held or appended to a held batch.
     pub(super) fn may_wait(&self, cast: &NewCast, way: &Way) -> bool {
         let by = match way {
             Way::Router(router, _, _) => Some(router),
@@ -50,8 +61,8 @@ impl Relay {
         self.under_way >= self.run_from && is_plain(cast) && by.is_none_or(few)
     }
 
-    /// Lets a broadcast travel with the last one that began a run, if they have the group in common and the router is
-    /// asked: then there is little to look at.
+    /// Fast path: appends to the newest batch if that is held for a router and ends with the same group.
+    /// Skips the ring lookup.
     pub(super) fn join_last(&mut self, cast: &NewCast, world: &impl World) -> Option<BroadcastId> {
         if !self.held || !is_plain(cast) {
             return None;
@@ -60,18 +71,18 @@ impl Relay {
         if !fits(last, cast) || *last.last_group() != cast.group {
             return None;
         }
-        // the same view has the same router, which decides when it gets them
+        // An unchanged view implies the same router, which looks up the holders only when the batch arrives.
         let last = self.link(last.receivers.router()?)?.unsent.back();
         let Some((_, Rest::Route(asked))) = last.filter(|(seq, _)| *seq == first) else { return None };
         let same = world.with_published(|now| now.status == Status::Ready && now.hash == asked.hash);
         same.then(|| self.join(first, cast)).flatten()
     }
 
-    /// Lets a broadcast travel with a run that goes the way that this one would go now: a member that has joined since
-    /// must not be missed.
+    /// Appends to a held batch whose path equals `way`, the path just computed for this broadcast. Any other
+    /// batch could miss a member that has joined since it was started.
     pub(super) fn join_run(&mut self, cast: &NewCast, way: &Way) -> Option<BroadcastId> {
         let first = match way {
-            // whatever else is held back is for other groups
+            // A hot group has its own batch, because other batches go to other holders.
             Way::Router(_, Question { sent_to: Some(_), .. }, _) => self.hot.get(&cast.group)?.run?,
             Way::Router(router, question, _) => self.last_held(router, Rest::Route(*question))?,
             Way::Targets(targets, nodes) => {
@@ -93,8 +104,8 @@ impl Relay {
         self.join(first, cast)
     }
 
-    /// The last run that is held back for this peer to be routed, or to be delivered. None joins one before it, or it
-    /// might overtake an earlier one to its group.
+    /// Returns the last batch held for `peer` with the same kind of frame, if its parameters equal `rest`.
+    /// Earlier batches are not candidates: appending to one could overtake a broadcast to the same group.
     fn last_held(&self, peer: &Peer, rest: Rest) -> Option<u64> {
         let is_route = |rest| matches!(rest, Rest::Route(_));
         let mut late = self.link(peer).filter(|link| link.held)?.unsent.iter().rev();
@@ -113,13 +124,14 @@ impl Relay {
         Some(BroadcastId::new(self.me.clone(), seq))
     }
 
-    /// Keeps a new broadcast for others to join.
+    /// Opens a batch with one broadcast and queues it, unsent, for the peers in `to`.
     pub(super) fn hold(&mut self, mut open: Open, to: impl IntoIterator<Item = (Peer, Rest)>) {
         let seq = open.cast.id.seq;
         open.hold_back();
         for (peer, rest) in to {
             let Some(link) = self.links.get_mut(&peer) else { continue };
-            // behind what has found no room it waits for room as well
+            // A link that is waiting for capacity stays in that state, and the batch queues behind its
+            // frames.
             link.held |= link.unsent.is_empty();
             link.unsent.push_back((seq, rest));
             open.receivers.insert(peer, matches!(rest, Rest::Route(_)));
@@ -131,7 +143,7 @@ impl Relay {
         self.give_receipt(seq);
     }
 
-    /// Sends what is held back.
+    /// Sends the batches that are held for more broadcasts.
     pub fn release(&mut self, wire: &mut impl Wire) {
         if !std::mem::take(&mut self.held) {
             return;
@@ -142,6 +154,7 @@ impl Relay {
     }
 }
 
+/// Tests of batching and hot groups on a single relay with scripted peers.
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
@@ -170,7 +183,7 @@ mod tests {
     }
 
     impl Out {
-        /// To whom what was sent since this was last asked: numbers and payloads.
+        /// Takes the frames sent since the last call, as `(recipient, sequence numbers, body)`.
         fn took(&mut self) -> Vec<(String, Vec<u64>, Bytes)> {
             let all = std::mem::take(&mut self.0).into_iter();
             all.map(|(to, message, body)| {
@@ -208,7 +221,7 @@ mod tests {
         }
     }
 
-    /// Each group is held by the nodes whose letters are in its name.
+    /// A table in which each letter of a group's name is one of its holders.
     struct ByName;
 
     impl World for ByName {
@@ -228,7 +241,7 @@ mod tests {
         Here { router: peer(router), hash: 7, holders: RefCell::new(vec![peer("b")]) }
     }
 
-    /// A node with two peers, whose broadcasts wait for company when one is under way.
+    /// A relay with peers b and c that starts batching as soon as one broadcast is open.
     fn relay(out: &mut Out) -> Relay {
         let settings = Settings { run_from: 1, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
@@ -261,7 +274,7 @@ mod tests {
         let (mut out, world) = (Out::default(), here("b"));
         let mut relay = relay(&mut out);
         cast(&mut relay, "g", "first", &world, &mut out);
-        assert_eq!(out.took(), [sent("b", &[1], "first")], "nobody is under way: it does not wait");
+        assert_eq!(out.took(), [sent("b", &[1], "first")], "an idle relay must send at once");
         assert_eq!(relay.poll_effect(), None);
         for payload in ["two", "", "four"] {
             cast(&mut relay, "g", payload, &world, &mut out);
@@ -279,7 +292,7 @@ mod tests {
         relay.handle_progress(&peer("b"), Progress { hop: 2, routed: vec![routed(1), routed(2)] }, &mut out);
         let receipts: Vec<(u64, u64)> =
             std::iter::from_fn(|| relay.poll_settled()).map(|it| (it.ticket.0, it.id.seq)).collect();
-        assert_eq!(receipts, [(1, 1), (2, 2), (4, 4)], "nobody waits for the third any more");
+        assert_eq!(receipts, [(1, 1), (2, 2), (4, 4)], "the third receipt was abandoned");
         assert_eq!((relay.open(), relay.open_bytes), (0, 0));
     }
 
@@ -288,10 +301,10 @@ mod tests {
         let (mut out, mut world) = (Out::default(), here("b"));
         let mut relay = relay(&mut out);
         (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
-        // the view has changed: its routers may know of members that the old ones do not know
+        // After a view change, the new routers may know members that the old ones do not.
         world.hash = 8;
         cast(&mut relay, "g", "y", &world, &mut out);
-        // another group with the same router
+        // A different group with the same router can share the batch.
         cast(&mut relay, "h", "z", &world, &mut out);
         world.router = peer("c");
         cast(&mut relay, "i", "!", &world, &mut out);
@@ -301,7 +314,8 @@ mod tests {
         assert_eq!(out.took(), all);
     }
 
-    // caught by: a node without room that gets every payload of its callers, whatever it holds
+    // Guards against an overloaded holder that keeps receiving whole mixed batches, including groups that it
+    // does not hold.
     #[test]
     fn where_a_router_had_no_room_for_a_holder_groups_travel_apart_for_a_while() {
         let (mut out, world) = (Out::default(), here("b"));
@@ -312,7 +326,7 @@ mod tests {
         let outcome = RoutedOutcome::Targeted { nodes: 2, turns: vec![1], failed: vec![peer("c")] };
         let progress = Progress { hop: 2, routed: vec![Routed { seq: 2, outcome }] };
         relay.handle_progress(&peer("b"), progress, &mut out);
-        assert_eq!(out.took(), [sent("c", &[2, 3], "xx")], "nobody says which of them it holds");
+        assert_eq!(out.took(), [sent("c", &[2, 3], "xx")], "a failed holder gets the whole batch");
         ["g", "h", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
         relay.release(&mut out);
         assert_eq!(out.took(), [sent("b", &[4], "x"), sent("b", &[5, 6], "xx")]);
@@ -338,12 +352,13 @@ mod tests {
         (0..3).for_each(|_| cast(&mut relay, &mut out));
         relay.release(&mut out);
         assert_eq!(out.took(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
-        // two in a row: from now on the router does not pass them on, and says who should have got them
+        // Two consecutive broadcasts made the group hot. The router now returns the holders instead of
+        // forwarding.
         (0..2).for_each(|_| cast(&mut relay, &mut out));
         relay.release(&mut out);
         assert_eq!(out.took(), [sent("b", &[4, 5], "xx")]);
         answer(&mut relay, &mut out, 4, &["c"]);
-        // those that the router has not answered may still be on their way to c, and must not be overtaken
+        // The router may still be forwarding the earlier batches to c, so they are sent first.
         assert_eq!(out.took(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx"), sent("c", &[4, 5], "xx")]);
         cast(&mut relay, &mut out);
         relay.release(&mut out);
@@ -353,7 +368,7 @@ mod tests {
         relay.handle_peer_suspect(&peer("c"), &mut out);
         cast(&mut relay, &mut out);
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[7], "x")], "the router may reach it");
+        assert_eq!(out.took(), [sent("b", &[7], "x")], "a suspect holder is left to the router");
     }
 
     #[test]
@@ -376,7 +391,8 @@ mod tests {
         assert_eq!(out.took(), [sent("b", &[2], "2"), sent("b", &[3], "3"), sent("c", &[3], "3")]);
     }
 
-    // caught by: a group that becomes hot and takes a run along in which there are others
+    // Guards against reordering the other groups in a mixed batch that is sent directly because of a hot
+    // group.
     #[test]
     fn what_goes_past_the_router_with_a_hot_group_overtakes_nothing() {
         let (mut out, world) = (Out::default(), here("b"));
@@ -397,7 +413,7 @@ mod tests {
         let outcome = RoutedOutcome::Holders { nodes: 2, holders: vec![peer("c")] };
         let progress = Progress { hop: 0, routed: vec![Routed { seq: 7, outcome }] };
         relay.handle_progress(&peer("b"), progress, &mut out);
-        // the second one to h may be on its way from the router to c as well
+        // Broadcast 2, to h, may still be on its way through the router, and must precede 3 and 4.
         assert_eq!(
             out.took(),
             [sent("c", &[2], "x"), sent("c", &[3, 4, 5, 6], "xxxx"), sent("c", &[7], "x")]
@@ -420,7 +436,7 @@ mod tests {
         run
     }
 
-    /// The router takes it apart: nobody gets what is for others.
+    /// The router splits the batch, so each holder receives only its own groups.
     #[test]
     fn a_run_over_groups_of_different_holders() {
         let mut out = Out::default();
@@ -430,13 +446,13 @@ mod tests {
         let message = DataMessage::Route { cast: run, hash: ViewHash::from_raw(7), sent_to: None };
         let delivery = relay.handle_data(&peer("d"), message, "12345".into(), &ByName, &mut out, Time::ZERO);
         assert_eq!(out.took(), [sent("b", &[5, 6, 8, 11], "1235"), sent("c", &[8, 9], "34")]);
-        let delivery = delivery.expect("it is new");
+        let delivery = delivery.expect("not a duplicate");
         let groups: Vec<_> =
             delivery.cast.items().map(|(seq, group)| (seq, group.as_bytes().len())).collect();
         assert_eq!(groups, [(5, 1), (6, 1), (8, 2), (9, 1), (11, 1)]);
         let done = || Progress { hop: 1, routed: Vec::new() };
         relay.handle_progress(&peer("b"), done(), &mut out);
-        assert_eq!(relay.poll_progress(&peer("d")), None, "c has not said so yet");
+        assert_eq!(relay.poll_progress(&peer("d")), None, "c has not acknowledged yet");
         relay.handle_progress(&peer("c"), done(), &mut out);
         let outcome = RoutedOutcome::Targeted { nodes: 1, turns: vec![2, 1, 1], failed: Vec::new() };
         let answer = relay.poll_progress(&peer("d")).map(|progress| progress.routed);
@@ -488,9 +504,9 @@ mod tests {
                 false => relay.handle_peer_suspect(&peer("b"), &mut out),
             }
             relay.check_invariants().unwrap();
-            assert_eq!(out.took(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx")], "at once, to everybody");
+            assert_eq!(out.took(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx")], "immediate flood");
             relay.release(&mut out);
-            // kept for it until it resumes
+            // The route request is kept for a suspect router, and dropped for a dead one.
             assert_eq!(out.took().len(), usize::from(!dies));
         }
     }

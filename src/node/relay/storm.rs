@@ -1,6 +1,15 @@
-//! Relays alone in a storm: a toy network with full queues, dead links, silent links and crashes, and tables
-//! that may send an origin to a flood at any time. Counted is who got what: nobody twice (P2), and everybody
-//! once who had to (P1). When all is quiet nothing is left but the windows (P7).
+//! Randomised fault injection for relays without the view protocol.
+//!
+//! A model network has full queues, broken and stalled links, and crashes; mock routing tables can force a
+//! flood at any time. The tests check these properties of the protocol guide:
+//!
+//! * P1: every holder that stays connected to the origin receives the broadcast.
+//! * P2: no node receives a broadcast twice.
+//! * P3: without faults, the broadcasts of one origin to one group arrive in order.
+//! * P6: every awaited receipt is issued.
+//! * P7: open broadcasts stay within their limits, and only the deduplication windows outlive the traffic.
+//!
+//! `STORM_FROM` and `STORM_SEEDS` select the first seed and the number of seeds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -33,14 +42,15 @@ impl Random {
     }
 }
 
-/// One direction of a pair: from its first node to its second.
+/// One direction of a link, from the local node to the remote node.
 #[derive(Default)]
 struct Way {
-    /// The first node has been told that the second is up.
+    /// The local relay considers the remote node connected.
     told: bool,
-    /// The transport of the first node knows that the link is dead; the node is about to be told.
+    /// The local transport has lost the link, but has not reported that to the relay yet.
     dying: bool,
     suspect: bool,
+    /// Frames in this direction are not delivered for now.
     blocked: bool,
     data: VecDeque<(DataMessage, Bytes)>,
     control: VecDeque<Progress>,
@@ -85,10 +95,10 @@ impl Wire for Out<'_> {
     }
 }
 
-/// What one relay sees of the rest of its node, for one step.
+/// A mock of the node's routing state, drawn anew for each step.
 struct Here {
     published: Arc<Published>,
-    /// Of each group.
+    /// The lookup result for each group.
     targets: Vec<Result<Vec<Peer>, Flood>>,
 }
 
@@ -101,11 +111,12 @@ impl World for Here {
     }
 }
 
+/// The oracle's record of one broadcast.
 struct Made {
     origin: usize,
     group: usize,
     once: bool,
-    /// Who must get it: place and life.
+    /// The nodes that must receive it, as `(index, incarnation)`.
     owed: BTreeSet<(usize, u64)>,
 }
 
@@ -116,19 +127,20 @@ struct Storm {
     relays: Vec<Option<Relay>>,
     holds: Vec<[bool; GROUPS]>,
     casts: BTreeMap<(Peer, u64), Made>,
+    /// Delivery counts by broadcast id, then by `(node index, incarnation)`.
     got: BTreeMap<(Peer, u64), BTreeMap<(usize, u64), u32>>,
-    /// The receipts that are awaited, by place.
+    /// Maps each awaited ticket to the index of its origin.
     tickets: BTreeMap<u64, usize>,
     next_ticket: u64,
     now: Time,
     begun: u64,
-    /// Deliveries that came in a run.
+    /// Number of deliveries that arrived in a batch.
     joined: usize,
     rules: Rules,
     rings: Vec<Ring>,
-    /// In a calm cluster: who routes every group.
+    /// In a fault-free run, the index of the router of all groups.
     calm: Option<usize>,
-    /// The last broadcast of an origin to a group that a node got, in a calm cluster.
+    /// In a fault-free run, the last sequence number delivered per `(receiver, origin, group)`.
     last: BTreeMap<(usize, usize, usize), u64>,
 }
 
@@ -179,9 +191,9 @@ impl Storm {
         let settings = Settings {
             dedupe_window: WINDOW,
             max_unacknowledged: BYTES,
-            // in every other storm each broadcast may be held back for the next one
+            // Even seeds always batch; odd seeds never do.
             run_from: if self.seed.is_multiple_of(2) { 0 } else { usize::MAX },
-            // in some, callers send to the holders themselves: always, after one broadcast of three, or seldom
+            // Groups become hot at once, after one or three broadcasts, or never.
             hot_from: [0, 1, 3, usize::MAX][(self.seed / 2 % 4) as usize],
             rules: self.rules,
             ..Settings::from(&Config::default())
@@ -189,7 +201,7 @@ impl Storm {
         self.relays[n] = Some(Relay::new(self.net.peer(n), &settings));
     }
 
-    /// One input to one relay, and what follows from it at once.
+    /// Applies one input to relay `n`, checks its invariants and collects its outputs.
     fn step<R>(&mut self, n: usize, act: impl FnOnce(&mut Relay, &mut Out<'_>) -> R) -> Option<R> {
         let relay = self.relays[n].as_mut()?;
         let result = act(relay, &mut Out(&mut self.net, n));
@@ -206,11 +218,11 @@ impl Storm {
         }
         while let Some(settled) = relay.poll_settled() {
             let by = self.tickets.remove(&settled.ticket.0);
-            assert_eq!(by, Some(n), "seed {}: a receipt that nobody awaits: {settled:?}", self.seed);
+            assert_eq!(by, Some(n), "seed {}: unexpected receipt: {settled:?}", self.seed);
             let have =
                 1 + self.got.get(&(settled.id.origin.clone(), settled.id.seq)).map_or(0, BTreeMap::len);
             let right = settled.reach == Reach::Targeted || settled.nodes <= have;
-            assert!(right, "seed {}: {have} nodes have it: {settled:?}", self.seed);
+            assert!(right, "seed {}: receipt exceeds {have} receivers: {settled:?}", self.seed);
         }
         Some(result)
     }
@@ -232,7 +244,8 @@ impl Storm {
             draining: false,
             superseded: false,
         };
-        // a router that decides knows every holder, in the life that runs, though it may have lost its link
+        // A successful lookup lists the current incarnation of every holder, even one that the router has no
+        // link to.
         let holders = |group: usize| -> Vec<Peer> {
             let holders = (0..self.nodes()).filter(|h| self.relays[*h].is_some() && self.holds[*h][group]);
             holders.map(|h| self.net.peer(h)).collect()
@@ -259,7 +272,7 @@ impl Storm {
             group: Group::from(&[group as u8]),
             body,
             except: None,
-            // such a one travels alone
+            // Headers exclude a broadcast from batching.
             headers: if self.random.one_in(8) { vec![("h".to_owned(), Bytes::new())] } else { Vec::new() },
             at_most_once: once,
             audience: Audience::Group,
@@ -271,7 +284,7 @@ impl Storm {
             .map(|s| (s, self.net.lives[s]))
             .collect();
         let world = self.world(n);
-        // known before it is sent: the receipt may come with it
+        // The ticket was registered above, because this step may already issue the receipt.
         match self.step(n, |relay, out| relay.broadcast(cast, &world, out)) {
             Some(Begun::Sent { id, deliver_here }) => {
                 assert!(deliver_here);
@@ -289,7 +302,7 @@ impl Storm {
         }
     }
 
-    /// The first member joins, or the last one leaves.
+    /// Toggles whether node `n` holds a random group. After a leave, it need not receive earlier broadcasts.
     fn join_or_leave(&mut self, n: usize) {
         let group = self.random.below(GROUPS);
         self.holds[n][group] = !self.holds[n][group];
@@ -304,7 +317,8 @@ impl Storm {
         out.told && back.told && !out.dying && !back.dying
     }
 
-    /// Nothing that was owed over this link is owed any more.
+    /// Waives the delivery guarantee between `a` and `b` for all earlier broadcasts, because their link
+    /// broke.
     fn excuse(&mut self, a: usize, b: usize) {
         for cast in self.casts.values_mut() {
             if cast.origin == a {
@@ -321,20 +335,21 @@ impl Storm {
         if a == b || self.relays[a].is_none() || self.relays[b].is_none() || self.net.ways[a][b].told {
             return;
         }
-        // a session begins only when both have been told of the end of the last; the second end follows it
+        // A new session starts only after both ends have seen the previous one end, or to complete the other
+        // end's handshake.
         if back.dying || (!back.told && !fresh) {
             return;
         }
         self.net.ways[a][b] = Way { told: true, ..Way::default() };
         let peer = self.net.peer(b);
         self.step(a, |relay, out| relay.handle_peer_up(&peer, out));
-        // both before anything is sent in the new session, as the handshake has it
+        // As in the real handshake, both ends see the new session before any frame is sent.
         if !self.net.ways[b][a].told {
             self.up(b, a);
         }
     }
 
-    /// `a` is told that `b` is down. What it has sent may still arrive, until `b` is told.
+    /// Reports `b` as down to `a`. Frames that `a` has sent may still arrive until `b` notices too.
     fn down(&mut self, a: usize, b: usize) {
         if !self.net.ways[a][b].told {
             return;
@@ -350,7 +365,7 @@ impl Storm {
         }
         self.net.ways[b][a].data.clear();
         self.net.ways[b][a].control.clear();
-        // its transport learns it soon
+        // The other end's transport notices the loss, and reports it later.
         if self.net.ways[b][a].told {
             self.net.ways[b][a].dying = true;
         } else {
@@ -378,7 +393,7 @@ impl Storm {
             if other == n {
                 continue;
             }
-            // what it had sent may still arrive, until the other is told
+            // Frames from the crashed node may still arrive until the other node notices.
             if self.net.ways[other][n].told {
                 self.net.ways[other][n].dying = self.random.one_in(2);
                 self.net.ways[n][other].told = false;
@@ -392,7 +407,7 @@ impl Storm {
     }
 
     fn restart(&mut self, n: usize) {
-        // others are told of the death of the old life first, some with delay
+        // A node restarts only after all others have seen its previous incarnation go down.
         let met = (0..self.nodes()).any(|o| o != n && self.net.ways[o][n].told);
         if self.relays[n].is_some() || met {
             return;
@@ -438,7 +453,7 @@ impl Storm {
             self.step(to, |relay, _| relay.delivered(&peer, hop));
         }
         if self.random.one_in(2) {
-            // room at the sender
+            // Notify the sender that its queue has capacity again.
             let peer = self.net.peer(to);
             self.step(from, |relay, out| relay.handle_room(&peer, out));
         }
@@ -453,7 +468,7 @@ impl Storm {
             1..30 => self.broadcast(a),
             30..85 if faulty => self.deliver(a, b),
             85 if faulty && self.random.one_in(2) => self.down(a, b),
-            // the link breaks for the transport before the node is told
+            // The transport loses the link before it reports the loss.
             86 if faulty && self.net.ways[a][b].told && self.random.one_in(2) => {
                 self.excuse(a, b);
                 self.net.ways[a][b].dying = true;
@@ -516,13 +531,14 @@ impl Storm {
         }
     }
 
+    /// Ends all faults, delivers frames until the network is quiescent, and checks the final state.
     fn quiet(&mut self) {
         let pairs: Vec<(usize, usize)> = (0..self.nodes())
             .flat_map(|a| (0..self.nodes()).map(move |b| (a, b)))
             .filter(|(a, b)| a != b)
             .collect();
         for &(a, b) in &pairs {
-            // ends that have not heard yet
+            // Report link losses that one end has not seen yet.
             if self.net.ways[a][b].told && (self.net.ways[a][b].dying || !self.net.ways[b][a].told) {
                 self.down(a, b);
             }
@@ -534,7 +550,7 @@ impl Storm {
             self.resume(a, b);
         }
         for round in 0.. {
-            assert!(round < 5_000, "seed {}: never quiet", self.seed);
+            assert!(round < 5_000, "seed {}: network did not quiesce", self.seed);
             let busy = |way: &Way| way.told && !(way.data.is_empty() && way.control.is_empty());
             if !self.net.ways.iter().flatten().any(busy) {
                 let before = self.net.ways.iter().flatten().map(|way| way.data.len()).sum::<usize>();
@@ -572,7 +588,7 @@ impl Storm {
             assert!(relay.windows.values().all(|w| w.len() as u64 <= WINDOW), "seed {seed}");
             assert_eq!(relay.violations(), 0, "seed {seed}: n{n}");
         }
-        assert!(self.tickets.is_empty(), "seed {seed}: P6: receipts never given: {:?}", self.tickets);
+        assert!(self.tickets.is_empty(), "seed {seed}: P6: receipts never issued: {:?}", self.tickets);
     }
 }
 
@@ -583,7 +599,7 @@ fn run(seed: u64, rules: Rules) -> (u64, usize) {
         (0..500).for_each(|_| storm.random_step());
         storm.quiet();
     }
-    // long after, the windows of those who are gone are gone
+    // Once all peers have been disconnected for long enough, their windows must expire too.
     let gone: Vec<(usize, usize)> = (0..nodes).flat_map(|a| (0..nodes).map(move |b| (a, b))).collect();
     for (a, b) in gone {
         if a != b {
@@ -608,12 +624,12 @@ fn a_storm_loses_nothing_doubles_nothing_and_leaves_nothing() {
         let (all, in_runs) = run(seed, Rules::all());
         (begun, joined) = (begun + all, joined + in_runs);
     }
-    assert!(begun > seeds * 100, "the storm must leave room for broadcasts: {begun}");
-    assert!(joined as u64 > seeds, "runs must be seen as well: {joined}");
-    println!("{begun} broadcasts in {seeds} storms, {joined} deliveries in runs");
+    assert!(begun > seeds * 100, "too few broadcasts were accepted: {begun}");
+    assert!(joined as u64 > seeds, "too few deliveries were batched: {joined}");
+    println!("{begun} broadcasts in {seeds} storms, {joined} batched deliveries");
 }
 
-/// No faults, but ways of different speed. Members come and go in between.
+/// Runs without faults but with varying link delays. Membership changes only between the traffic phases.
 fn run_calm(seed: u64, rules: Rules) {
     let nodes = 3 + (seed / 8 % 2) as usize;
     let mut storm = Storm::new(seed, nodes, rules);
@@ -630,7 +646,7 @@ fn in_a_calm_cluster_the_order_holds() {
     (0..300).for_each(|seed| run_calm(seed, Rules::all()));
 }
 
-/// The storm is worth something only if it notices a broken rule, and for the right reason.
+/// Mutation test: the storm must detect each relay mutation, by the property that it is expected to violate.
 #[cfg(feature = "testing")]
 #[test]
 fn the_storm_finds_each_broken_rule_of_the_relay() {
@@ -639,7 +655,7 @@ fn the_storm_finds_each_broken_rule_of_the_relay() {
         (Mutation::NoFloodOnDeadRouter, missed),
         (Mutation::NoDedupe, "P2"),
         (Mutation::FailedNotResent, missed),
-        // it lifts the bound on open broadcasts as well: most runs end by that
+        // This mutation also lifts the limit on open broadcasts, so most seeds fail on P7 first.
         (Mutation::FloorRunsAhead, missed),
         (Mutation::HotNotChecked, missed),
         (Mutation::HotOvertakes, "P3"),

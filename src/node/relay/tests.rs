@@ -1,10 +1,11 @@
-//! The relay alone is tested with whole nodes in `node/tests.rs` and in the simulator; here are the parts
-//! that whole nodes cannot reach.
+//! Tests of the relay's receiving side with inputs that correct nodes do not produce, and of deferred
+//! deduplication. `node/tests.rs`, `storm.rs` and the simulator cover normal operation.
 
 use super::*;
 use crate::config::Config;
 use crate::types::{Incarnation, NodeId};
 
+/// A wire without links.
 struct Nowhere;
 
 impl Wire for Nowhere {
@@ -13,6 +14,7 @@ impl Wire for Nowhere {
     }
 }
 
+/// A node that has just started and cannot route.
 struct Lost(Peer);
 
 impl World for Lost {
@@ -57,15 +59,15 @@ fn a_frame_of_an_unknown_peer_a_repeated_one_and_one_after_a_gap_are_not_handled
     assert_eq!(take(&mut relay, 1, 1), None, "b is not connected");
     relay.handle_peer_up(&peer("b"), &mut Nowhere);
     assert_eq!(take(&mut relay, 1, 1), Some(1));
-    assert_eq!(take(&mut relay, 1, 1), None, "the same frame again");
+    assert_eq!(take(&mut relay, 1, 1), None, "repeated frame number");
     assert_eq!(take(&mut relay, 3, 3), None, "frame 2 is missing");
     assert_eq!(relay.violations(), 1);
     relay.delivered(&peer("b"), 3);
-    assert_eq!(relay.poll_progress(&peer("b")), None, "nothing was handled that may be acknowledged");
+    assert_eq!(relay.poll_progress(&peer("b")), None, "a rejected frame must not be acknowledged");
     relay.delivered(&peer("b"), 1);
     assert_eq!(relay.poll_progress(&peer("b")), Some(Progress { hop: 1, routed: Vec::new() }));
-    assert_eq!(take(&mut relay, 2, 1), None, "a second copy by another frame");
-    assert_eq!(relay.poll_progress(&peer("b")).map(|p| p.hop), Some(2), "is acknowledged, and dropped");
+    assert_eq!(take(&mut relay, 2, 1), None, "duplicate broadcast in a new frame");
+    assert_eq!(relay.poll_progress(&peer("b")).map(|p| p.hop), Some(2), "duplicates are acknowledged");
 }
 
 #[test]
@@ -92,7 +94,7 @@ fn an_unreadable_frame_counts_as_handled_and_holds_nothing_back() {
     assert_eq!(relay.violations(), 0);
 }
 
-// caught by: a window that expires while a frame waits for its turn
+// Guards against a window that expires while a duplicate waits in the delivery queue.
 #[test]
 fn a_second_copy_is_dropped_however_long_it_has_waited() {
     let settings = Settings::from(&Config::default());
@@ -104,5 +106,5 @@ fn a_second_copy_is_dropped_however_long_it_has_waited() {
     relay.handle_timeout(&mut Nowhere, late);
     assert_eq!(relay.dedupe(second, late), None);
     relay.handle_timeout(&mut Nowhere, 2 * late);
-    assert_eq!(relay.footprint(), 0, "then it expires");
+    assert_eq!(relay.footprint(), 0, "the window must expire afterwards");
 }

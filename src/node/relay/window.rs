@@ -1,30 +1,36 @@
-//! Which broadcasts of one origin were seen here.
+//! Deduplication of one origin's broadcasts with a sliding bitmap window, as in IPsec anti-replay.
+//!
+//! Unlike an anti-replay window, it slides only when the origin raises its low watermark, never because a
+//! high number arrives. A broadcast that is still open is therefore not mistaken for a duplicate, however
+//! late it is.
+//!
+//! Invariants: the watermark never decreases, and each sequence number is reported as new at most once.
 
 use std::collections::VecDeque;
 
 use crate::node::Time;
 
-/// What the window says of a broadcast.
+/// The classification of a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
     New,
     Duplicate,
-    /// So far above the floor that the window cannot hold it; no origin has so many open.
+    /// Too far above the low watermark. A correct origin never gets that far ahead.
     OutOfRange,
 }
 
-/// The broadcasts of one origin at and above its floor. Below the floor all are settled: what comes again
-/// from there is a second copy.
+/// The sequence numbers seen at or above an origin's low watermark. All lower numbers count as duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Window {
     floor: u64,
-    /// A bit for each broadcast, 64 in a word; the first word has the floor in it. Bits below the floor are not
-    /// set and the last word is not empty, so that equal windows look alike.
+    /// One bit per sequence number, starting with the word that contains the watermark. Bits below the
+    /// watermark are clear and the last word is non-zero, so equal sets have equal representations.
     seen: VecDeque<u64>,
+    /// Time of the last lookup, for expiry and eviction.
     pub(super) used: Time,
 }
 
-/// Broadcasts in a word.
+/// Bits per word of the bitmap.
 const WORD: u64 = u64::BITS as u64;
 
 impl Window {
@@ -36,7 +42,8 @@ impl Window {
         self.seen.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Notes broadcast `seq` of an origin whose lowest open broadcast is `floor`.
+    /// Raises the low watermark to `floor` if that is higher, then classifies and records `seq`. `size`
+    /// limits the distance from the watermark.
     pub(super) fn note(&mut self, seq: u64, floor: u64, size: u64, now: Time) -> Seen {
         self.used = now;
         if floor > self.floor {
@@ -60,14 +67,14 @@ impl Window {
         self.seen.drain(..passed);
         if let Some(first) = self.seen.front_mut() {
             *first &= u64::MAX << (floor % WORD);
-            // only the last word may be the first
+            // Masking can leave a zero last word only if the first word is also the last.
             if *first == 0 && self.seen.len() == 1 {
                 self.seen.clear();
             }
         }
     }
 
-    /// Whether it was not there; `seq` is not below the floor.
+    /// Sets the bit for `seq`, which must not be below the watermark. Returns `true` if it was clear.
     fn insert(&mut self, seq: u64) -> bool {
         let Ok(at) = usize::try_from(seq / WORD - self.floor / WORD) else { return false };
         if at >= self.seen.len() {
@@ -81,6 +88,7 @@ impl Window {
     }
 }
 
+/// Tests of duplicate detection and watermark handling, including against a set model.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -90,8 +98,8 @@ mod tests {
         let mut window = Window::new(Time::ZERO);
         assert_eq!(window.note(5, 3, 100, Time::ZERO), Seen::New);
         assert_eq!(window.note(5, 3, 100, Time::ZERO), Seen::Duplicate);
-        assert_eq!(window.note(4, 3, 100, Time::ZERO), Seen::New, "out of order is fine");
-        assert_eq!(window.note(2, 3, 100, Time::ZERO), Seen::Duplicate, "below the floor all are settled");
+        assert_eq!(window.note(4, 3, 100, Time::ZERO), Seen::New, "reordering is allowed");
+        assert_eq!(window.note(2, 3, 100, Time::ZERO), Seen::Duplicate, "below the low watermark");
     }
 
     proptest::proptest! {
@@ -101,7 +109,7 @@ mod tests {
         ) {
             let (mut window, mut seen, mut floor) = (Window::new(Time::ZERO), std::collections::BTreeSet::new(), 0);
             for (seq, back) in steps {
-                // floors that rise along with the numbers, and now and then an older one
+                // The watermark rises with the sequence numbers and trails them by a random distance.
                 floor = floor.max(seq.saturating_sub(back * 30));
                 seen.retain(|old| *old >= floor);
                 let expected = match seq {
@@ -123,7 +131,7 @@ mod tests {
         (1..=50).for_each(|seq| assert_eq!(window.note(seq, 1, 100, Time::ZERO), Seen::New));
         assert_eq!(window.note(51, 51, 100, Time::ZERO), Seen::New);
         assert_eq!(window.len(), 1);
-        assert_eq!(window.note(7, 1, 100, Time::ZERO), Seen::Duplicate, "an older floor changes nothing");
+        assert_eq!(window.note(7, 1, 100, Time::ZERO), Seen::Duplicate, "the watermark must not decrease");
         assert_eq!(window.note(151, 51, 100, Time::ZERO), Seen::OutOfRange);
         assert_eq!(window.len(), 1);
     }
