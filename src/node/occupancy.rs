@@ -251,6 +251,8 @@ fn uncount(counts: &mut BTreeMap<u32, usize>, slot: u32) {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use rand_xoshiro::SplitMix64;
+    use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
     fn shard() -> OccupancyShard {
         OccupancyShard::new(SeededState(0), Rules::all())
@@ -306,12 +308,9 @@ mod tests {
             order in any::<u64>(),
         ) {
             let mut shuffled: Vec<_> = writes.iter().chain(writes.iter()).copied().collect();
-            let mut random = order | 1;
+            let mut random = SplitMix64::seed_from_u64(order);
             for i in (1..shuffled.len()).rev() {
-                random ^= random << 13;
-                random ^= random >> 7;
-                random ^= random << 17;
-                shuffled.swap(i, (random % (i as u64 + 1)) as usize);
+                shuffled.swap(i, (random.next_u64() % (i as u64 + 1)) as usize);
             }
             let (mut a, mut b) = (shard(), shard());
             for (shard, writes) in [(&mut a, &writes), (&mut b, &shuffled)] {

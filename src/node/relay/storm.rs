@@ -13,6 +13,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 use super::*;
 use crate::config::Config;
 use crate::node::published::Status;
@@ -24,18 +27,16 @@ const WINDOW: u64 = 16;
 const BYTES: usize = 64;
 const GROUPS: usize = 3;
 
-struct Random(u64);
+/// The storm's only source of randomness. Changing the generator or the reduction in `below` changes the
+/// schedule of every seed.
+struct Random(SplitMix64);
 
 impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+    fn new(seed: u64) -> Self {
+        Self(SplitMix64::seed_from_u64(seed))
     }
     fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
+        (self.0.next_u64() % bound as u64) as usize
     }
     fn one_in(&mut self, n: usize) -> bool {
         self.below(n) == 0
@@ -146,7 +147,7 @@ struct Storm {
 
 impl Storm {
     fn new(seed: u64, nodes: usize, rules: Rules) -> Self {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let room = 1 + random.below(6);
         let net = Net {
             ways: (0..nodes).map(|_| (0..nodes).map(|_| Way::default()).collect()).collect(),
