@@ -1,4 +1,9 @@
-//! One node's part in one group: the Raft library with its log, driven by ticks and messages.
+//! One member of one Raft group: wraps the library's `RawNode`, applies committed entries, and manages the
+//! group's membership while it is the leader.
+//!
+//! Membership changes one node at a time. A new member starts as a learner and is promoted only when it has
+//! caught up. A lost voter is removed only after its replacement has been added. Elections use pre-vote and
+//! check-quorum, with timeouts derived from the seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,23 +18,25 @@ use super::state::{Change, Logged, Member, Role, State};
 use crate::cache::partition::PartitionId;
 use crate::types::Peer;
 
-/// In ticks: how long nothing is heard from a leader before an election, at least and less than; how often it speaks.
+/// The range of the election timeout in ticks, with an exclusive upper bound.
 const ELECTION: (usize, usize) = (10, 20);
+/// The heartbeat interval in ticks.
 const HEARTBEAT: usize = 3;
-/// How many bytes of entries one message has at most, about, and how many messages may be under way to one node.
+/// The approximate limit on the entries in one message, in bytes.
 const MESSAGE_BYTES: u64 = 64 << 10;
+/// The maximum number of unacknowledged append messages per follower.
 const IN_FLIGHT: usize = 64;
-/// A node that is so many entries behind does not yet get a vote.
+/// A learner is promoted only if it is at most this many entries behind the commit index.
 const CAUGHT_UP: u64 = 64;
 
 pub(super) struct Group {
     pub(super) id: GroupId,
-    /// Those with whom it was founded: until it is established nobody else is taken in.
+    /// The members that founded the group. No other node is added until it is established.
     pub(super) founders: Vec<Member>,
     me: Member,
     seed: u64,
     raw: RawNode<Log>,
-    /// Numbers of those who have spoken to us, for answers before the log has told who they are.
+    /// Recent senders by Raft ID, for replying to members that the log has not introduced yet.
     heard: BTreeMap<u64, Member>,
 }
 
@@ -40,18 +47,18 @@ impl std::fmt::Debug for Group {
     }
 }
 
-/// What came of driving it.
+/// The output of [`Group::advance`].
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) messages: Vec<(Peer, RaftMessage)>,
-    /// Partitions about which something was decided.
+    /// The partitions whose config changed.
     pub(super) decided: BTreeSet<PartitionId>,
-    /// Everything may have changed.
+    /// True if a snapshot was installed, so that any config may have changed.
     pub(super) restored: bool,
 }
 
 impl Group {
-    /// Begins a group: this node is its only voter.
+    /// Starts a group with this node as its only voter.
     pub(super) fn found(me: &Member, id: GroupId, founders: Vec<Member>, seed: u64) -> Option<Self> {
         let mut state = State::default();
         state.member(me, Role::Voter);
@@ -60,7 +67,7 @@ impl Group {
         Some(group)
     }
 
-    /// Waits to be taken in.
+    /// Creates a member with an empty log, which waits for the leader to add it.
     pub(super) fn join(me: &Member, id: GroupId, founders: Vec<Member>, seed: u64) -> Option<Self> {
         Self::new(me, id, founders, seed, Log::default(), 0)
     }
@@ -107,7 +114,7 @@ impl Group {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// Whether somebody leads, as far as this node knows.
+    /// Returns true if this node knows of a leader.
     pub(super) fn has_leader(&self) -> bool {
         self.raw.raft.leader_id != raft::INVALID_ID
     }
@@ -139,13 +146,13 @@ impl Group {
         }
         self.heard.insert(id, from.clone());
         if let Some(message) = message.into_library(id, mine, &self.raw.raft) {
-            // what it does not want to hear now will be said again
+            // A message that the library refuses counts as lost. Its sender retries.
             let _ = self.raw.step(message);
         }
         self.spread();
     }
 
-    /// What was under way to this peer is lost.
+    /// Tells the library, on the leader, that the messages and any snapshot in flight to `peer` are lost.
     pub(super) fn lost(&mut self, peer: &Peer) {
         let of_peer = |(_, member): &(&u64, &Member)| member.peer == *peer;
         let ids: Vec<_> = self.state().members.iter().filter(of_peer).map(|(id, _)| *id).collect();
@@ -157,19 +164,19 @@ impl Group {
         }
     }
 
-    /// Asks for changes, by way of the leader. Nobody says whether it arrives.
+    /// Submits changes to the leader. They may be lost without notice, so the caller must retry.
     pub(super) fn propose(&mut self, changes: Vec<Change>) {
         let entry = message::to_entry(&Logged::Changes(changes));
         let _ = self.raw.propose(entry.context.to_vec(), entry.data.to_vec());
     }
 
-    /// Takes a wish for decided: a broken rule.
+    /// For the mutation `DecideAlone`: applies a change locally without consensus.
     pub(super) fn decide_alone(&mut self, change: Change) -> Option<PartitionId> {
         let partition = change.partition;
         self.raw.mut_store().state.change(change).then_some(partition)
     }
 
-    /// What the leader has to do for the group: one step at a time.
+    /// Proposes the next membership step, if this node is the leader and no membership change is pending.
     pub(super) fn tend(&mut self, members: &BTreeSet<Member>, voters: usize) {
         if !self.is_leader() || self.raw.raft.has_pending_conf() {
             return;
@@ -188,12 +195,14 @@ impl Group {
         }
     }
 
+    /// Picks the first step that applies: add a new member as a learner, promote a learner, mark the group
+    /// established, remove or demote a surplus voter, or remove a learner that has left.
     fn next_step(&self, members: &BTreeSet<Member>, wanted: usize) -> Option<Logged> {
         let log = self.raw.store();
         let voters: BTreeSet<_> = log.conf().voters.iter().copied().collect();
         let welcome = |peer: &&Member| log.state.established || self.founders.contains(peer);
         let known = |peer: &Member| log.state.members.contains_key(&raft_id(peer));
-        // a number that two peers share cannot be in the group twice: the second one waits until the first has gone
+        // If two members hash to the same Raft ID, the second waits until the first is removed.
         if let Some(new) = members.iter().filter(welcome).find(|peer| !known(peer)) {
             return Some(Logged::Member(new.clone(), Role::Learner));
         }
@@ -208,8 +217,8 @@ impl Group {
         let spare = log.conf().learners.iter().find(|id| ready(id)).and_then(|id| log.state.members.get(id));
         let dead = |id: &&u64| !live(id) && **id != raft_id(&self.me);
         let gone = voters.iter().find(dead).and_then(|id| log.state.members.get(id));
-        // A voter that has gone is replaced: first the new one comes, then the old one goes. The other way round, one that
-        // only seems to have gone would be missed if another one died in between.
+        // Add the replacement before removing a lost voter. The other way round, a voter that only seemed
+        // lost would be missing from the majority if another one died in between.
         let alive = voters.iter().filter(|id| live(id)).count();
         let replaces = gone.is_some() && voters.len() == wanted && alive + 1 > voters.len().div_ceil(2);
         if (voters.len() < wanted || replaces)
@@ -218,7 +227,7 @@ impl Group {
             return Some(Logged::Member(spare.clone(), Role::Voter));
         }
         if voters.len() >= wanted && !log.state.established {
-            // once: what is not applied yet may be just this
+            // Propose this only once: an entry that is not yet applied may be that proposal.
             let idle = self.raw.raft.raft_log.last_index() == log.applied.0;
             return idle.then_some(Logged::Established);
         }
@@ -236,7 +245,8 @@ impl Group {
         gone.map(|peer| Logged::Member(peer.clone(), Role::Gone))
     }
 
-    /// The library draws its election timeouts at random; ours follow from the seed, so that a run can be repeated.
+    /// Replaces the library's random election timeout with one derived from the seed, the member and the
+    /// term, so that runs are reproducible.
     fn spread(&mut self) {
         let raft = &mut self.raw.raft;
         let drawn = xxh3_64_with_seed(&raft.term.to_le_bytes(), self.seed ^ raft.id);
@@ -248,7 +258,8 @@ impl Group {
 
     // ---- outputs
 
-    /// Carries out all that the library wants done.
+    /// Processes all pending `Ready` batches: stores snapshots and entries, applies committed entries, and
+    /// collects outgoing messages. Then compacts the log.
     pub(super) fn advance(&mut self, progress: &mut Progress) {
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();

@@ -1,32 +1,37 @@
-//! Leases: a promise between two nodes, for all partitions at once, that the one will not make itself primary in place of
-//! the other for a while. A primary reads only while all other owners have promised it.
+//! Read leases. A lease is one node's promise to another not to take over any of its partitions for a fixed
+//! time. A primary serves reads only while it holds a lease from every other owner.
 //!
-//! Who grants counts from the moment it answers, who holds from the moment it asked, which is earlier. So while both
-//! clocks run at about the same speed (the one who grants adds an eighth), a lease is over at the holder before the other
-//! one does anything against it. A grant names how much of the group's log its giver has heard: what the giver has taken
-//! over before is in there, and whoever has not heard that much may not use the grant yet.
+//! * **A lease expires at the holder first.** The holder counts from when it sent the request. The grantor
+//!   counts from when it replies, which is later, and adds about an eighth for clock drift. No absolute times
+//!   are compared across nodes.
+//! * **A lease cannot hide an earlier takeover.** A grant carries the grantor's applied Raft index, which
+//!   covers every takeover that it has completed. The holder may use the grant only once it has applied that
+//!   index itself.
+//! * **A lease is not granted during a takeover.** The cache node, which exchanges the messages, ignores a
+//!   request from a peer outside its view or from one that it has proposed to replace.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crate::types::Peer;
 
-/// How long a lease is.
+/// The duration of a lease at its holder.
 pub(crate) const LEASE: Duration = Duration::from_millis(1500);
-/// How often a primary asks.
+/// The interval between a primary's lease requests.
 const ASK: Duration = Duration::from_millis(400);
-/// How much longer who grants keeps it: clocks differ in speed by less.
+/// The extra time for which the grantor honours a lease. Clock drift over one lease must be less than this.
 const MARGIN: Duration = Duration::from_millis(190);
-/// How many grants of one peer are kept: newer ones may not be usable yet.
+/// The number of grants kept per peer. An older one is needed while the newer ones are not usable yet.
 const KEPT: usize = 4;
 
 #[derive(Debug)]
 struct Held {
     until: Duration,
+    /// The Raft index that the holder must have applied before it uses the lease.
     heard: u64,
 }
 
-/// The leases of one node; see the [module](self).
+/// The leases that one node has granted and holds; see the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     granted: BTreeMap<Peer, Duration>,
@@ -35,25 +40,26 @@ pub(crate) struct Leases {
 }
 
 impl Leases {
-    // ---- as the one who grants
+    // ---- as grantor
 
-    /// The end of the lease that is granted.
+    /// Records a lease granted to `to` at `now`. An existing lease is never shortened.
     pub(crate) fn grant(&mut self, to: &Peer, now: Duration) {
         let until = now + LEASE + MARGIN;
         let end = self.granted.entry(to.clone()).or_default();
         *end = until.max(*end);
     }
 
-    /// Until when this node has promised to do nothing against a peer.
+    /// Returns the time until which this node must not take over from `peer`.
     pub(crate) fn bound_until(&self, peer: &Peer) -> Option<Duration> {
         self.granted.get(peer).copied()
     }
 
-    // ---- as the one who holds
+    // ---- as holder
 
+    /// Records a grant for the request sent at `asked`. `heard` is the grantor's applied Raft index.
     pub(crate) fn granted(&mut self, by: &Peer, asked: Duration, heard: u64, now: Duration) {
         if asked > now {
-            // nobody asks in the future
+            // This node cannot have sent that request.
             return;
         }
         let held = self.held.entry(by.clone()).or_default();
@@ -64,28 +70,29 @@ impl Leases {
         }
     }
 
-    /// Whether this peer's promise holds, for a node that has heard so much.
+    /// Returns true if this node, having applied the Raft log up to `heard`, holds an unexpired and usable
+    /// lease from the peer.
     pub(crate) fn holds(&self, from: &Peer, heard: u64, now: Duration) -> bool {
         let held = self.held.get(from).into_iter().flatten();
         held.into_iter().any(|lease| now < lease.until && lease.heard <= heard)
     }
 
-    /// Everybody was asked.
+    /// Records that requests were sent, and schedules the next ones.
     pub(crate) fn asked(&mut self, now: Duration) {
         self.next_ask = Some(now + ASK);
     }
 
-    /// When to ask next; `None` until there was something to ask for.
+    /// Returns when to send the next requests; `None` until some have been scheduled.
     pub(crate) fn next_ask(&self) -> Option<Duration> {
         self.next_ask
     }
 
-    /// Asks at once: somebody came, or this node has become a primary.
+    /// Makes the next requests due now, because a link came up or a config was proposed or decided.
     pub(crate) fn hurry(&mut self, now: Duration) {
         self.next_ask = Some(now);
     }
 
-    /// Forgets what is long over.
+    /// Removes expired leases.
     pub(crate) fn clean(&mut self, now: Duration) {
         self.granted.retain(|_, until| *until > now);
         self.held.retain(|_, held| held.back().is_some_and(|lease| lease.until > now));
@@ -101,21 +108,21 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, NodeId};
 
-    // caught by: a lease counted from its answer, or used by one who has not heard what its giver had
+    // caught by: counting a lease from the reply; using it before applying the grantor's Raft index
     #[test]
     fn a_lease_ends_at_its_holder_first() {
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
         let ms = Duration::from_millis;
         let (mut holder, mut giver) = (Leases::default(), Leases::default());
-        // asked at 100, granted at 150, heard of at 700
+        // Requested at 100 ms, granted at 150 ms, received at 700 ms.
         giver.grant(&peer, ms(150));
         holder.granted(&peer, ms(100), 7, ms(700));
         let bound = giver.bound_until(&peer).unwrap();
         let over = (0..3000).map(ms).find(|now| *now >= ms(700) && !holder.holds(&peer, 7, *now)).unwrap();
         assert!(over < bound, "{over:?} {bound:?}");
         assert_eq!(over, ms(100) + LEASE);
-        assert!(!holder.holds(&peer, 6, ms(800)), "it does not know what was decided");
+        assert!(!holder.holds(&peer, 6, ms(800)), "the holder has not applied the grantor's index");
         holder.granted(&peer, ms(900), 9, ms(950));
-        assert!(holder.holds(&peer, 7, ms(960)), "the older grant is still good");
+        assert!(holder.holds(&peer, 7, ms(960)), "the older grant is still valid");
     }
 }

@@ -1,7 +1,8 @@
-//! The group's log and what is decided by it, in memory: the storage of the Raft library.
+//! The Raft library's [`Storage`], in memory: the group's log and the state that results from applying it.
 //!
-//! Nothing is kept on disk, so a node that has restarted has neither its log nor its vote. It comes back as another
-//! peer with another number in the group, and the old number is never used again: a vote is never given twice.
+//! A restart loses both the log and the vote. That is safe because the node returns with a new Raft ID and
+//! the old one is never reused, so no member votes twice in a term. Entries are consecutive, and only applied
+//! entries are compacted.
 
 use std::collections::VecDeque;
 
@@ -11,26 +12,27 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use super::message::State as Encoded;
 use super::state::State;
 
-/// How many entries are kept for those that are a little behind; others get a snapshot.
+/// The number of applied entries retained for lagging members. A member further behind gets a snapshot.
 const KEPT: u64 = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Log {
     hard: HardState,
     conf: ConfState,
-    /// The entry before the first one that is kept.
+    /// The index and term of the entry before the first retained one.
     before: (u64, u64),
     entries: VecDeque<Entry>,
-    /// The last entry that `state` has, and its term.
+    /// The index and term of the last entry applied to `state`.
     pub(super) applied: (u64, u64),
     pub(super) state: State,
 }
 
 impl Log {
-    /// The log of a group that begins with one voter.
+    /// Creates the log of a new group whose only voter is `id`.
     pub(super) fn born(id: u64, state: State) -> Self {
         let mut log = Self { before: (1, 1), applied: (1, 1), state, ..Self::default() };
-        // index 1 stands for this beginning, so that whoever has nothing gets it as a snapshot
+        // Index 1 stands for the initial state and is already compacted, so a new member receives it as a
+        // snapshot.
         log.hard.term = 1;
         log.hard.commit = 1;
         log.conf.set_voters(vec![id]);
@@ -59,14 +61,14 @@ impl Log {
 
     pub(super) fn append(&mut self, entries: &[Entry]) {
         for entry in entries {
-            // what does not follow replaces what was there
+            // An entry replaces any existing entry at its index, and all later ones.
             let keep = entry.index.saturating_sub(self.before.0 + 1);
             self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
             self.entries.push_back(entry.clone());
         }
     }
 
-    /// Takes in a snapshot: everything before it is forgotten.
+    /// Replaces the log and the state with a snapshot.
     pub(super) fn restore(&mut self, snapshot: &Snapshot, state: State) {
         let meta = snapshot.get_metadata();
         self.before = (meta.index, meta.term);
@@ -137,8 +139,8 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// Made when it is asked for, as of now: a snapshot from before a node was added would not have the node in it,
-    /// and the library has the node refuse such a one.
+    /// Builds the snapshot on demand from the current state. A cached one might predate the recipient's
+    /// addition to the group, and the library refuses a snapshot that does not list the recipient.
     fn snapshot(&self, request_index: u64, _: u64) -> Result<Snapshot> {
         if self.applied.0 < request_index || self.applied.0 == 0 {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));

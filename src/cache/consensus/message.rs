@@ -1,7 +1,8 @@
-//! What the nodes of a group say to one another, and its way into the Raft library and out of it.
+//! The wire messages of the Raft group, and their conversion to and from the library's types.
 //!
-//! The library's own encoding never meets the network: what arrives is of our types, bounded and checked, and the
-//! library's messages are built from it. Whatever would make the library panic is refused before.
+//! The library's protobuf encoding is never used on the network. Messages arrive as the types defined here,
+//! are checked for size, range and consistency with the local log, and only then become library messages. Any
+//! message that would make the library panic is dropped.
 
 use bytes::Bytes;
 use raft::StateRole;
@@ -13,21 +14,22 @@ use super::log::Log;
 use super::raft_id;
 use super::state::{Change, Logged, Member, Role, State as Decisions};
 
-/// How many entries and how many nodes one message may have.
+/// The maximum number of entries in a received message.
 const MAX_ENTRIES: usize = 4096;
+/// The maximum number of members in a received snapshot.
 const MAX_NODES: usize = 4096;
-/// The highest term, index, attempt or counter that is taken in: nobody counts so far, and to count on from the highest
-/// number that there is would overflow, in the library too.
+/// The highest term, index, attempt or epoch counter that is accepted. No real counter reaches it, and it
+/// leaves enough headroom that incrementing cannot overflow, here or in the library.
 pub(super) const MAX_NUMBER: u64 = u64::MAX / 2;
-/// How many changes one entry may have.
+/// The maximum number of changes in one log entry.
 pub(super) const MAX_CHANGES: usize = 64;
 
-/// Names a group: the how-manieth attempt to found one it is, and who founds it.
+/// Identifies a Raft group by the attempt that founded it. Ordered by attempt, then by founder.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct GroupId {
-    /// Higher in every later attempt.
+    /// The attempt's number, higher than any that the founder had promised or been refused for.
     pub attempt: u64,
-    /// Who founds it.
+    /// The member that made the attempt.
     pub founder: Member,
 }
 
@@ -37,48 +39,48 @@ impl GroupId {
     }
 }
 
-/// What the nodes of a cache say to one another about who decides, and what is decided.
+/// A message of the founding protocol or of Raft, between the nodes that have a cache open.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ConsensusMessage {
-    /// The sender wants to found this group with these nodes: will the receiver be of it?
+    /// Asks the receiver to join a group that the sender wants to found.
     Found {
-        /// The group.
+        /// The proposed group. Its founder is the sender.
         group: GroupId,
-        /// Everybody who is asked, rising.
+        /// All members that must join, in ascending order.
         founders: Vec<Member>,
     },
-    /// The sender is of this group, and of no lower one any more.
+    /// Accepts `Found`: the sender promises to take no further part in any lower group.
     Joined {
-        /// The group.
+        /// The group that the sender has joined.
         group: GroupId,
-        /// Which opening of the cache on its node the sender is.
+        /// The sender's [`Member::opening`].
         opening: u32,
     },
-    /// The sender has promised itself to a higher group.
+    /// Rejects `Found`: the sender has promised a higher group.
     Refused {
-        /// The group it has promised itself to.
+        /// The group that the sender has promised.
         promised: GroupId,
     },
-    /// The sender is of a group that is established.
+    /// Rejects `Found`: the sender is in an established group, which the receiver should join.
     Established {
-        /// The group.
+        /// The established group.
         group: GroupId,
     },
-    /// A message of the Raft library.
+    /// Carries a message of the Raft library.
     Raft {
-        /// The group.
+        /// The sender's group.
         group: GroupId,
-        /// Which opening of the cache on its node the sender is.
+        /// The sender's [`Member::opening`].
         opening: u32,
-        /// Whether the sender knows it to be established.
+        /// True if the sender knows the group to be established.
         established: bool,
-        /// The message.
+        /// The Raft message, which the receiver validates before use.
         message: Box<RaftMessage>,
     },
 }
 
 impl ConsensusMessage {
-    /// Whether the number of its group can be counted on from.
+    /// Returns true if the group's attempt number is in range.
     pub(super) fn is_sound(&self) -> bool {
         match self {
             ConsensusMessage::Found { group, .. }
@@ -90,7 +92,7 @@ impl ConsensusMessage {
     }
 }
 
-/// A message of the Raft library, without what is not used.
+/// The wire form of a Raft library message, reduced to the fields in use.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RaftMessage {
     kind: Kind,
@@ -148,7 +150,7 @@ const KINDS: [(Kind, MessageType); 10] = [
     (Kind::HeartbeatResponse, MessageType::MsgHeartbeatResponse),
 ];
 
-/// How what is decided is kept inside the library's snapshots; it stays on this node.
+/// The codec for the state inside the library's snapshots. These bytes never leave the node.
 pub(super) struct State;
 
 impl State {
@@ -161,7 +163,7 @@ impl State {
     }
 }
 
-/// The library's entry for one of ours.
+/// Encodes a payload as a library entry.
 pub(super) fn to_entry(logged: &Logged) -> Entry {
     let mut entry = Entry::default();
     match logged {
@@ -178,7 +180,7 @@ pub(super) fn to_entry(logged: &Logged) -> Entry {
     entry
 }
 
-/// Ours for one of the library's.
+/// Decodes the payload of a library entry.
 pub(super) fn from_entry(entry: &Entry) -> Option<Logged> {
     match entry.get_entry_type() {
         EntryType::EntryNormal if entry.data.is_empty() => Some(Logged::Nothing),
@@ -188,7 +190,7 @@ pub(super) fn from_entry(entry: &Entry) -> Option<Logged> {
     }
 }
 
-/// The kind of change, as the library has it.
+/// Returns the membership change that gives a member `role`.
 pub(super) fn change_type(role: Role) -> ConfChangeType {
     match role {
         Role::Voter => ConfChangeType::AddNode,
@@ -197,8 +199,8 @@ pub(super) fn change_type(role: Role) -> ConfChangeType {
     }
 }
 
-/// A `ConfChange` in the library's encoding: its fields 2 and 3, as variable-length numbers. Written by hand, so that
-/// nothing of ours needs the library's encoder.
+/// Encodes a `ConfChange` as protobuf: fields 2 (change type) and 3 (node ID) as varints. Written out here so
+/// that this crate does not need the protobuf encoder.
 fn conf_change(id: u64, role: Role) -> Bytes {
     let mut bytes = Vec::with_capacity(16);
     if change_type(role) != ConfChangeType::AddNode {
@@ -215,7 +217,7 @@ fn conf_change(id: u64, role: Role) -> Bytes {
 }
 
 impl RaftMessage {
-    /// One of the library's messages as ours; `None` for those that have no business on the network.
+    /// Converts a library message. Returns `None` for the kinds that are not sent over the network.
     pub(super) fn from_library(mut message: Message) -> Option<Self> {
         let kind = KINDS.iter().find(|(_, theirs)| *theirs == message.msg_type)?.0;
         let entries = message.take_entries().into_iter().map(|entry| {
@@ -239,7 +241,7 @@ impl RaftMessage {
         })
     }
 
-    /// Ours as one of the library's, if the library can take it in as it is now.
+    /// Converts to a library message. Returns `None` if it is unsafe to feed to `raft` in its current state.
     pub(super) fn into_library(self, from: u64, to: u64, raft: &raft::Raft<Log>) -> Option<Message> {
         if !self.is_sound(raft) {
             return None;
@@ -274,7 +276,7 @@ impl RaftMessage {
     fn is_sound(&self, raft: &raft::Raft<Log>) -> bool {
         let log = &raft.raft_log;
         let (last, committed) = (log.last_index(), log.committed);
-        // first: what follows counts with these numbers
+        // Check the ranges first, because the checks below do arithmetic on these numbers.
         if !self.is_bounded() {
             return false;
         }
@@ -283,7 +285,7 @@ impl RaftMessage {
             Logged::Nothing | Logged::Established | Logged::Member(..) => true,
         };
         let kind = match self.kind {
-            // only what a member may wish for itself; who is of the group is the leader's affair
+            // A member may propose only config changes. Membership is up to the leader.
             Kind::Propose => {
                 let wish = |entry: &LogEntry| matches!(entry.logged, Logged::Changes(_));
                 self.term == 0 && !self.entries.is_empty() && self.entries.iter().all(wish)
@@ -291,29 +293,29 @@ impl RaftMessage {
             Kind::Append => {
                 let follows = self.entries.iter().zip(1..).all(|(e, at)| e.index == self.index + at);
                 let rises = self.entries.iter().all(|e| e.term >= self.log_term && e.term <= self.term);
-                // what is committed never changes
+                // Committed entries never change.
                 let keeps = self
                     .entries
                     .iter()
                     .take_while(|e| e.index <= committed)
                     .all(|entry| log.term(entry.index).is_ok_and(|term| term == 0 || term == entry.term));
-                // a second leader of one term cannot be
+                // A term cannot have a second leader.
                 let alone = !(raft.state == StateRole::Leader && raft.term == self.term);
                 follows && rises && keeps && alone
             }
-            // the leader knows how far we are, or its commit would be lower
+            // A current leader never sends a commit index beyond this follower's log.
             Kind::Heartbeat => self.commit <= last || self.term < raft.term,
             Kind::AppendResponse => self.index <= last || self.reject,
             Kind::Snapshot => self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_sound(committed)),
             Kind::Vote | Kind::VoteResponse | Kind::PreVote | Kind::PreVoteResponse => true,
             Kind::HeartbeatResponse => self.commit <= last,
         };
-        // a term of zero marks what a node says to itself
+        // The library treats term 0 as a local message. On the wire, only forwarded proposals have it.
         kind && (self.term > 0) == (self.kind != Kind::Propose) && self.entries.iter().all(changes)
     }
 }
 
-/// Whether a wish that came over the wire is bounded.
+/// Returns true if a received proposal has a valid config.
 fn is_sound(change: &Change) -> bool {
     change.config.is_sound()
 }
@@ -357,7 +359,7 @@ impl GroupSnapshot {
 
 #[cfg(test)]
 impl RaftMessage {
-    /// Messages of every kind that stand out by nothing but one number.
+    /// Returns messages of every kind that are ordinary except for `number` in some of their numeric fields.
     pub(super) fn hostile(number: u64, state: &Decisions) -> Vec<Self> {
         let logged = Logged::Changes(Vec::new());
         let plain = |kind| Self {
@@ -380,7 +382,7 @@ impl RaftMessage {
             (all[6].reject, all[6].index) = (true, number);
             (all[7].term, all[7].log_term) = (number, number);
             all[7].entries = vec![LogEntry { term: number, index: 1, logged: logged.clone() }];
-            // the same, each with an entry that follows
+            // The same messages again, each with one entry at the next index.
             let entry = |message: &Self| LogEntry {
                 term: message.term,
                 index: message.index.wrapping_add(1),

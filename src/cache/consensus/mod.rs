@@ -1,43 +1,84 @@
-//! Who serves a partition, decided by a consensus (feature `consensus`, write mode `strong`). Sans-IO.
+//! Write mode `Strong` (feature `consensus`): a Raft group decides the owners of each partition, and the
+//! owners replicate the data by primary-backup, as in PacificA and Vertical Paxos. The state machines do no
+//! I/O.
 //!
-//! # What is decided
-//! For each partition its [`Decided`] config: epoch, primary, owners. Data does not pass through here. A config
-//! changes only by [`Change`], which names the epoch that it follows: of several wishes one is decided, the others
-//! come to nothing. Everybody in the group hears of every decision, in one order.
+//! # What the group decides
+//! The group keeps one [`Decided`] config per partition: epoch, primary and owners. Data does not pass
+//! through Raft. A config changes only by a [`Change`], which is a compare-and-swap on the current epoch: of
+//! several concurrent proposals at most one takes effect. Every member applies the same decisions in the same
+//! order.
 //!
-//! # The library
-//! The consensus is Raft by `raft-rs` (crate `raft`, of TiKV). It does no IO and reads no clock, so it runs in our
-//! simulator step by step with everything around it; `openraft`, the other kept one, brings tasks, timers and a runtime
-//! of its own, and what is checked would not be what ships. Election timeouts, which the library draws at random, are
-//! set from our seed. The library's own encoding (`protobuf` 2, whose parser an advisory warns of) never meets the
-//! network: what arrives is ours, checked, and what would make the library panic is refused.
+//! # When is a write committed?
+//! When **every** owner has logged it, including any node that the primary has proposed as an owner. Only
+//! then is it applied, visible and answered. Each owner therefore holds every committed write, and the data
+//! survives `replicas - 1` simultaneous crashes. A silent owner blocks writes until the group decides a
+//! config without it.
 //!
-//! # In memory
-//! Nothing is on disk. A node that restarts has lost log and vote, and comes back as a new member with a new number
-//! (the number is a hash of node, incarnation and opening of the cache); the old number never speaks again. So Raft's promise,
-//! that nobody forgets a vote, holds. What does not survive is the loss of a majority of the voters at once: the group
-//! then decides nothing any more (`NoQuorum`; partitions whose owners are all there go on), until all nodes restart.
-//! There are `2 * replicas - 1` voters, so that the group bears what the data bears: `replicas - 1` crashes at a time.
-//! A voter that has gone is replaced by another member, in two steps of one node each, as soon as there is one.
+//! # When may a replica take over?
+//! An owner proposes itself as primary when all of these hold:
+//! 1. The primary has left this node's view.
+//! 2. Its replica is complete, that is, not in the middle of a snapshot.
+//! 3. The last lease that it granted to the primary has expired.
+//! 4. It has waited one second for each earlier owner that is still in the view. This only avoids competing
+//!    proposals.
+//! 5. The group is established and has a leader.
 //!
-//! # How a group begins
-//! Without a disk, nobody can know alone whether a group exists. So a group is founded only when **all of
-//! `expected_nodes`** (at least; everybody in the view) are together, none of them knows of an established group, and all
-//! have joined the new one:
+//! It becomes primary only if the group decides that proposal. It then logs an empty entry of its own epoch,
+//! and serves once every owner has logged that entry. A live primary may also hand over to another owner; it
+//! stops serving before it proposes that. If no owner is left, the partition stalls until one returns or an
+//! operator accepts the loss, which restarts the partition empty.
+//!
+//! # Fencing and leases
+//! The new primary was an owner in the old config, and logs nothing more from the old primary. The old
+//! primary needs every owner, so it cannot commit again. The two sides of a network split thus never both
+//! commit, and there is nothing to merge.
+//!
+//! Reads involve no other node, so they are fenced by leases. The primary reads only while it holds a lease
+//! from every other owner: a promise not to take over for 1.5 s. The primary counts from its request, and the
+//! grantor counts from its later reply and adds an eighth, so the lease expires at the primary first. Clocks
+//! need not agree, and their rates may differ by a tenth. A grant carries the grantor's applied Raft index
+//! and is usable only once the primary has applied that index, so it cannot hide an earlier takeover. A node
+//! grants no lease to a primary that it has proposed to replace. Only an operator's `accept_loss` overrides a
+//! lease.
+//!
+//! # The Raft library
+//! Raft is provided by TiKV's `raft-rs` (crate `raft`). It does no I/O and reads no clock, so the simulator
+//! can step it with the rest of the node. `openraft`, the other maintained library, brings its own tasks,
+//! timers and runtime, so the simulated code would not be the shipped code. Election timeouts, which the
+//! library would draw at random, are derived from the node's seed. The library's encoding (`protobuf` 2,
+//! whose parser has a security advisory) is never used on the network: messages arrive as this crate's types,
+//! and any that would make the library panic are dropped.
+//!
+//! # No persistent state
+//! A node that restarts has lost its log and its vote, and returns as a new member with a new Raft ID: a hash
+//! of its node ID, its incarnation and the opening of the cache. The old ID is never used again, so Raft's
+//! requirement that no member forgets a vote still holds.
+//!
+//! There are `2 * replicas - 1` voters, so that the group tolerates as many crashes as the data. The other
+//! members are learners. A voter that has left is replaced as soon as a learner is ready, in two single-node
+//! changes. The group does not survive the simultaneous loss of a majority of its voters: it then decides
+//! nothing (`NoQuorum`) until all nodes restart. Partitions that still have all their owners keep serving.
+//!
+//! # Founding a group
+//! Without a disk, a node cannot know by itself whether a group exists. A group is therefore founded only
+//! when the settled view has **at least `expected_nodes`** members, none of them knows of an established
+//! group, and every one of them has joined the new one:
 //!
 //! ```text
-//!  the lowest of the view              every other one
-//!  Found{group, founders}   ────────▶  established: Established, and nothing begins
-//!                                      promised to a higher group: Refused
-//!  all have joined:         ◀────────  else it promises itself to it for good: Joined
-//!  the group begins with it alone as voter; others are added one by one;
-//!  with 2 * replicas - 1 voters it is established, and only then decides anything
+//!  lowest member of the view           every other member
+//!  Found{group, founders}   ────────▶  in an established group: Established, which ends the attempt
+//!                                      has promised a higher group: Refused
+//!  when all have joined:    ◀────────  otherwise promises to join no lower group: Joined
+//!  the group starts with the founder as its only voter, and adds the others one at a time;
+//!  with all its voters it is established, and only then decides configs
 //! ```
 //!
-//! Two groups can therefore only be if there are twice as many nodes as `expected_nodes` says, or if so many nodes
-//! restart while they are cut off from all who know the group. A founding that comes to nothing (its founder dies) is
-//! followed by a higher one, which needs everybody of the one before or a later life of theirs; who has promised itself to
-//! the higher one takes no part in the lower, keeps what it knows of it, and returns to it if it turns out that it was
+//! Two groups can arise only if there are twice as many nodes as `expected_nodes`, or if that many nodes
+//! restart while cut off from every node that knows the group.
+//!
+//! A failed attempt, for example one whose founder dies, is followed by a higher one, which must include
+//! every founder of the earlier attempt or a later incarnation of it. A node that promises the higher group
+//! freezes its part in the lower one but keeps that state, and resumes it if the lower group turns out to be
 //! established.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -65,39 +106,40 @@ pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
 pub use state::{Change, Decided, Member, Role};
 
-/// How often the library's clock ticks.
+/// The interval of the Raft library's logical clock.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// How often what has had no answer is said again.
+/// The retransmission interval for `Found` messages and undecided proposals.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// A member's number in a group.
+/// Returns a member's Raft ID: a hash of its node ID, incarnation and opening.
 fn raft_id(member: &Member) -> u64 {
     let life = [member.peer.incarnation.get(), u64::from(member.opening)].map(u64::to_le_bytes);
-    // 0 means nobody
+    // The library reserves 0 for "no node".
     xxh3_64_with_seed(member.peer.node.as_bytes(), xxh3_64(life.as_flattened())).max(1)
 }
 
-/// What the caller has to do.
+/// An action for the caller of [`Consensus`] to execute.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ConsensusEffect {
-    /// Send a message; messages to one peer stay in order.
+    /// Send a message. Messages to one peer must stay in order.
     Send {
-        /// To whom.
+        /// The recipient.
         to: Peer,
-        /// What.
+        /// The message to send.
         message: ConsensusMessage,
     },
-    /// Something new is decided about this partition.
+    /// The decided config of this partition may have changed; see [`Consensus::config`].
     Decided(PartitionId),
 }
 
+/// An undecided proposal, and when to submit it again.
 #[derive(Debug)]
 struct Wish {
     change: Change,
     again: Duration,
 }
 
-/// A founding under way, led by this node.
+/// An attempt by this node to found a group.
 #[derive(Debug)]
 struct Founding {
     group: GroupId,
@@ -106,18 +148,20 @@ struct Founding {
     again: Duration,
 }
 
-/// One node's part in the consensus of one cache; see the [module](self). Methods are grouped: getters, inputs, commands,
-/// outputs.
+/// One node's member of a cache's Raft group; see the [module](self). Methods are grouped: getters, inputs,
+/// commands, outputs.
 #[derive(Debug)]
 pub struct Consensus {
     me: Member,
+    /// The number of nodes needed to found a group.
     expected: usize,
+    /// The target number of voters.
     voters: usize,
     seed: u64,
     members: BTreeSet<Member>,
-    /// Everybody in the view has said whether it takes part.
+    /// True if the view is settled and every node in it has announced whether it participates.
     complete: bool,
-    /// The highest group that this node has promised itself to, and with whom.
+    /// The group that this node has promised to join, and its founders. `Found` for a lower group is refused.
     promised: Option<(GroupId, Vec<Member>)>,
     founding: Option<Founding>,
     group: Option<Group>,
@@ -129,8 +173,8 @@ pub struct Consensus {
 
 // Getters.
 impl Consensus {
-    /// A node that knows of no group. `expected` nodes have to be together to found one, which then has so many voters
-    /// as bear `replicas - 1` crashes.
+    /// Creates a member that knows no group. Founding one takes `expected` nodes. The group has
+    /// `2 * replicas - 1` voters, or `expected` if that is fewer. `seed` determines the election timeouts.
     pub fn new(me: Member, expected: usize, replicas: usize, seed: u64, now: Duration) -> Self {
         let members = BTreeSet::from([me.clone()]);
         Self {
@@ -150,51 +194,54 @@ impl Consensus {
         }
     }
 
-    /// The same with a rule broken.
+    /// Sets the rules for a mutation test.
     #[cfg(feature = "testing")]
     pub(crate) fn set_rules(&mut self, rules: Rules) {
         self.rules = rules;
     }
 
-    /// What is decided about a partition, as far as this node has heard.
+    /// Returns the partition's latest config as applied on this node, which may lag behind the leader.
     pub fn config(&self, partition: PartitionId) -> Option<&Decided> {
         self.active()?.state().configs.get(&partition)
     }
 
-    /// Everything that is decided, as far as this node has heard.
+    /// Returns the configs of all partitions as applied on this node.
     pub fn configs(&self) -> impl Iterator<Item = (PartitionId, &Decided)> {
         self.active()
             .into_iter()
             .flat_map(|group| group.state().configs.iter().map(|(id, config)| (*id, config)))
     }
 
-    /// Up to which entry of the group's log this node has heard; it only rises.
+    /// Returns the index of the last Raft entry applied here, or 0 without an active group. It never
+    /// decreases within one group.
     pub fn heard(&self) -> u64 {
         self.active().map_or(0, Group::applied)
     }
 
-    /// Whether this node's group is established and has a leader, so that a wish may be decided soon.
+    /// Returns true if the group is established and has a known leader, so that a proposal may be decided
+    /// soon.
     pub fn can_decide(&self) -> bool {
         let led = |group: &Group| group.has_leader() || self.rules.breaks(Mutation::DecideAlone);
         self.active().is_some_and(|group| group.state().established && led(group))
     }
 
-    /// Whether this node is of a group that is established.
+    /// Returns true if this node knows its group to be established.
     pub fn is_established(&self) -> bool {
         self.group.as_ref().is_some_and(|group| group.state().established)
     }
 
-    /// Whether this node leads the group.
+    /// Returns true if this node is the Raft leader.
     pub fn is_leader(&self) -> bool {
         self.active().is_some_and(Group::is_leader)
     }
 
-    /// Which group it is, and in which term, as far as this node knows.
+    /// Returns the active group's ID and this node's Raft term.
     pub fn group(&self) -> Option<(&GroupId, u64)> {
         self.active().map(|group| (&group.id, group.term()))
     }
 
-    /// The voters that are members, and how many of them decide: for `NoQuorum`.
+    /// Returns `(got, need)` for a `NoQuorum` error: the voters in the view, and the size of a majority.
+    /// While no voters are known, returns the members in the view and the number needed to found a group.
     pub fn quorum(&self) -> (usize, usize) {
         let voters = self.active().map(Group::voters).unwrap_or_default();
         match voters.len() {
@@ -203,8 +250,9 @@ impl Consensus {
         }
     }
 
-    /// Whether it can lose as many members as it is meant to bear: all voters are there, and none is being replaced (one more
-    /// voter, of whom one has gone, makes the majority harder to reach).
+    /// Returns true if the group can decide and is as fault-tolerant as the view allows: it has all the
+    /// voters it can have, and none is being replaced. A replacement adds a voter before it removes the lost
+    /// one, which raises the majority in the meantime.
     pub fn is_whole(&self) -> bool {
         let (there, _) = self.quorum();
         let count = self.active().map_or(0, |group| group.voters().len());
@@ -214,22 +262,23 @@ impl Consensus {
             && there >= self.voters.min(self.members.len())
     }
 
-    /// What this node has wished and nobody has decided yet.
+    /// Returns this node's undecided proposal for the partition.
     pub fn wish(&self, partition: PartitionId) -> Option<&Change> {
         self.wishes.get(&partition).map(|wish| &wish.change)
     }
 
-    /// All that it has wished and nobody has decided yet.
+    /// Returns all of this node's undecided proposals.
     pub fn wishes(&self) -> impl Iterator<Item = &Change> {
         self.wishes.values().map(|wish| &wish.change)
     }
 
-    /// How many entries all queues, maps and logs have together.
+    /// Returns the number of queued effects, proposals, log entries, configs and remembered senders, for
+    /// checking that memory stays bounded.
     pub fn footprint(&self) -> usize {
         self.effects.len() + self.wishes.len() + self.group.as_ref().map_or(0, Group::footprint)
     }
 
-    /// The group, unless this node has promised itself to a later one.
+    /// Returns the group, unless it is frozen: not established, while this node has promised another one.
     fn active(&self) -> Option<&Group> {
         self.group.as_ref().filter(|group| !self.is_frozen(group))
     }
@@ -242,7 +291,8 @@ impl Consensus {
 
 // Inputs.
 impl Consensus {
-    /// Who takes part, this node included, and whether everybody in the scope's settled view has said so.
+    /// Handles a membership change. `complete` is true if the scope's view is settled and every node in it
+    /// has announced whether it participates.
     pub fn handle_members(&mut self, members: &BTreeSet<Member>, complete: bool, now: Duration) {
         self.members.clone_from(members);
         self.members.insert(self.me.clone());
@@ -251,7 +301,7 @@ impl Consensus {
         self.drive(now);
     }
 
-    /// A link came up: what waits for an answer is said again.
+    /// Handles a link that came up, by resending `Found` messages and undecided proposals.
     pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
         let _ = peer;
         if let Some(founding) = &mut self.founding {
@@ -261,7 +311,7 @@ impl Consensus {
         self.handle_timeout(now);
     }
 
-    /// A link went down.
+    /// Handles a link that went down. A leader treats its messages in flight to `peer` as lost.
     pub fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
         if let Some(group) = &mut self.group {
             group.lost(peer);
@@ -269,7 +319,7 @@ impl Consensus {
         self.drive(now);
     }
 
-    /// Something has arrived.
+    /// Handles a message. An invalid one is ignored.
     pub fn handle_message(&mut self, from: &Peer, message: ConsensusMessage, now: Duration) {
         if !message.is_sound() {
             return;
@@ -280,7 +330,7 @@ impl Consensus {
                 self.handle_joined(Member { peer: from.clone(), opening }, &group);
             }
             ConsensusMessage::Refused { promised } => {
-                // nothing is promised by this: the next attempt is a higher one
+                // This does not join the other group. It only makes the next attempt a higher one.
                 let lost = self.founding.as_ref().is_some_and(|founding| founding.group < promised);
                 if lost && !self.is_established() {
                     self.founding = None;
@@ -296,7 +346,7 @@ impl Consensus {
         self.drive(now);
     }
 
-    /// Time went by.
+    /// Ticks the Raft clock and retransmits, as far as either is due at `now`.
     pub fn handle_timeout(&mut self, now: Duration) {
         if now >= self.next_tick {
             self.next_tick = now + TICK;
@@ -322,16 +372,18 @@ impl Consensus {
 
 // Founding.
 impl Consensus {
-    /// The attempt from which on this node's own would be higher.
+    /// Raises the promised attempt number to `attempt`, so that this node's next attempt exceeds it.
     fn raise(&mut self, attempt: u64) {
         let own = self.promised.as_ref().map_or(0, |(group, _)| group.attempt);
         if attempt > own {
-            // a promise to nobody: only higher attempts are answered from here on
+            // A placeholder that no node is founding. From now on, only higher groups are joined.
             let founders = self.promised.take().map(|(_, founders)| founders).unwrap_or_default();
             self.promised = Some((GroupId { attempt, founder: self.me.clone() }, founders));
         }
     }
 
+    /// Starts an attempt if no group is established and this node is the lowest member of a settled view of
+    /// at least `expected` distinct nodes.
     fn consider_founding(&mut self, now: Duration) {
         let names: BTreeSet<&NodeId> = self.members.iter().map(|member| &member.peer.node).collect();
         let together = self.complete && names.len() == self.members.len() && names.len() >= self.expected;
@@ -372,7 +424,8 @@ impl Consensus {
             let promised = promised.clone();
             return self.send(from, ConsensusMessage::Refused { promised });
         }
-        // whoever may know better has to be asked too
+        // The new attempt must include all founders of the earlier ones, because any of them may know that an
+        // earlier group was established.
         let asked = |old: &Member| founders.iter().any(|new| new.peer.node == old.peer.node);
         let before = self.group.as_ref().map(|group| &group.founders);
         if !current.map(|(_, old)| old).into_iter().chain(before).flatten().all(asked) {
@@ -402,8 +455,8 @@ impl Consensus {
         }
     }
 
-    /// A group of which somebody knows for certain that it decides: every promise to another one is void, since that
-    /// one cannot have begun.
+    /// Switches to a group that a peer knows to be established. Any promise to another group is void, because
+    /// that group cannot have started.
     fn handle_established(&mut self, group: GroupId) {
         if self.is_established() {
             return;
@@ -419,13 +472,14 @@ impl Consensus {
     fn handle_raft(&mut self, from: Member, id: GroupId, established: bool, message: RaftMessage) {
         let own = self.group.as_ref().is_some_and(|group| group.id == id);
         if !own && self.is_established() {
-            // one of the other group that does not know yet
+            // The sender is in another group and does not know of this established one yet.
             return;
         }
         if established && !self.is_established() {
             self.handle_established(id.clone());
         } else if !own {
-            // a group that has begun: everybody has joined it, so that all before it are over
+            // A group sends Raft messages only after all its founders have joined, so every earlier attempt
+            // is over.
             let Some((_, founders)) = self.promised.as_ref().filter(|(promised, _)| *promised == id) else {
                 return;
             };
@@ -447,15 +501,17 @@ impl Consensus {
 
 // Commands.
 impl Consensus {
-    /// Wishes a change. It is said again until something about the partition is decided that comes after the epoch which
-    /// the change expects: this, or somebody else's, or until it is [withdrawn](Self::withdraw). What was said cannot be
-    /// taken back: even a wish that was replaced by another, or withdrawn, may be decided.
+    /// Proposes a change, replacing this node's earlier proposal for the partition.
+    ///
+    /// The proposal is resubmitted until it is [withdrawn](Self::withdraw) or the partition's epoch differs
+    /// from `change.expect`, whether through this proposal or another node's. A submitted proposal cannot be
+    /// recalled: it may be decided even after it was replaced or withdrawn.
     pub fn propose(&mut self, change: Change, now: Duration) {
         self.wishes.insert(change.partition, Wish { change, again: now });
         self.drive(now);
     }
 
-    /// Does not say this wish again.
+    /// Stops resubmitting `change`. It may still be decided.
     pub fn withdraw(&mut self, change: &Change) {
         if self.wish(change.partition) == Some(change) {
             self.wishes.remove(&change.partition);
@@ -465,19 +521,20 @@ impl Consensus {
 
 // Outputs.
 impl Consensus {
-    /// What to do next.
+    /// Returns the next effect. Call it after every input until it returns `None`.
     pub fn poll_effect(&mut self) -> Option<ConsensusEffect> {
         self.effects.pop_front()
     }
 
-    /// When [`Consensus::handle_timeout`] wants to be called.
+    /// Returns when to call [`Consensus::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let tick = self.active().map(|_| self.next_tick);
         let founding = self.founding.as_ref().map(|founding| founding.again);
         tick.into_iter().chain(founding).min()
     }
 
-    /// Everything that follows from what is known now.
+    /// Processes the library's output, maintains the group's membership, submits the proposals that are due,
+    /// and drops the obsolete ones.
     fn drive(&mut self, now: Duration) {
         let (members, voters) = (&self.members, self.voters);
         let frozen = self.active().is_none();

@@ -1,4 +1,9 @@
-//! What the consensus decides, as a state machine: equal commands in equal order give equal states on every node.
+//! The replicated state machine of the Raft group: the config of each partition, and the group's members.
+//!
+//! Applying an entry is deterministic, so all members that have applied the same index have the same state. A
+//! [`Change`] is validated when it is applied, as a compare-and-swap on the partition's epoch. Each config's
+//! counter is one above its predecessor's, and its primary was an owner in that predecessor, unless the
+//! partition restarts empty.
 
 use std::collections::BTreeMap;
 
@@ -10,37 +15,40 @@ use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
 use crate::types::Peer;
 
-/// One opening of the cache on one life of a node: what is a member of a group. A cache that is closed and opened again
-/// has lost its log and its vote as if the node had restarted.
+/// A member of a Raft group: one opening of the cache on one incarnation of a node. A cache that is closed
+/// and reopened has lost its log and its vote, as after a restart, so it is a new member.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
-    /// The node.
+    /// The node and its incarnation.
     pub peer: Peer,
-    /// Which opening of the cache there.
+    /// Distinguishes the openings of the cache within that incarnation.
     pub opening: u32,
 }
 
-/// How many owners a partition may have in one config: the most replicas that are allowed, and those that come and go.
+/// The maximum number of owners in a config. It covers the largest `replicas` plus owners that are joining or
+/// leaving.
 pub(super) const MAX_OWNERS: usize = 64;
 
-/// Who serves and who keeps a partition: decided.
+/// A partition's config, as decided by the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
-    /// The epoch and its primary. The counter is one higher in each config of the partition, so that no two share it.
+    /// The epoch and its primary. The counter increases by one with each config of the partition, so it
+    /// identifies the config.
     pub epoch: Epoch,
-    /// Who keeps the partition, the primary first.
+    /// The nodes that hold the partition, primary first.
     pub owners: Vec<Peer>,
-    /// The epoch from which on it began empty: its first one, or the one in which an operator accepted the loss.
+    /// The counter of the epoch in which the partition last started empty: 1, or the epoch in which an
+    /// operator accepted the loss.
     pub born: u64,
 }
 
 impl Decided {
-    /// Whether this peer keeps the partition.
+    /// Returns true if `peer` is an owner.
     pub fn has(&self, peer: &Peer) -> bool {
         self.owners.contains(peer)
     }
 
-    /// Whether what came over the wire can be one.
+    /// Returns true if a received config is self-consistent and within the limits.
     pub(super) fn is_sound(&self) -> bool {
         let distinct = self.owners.iter().enumerate().all(|(at, owner)| !self.owners[..at].contains(owner));
         self.owners.first() == Some(&self.epoch.primary)
@@ -51,22 +59,23 @@ impl Decided {
     }
 }
 
-/// A wish to change who serves a partition: carried out only if nothing has changed since it was made.
+/// A proposal to replace a partition's config. It takes effect only if the current epoch is still `expect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The partition.
+    /// The partition to reconfigure.
     pub partition: PartitionId,
-    /// The epoch that has to be the current one; `None`: there has never been one.
+    /// The epoch that must be current; `None` if the partition must not exist yet.
     pub expect: Option<Epoch>,
-    /// Who wishes it.
+    /// The proposer. Its role in the current config limits the changes that it may make.
     pub by: Peer,
-    /// What should hold then.
+    /// The new config.
     pub config: Decided,
 }
 
 impl Change {
-    /// What may be decided at all: only the primary takes owners in; an owner may make itself primary, and then only
-    /// leaves owners out; a partition begins empty only if it is new or its loss was accepted.
+    /// Returns true if the change may follow `current`. Only the primary may add owners or hand over. Another
+    /// owner may make itself primary, and drop owners as it does so. A partition starts empty only when it is
+    /// new, or when the proposer restarts it with itself as primary.
     fn is_allowed(&self, current: Option<&Decided>) -> bool {
         if !self.config.is_sound() || self.expect.as_ref() != current.map(|config| &config.epoch) {
             return false;
@@ -78,7 +87,7 @@ impl Change {
             return false;
         }
         if self.config.born == self.config.epoch.counter {
-            // the operator's word
+            // The operator has accepted the loss.
             return self.by == self.config.epoch.primary;
         }
         let takes_over = self.by == self.config.epoch.primary
@@ -86,47 +95,47 @@ impl Change {
             && self.config.owners.iter().all(|owner| current.has(owner));
         let by_primary =
             self.by == current.epoch.primary && self.config.owners.iter().any(|o| current.has(o));
-        // a handover goes to somebody who has all of it
+        // The new primary must already be an owner, and so have every committed write.
         let to_owner = current.has(&self.config.epoch.primary);
         self.config.born == current.born && to_owner && (takes_over || by_primary)
     }
 }
 
-/// The part of a node in the group.
+/// A member's role in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It votes.
+    /// Votes in elections and counts towards the commit majority.
     Voter,
-    /// It is told what is decided.
+    /// Receives the log but does not vote.
     Learner,
-    /// It has gone.
+    /// Is removed from the group.
     Gone,
 }
 
-/// One entry of the group's log.
+/// The payload of a Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Logged {
-    /// A new leader's first entry, and what was refused.
+    /// A new leader's first entry, or a membership change that the library refused.
     Nothing,
-    /// Changes of partitions, each by itself.
+    /// Config changes, each validated on its own.
     Changes(Vec<Change>),
-    /// The group has all its first voters: from here on it decides.
+    /// The group has all its initial voters. Config changes take effect only after this entry.
     Established,
-    /// A node comes, goes, or changes its part.
+    /// Adds a member, removes it, or changes its role.
     Member(Member, Role),
 }
 
-/// All that is decided.
+/// The result of applying the log, and the content of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
     pub(super) established: bool,
     pub(super) configs: BTreeMap<PartitionId, Decided>,
-    /// Those who are in the group, by their numbers there.
+    /// The voters and learners, by Raft ID.
     pub(super) members: BTreeMap<u64, Member>,
 }
 
 impl State {
-    /// Carries out one change; whether it was allowed.
+    /// Applies `change` if it is allowed. Returns true if it was applied.
     pub(super) fn change(&mut self, change: Change) -> bool {
         let allowed = self.established && change.is_allowed(self.configs.get(&change.partition));
         if allowed {
@@ -142,7 +151,7 @@ impl State {
         }
     }
 
-    /// Whether what came over the wire can be one.
+    /// Returns true if a received state has valid configs and the right Raft ID for each member.
     pub(super) fn is_sound(&self) -> bool {
         self.configs.values().all(Decided::is_sound)
             && self.members.iter().all(|(id, member)| raft_id(member) == *id)
@@ -168,7 +177,7 @@ mod tests {
         Change { partition: PartitionId::new(0), expect, by: peer(by), config }
     }
 
-    // caught by: a comparison that is not made, an outsider that takes over, a replica that takes owners in
+    // caught by: skipping the epoch comparison; a takeover by a non-owner; a follower that adds owners
     #[test]
     fn only_what_follows_from_the_current_config_is_decided() {
         let mut state = State::default();
@@ -176,27 +185,24 @@ mod tests {
         assert!(!state.change(birth.clone()), "not before the group is established");
         state.established = true;
         assert!(state.change(birth.clone()));
-        assert!(!state.change(birth), "once");
+        assert!(!state.change(birth), "a partition is created only once");
         for counter in [u64::MAX / 2 + 1, u64::MAX] {
-            assert!(!config(counter, &["a"], 1).is_sound(), "nobody counts on from {counter}");
+            assert!(!config(counter, &["a"], 1).is_sound(), "counter {counter} is out of range");
         }
         let first = Some((1, "a"));
-        assert!(!state.change(change("d", first, config(2, &["d"], 1))), "an outsider");
-        assert!(!state.change(change("b", first, config(2, &["b", "d"], 1))), "an owner takes nobody in");
-        assert!(!state.change(change("b", first, config(3, &["b"], 1))), "a counter is left out");
-        assert!(
-            !state.change(change("a", first, config(2, &["d", "a"], 1))),
-            "handed to one who has nothing"
-        );
-        assert!(!state.change(change("a", first, config(2, &["a", "b", "b"], 1))), "an owner twice");
+        assert!(!state.change(change("d", first, config(2, &["d"], 1))), "takeover by a non-owner");
+        assert!(!state.change(change("b", first, config(2, &["b", "d"], 1))), "a follower adds an owner");
+        assert!(!state.change(change("b", first, config(3, &["b"], 1))), "skipped epoch counter");
+        assert!(!state.change(change("a", first, config(2, &["d", "a"], 1))), "hand-over to a non-owner");
+        assert!(!state.change(change("a", first, config(2, &["a", "b", "b"], 1))), "duplicate owner");
         assert!(state.change(change("b", first, config(2, &["b", "c"], 1))));
-        assert!(!state.change(change("c", first, config(2, &["c"], 1))), "too late");
+        assert!(!state.change(change("c", first, config(2, &["c"], 1))), "stale expected epoch");
         let second = Some((2, "b"));
         assert!(
             state.change(change("b", second, config(3, &["b", "c", "d"], 1))),
-            "the primary takes one in"
+            "the primary adds an owner"
         );
-        assert!(state.change(change("b", Some((3, "b")), config(4, &["d", "b", "c"], 1))), "and hands over");
-        assert!(state.change(change("e", Some((4, "d")), config(5, &["e"], 5))), "by the operator's word");
+        assert!(state.change(change("b", Some((3, "b")), config(4, &["d", "b", "c"], 1))), "hand-over");
+        assert!(state.change(change("e", Some((4, "d")), config(5, &["e"], 5))), "accepted loss");
     }
 }

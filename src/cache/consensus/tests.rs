@@ -1,4 +1,6 @@
-//! Groups in a small simulated cluster: links that are cut, lives that end, views that follow late.
+//! Tests of founding, membership and agreement in a simulated cluster with cut links, restarts, delayed
+//! messages and corrupt input. Every run checks that at most one group is established and that each epoch
+//! counter has one config.
 
 use std::collections::BTreeMap;
 
@@ -30,14 +32,14 @@ struct Cluster {
     expected: usize,
     replicas: usize,
     cut: BTreeSet<(usize, usize)>,
-    /// In order for each pair.
+    /// The messages in flight with their arrival times, in order for each sender and receiver.
     flying: BTreeMap<(usize, usize), VecDeque<(Duration, ConsensusMessage)>>,
     now: Duration,
     rng: Rng,
-    /// What was decided, by partition and counter: the same for everybody.
+    /// The configs decided, by partition and epoch counter. All nodes must agree on them.
     decided: BTreeMap<(PartitionId, u64), Decided>,
     established: BTreeSet<GroupId>,
-    /// Somebody makes messages up: what is decided is no longer looked at.
+    /// True if the test forges messages, which disables the agreement checks.
     liar: bool,
 }
 
@@ -78,7 +80,7 @@ impl Cluster {
         self.nodes[a].is_some() && self.nodes[b].is_some() && !self.cut.contains(&(a.min(b), a.max(b)))
     }
 
-    /// Cuts everybody of one side from everybody else.
+    /// Splits the network between `side` and the other nodes. An empty `side` heals it.
     fn split(&mut self, side: &[usize]) {
         self.cut.clear();
         for a in 0..self.nodes.len() {
@@ -93,7 +95,7 @@ impl Cluster {
         self.views();
     }
 
-    /// Everybody hears who is there.
+    /// Gives each node a view of the nodes that it can reach.
     fn views(&mut self) {
         let count = self.nodes.len();
         for node in 0..count {
@@ -129,7 +131,7 @@ impl Cluster {
                     let known = self.decided.entry(place).or_insert_with(|| config.clone());
                     assert!(
                         self.liar || *known == config,
-                        "two decisions of one counter: {known:?}, {config:?}"
+                        "two configs decided for one epoch counter: {known:?}, {config:?}"
                     );
                 }
             }
@@ -137,7 +139,7 @@ impl Cluster {
         let Some(machine) = &self.nodes[node] else { return };
         if machine.is_established() {
             self.established.insert(machine.group().unwrap().0.clone());
-            assert!(self.liar || self.established.len() == 1, "two groups");
+            assert!(self.liar || self.established.len() == 1, "two groups are established");
         }
     }
 
@@ -177,7 +179,7 @@ impl Cluster {
         self.now = end;
     }
 
-    /// Wishes the next config of a partition: this node first, then everybody who is there.
+    /// Proposes the partition's next config, with `node` as primary and its other members as owners.
     fn wish(&mut self, node: usize, partition: u32) {
         let now = self.now;
         let partition = PartitionId::new(partition);
@@ -190,7 +192,7 @@ impl Cluster {
             machine.members.iter().filter(|other| **other != machine.me).map(|other| other.peer.clone()),
         );
         let (by, expect) = (machine.me.peer.clone(), current.map(|config| config.epoch));
-        // born anew each time, so that everybody may wish
+        // Restart the partition each time, because any node may propose that.
         let config = Decided { epoch, owners, born: counter };
         machine.propose(Change { partition, expect, by, config }, now);
         self.carry_out(node);
@@ -200,7 +202,7 @@ impl Cluster {
         self.nodes[node].as_ref().unwrap()
     }
 
-    /// Everybody who is there decides and has heard the same.
+    /// Asserts that all running nodes can decide and have the same configs, and that one is the leader.
     fn assert_agreed(&self, seed: u64) {
         let all: Vec<_> = self.nodes.iter().flatten().collect();
         let first: Vec<_> = all[0].configs().collect();
@@ -223,12 +225,12 @@ fn a_group_is_founded_when_all_expected_nodes_are_together_and_decides() {
     cluster.wish(1, 7);
     cluster.run(SECOND);
     cluster.assert_agreed(1);
-    assert_eq!(cluster.decided.len(), 1, "one of two wishes");
+    assert_eq!(cluster.decided.len(), 1, "exactly one of two competing proposals is decided");
     assert_eq!(cluster.machine(0).quorum(), (3, 2));
     assert!(cluster.nodes.iter().flatten().all(|machine| machine.wishes().next().is_none()));
 }
 
-// caught by: a founding with a majority of the expected nodes, or one that does not wait for everybody's word
+// caught by: founding with only a majority of the expected nodes, or before every founder has joined
 #[test]
 fn two_sides_of_a_split_never_both_begin() {
     for seed in 0..20 {
@@ -240,7 +242,7 @@ fn two_sides_of_a_split_never_both_begin() {
             assert!(cluster.established.is_empty(), "seed {seed}");
         }
         cluster.split(&[]);
-        // cut again in the middle of it
+        // Split again in the middle of the founding.
         let after = Duration::from_millis(cluster.rng.below(1500));
         cluster.run(after);
         let side: Vec<_> = (0..5).filter(|_| cluster.rng.below(2) == 0).collect();
@@ -252,7 +254,7 @@ fn two_sides_of_a_split_never_both_begin() {
     }
 }
 
-// caught by: a restarted voter that comes back under its old number, a voter that is never replaced
+// caught by: a restarted voter that reuses its Raft ID; a lost voter that is never replaced
 #[test]
 fn a_restarted_voter_is_a_new_member_and_the_group_outlives_all_its_first_voters() {
     let mut cluster = Cluster::new(3, 3, 2, 5);
@@ -271,7 +273,7 @@ fn a_restarted_voter_is_a_new_member_and_the_group_outlives_all_its_first_voters
         assert_eq!(
             cluster.machine(node).configs().count(),
             round + 1,
-            "it has heard what was decided without it"
+            "the restarted node has learned the decisions it missed"
         );
         assert_eq!(cluster.machine(node).quorum(), (3, 2));
     }
@@ -309,10 +311,11 @@ fn without_a_majority_of_voters_nothing_is_decided() {
     cluster.start(1);
     cluster.views();
     cluster.run(10 * SECOND);
-    // two lives without memory, and one that knows a group that cannot decide: no second group
+    // The two restarted nodes have no state, but the survivor knows the old group, so no second group is
+    // founded.
     assert!(cluster.nodes.iter().flatten().all(|machine| !machine.can_decide()));
     assert!(cluster.decided.is_empty());
-    // with the last one that knows it the group is over
+    // Once the last node that knows the old group restarts, a new one can be founded.
     cluster.established.clear();
     cluster.crash(2);
     cluster.views();
@@ -322,7 +325,7 @@ fn without_a_majority_of_voters_nothing_is_decided() {
     cluster.assert_agreed(9);
 }
 
-// caught by: a snapshot that is older than the learner that gets it, a log that is never cut
+// caught by: a snapshot that predates the learner that receives it; a log that is never compacted
 #[test]
 fn a_long_log_is_cut_and_a_newcomer_gets_a_snapshot() {
     let mut cluster = Cluster::new(3, 3, 2, 11);
@@ -355,7 +358,7 @@ fn splits_crashes_and_late_views_never_give_two_decisions() {
                     cluster.split(&side);
                 }
                 1 => cluster.split(&[]),
-                // one at a time, and only when the last one is back in the group
+                // Crash one node at a time, and only after the previous one has rejoined the group.
                 2 if down.is_none() && cluster.cut.is_empty() => {
                     cluster.run(5 * SECOND);
                     let node = cluster.rng.below(count as u64) as usize;
@@ -389,7 +392,7 @@ fn splits_crashes_and_late_views_never_give_two_decisions() {
     }
 }
 
-/// Whatever arrives, nothing panics and what is decided stays.
+/// Corrupted messages must not make the Raft library panic.
 #[test]
 fn changed_messages_do_no_harm_to_the_library() {
     let mut taken = 0;
@@ -416,7 +419,7 @@ fn changed_messages_do_no_harm_to_the_library() {
                 taken += 1;
                 let (sender, now) = (peer(from, cluster.lives[from]), cluster.now);
                 cluster.nodes[to].as_mut().unwrap().handle_message(&sender, message, now);
-                // what a liar decides is not looked at: this is about the library's panics
+                // Discard the effects: this test checks only for panics, not for agreement.
                 while cluster.nodes[to].as_mut().unwrap().poll_effect().is_some() {}
             }
         }
@@ -424,7 +427,7 @@ fn changed_messages_do_no_harm_to_the_library() {
     assert!(taken > 500, "{taken}");
 }
 
-// caught by: an attempt, a term or an index from the network that the next step overflows
+// caught by: accepting an attempt, term or index from the network that overflows when incremented
 #[test]
 fn numbers_that_nobody_counts_to_are_refused() {
     for number in [u64::MAX / 2 + 1, u64::MAX - 1, u64::MAX] {
@@ -451,7 +454,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
                 let now = cluster.now;
                 cluster.nodes[node].as_mut().unwrap().handle_message(&liar.peer, message.clone(), now);
             }
-            // whoever has promised itself to nothing higher founds a group
+            // The nodes have not promised the invalid group, so they can still found one.
             cluster.split(&[1]);
             cluster.split(&[]);
             cluster.run(5 * SECOND);

@@ -1,18 +1,20 @@
-//! What a node may spend on filling copies: one rate for all partitions of a cache, so that a node that comes or goes
-//! does not take the whole network.
+//! The rate limiter for snapshots. All partitions of a cache on one node share one rate, so that a node that
+//! joins or leaves does not saturate the network.
 //!
-//! Whoever has a piece to send takes the next free time, and comes back when it is there. So a thousand partitions that
-//! wait wake one by one, and not all of them each time that one may go.
+//! The technique is virtual scheduling, as in the generic cell rate algorithm: a sender reserves the next
+//! free time slot for its chunk and sets a timer for it. A thousand waiting partitions therefore wake one at
+//! a time, with no thundering herd. Idle time earns no credit beyond [`BURST`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::sync::Mutex;
 
-/// What may be sent ahead of the rate.
+/// How far a sender may run ahead of the rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The time until which all is spent. A clone is the same one: all shards of a cache on one node share it.
+/// The rate limiter for a cache's snapshots. It holds the time at which all reservations end. Clones share
+/// that state, so all shards of a cache on one node share one rate.
 #[derive(Clone, Debug, Default)]
 pub struct Budget(Arc<Mutex<Duration>>);
 
@@ -22,7 +24,7 @@ fn time_of(bytes: usize, rate: u64) -> Duration {
 }
 
 impl Budget {
-    /// Takes the next free time for about so many bytes, at `rate` bytes a second.
+    /// Reserves the next free slot for an estimated `bytes`, at `rate` bytes per second.
     pub(crate) fn reserve(&self, now: Duration, bytes: usize, rate: u64) -> Slot {
         let time = time_of(bytes, rate);
         let mut spent = self.0.lock();
@@ -32,17 +34,17 @@ impl Budget {
     }
 }
 
-/// A time that was taken; dropped unused it is given back.
+/// A reservation in a [`Budget`]. Dropping it unused refunds its time.
 #[derive(Debug)]
 pub(crate) struct Slot {
-    /// From when on it may be used.
+    /// The earliest time at which the chunk may be sent.
     pub(crate) at: Duration,
     time: Duration,
     budget: Budget,
 }
 
 impl Slot {
-    /// So many bytes went.
+    /// Consumes the slot, replacing the estimate with the `bytes` actually sent.
     pub(crate) fn spend(mut self, bytes: usize, rate: u64) {
         let used = time_of(bytes, rate);
         let mut spent = self.budget.0.lock();
@@ -67,25 +69,25 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    // caught by: a budget of its own for each clone; nothing given back
+    // caught by: a separate budget for each clone; reservations that are never refunded
     #[test]
     fn all_that_share_it_go_one_after_the_other_at_the_rate() {
         let (budget, now) = (Budget::default(), ms(1000));
         let other = budget.clone();
-        // 100 bytes are a tenth of a second
+        // At this rate, 100 bytes take 100 ms.
         let slots: Vec<Slot> = [&budget, &other, &budget].map(|budget| budget.reserve(now, 100, 1000)).into();
         assert_eq!(slots.iter().map(|slot| slot.at).collect::<Vec<_>>(), [ms(0), ms(1000), ms(1100)]);
         for slot in slots {
             slot.spend(100, 1000);
         }
         drop(other.reserve(now, 1_000_000, 1000));
-        assert_eq!(budget.reserve(now, 1, 1000).at, ms(1200), "what was not used was given back");
+        assert_eq!(budget.reserve(now, 1, 1000).at, ms(1200), "an unused slot is refunded");
         budget.reserve(now, 1000, 1000).spend(100, 1000);
-        assert_eq!(budget.reserve(now, 1, 1000).at, ms(1300), "and what was too much");
+        assert_eq!(budget.reserve(now, 1, 1000).at, ms(1300), "an overestimate is refunded");
         assert_eq!(
             budget.reserve(ms(60_000), 1, 1000).at,
             ms(1300),
-            "at once: nothing is saved up beyond a burst"
+            "after an idle period the slot is due immediately"
         );
     }
 }

@@ -1,14 +1,19 @@
-//! Changes by a live primary: owners that join, die or drain; handing over; and forgetting deletes.
+//! Reconfiguration by a live primary: changing the owners, handing over, and purging tombstones. Each change
+//! of owners is a new epoch that needs a quorum of the old owners and a majority of the new ones, much like
+//! joint consensus.
 //!
-//! * **Nobody is dropped for somebody empty.** Who is wanted by the ring and keeps nothing is a *learner*: it gets the
-//!   snapshot and the stream, counts for nothing, and becomes an owner when it has everything but for what is on its
-//!   way. Live owners that the ring no longer wants go only when all wanted ones are owners.
-//! * **The dead are dropped at once**, if a quorum of the owners is left to agree, those included that have come back in
-//!   a later life: they are dead for certain. Else the primary cannot know that it is not the smaller side of a split; it
-//!   says so ([`CacheEvent::Stalled`](super::CacheEvent::Stalled)) and goes on as it is.
-//! * **Handing over**: nothing new is accepted, the next primary gets all that there is, every write that waits is
-//!   answered; only then it is told to begin. From that message on this node is a mere owner, whether it arrives or not:
-//!   if nothing comes of it, this node takes over again, by asking like everybody else.
+//! * **A replica is never traded for an empty one.** A wanted node that is not an owner is a *learner*: it
+//!   receives the snapshot and the stream, counts towards no majority, and becomes an owner when it lacks
+//!   only writes in flight. Owners that the ring no longer names stay until all wanted owners are ready.
+//! * **Owners that left the view are dropped at once**, provided that a quorum of the owners follows this
+//!   epoch or is known to have restarted. Without such a quorum the primary may be on the smaller side of a
+//!   split. It then emits [`CacheEvent::Stalled`](super::CacheEvent::Stalled) and keeps its config, unless
+//!   the operator accepts the loss.
+//! * **A hand-over** to the ring's first owner stops accepting operations, waits until the successor has
+//!   acknowledged every write and no write awaits its commit, and only then sends `HandOver`. The primary
+//!   steps down and promises the successor's epoch first, so a lost message cannot leave two primaries. If
+//!   the successor does not begin, this node takes over again by a normal inquiry.
+//! * **A tombstone is purged** only when every owner has it and it is older than `tombstone_ttl`.
 
 use std::time::Duration;
 
@@ -22,19 +27,19 @@ use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// How long operations wait for a hand-over at most.
+/// How long a hand-over may block operations before it is aborted.
 const HAND_OVER_TIME: Duration = Duration::from_secs(1);
-/// How long after a hand-over that came to nothing the next one is tried.
+/// The delay between an aborted hand-over and the next attempt.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(2);
-/// How long this node waits for the next primary to begin.
+/// How long a former primary waits for its successor to begin.
 const SUCCESSOR_TIME: Duration = Duration::from_secs(2);
-/// How many deletes are forgotten in one step.
+/// The maximum number of tombstones purged in one step.
 const FORGOTTEN: usize = 4096;
-/// How often it is looked what may be forgotten.
+/// The minimum and maximum interval between purges. Within these bounds it is `tombstone_ttl / 4`.
 const LOOK: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 impl Replica {
-    /// Begins a config with other owners, if there should be one.
+    /// Begins a new epoch if the owners should change or the epoch must be renewed. Returns true if it did.
     pub(super) fn change_owners(&mut self, ctx: Context<'_>) -> bool {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return false };
@@ -67,12 +72,12 @@ impl Replica {
             let settled = all_ready && self.wanted.contains(ctx.me) && owners.iter().all(ready);
             self.changed |= settled;
             leading.settled = settled;
-            // nothing stands still: what an operator accepts is not kept for the next time
+            // The partition is not stalled. An `accept_loss` must not carry over to a later stall.
             leading.accept_loss = false;
             self.stalled = None;
             return false;
         }
-        // those that can agree now, or have nothing to say any more
+        // Count the owners that follow this epoch, and the dead ones, which cannot follow another.
         let dead = |peer: &&Peer| ctx.members.has_died(peer);
         let agree = |peer: &&Peer| *peer == ctx.me || stream(peer).is_some_and(|stream| stream.adopted);
         let (got, need) = (
@@ -83,6 +88,7 @@ impl Replica {
         if forced {
             let living = owners.iter().filter(|peer| dead(peer) || live(peer)).count();
             if living >= need {
+                // Enough owners are in the view; wait until they have adopted this epoch.
                 return false;
             }
             if !leading.accept_loss {
@@ -95,7 +101,7 @@ impl Replica {
         self.begin_next(target, before)
     }
 
-    /// Gives the partition to the ring's first owner.
+    /// Starts, aborts or completes a hand-over to the ring's first owner.
     pub(super) fn hand_over(&mut self, ctx: Context<'_>) {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return };
@@ -127,7 +133,7 @@ impl Replica {
             let until = ctx.now.saturating_add(HAND_OVER_TIME);
             leading.handing = Some(Handing { to: to.clone(), until });
             self.changed = true;
-            // what it has said last may be a moment old
+            // The successor may be delaying its acknowledgement, so probe it.
             if let Some(stream) = leading.streams.get_mut(to) {
                 stream.greet |= !stream.has_all(end);
             }
@@ -152,9 +158,9 @@ impl Replica {
         self.wake_at(until);
     }
 
-    // ---- forgetting
+    // ---- purging tombstones
 
-    /// When to look next what may be forgotten: as long as there are deletes, or an owner has not been told.
+    /// Arms the purge timer while there are tombstones, or a follower lacks the current low watermark.
     pub(super) fn plan_purge(&mut self, ctx: Context<'_>) {
         let planned = match &self.role {
             Role::Leading(leading) => leading.purge_at,
@@ -162,7 +168,7 @@ impl Replica {
             Role::Idle => return,
         };
         if let Some(at) = planned {
-            // whether there is still something is seen then
+            // Already armed. The conditions are checked again when it fires.
             return self.wake_at(at);
         }
         let all_have = self.all_have(ctx);
@@ -183,8 +189,8 @@ impl Replica {
         self.wake_at(at);
     }
 
-    /// Forgets what all owners have and is old enough. The primary tells the owners up to where that is, and they do
-    /// the same by their own clocks.
+    /// Purges the expired tombstones up to the low watermark, if the timer is due. The primary also sends the
+    /// watermark to its followers, which purge by their own clocks.
     pub(super) fn purge(&mut self, ctx: Context<'_>) {
         let purge_at = match &mut self.role {
             Role::Leading(leading) => &mut leading.purge_at,
@@ -214,7 +220,7 @@ impl Replica {
         let ttl = if early { Duration::ZERO } else { ctx.config.tombstone_ttl };
         let forgotten = self.store.purge(ctx.now, ttl, all_have, FORGOTTEN);
         if forgotten >= FORGOTTEN {
-            // there are more: at one step a look, many deletes would pile up
+            // More may be due. Continue soon, or tombstones could accumulate faster than they are purged.
             let soon = ctx.now.saturating_add(LOOK.0);
             match &mut self.role {
                 Role::Leading(leading) => leading.purge_at = Some(soon),
@@ -224,7 +230,7 @@ impl Replica {
             self.wake_at(soon);
         }
         if early && forgotten > 0 {
-            // and what was forgotten is not remembered either
+            // The mutation also erases the record of the purge, which a merge would check.
             let mut header = self.store.snapshot_header();
             header.purged_through = None;
             let Ok(mut store) = Store::from_header(ctx.config, header) else { return };

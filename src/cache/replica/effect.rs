@@ -1,4 +1,5 @@
-//! What a [`Replica`](super::Replica) wants done, and what it says about itself.
+//! The outputs of a [`Replica`](super::Replica): effects for its caller to execute in order, events for the
+//! application, and the state that it reports.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,108 +12,107 @@ use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// What a node has of a partition.
+/// The state of one partition on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum OwnerState {
-    /// Nothing.
+    /// The node holds no replica.
     #[default]
     Absent,
-    /// It is being filled, or waits to hear whether it is still needed.
+    /// The replica is being built or catching up, or is waiting to be made an owner or released.
     Syncing,
-    /// All of it, and it is one of the owners.
+    /// The node is an owner and has a complete replica.
     Active,
 }
 
-/// Whether a copy knows of a write.
+/// Whether a replica contains a given write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Coverage {
-    /// It has it.
+    /// The replica has applied the write.
     Yes,
-    /// It does not have it yet.
+    /// The replica lacks the write, but may still receive it.
     NotYet,
-    /// The write was lost: the history that is served does not contain it.
+    /// The write is not in the surviving history and will never arrive.
     Lost,
 }
 
-/// Something that an operator or an application may want to know.
+/// A notification from a cache to the operator or the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CacheEvent {
-    /// A write that was accepted on one side of a split lost in the merge. Said at least once for each, by the node
-    /// that is primary at the time of the merge. What a side had taken over in an earlier merge, and was overwritten
-    /// in the usual way since, may be named as well: nobody can tell it any more from what lost.
+    /// A write that one side of a network split accepted has lost in the merge. The primary that merges
+    /// reports each such write at least once. It may also report a write that an earlier merge brought in and
+    /// a normal write has since overwritten, because the two cases cannot be told apart.
     Conflict {
-        /// The partition.
+        /// The partition that was merged.
         partition: PartitionId,
-        /// The write.
+        /// The losing write.
         loser: Loser,
     },
-    /// A node has opened the cache with another value of an option that has to be equal: it takes no part, and
-    /// operations go on with the others.
+    /// Another node has opened the cache with a different value for an option that must match. The two nodes
+    /// share no data, and operations continue among the nodes that agree.
     Disagrees {
-        /// The option and both values, as [`CacheError::ConfigMismatch`].
+        /// A [`CacheError::ConfigMismatch`] with the option and both values.
         error: CacheError,
     },
-    /// This node serves a partition in a new epoch.
+    /// This node has started to serve a partition as primary. The event is not repeated when the same primary
+    /// changes the owners.
     Primary {
-        /// The partition.
+        /// The partition that this node now serves.
         partition: PartitionId,
-        /// Its epoch.
+        /// The epoch in which it started to serve.
         epoch: Epoch,
     },
-    /// What this node has of a partition has changed.
+    /// The [`OwnerState`] of a partition on this node has changed.
     State {
-        /// The partition.
+        /// The partition whose state changed.
         partition: PartitionId,
-        /// What it has now.
+        /// The new state.
         state: OwnerState,
     },
-    /// Too few copies of a partition can be reached to go on without the risk of losing what was acknowledged. It is
-    /// tried again at each change of the members; an operator can accept the loss, which goes on with what is
-    /// there.
+    /// Too few nodes are reachable to create a partition, take it over or change its owners without the risk
+    /// of losing acknowledged writes. The attempt is repeated at each membership change. An operator can
+    /// accept the loss, and the partition then continues with the reachable replicas.
     Stalled {
-        /// The partition.
+        /// The stalled partition.
         partition: PartitionId,
-        /// How many owners have answered with a whole copy.
+        /// The number available: owners with a complete replica for a takeover, owners that are in the view
+        /// or known to have restarted for a change of owners, and nodes for a creation.
         got: usize,
-        /// How many are needed.
+        /// The number required.
         need: usize,
     },
-    /// A copy was discarded instead of merged: deletes that it has missed are forgotten. What it alone held is
-    /// reported as [`CacheEvent::Conflict`]. Deletes that it alone made, and has forgotten itself since, are undone and
-    /// named nowhere else.
+    /// A replica was discarded instead of merged, because it missed deletes whose tombstones have been
+    /// purged. The entries that only it held are reported as [`CacheEvent::Conflict`]. Deletes that only it
+    /// applied, and whose tombstones it has purged, are undone; no other event reports them.
     Discarded {
-        /// The partition.
+        /// The partition that was merged.
         partition: PartitionId,
-        /// Whose copy.
+        /// The node whose replica was discarded.
         owner: Peer,
-        /// The last write that it held in common with the one that stays.
+        /// The last write that it shared with the surviving replica.
         common: Option<Version>,
     },
 }
 
-/// What the caller of a replica has to do, in this order.
+/// An action for the replica's caller to execute, in the order of emission.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ReplicaEffect {
-    /// Send a message.
+    /// Send `message` to the peer `to`.
     Send {
-        /// To whom.
         to: Peer,
-        /// Messages on one lane stay in order.
+        /// Messages are ordered within a lane, but not across lanes.
         lane: Lane,
-        /// What.
         message: ReplicaMessage,
     },
-    /// A write has ended; exactly once for each [`write`](super::Replica::write) that returned no reply and no error, and
-    /// was not forgotten.
+    /// A write has finished. Emitted exactly once for each [`write`](super::Replica::write) that returned
+    /// `Ok(None)`, unless its ticket was forgotten.
     Written {
-        /// Which.
+        /// The ticket passed to `write`.
         ticket: u64,
-        /// How.
         result: Result<Reply, CacheError>,
     },
-    /// Something to tell.
+    /// Deliver an event to the application.
     Event(CacheEvent),
-    /// Who serves, who owns, or what this node has has changed.
+    /// The primary, the owners or this node's state may have changed.
     Changed,
 }

@@ -1,12 +1,16 @@
-//! An owner that is not the primary, a learner, and a node that keeps a copy which nobody may need any more.
+//! The backup's side of primary-backup: an owner that is not the primary, a learner, or a node with a
+//! leftover replica. Fencing by epoch is enforced here.
 //!
-//! * **A config is accepted only from its own primary, and only if nothing above its authority was promised.** What a
-//!   candidate was promised is thereby true: no older primary gets another acknowledgement from here.
-//! * **Writes are applied in order, each once.** What does not follow the last one is not kept for later: the primary is
-//!   told the position, and goes on from there.
-//! * **What nobody waits for is acknowledged in a while**, once for all that has come until then.
-//! * **A copy is never dropped because it seems outdated.** The primary decides: it has what the copy alone holds
-//!   offered first (see [`merge`](super::merge)), and lets it go when all wanted owners are active.
+//! * **A config is accepted only from its own primary**, and only if this node has promised that very epoch
+//!   or nothing later than the epoch that authorizes it (`since`). Writes and snapshots are accepted only
+//!   from the followed epoch, and rejected once a later one is promised. So this node never acknowledges a
+//!   write of an older epoch beyond those that it reported with its promise.
+//! * **Writes are applied in order, exactly once.** A write after a gap is not buffered: the follower reports
+//!   its position, and the primary resends from there.
+//! * **Acknowledgements are cumulative, and delayed** unless the primary is waiting for them.
+//! * **A follower never drops its replica because it looks outdated.** The primary decides: it first collects
+//!   any divergent writes (see [`merge`](super::merge)), and releases a leftover replica only when all wanted
+//!   owners are active.
 
 use std::time::Duration;
 
@@ -21,9 +25,10 @@ use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// How long an acknowledgement may take that the primary does not wait for.
+/// The maximum delay of an acknowledgement that the primary is not waiting for.
 const IN_A_WHILE: Duration = Duration::from_millis(50);
-/// All partitions say what they owe at the same moments, so that it travels together: at the multiples of this.
+/// Delayed acknowledgements are due at multiples of this, so that those of different partitions share a
+/// frame.
 const AT_ONCE: Duration = Duration::from_millis(10);
 
 fn in_a_while(now: Duration) -> Duration {
@@ -32,25 +37,26 @@ fn in_a_while(now: Duration) -> Duration {
     late.saturating_sub(Duration::from_nanos(u64::try_from(beyond).unwrap_or(0)))
 }
 
-/// What a node knows that follows a primary.
+/// The state of a follower.
 #[derive(Debug)]
 pub(super) struct Following {
     pub(super) epoch: Epoch,
-    /// The number of the stream, as its primary gave it.
+    /// The stream ID that the primary assigned.
     pub(super) stream: u64,
-    /// The epochs of the primary's copy.
+    /// The primary's history.
     pub(super) lineage: Lineage,
     pub(super) incoming: Option<Incoming>,
-    /// All owners have all up to here, and when to look next what of it may be forgotten.
+    /// The low watermark last received: every owner has all writes up to here.
     pub(super) all_have: Option<Version>,
     pub(super) purge_at: Option<Duration>,
-    /// The primary was told the position, and what does not fit is ignored until it goes on from there.
+    /// True after reporting the position. Writes that do not fit are then ignored until the primary resumes
+    /// from there.
     pub(super) asked: bool,
-    /// When the primary hears at the latest how far this copy is.
+    /// The deadline of the pending delayed acknowledgement.
     pub(super) owes: Option<Duration>,
 }
 
-/// A part of the stream, as it arrives.
+/// The payload of a received [`ReplicaMessage::Append`].
 pub(super) struct Part {
     pub(super) epoch: Epoch,
     pub(super) prev: Option<Version>,
@@ -59,7 +65,7 @@ pub(super) struct Part {
     pub(super) awaited: bool,
 }
 
-/// The beginning of a stream, as it arrives.
+/// The payload of a received [`ReplicaMessage::NewConfig`].
 pub(super) struct Beginning {
     pub(super) config: Config,
     pub(super) lineage: Lineage,
@@ -110,7 +116,8 @@ impl Replica {
             {
                 following.epoch = epoch;
                 following.lineage = lineage;
-                // what was sent before may have been refused: then the next write does not fit, and the primary hears
+                // Earlier writes may have been rejected. The next one then reveals a gap, which must be
+                // reported.
                 following.asked = false;
                 self.acknowledge(from);
             }
@@ -131,7 +138,7 @@ impl Replica {
         }
     }
 
-    /// The owners of a partition that is born have all of it: nothing.
+    /// Marks an initial owner of a new partition as complete: there are no writes to miss.
     fn take_birth(&mut self, beginning: &Beginning, ctx: Context<'_>) {
         let config = &beginning.config;
         let born = config.base.is_none() && beginning.lineage.entries().len() == 1;
@@ -151,7 +158,7 @@ impl Replica {
         self.store.snapshot_header()
     }
 
-    /// Tells the primary where this copy is.
+    /// Sends this replica's position to the primary.
     pub(super) fn tell_position(&mut self, to: &Peer) {
         let Some(epoch) = self.config().map(|config| config.epoch.clone()) else { return };
         let stream = match &self.role {
@@ -175,7 +182,7 @@ impl Replica {
         self.send(to, Lane::Control, ReplicaMessage::Ack { epoch, end, whole });
     }
 
-    /// Says what is owed when it is time, and sees to it that this is called then.
+    /// Sends the delayed acknowledgement if it is due, or arms the timer for it.
     pub(super) fn acknowledge_in_time(&mut self, ctx: Context<'_>) {
         let Role::Following(following) = &self.role else { return };
         match following.owes {
@@ -188,7 +195,7 @@ impl Replica {
         }
     }
 
-    /// Whether this node follows a primary.
+    /// Returns true if this node follows `primary`, in any epoch.
     pub(super) fn follows(&self, primary: &Peer) -> bool {
         match &self.role {
             Role::Following(following) => following.epoch.primary == *primary,
@@ -196,7 +203,8 @@ impl Replica {
         }
     }
 
-    /// Whether something of this epoch is to be taken from this peer.
+    /// The fencing check for stream messages: returns true if this node follows `epoch` from this peer and
+    /// has promised nothing later. Otherwise it may answer with `Reject` or `Position`.
     pub(super) fn accepts_from(&mut self, from: &Peer, epoch: &Epoch, ctx: Context<'_>) -> bool {
         let follows = match &self.role {
             Role::Following(following) => following.epoch == *epoch && following.epoch.primary == *from,
@@ -207,26 +215,27 @@ impl Replica {
             return false;
         }
         if !follows && epoch.primary == *from && self.config().is_some_and(|config| config.epoch == *epoch) {
-            // the stream was given up here
+            // This node has left the stream, and the primary does not know yet.
             self.tell_position(from);
         }
         follows
     }
 
-    /// Whether this has changed nothing but how far the copy is.
+    /// Applies the writes of an `Append`. Returns true if only the replica's position changed, so that the
+    /// fast path suffices.
     pub(super) fn on_append(&mut self, from: &Peer, part: Part, ctx: Context<'_>) -> bool {
         let Part { epoch, prev, entries, all_have, awaited } = part;
         if !self.accepts_from(from, &epoch, ctx) {
             return false;
         }
-        // an active owner stays one by each write that follows, unless something else is under way
+        // An active owner stays active across in-order writes, unless a takeover is in progress.
         let flows = self.is_active() && !self.stands() && self.promised.as_ref() == Some(&epoch);
         let Role::Following(following) = &mut self.role else { return false };
         if following.incoming.is_none() && !self.whole {
             if prev.is_some() {
                 return self.ask_again(from);
             }
-            // from the very beginning: an empty copy is whole
+            // The stream starts at the partition's first write, so an empty replica is complete.
             self.store = Store::new(ctx.config);
             self.log = Log::default();
             self.whole = true;
@@ -273,7 +282,8 @@ impl Replica {
         flows
     }
 
-    /// What came does not follow: the primary is told once where to go on.
+    /// Handles a gap: drops any partial snapshot and reports the position, once per gap. Always returns
+    /// false, for [`Self::on_append`] to pass on.
     fn ask_again(&mut self, from: &Peer) -> bool {
         let Role::Following(following) = &mut self.role else { return false };
         if !std::mem::replace(&mut following.asked, true) {
@@ -283,9 +293,10 @@ impl Replica {
         false
     }
 
-    // ---- nodes that are told
+    // ---- announcements, release and hand-over
 
-    /// A primary in force tells who keeps the partition.
+    /// Handles the announcement of an effective config. A non-owner that holds a replica answers with its
+    /// position, so that the primary merges or releases it.
     pub(super) fn on_announce(&mut self, from: &Peer, config: Config, settled: bool, ctx: Context<'_>) {
         if !config.is_sound() || config.epoch.primary != *from {
             return;
@@ -298,7 +309,7 @@ impl Replica {
         if let Role::Leading(_) = self.role {
             return;
         }
-        // also who follows a stream that ended before anything came of it
+        // This includes a follower whose stream was closed before it delivered anything.
         let holds = self.whole || matches!(&self.role, Role::Following(_));
         let offering = self.offer.as_ref().is_some_and(|offer| offer.epoch == config.epoch);
         if holds && !config.owners.contains(ctx.me) && (settled || !same_primary) && !offering {
@@ -306,18 +317,18 @@ impl Replica {
         }
     }
 
-    /// Somebody believes to be primary, and is not any more.
+    /// Informs a deposed primary, which announced the outdated `epoch`, of the newer config.
     fn correct(&mut self, from: &Peer, epoch: Epoch, ctx: Context<'_>) {
         match &mut self.role {
             Role::Leading(leading) if leading.effective && ctx.members.reach(from) => {
-                // told again with the others
+                // The next `announce` includes this peer again.
                 leading.announced.remove(from);
             }
             Role::Leading(_) | Role::Idle | Role::Following(_) => self.reject(from, epoch),
         }
     }
 
-    /// The copy is of no use any more.
+    /// Drops the replica if the current primary releases it and this node is not an owner.
     pub(super) fn on_release(&mut self, from: &Peer, epoch: &Epoch, ctx: Context<'_>) {
         let Some(config) = self.config() else { return };
         if config.epoch != *epoch || epoch.primary != *from || config.owners.contains(ctx.me) {
@@ -331,7 +342,8 @@ impl Replica {
         self.drop_copy(ctx);
     }
 
-    /// The primary has given this node everything, and asks it to go on.
+    /// Begins the next epoch at the primary's request, unless this node has promised a later epoch in the
+    /// meantime.
     pub(super) fn on_hand_over(&mut self, from: &Peer, ended: &Epoch, epoch: Epoch, ctx: Context<'_>) {
         let follows = matches!(&self.role, Role::Following(f) if f.epoch == *ended && f.incoming.is_none());
         let next = epoch.primary == *ctx.me && Some(epoch.counter) == next_counter(ended.counter);
@@ -349,7 +361,8 @@ impl Replica {
     }
 }
 
-/// Applies one write of the stream, and opens its epoch first if it is the first of it.
+/// Applies one streamed write, first opening its epoch if necessary. Returns `None` if the write does not
+/// fit.
 fn follow(
     store: &mut Store,
     lineage: &Lineage,
@@ -364,7 +377,7 @@ fn follow(
     store.apply(write, version, ctx.now).ok()
 }
 
-/// A break of the rules: goes on as if everything before had come.
+/// For [`Mutation::OutOfOrder`]: moves the store's position to `to`, skipping the missing writes.
 fn jump(store: &mut Store, to: Option<&Version>, lineage: &Lineage, ctx: Context<'_>) {
     let mut header = store.snapshot_header();
     header.applied = to.cloned();

@@ -1,20 +1,27 @@
-//! Quorums, and which writes a history contains.
+//! Quorum sizes, and tests of whether a history contains a write.
+//!
+//! For any number of owners, `quorum + majority > owners`, so a takeover meets every committed write. A
+//! [`Lineage`] keeps only its latest epochs. For older writes, [`contains`] is optimistic, which suits
+//! sessions, and [`is_prefix`] is pessimistic, which suits the decision to drop a replica.
 
 use super::effect::Coverage;
 use crate::cache::version::{Epoch, Lineage, Version};
 
-/// How many owners confirm a `Sync` write.
+/// Returns the number of owners that must have a `Sync` write before it is committed.
 pub(super) fn majority(owners: usize) -> usize {
     owners / 2 + 1
 }
 
-/// How many owners a takeover or a change has to ask: any so many meet any majority.
+/// Returns the number of owners that a takeover or reconfiguration needs: the smallest number that intersects
+/// every majority.
 pub(super) fn quorum(owners: usize) -> usize {
     owners + 1 - majority(owners).min(owners)
 }
 
-/// Whether a copy with this lineage and this last write has a write. A lineage that is cut off at its beginning cannot
-/// tell old writes that it has from old ones that were lost; it says that it has them ([`Lineage::surely_contains`] does not).
+/// Returns whether a replica with this lineage and the last write `end` contains `write`.
+///
+/// A truncated lineage cannot tell old writes that it contains from old writes that were lost. This function
+/// reports them as contained; [`Lineage::surely_contains`] does not.
 pub(crate) fn contains(lineage: &Lineage, end: Option<&Version>, write: &Version) -> Coverage {
     let entries = lineage.entries();
     let Some((first, first_base)) = entries.first() else { return Coverage::NotYet };
@@ -33,14 +40,15 @@ pub(crate) fn contains(lineage: &Lineage, end: Option<&Version>, write: &Version
     if lineage.epoch() < Some(&write.epoch) { Coverage::NotYet } else { Coverage::Lost }
 }
 
-/// Whether a copy that ends with `end` has nothing that this history lacks, for certain: else what it holds is merged,
-/// and what loses is reported, rather than be dropped unseen.
+/// Returns true if a replica whose last write is `end` is certainly a prefix of this history. In case of
+/// doubt it returns false, so that the replica is merged and its losing writes are reported, not dropped
+/// silently.
 pub(super) fn is_prefix(lineage: &Lineage, history_end: Option<&Version>, end: Option<&Version>) -> bool {
     end.is_none_or(|end| lineage.surely_contains(history_end, end))
 }
 
-/// The lineage with its next epoch, which may have no write yet: copies open an epoch with its first write, so that
-/// an epoch without writes leaves no trace that others would lack.
+/// Returns `lineage` extended by `epoch`, which may have no write yet. A store opens an epoch only with its
+/// first write, so an epoch without writes leaves no trace that other replicas would lack.
 pub(super) fn with_epoch(lineage: &Lineage, epoch: &Epoch, base: Option<&Version>) -> Lineage {
     let mut history = lineage.clone();
     if history.epoch() < Some(epoch) {
@@ -68,7 +76,7 @@ mod tests {
         assert!((1..20).all(|owners| quorum(owners) + majority(owners) > owners));
     }
 
-    // caught by: a lineage that is cut off trusted with all that is older
+    // caught by: assuming that a truncated lineage contains every older write
     #[test]
     fn what_is_older_than_a_history_may_be_another_side() {
         let mut lineage = Lineage::default();
@@ -78,16 +86,16 @@ mod tests {
         let end = version(398, 300);
         let (first, base) = lineage.entries()[0].clone();
         let base = base.unwrap();
-        assert!(first > epoch(100), "it is cut off: {first}");
+        assert!(first > epoch(100), "the lineage is truncated: {first}");
         let whole = |of: &Version| is_prefix(&lineage, Some(&end), Some(of));
         assert!(whole(&base) && whole(&Version::new(base.epoch.clone(), base.seq - 1)));
         assert!(!whole(&Version::new(base.epoch.clone(), base.seq + 1)));
-        assert!(!whole(&version(3, 2)), "an epoch of another side, 60 epochs ago");
-        assert!(!whole(&version(4, 2)), "of this side, but nobody knows that any more");
+        assert!(!whole(&version(3, 2)), "a truncated epoch from the other side of a split");
+        assert!(!whole(&version(4, 2)), "a truncated epoch of this side cannot be verified");
         assert_eq!(
             contains(&lineage, Some(&end), &version(4, 2)),
             Coverage::Yes,
-            "a session is not troubled"
+            "a session assumes that a truncated write is present"
         );
         assert!(!is_prefix(&Lineage::default(), None, Some(&version(1, 1))));
     }

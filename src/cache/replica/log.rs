@@ -1,4 +1,7 @@
-//! The last writes of a copy, bounded: what an owner that was away for a moment is brought forward with.
+//! A bounded log of a replica's latest writes, from which a lagging follower catches up without a snapshot.
+//!
+//! The entries have consecutive sequence numbers and end with the store's last write. They take at most
+//! `max_log_bytes`, except that the newest entry is kept whatever its size.
 
 use std::collections::VecDeque;
 
@@ -6,14 +9,14 @@ use super::stream::SMALL_COPY;
 use crate::cache::store::{Entry, Write};
 use crate::cache::version::{Epoch, Version};
 
-/// What a write costs in memory and on the wire besides its records, about.
+/// The estimated bytes per write, in memory and on the wire, in addition to its records.
 const OVERHEAD: usize = 128;
-/// Of what all owners have, this part of the log's bound is kept at most, for others.
+/// Writes that all owners have are retained only while the log is within `max_log_bytes` divided by this.
 const KEPT: usize = 8;
-/// A log that has become short keeps room for so many writes.
+/// The capacity, in entries, to which a mostly empty log shrinks.
 const ROOM: usize = 128;
 
-/// A write of the log.
+/// A log entry. `bytes` is its [`write_len`].
 #[derive(Clone, Debug)]
 pub(super) struct Logged {
     pub(super) version: Version,
@@ -21,7 +24,7 @@ pub(super) struct Logged {
     pub(super) bytes: usize,
 }
 
-/// The writes after `start`, without a gap.
+/// The writes after `start`, without gaps.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
     start: Option<Version>,
@@ -29,7 +32,7 @@ pub(super) struct Log {
     bytes: usize,
 }
 
-/// About how many bytes a write has on the wire.
+/// Estimates the size of a write on the wire, in bytes.
 pub(super) fn write_len(write: &Write) -> usize {
     OVERHEAD
         + match write {
@@ -41,7 +44,7 @@ pub(super) fn write_len(write: &Write) -> usize {
         }
 }
 
-/// About how many bytes an entry has on the wire.
+/// Estimates the size of a snapshot or merge entry on the wire, in bytes.
 pub(crate) fn entry_len(entry: &Entry) -> usize {
     OVERHEAD
         + match entry {
@@ -52,12 +55,12 @@ pub(crate) fn entry_len(entry: &Entry) -> usize {
 }
 
 impl Log {
-    /// An empty log of a copy that ends with `start`.
+    /// Creates an empty log for a replica whose last write is `start`.
     pub(super) fn from(start: Option<Version>) -> Self {
         Self { start, ..Self::default() }
     }
 
-    /// The last write that it tells of.
+    /// Returns the version of the last entry, or `start` if the log is empty.
     pub(super) fn end(&self) -> Option<&Version> {
         self.entries.back().map(|entry| &entry.version).or(self.start.as_ref())
     }
@@ -66,7 +69,7 @@ impl Log {
         self.end() == end
     }
 
-    /// Appends the next write, and forgets the oldest beyond `max_bytes`.
+    /// Appends a write, and evicts the oldest entries while the log exceeds `max_bytes`.
     pub(super) fn push(&mut self, version: Version, write: Write, max_bytes: usize) {
         let bytes = write_len(&write);
         self.bytes += bytes;
@@ -83,17 +86,19 @@ impl Log {
         }
     }
 
-    /// Whether it may still bring forward somebody who is no owner. Else it is of no use beyond what the owners lack.
+    /// Returns true if the log is worth retaining for a node that is not an owner. Otherwise it only needs
+    /// the writes that some owner lacks.
     fn is_kept(&self, settled: Option<&Epoch>, max_bytes: usize) -> bool {
         let first = self.start.as_ref().or(self.entries.front().map(|entry| &entry.version));
-        // an owner of an earlier epoch who comes back, or a learner whose link has broken
+        // Useful to a returning owner of an earlier epoch, or to a learner whose link broke.
         let reaches_back = first.is_some_and(|first| Some(&first.epoch) != settled);
         let fills_a_new_copy = self.start.is_none() && self.bytes as u64 <= SMALL_COPY;
         (reaches_back || fills_a_new_copy) && self.bytes <= max_bytes / KEPT
     }
 
-    /// All owners have everything up to here: it is forgotten, unless it [is kept](Log::is_kept). `settled`: their epoch,
-    /// unless others are known to be on their way to become owners.
+    /// Evicts the entries up to `all_have`, which all owners have, unless the log [is
+    /// retained](Log::is_kept). `settled` is the current epoch, or `None` if other nodes are known to be
+    /// about to become owners.
     pub(super) fn forget_through(&mut self, all_have: &Version, settled: Option<&Epoch>, max_bytes: usize) {
         let is_had = |oldest: &Logged| oldest.version.seq <= all_have.seq;
         while self.entries.front().is_some_and(is_had) && !self.is_kept(settled, max_bytes) {
@@ -109,7 +114,7 @@ impl Log {
         self.entries.capacity()
     }
 
-    /// The writes after this one; `None` if some of them are forgotten or it is not in this history.
+    /// Returns the writes after `version`; `None` if some were evicted or `version` is not in this history.
     pub(super) fn after<'a>(
         &'a self,
         version: Option<&Version>,
@@ -132,23 +137,23 @@ impl Log {
         self.bytes
     }
 
-    /// What must always hold.
+    /// Checks that the log ends with `end`, has no gap, and counts its bytes correctly.
     pub(super) fn check(&self, end: Option<&Version>) -> Result<(), String> {
         if self.end() != end {
-            return Err(format!("the log ends with {:?} and the copy with {end:?}", self.end()));
+            return Err(format!("log ends at {:?}, but the store ends at {end:?}", self.end()));
         }
         let mut seq = self.start.as_ref().map_or(0, |start| start.seq);
         for entry in &self.entries {
             seq += 1;
             if entry.version.seq != seq {
-                return Err(format!("the log has {} where {seq} should be", entry.version));
+                return Err(format!("log has {} where sequence number {seq} is expected", entry.version));
             }
         }
         let bytes: usize = self.entries.iter().map(|entry| entry.bytes).sum();
         if bytes == self.bytes {
             Ok(())
         } else {
-            Err(format!("the log counts {} of {bytes} bytes", self.bytes))
+            Err(format!("log counts {} bytes, but holds {bytes}", self.bytes))
         }
     }
 }

@@ -1,20 +1,26 @@
-//! What a copy alone has, when two sides of a split meet: offered to the primary that stays, before the copy goes.
+//! Reconciliation after a network split, by last-writer-wins on versions. A diverged replica offers its own
+//! writes to the surviving primary before it is dropped.
 //!
 //! ```text
-//!  copy ── Position ──▶ primary      the copy ends with a write that is not in the primary's history
-//!       ◀── Want(history) ──
-//!       ── Offer 0 ──▶               entries that the history does not contain
-//!       ◀── OfferAck 0 ──            when a majority has what of it was new; losers are reported
-//!       ── Offer 1, last ──▶ ...
-//!  the copy goes, and is filled again if the node is an owner
+//!  replica ── Position ──▶ primary   the replica's last write is not in the primary's history
+//!          ◀── Want(history) ──
+//!          ── Offer 0 ──▶            entries that the history does not contain
+//!          ◀── OfferAck 0 ──         once a majority has the new entries; losers are reported
+//!          ── Offer 1, last ──▶ ...
+//!  the replica is dropped, and rebuilt if its node is an owner
 //! ```
 //!
-//! * The higher epoch stays. What comes from the other side keeps its versions, so that a second copy of that side,
-//!   which offers the same, changes nothing.
-//! * An offer is acknowledged when a majority has it: the copy that goes may be the last that had it.
-//! * Deletes that the copy has missed may be forgotten here: then nothing of it is taken, and all of it reported. If it
-//!   is the other way round, the other side's copy replaces this one: its node is asked to take over.
-//! * While copies are merged, nothing is forgotten here.
+//! * The primary with the higher epoch survives, and merges only while its config is effective. For each key
+//!   the higher version wins, and the loser is reported as [`CacheEvent::Conflict`].
+//! * Merged entries keep their versions, so merging is idempotent: a second replica from the same side
+//!   changes nothing.
+//! * A chunk that changes the primary's store is acknowledged only when a majority has that change, because
+//!   the offering replica may hold the last copy. A chunk that changes nothing is acknowledged at once.
+//! * If the primary has purged tombstones that the replica missed, merging could resurrect deleted records.
+//!   The primary then takes nothing and reports every offered entry as lost. In the opposite case it steps
+//!   down and nominates the replica's node, whose data replaces its own. If both sides have purged such
+//!   tombstones, the one with the higher last version survives.
+//! * The primary purges no tombstones while a merge is in progress.
 
 use std::collections::BTreeSet;
 
@@ -27,18 +33,20 @@ use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// How many pieces without anything to offer are passed over at once.
+/// The maximum number of chunks scanned for one `Offer`. If none has a divergent entry, the offer is empty.
 const PASSED_OVER: usize = 64;
-/// How many losers are remembered as reported; one beyond them may be reported once more.
+/// The maximum number of conflicts remembered for deduplication. Further ones may be reported repeatedly.
 const REPORTED: usize = 1 << 16;
 
-/// A copy that is being merged, at the primary.
+/// The primary's state for merging one diverged replica.
 #[derive(Debug)]
 pub(super) struct Merging {
     header: SnapshotHeader,
+    /// `None` until `Want` has been sent.
     plan: Option<MergePlan>,
+    /// The number of the next chunk.
     expecting: u64,
-    /// The piece that waits for a majority, and whether it is the last.
+    /// The number of the chunk that awaits its commit, and whether it is the final one.
     pending: Option<(u64, bool)>,
 }
 
@@ -48,7 +56,7 @@ impl Merging {
     }
 }
 
-/// What this node offers.
+/// A diverged replica's state while it sends its entries. `lineage` and `end` describe the primary's history.
 #[derive(Debug)]
 pub(super) struct Offer {
     pub(super) to: Peer,
@@ -60,7 +68,8 @@ pub(super) struct Offer {
     last: bool,
 }
 
-/// Whether this loser has not been reported yet: each copy of the side that lost offers all of it.
+/// Records `loser` as reported, and returns true if it was new. Every replica on the losing side offers the
+/// same writes.
 fn first_time(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool {
     let key = loser.key.as_ref().map_or(0, Term::stable_hash);
     let record = loser.record.as_ref().map_or(1, Record::stable_hash);
@@ -68,7 +77,7 @@ fn first_time(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool {
     if reported.len() >= REPORTED { !reported.contains(&write) } else { reported.insert(write) }
 }
 
-/// A piece as it arrives.
+/// The payload of a received [`ReplicaMessage::Offer`].
 pub(super) struct Offered {
     pub(super) number: u64,
     pub(super) entries: Vec<Entry>,
@@ -78,7 +87,7 @@ pub(super) struct Offered {
 impl Replica {
     // ---- the primary
 
-    /// Asks the copies that have something of their own for it.
+    /// Plans each new merge and sends `Want`, or steps down if the other replica must replace this one.
     pub(super) fn want_offers(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if !leading.effective || leading.handing.is_some() {
@@ -129,7 +138,8 @@ impl Replica {
         }
         let Ok((write, losers)) = self.store.plan_merge(plan, &offered.entries) else { return };
         merging.pending = Some((offered.number, offered.last));
-        // what that side has done one after the other is no conflict, though it comes in pieces
+        // If both writes are in the offering replica's history, one simply overwrote the other. That is not a
+        // conflict, even if they arrive in different chunks.
         let there = |write: &Version| {
             let header = &merging.header;
             header.lineage.surely_contains(header.applied.as_ref(), write)
@@ -154,7 +164,7 @@ impl Replica {
         }
     }
 
-    /// A piece is safe.
+    /// Acknowledges a merged chunk. The final one ends the merge.
     pub(super) fn acknowledge_offer(&mut self, peer: &Peer, number: u64) {
         let Role::Leading(leading) = &mut self.role else { return };
         let epoch = leading.config.epoch.clone();
@@ -167,7 +177,7 @@ impl Replica {
         self.send(peer, Lane::Control, ReplicaMessage::OfferAck { epoch, number });
     }
 
-    // ---- the copy
+    // ---- the diverged replica
 
     pub(super) fn on_want(
         &mut self,
@@ -223,7 +233,7 @@ impl Replica {
         self.resync(from, ctx);
     }
 
-    /// The copy goes, and is filled again.
+    /// Drops the replica. A follower reports its empty position, so that the primary rebuilds it.
     fn resync(&mut self, from: &Peer, ctx: Context<'_>) {
         self.drop_copy(ctx);
         if let Role::Following(following) = &mut self.role {

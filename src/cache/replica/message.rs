@@ -1,4 +1,8 @@
-//! What the copies of one partition say to each other.
+//! The wire messages between the replicas of one partition, and their validation.
+//!
+//! Fields and variants are encoded by position, so their order is part of the wire format. A message with a
+//! counter or sequence number above [`MAX_NUMBER`] is ignored, so counting on from a received number cannot
+//! overflow.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
@@ -7,15 +11,19 @@ use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::types::Peer;
 
-/// The most owners, old sets of owners, and entries of one message that are taken in.
+/// The maximum size of an owner set in a received config.
 pub(super) const MAX_OWNERS: usize = 1024;
+/// The maximum number of preceding owner sets in a received config.
 pub(super) const MAX_SETS: usize = 64;
-/// The highest counter of an epoch, and number of a write, that is taken in or begun. One number of a peer that is broken
-/// must not keep others from counting on. Those that come about by mistake, near a power of two, are either above it
-/// and ignored, or so far below it that nobody ever counts from there to here; and so is every clock, in nanoseconds too.
+/// The highest epoch counter or sequence number that is accepted, and the highest epoch counter that is
+/// issued.
+///
+/// One bad number from a faulty peer must not exhaust the counters. Accidental values lie near a power of
+/// two, so they are either above this limit and ignored, or too far below it ever to reach it. Timestamps,
+/// even in nanoseconds, are also far below it.
 pub(super) const MAX_NUMBER: u64 = 3 << 61;
 
-/// The counter of the epoch after this one; `None` if nobody would take it in.
+/// Returns the next epoch counter, or `None` if peers would reject it as out of range.
 pub(super) fn next_counter(counter: u64) -> Option<u64> {
     counter.checked_add(1).filter(|next| *next <= MAX_NUMBER)
 }
@@ -43,17 +51,17 @@ fn header_in_range(header: &SnapshotHeader) -> bool {
     are_bounded(&header.lineage) && header.applied.iter().chain(&header.purged_through).all(is_bounded)
 }
 
-/// Who keeps a partition in one epoch.
+/// The owners of a partition in one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
-    /// The epoch; its primary is the first of the owners.
+    /// The epoch. Its primary is the first owner.
     pub epoch: Epoch,
-    /// The last write before it.
+    /// The last write before the epoch; `None` if there was none.
     pub base: Option<Version>,
-    /// Who keeps the partition, the primary first.
+    /// The nodes that hold the partition, primary first.
     pub owners: Vec<Peer>,
-    /// The owners before, as long as this config may not be in force: a takeover has to ask a quorum of each of these
-    /// sets too, and this config comes into force only by a quorum of each.
+    /// The preceding owner sets. This config becomes effective only when a quorum of each is fenced. Until it
+    /// is known to be effective, a takeover may need a quorum of each as well.
     pub before: Vec<Vec<Peer>>,
 }
 
@@ -62,7 +70,7 @@ impl Config {
         in_range(&self.epoch) && self.base.iter().all(is_bounded)
     }
 
-    /// Whether what came over the wire can be one.
+    /// Returns true if a received config is self-consistent and within the size limits.
     pub(super) fn is_sound(&self) -> bool {
         let sets = || self.before.iter().chain(std::iter::once(&self.owners));
         self.owners.first() == Some(&self.epoch.primary)
@@ -72,222 +80,234 @@ impl Config {
     }
 }
 
-/// What a node answers to an inquiry.
+/// A node's state, as reported to a candidate with its promise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Whether it has a whole copy.
+    /// True if the node has a complete replica.
     pub whole: bool,
-    /// How far the copy is.
+    /// The last write that the replica has applied.
     pub end: Option<Version>,
-    /// The newest config that it knows.
+    /// The newest config that the node knows.
     pub config: Option<Config>,
-    /// Whether it knows that this config is in force.
+    /// True if the node knows `config` to be effective.
     pub effective: bool,
 }
 
-/// Writes with their versions. Where many callers write, most messages have one of them.
+/// A batch of versioned writes. One is stored inline: with many concurrent callers, most messages carry a
+/// single write.
 pub type Writes = SmallVec<[(Version, Write); 1]>;
 
 fn write_writes<S: Serializer>(writes: &Writes, serializer: S) -> Result<S::Ok, S::Error> {
     writes.as_slice().serialize(serializer)
 }
 
-/// By way of a vector, which makes no room for more than has come.
+/// Deserializes through `Vec`, which does not trust the length prefix when it preallocates.
 fn read_writes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Writes, D::Error> {
     Vec::deserialize(deserializer).map(SmallVec::from_vec)
 }
 
-/// One message of the protocol; the module's documentation draws who says what when.
+/// A message between two replicas of one partition. The [module documentation](crate::cache::replica)
+/// describes the protocol.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReplicaMessage {
-    /// A candidate asks for a promise: nothing older than `attempt` is accepted any more.
+    /// Candidate to every member: requests a promise to accept nothing older than `attempt`.
     Inquire {
-        /// The epoch that it would begin.
+        /// The epoch that the candidate wants to begin.
         attempt: Epoch,
-        /// The newest config that it knows: whoever knows a newer one says so instead.
+        /// The epoch of the candidate's newest config. A member that knows a newer one refuses.
         known: Option<Epoch>,
     },
-    /// The promise, and what the node has.
+    /// Member to candidate: grants the promise.
     Promise {
-        /// Which attempt.
+        /// The epoch that is promised.
         attempt: Epoch,
-        /// What it has.
+        /// The member's replica and newest config.
         report: Report,
     },
-    /// No promise.
+    /// Member to candidate: refuses the promise.
     Refuse {
-        /// Which attempt.
+        /// The epoch that is refused.
         attempt: Epoch,
-        /// What was promised before.
+        /// The highest epoch that the sender has promised.
         promised: Option<Epoch>,
-        /// The newest config that the node knows.
+        /// The newest config that the sender knows.
         config: Option<Config>,
-        /// Whether it knows that this config is in force.
+        /// True if the sender knows `config` to be effective.
         effective: bool,
     },
-    /// A candidate asks another node, whose copy goes further, to take over.
+    /// Asks the receiver to take over: its replica is more advanced than the sender's, or must replace it
+    /// after a split.
     Nominate {
-        /// The highest epoch that was promised; the takeover has to go above it.
+        /// The highest epoch that the sender has promised. The takeover must use a later one.
         seen: Epoch,
-        /// The config that has to be replaced.
+        /// The config to be replaced.
         config: Option<Config>,
-        /// Whether that config is in force.
+        /// True if the sender knows `config` to be effective.
         effective: bool,
-        /// The operator accepts that acknowledged writes may be lost.
+        /// True if the operator has accepted the loss of committed writes.
         accept_loss: bool,
-        /// The copy of the one that is asked replaces the others even if theirs go further: deletes that theirs have
-        /// missed are forgotten in it.
+        /// True if the receiver's replica replaces the others even if they are more advanced, because it has
+        /// purged tombstones that they never saw.
         replace: bool,
     },
-    /// The operator accepts that acknowledged writes may be lost: to the node that is to act.
+    /// Forwards an operator's acceptance of data loss to the first owner in the view.
     AcceptLoss,
-    /// A stream begins, or goes on in a new epoch.
+    /// Primary to follower: opens a stream, or continues it in a new epoch.
     NewConfig {
-        /// The config; from its primary only.
+        /// The new config. It is accepted only from its own primary.
         config: Config,
-        /// The epochs that made the primary's copy, this one last.
+        /// The primary's history, ending with the config's epoch.
         lineage: Lineage,
-        /// The epoch by whose authority this one begins: an owner that has promised anything above it refuses. After
-        /// a takeover it is the config's own epoch, which the owners have promised.
+        /// The epoch that authorizes this one. A node refuses if it has promised a later epoch than `since`,
+        /// other than the config's own. After a takeover `since` is the config's own epoch; after a
+        /// reconfiguration or hand-over it is the preceding one.
         since: Epoch,
-        /// Whether the config is in force.
+        /// True if the config is already effective.
         effective: bool,
-        /// The stream goes on with the next write; else the primary waits for a [`ReplicaMessage::Position`].
+        /// True if the stream continues with the next write. Otherwise the primary waits for a
+        /// [`ReplicaMessage::Position`].
         goes_on: bool,
-        /// Which stream to this node, of all that the primary has begun.
+        /// The stream's ID, unique among the streams that the primary has opened for this partition.
         stream: u64,
     },
-    /// Where the sender's copy is.
+    /// Replica to primary: reports the replica's position.
     Position {
-        /// The epoch of the config that it follows.
+        /// The epoch of the newest config that the sender knows.
         epoch: Epoch,
-        /// Its lineage and last write.
+        /// The replica's lineage and last write.
         header: SnapshotHeader,
-        /// Whether it is a whole copy.
+        /// True if the replica is complete.
         whole: bool,
-        /// Whether the sender follows the primary's stream; else it only keeps a copy.
+        /// True if the sender follows the primary's stream, false if it only holds a replica.
         follows: bool,
-        /// Which one: what was said of an earlier stream may be true no more, for the copy is let go between two.
+        /// The ID of the followed stream, or 0. A position from an earlier stream may be stale, because the
+        /// replica can be released between two streams.
         stream: u64,
     },
-    /// The next writes.
+    /// Primary to follower: the next writes of the stream.
     Append {
         /// The primary's epoch.
         epoch: Epoch,
-        /// The write before the first of them.
+        /// The write that precedes `entries`. It must be the follower's last write.
         prev: Option<Version>,
-        /// The writes, in order.
+        /// Consecutive writes; empty in a probe.
         #[serde(serialize_with = "write_writes", deserialize_with = "read_writes")]
         entries: Writes,
-        /// All owners have all up to here: what was deleted up to here may be forgotten after a while.
+        /// The low watermark: every owner has all writes up to here, so tombstones up to here may be purged
+        /// after `tombstone_ttl`.
         all_have: Option<Version>,
-        /// The primary waits for the acknowledgement. Else there is time: one for all that comes in a moment will do.
+        /// True if the primary is waiting for the acknowledgement. Otherwise the follower may delay it and
+        /// acknowledge several messages at once.
         awaited: bool,
     },
-    /// How far the sender's copy is now.
+    /// Follower to primary: a cumulative acknowledgement.
     Ack {
-        /// The epoch that it follows.
+        /// The epoch that the sender follows.
         epoch: Epoch,
-        /// Its last write.
+        /// The last write that the sender has applied.
         end: Option<Version>,
-        /// Whether the copy is whole: only then it counts.
+        /// True if the replica is complete. Only then does the acknowledgement count towards a majority.
         whole: bool,
     },
-    /// The sender follows a later epoch.
+    /// To a primary: the sender's promise forbids it to follow `epoch`.
     Reject {
-        /// The epoch that was refused.
+        /// The epoch that is rejected.
         epoch: Epoch,
-        /// What it follows or has promised.
+        /// The highest epoch that the sender has promised or followed.
         promised: Epoch,
-        /// The newest config that it knows.
+        /// The newest config that the sender knows.
         config: Option<Config>,
-        /// Whether it knows that this config is in force.
+        /// True if the sender knows `config` to be effective.
         effective: bool,
     },
-    /// A snapshot begins; what was being received before is dropped.
+    /// Primary to follower: starts a snapshot, replacing any partly received one.
     SnapshotBegin {
         /// The primary's epoch.
         epoch: Epoch,
-        /// Where the copy is that is sent.
+        /// The primary's lineage and last write at the start of the snapshot.
         header: SnapshotHeader,
     },
-    /// A piece of the snapshot.
+    /// Primary to follower: one chunk of the snapshot.
     SnapshotChunk {
         /// The primary's epoch.
         epoch: Epoch,
-        /// Which piece, from 0.
+        /// The chunk's number. It starts at 0 in each stream and continues across snapshots.
         number: u64,
-        /// What is in it.
+        /// Records and tombstones, with their versions.
         entries: Vec<Entry>,
-        /// Whether it is the last.
+        /// True for the final chunk.
         last: bool,
-        /// The primary's last write when the piece was taken: the copy is whole once it has all pieces and this.
+        /// The primary's last write when the chunk was read. The replica is complete once it has all chunks
+        /// and the `through` write of the final one.
         through: Option<Version>,
     },
-    /// The piece is in, and the next may come.
+    /// Follower to primary: the chunk is installed, and the next may be sent.
     SnapshotAck {
         /// The epoch that the sender follows.
         epoch: Epoch,
-        /// Which piece.
+        /// The number of the installed chunk.
         number: u64,
     },
-    /// From a primary whose config is in force, to all members.
+    /// Primary to every member: announces an effective config.
     Announce {
-        /// Who keeps the partition.
+        /// The sender's config.
         config: Config,
-        /// All wanted owners are active: other copies can be dropped.
+        /// True if all wanted owners are active, so that other replicas can be released.
         settled: bool,
     },
-    /// The sender of a [`ReplicaMessage::Position`] is no owner: its copy may go.
+    /// Primary to a non-owner that sent a [`ReplicaMessage::Position`]: its replica may be dropped.
     Release {
         /// The primary's epoch.
         epoch: Epoch,
     },
-    /// The primary wants the writes that only the receiver's copy has.
+    /// Primary to a diverged replica: requests the entries that are not in the primary's history.
     Want {
         /// The primary's epoch.
         epoch: Epoch,
-        /// The epochs that made the primary's copy.
+        /// The primary's history.
         lineage: Lineage,
         /// The primary's last write.
         end: Option<Version>,
     },
-    /// Some of these.
+    /// Diverged replica to primary: one chunk of the entries requested by [`ReplicaMessage::Want`].
     Offer {
         /// The primary's epoch.
         epoch: Epoch,
-        /// Which piece, from 0.
+        /// The chunk's number, from 0.
         number: u64,
-        /// What is in it.
+        /// Records and tombstones, with their original versions. May be empty.
         entries: Vec<Entry>,
-        /// Whether it is the last.
+        /// True for the final chunk.
         last: bool,
     },
-    /// They are safe with the primary. After the last piece the sender's copy may go.
+    /// Primary to diverged replica: the chunk is merged. After the final chunk the receiver drops its
+    /// replica.
     OfferAck {
         /// The primary's epoch.
         epoch: Epoch,
-        /// Which piece.
+        /// The number of the merged chunk.
         number: u64,
     },
-    /// The primary hands over: the receiver has all writes and begins its own epoch.
+    /// Primary to successor: the sender has stepped down, and the receiver, which has all writes, begins
+    /// `epoch`.
     HandOver {
         /// The epoch that ends.
         from: Epoch,
-        /// The epoch that begins; its primary is the receiver.
+        /// The epoch that begins. Its primary is the receiver.
         epoch: Epoch,
     },
-    /// To the node that is to take over, which may not have heard of it: the newest config whose primary is gone.
+    /// To the first owner in the view, which may have missed it: the newest config. Sent when the config's
+    /// primary is gone, and ahead of [`ReplicaMessage::AcceptLoss`].
     Known {
-        /// The config.
+        /// The newest config that the sender knows.
         config: Config,
-        /// Whether it is known to be in force.
+        /// True if the sender knows `config` to be effective.
         effective: bool,
     },
 }
 
 impl ReplicaMessage {
-    /// Whether its numbers are some that can be counted to, and on from.
+    /// Returns true if every epoch counter and write sequence number is at most [`MAX_NUMBER`].
     pub(super) fn is_bounded(&self) -> bool {
         use ReplicaMessage as M;
         let of = |config: &Option<Config>| config.iter().all(Config::is_bounded);

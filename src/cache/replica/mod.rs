@@ -1,18 +1,88 @@
-//! One partition's copy on one node, and who serves it. Sans-IO: members, messages and time come in, effects go out.
+//! Replication of one partition in the write modes `Async` and `Sync`: primary-backup with epochs, with a
+//! takeover modelled on the prepare phase of Paxos. The state machine does no I/O: membership, messages and
+//! time are inputs, and effects are outputs.
 //!
 //! ```text
-//!            inquiry, promises of a quorum           in force
-//!   Idle ─────────────────────────────▶ Leading ───────────────▶ Leading, serving ──┐ other owners: next epoch
-//!    ▲ ◀──────────────────────────────────┴─ a later epoch, or hopeless ─┘   ▲───────┘
+//!          inquiry, promises of a quorum           effective
+//!   Idle ─────────────────────────────▶ Leading ───────────────▶ Leading, serving ──┐ new owners: next epoch
+//!    ▲ ◀──────────────────────────────────┴─ later epoch, or no quorum ──┘   ▲───────┘
 //!    │ released                                                              │ hand-over
-//!    └─────────────── Following ◀── NewConfig of a primary, not below what was promised
+//!    └─────────────── Following ◀── NewConfig from a primary, unless a later epoch was promised
 //! ```
 //!
-//! What it promises: a `Sync` write that was confirmed survives floor(replicas / 2) crashes at a time, with copies made
-//! whole between, and without a split; what was deleted does not come back within `tombstone_ttl` of a split; an epoch
-//! has one primary; what loses in a merge is reported. Each file says its part of why: `takeover` (who begins an
-//! epoch), `primary` (when it serves and what is confirmed), `stream` and `snapshot` (how owners follow), `follower`
-//! (what they accept), `change` (owners that come and go, hand-over, forgetting), `merge` (after a split).
+//! # Terms
+//! * A [`Config`] names the *owners* of the partition for one epoch; the first is the *primary*. Its *base*
+//!   is the last write before the epoch. The *wanted* owners are those that the ring names. A wanted node
+//!   that is not an owner yet is a *learner*.
+//! * A replica is *complete* (`whole`) if it has every write of its history up to its last one. It may still
+//!   lag behind the primary. Only complete replicas count in a majority or a quorum.
+//! * Of `n` owners, a *majority* is `n / 2 + 1` and a *quorum* is `n - majority + 1`: 1 of 2, 2 of 3, 2 of 4,
+//!   3 of 5. Every quorum intersects every majority. Two quorums need not intersect.
+//!
+//! # Guarantees
+//! * An epoch has one primary.
+//! * Without a network split, a committed `Sync` write survives `floor(replicas / 2)` simultaneous crashes,
+//!   and further crashes once the lost replicas are rebuilt.
+//! * A deleted record does not reappear after a split that is shorter than `tombstone_ttl`.
+//! * A write that loses in a merge is reported as [`CacheEvent::Conflict`].
+//!
+//! # When is a write committed?
+//! The primary numbers each write, applies it and streams it to the other owners, which apply writes in order
+//! and acknowledge cumulatively. An `Async` write is answered as soon as the primary has applied it. A `Sync`
+//! write is *committed*, and answered, when all of these hold:
+//! * the primary's config is effective (see [Fencing](#fencing));
+//! * a majority of the owners, and at least `min_copies` of them, have the write; the primary counts, and so
+//!   does each owner that follows this epoch with a complete replica;
+//! * more than half of `expected_nodes`, if set, are in the view.
+//!
+//! # When may a replica take over?
+//! A node begins a new epoch as primary when all of these hold:
+//! 1. **It is the candidate.** Membership is settled, and the node comes first among those owners of its
+//!    newest config that are still in the view; or no owner is in the view and it is the ring's first owner;
+//!    or it was nominated. A primary counts as gone only when it leaves the view; replicas run no failure
+//!    detector of their own.
+//! 2. **Every member of the view has promised** to accept nothing from an older epoch, and has reported its
+//!    replica. A member refuses if it knows a newer config, has promised a later epoch, or is itself the
+//!    primary of an effective config. The candidate waits for a silent member until it leaves the view.
+//! 3. **A quorum of the owners reported a complete replica.** If the newest config is not known to be
+//!    effective, the same may be required of the owner sets that preceded it. Without a quorum the partition
+//!    *stalls* ([`CacheEvent::Stalled`]).
+//! 4. **Its own replica is the most advanced** among the owners' complete replicas that belong to the
+//!    config's history. Otherwise it nominates the node with that replica, which runs its own inquiry. If
+//!    even that replica lacks the base of an effective config, the partition stalls.
+//!
+//! The takeover loses no write that the old config committed: a majority had the write, the quorum of rule 3
+//! includes one node of that majority, and rule 4 picks a replica at least as advanced. The reports stay true
+//! because a node that has promised applies no further write of the old epoch. The new primary serves once
+//! its config is effective.
+//!
+//! There are four special cases. If no member knows a config, the candidate creates the partition empty,
+//! provided that more than half of `expected_nodes` answered. An operator's `accept_loss` waives that limit
+//! and rule 3, and lets any complete replica, or else an empty one, take over. A merge may nominate a replica
+//! that is not the most advanced. A live primary may hand over, without an inquiry, to an owner that has
+//! acknowledged all its writes.
+//!
+//! # Fencing
+//! Each node remembers the highest epoch it has promised or followed. It answers a stream of an older epoch
+//! with [`Reject`](ReplicaMessage::Reject), and the old primary steps down. A config becomes *effective* when
+//! * in each preceding owner set, a quorum follows the new epoch or is known to have restarted, so that no
+//!   older primary can reach a majority; and
+//! * a majority of the new owners has every write up to the base, so that any later takeover finds them.
+//!
+//! There are no leases in these modes. A deposed primary answers reads and `Async` writes until it learns of
+//! the later epoch.
+//!
+//! # Merging after a split
+//! Both sides of a split may serve: the old primary on one, and a quorum of the owners on the other. When
+//! they meet, the primary with the lower epoch steps down. Each replica that has writes outside the surviving
+//! history offers them to the surviving primary, and is dropped only afterwards. For each key the higher
+//! version wins. If one side has purged tombstones that the other never saw, a merge could resurrect deleted
+//! records, so the replica that missed them is discarded instead ([`CacheEvent::Discarded`]).
+//!
+//! # Source files
+//! Each file gives its part of the argument in detail: `takeover` (starting an epoch), `primary` (serving and
+//! committing), `stream` and `snapshot` (replication), `follower` (fencing), `change` (reconfiguration,
+//! hand-over, purging tombstones) and `merge`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -59,112 +129,117 @@ use primary::Leading;
 pub use rules::{Mutation, Rules};
 use takeover::{Inquiry, Nomination};
 
-/// Nodes begin to count below this: clocks in nanoseconds are, for a hundred years.
+/// The modulus that reduces an incarnation to an initial epoch counter. A Unix time in nanoseconds stays
+/// below it until the year 2116.
 const FIRST_COUNTERS: u64 = 1 << 62;
 
-/// The nodes that take part in a cache, as one node sees them.
+/// One node's view of the nodes that have the cache open.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Members {
-    /// Those of the committed view that take part; this node included, draining ones included.
+    /// The participants in the committed view, including this node and draining nodes.
     pub(crate) live: BTreeSet<Peer>,
-    /// Those whose link is up.
+    /// The peers whose link is up.
     pub(crate) up: BTreeSet<Peer>,
-    /// Those that hand their partitions over.
+    /// The participants that are handing their partitions over in order to leave.
     pub(crate) draining: BTreeSet<Peer>,
-    /// Everybody in the view has said whether it takes part, and the view is settled.
+    /// True if membership is settled: the view is stable, and every node in it has announced whether it
+    /// participates.
     pub(crate) complete: bool,
 }
 
 impl Members {
-    /// Whether a message to this node has a chance, and this node counts.
+    /// Returns true if `peer` is in the view and its link is up.
     fn reach(&self, peer: &Peer) -> bool {
         self.live.contains(peer) && self.up.contains(peer)
     }
 
-    /// Whether this node is known to be dead, and not only out of sight: it has come back in a later life.
+    /// Returns true if `peer` is certainly dead, not just unreachable: the view holds a later incarnation of
+    /// its node.
     fn has_died(&self, peer: &Peer) -> bool {
         self.live.iter().any(|live| live.node == peer.node && live.incarnation > peer.incarnation)
     }
 }
 
-/// What a replica needs to know at each input.
+/// The node-wide state that a replica borrows for each input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Context<'a> {
-    /// This node.
     pub(crate) me: &'a Peer,
-    /// The cache's options.
     pub(crate) config: &'a CacheConfig,
-    /// The time since the node's start.
+    /// The time since the node started.
     pub(crate) now: Duration,
-    /// Who takes part.
     pub(crate) members: &'a Members,
-    /// The rules in force.
+    /// The protocol rule, if any, that a mutation test has disabled.
     pub(crate) rules: Rules,
-    /// What may be spent on filling copies.
+    /// The rate limiter for snapshots.
     pub(crate) budget: &'a Budget,
 }
 
-/// The newest config that a node knows.
+/// The newest config that a node has learned of.
 #[derive(Clone, Debug)]
 struct Known {
     config: Config,
-    /// Whether it is known to be in force.
+    /// True if the config is known to be effective. False means unknown.
     effective: bool,
 }
 
-/// What a node does for a partition.
+/// A node's role for one partition.
 #[derive(Debug)]
 enum Role {
-    /// Nothing, or it waits for a primary.
+    /// Neither primary nor follower. The node may still hold a replica or run an inquiry.
     Idle,
-    /// It follows a primary's stream.
+    /// Receives a primary's stream, as an owner, a former owner or a learner.
     Following(Box<Following>),
-    /// It is the primary of an epoch.
+    /// Primary of an epoch, which may not be effective yet.
     Leading(Box<Leading>),
 }
 
-/// One partition on one node; see the [module](self). Methods are grouped: getters, inputs, commands, outputs.
+/// The state machine of one partition on one node; see the [module](self). Methods are grouped: getters,
+/// inputs, commands, outputs.
 #[derive(Debug)]
 pub(crate) struct Replica {
     id: PartitionId,
-    /// The owners by the ring.
+    /// The owners that the ring names, preferred primary first.
     wanted: Vec<Peer>,
-    /// The copy; an empty one if there is none.
+    /// The data; empty if this node holds no replica.
     store: Store,
-    /// Whether the copy is whole: everything of its history up to its last write.
+    /// True if the replica is complete: it has every write of its history up to its last one.
     whole: bool,
     log: Log,
-    /// Nothing of an older epoch is accepted.
+    /// The fence: messages of an older epoch are rejected.
     promised: Option<Epoch>,
     known: Option<Box<Known>>,
     role: Role,
     inquiry: Option<Box<Inquiry>>,
     nominated: Option<Box<Nomination>>,
-    /// What this node's copy alone has, on its way to the primary.
+    /// The transfer of this replica's divergent writes to the primary, during a merge.
     offer: Option<Box<Offer>>,
-    /// To whom this node has just handed over, and until when it waits for that node to begin.
+    /// The successor of a hand-over, and the deadline for it to begin its epoch.
     handed: Option<(Peer, Duration)>,
-    /// Who was told of which config, because it is to take over.
+    /// The candidate and the epoch of the last `Known` message, so that it is sent only once.
     reminded: Option<(Peer, Epoch)>,
-    /// A promise that goes beyond the primary that is followed, and until when it is given to come to something.
+    /// A promise above the followed epoch, and when to report it to the primary. `Duration::MAX` once it has
+    /// been reported.
     overdue: Option<(Epoch, Duration)>,
-    /// How many streams this node has begun as a primary.
+    /// The number of streams that this node has opened as primary, and so the ID of the latest.
     streams: u64,
-    /// The highest counter of an epoch that was heard of.
+    /// The highest epoch counter seen.
     seen: u64,
-    /// When the next inquiry may begin.
+    /// The earliest time for the next inquiry.
     retry_at: Duration,
+    /// Back-offs since the last new config; the exponent of the next one.
     attempts: u32,
-    /// What was last said about missing copies.
+    /// The `(got, need)` of the last `Stalled` event, to suppress duplicates.
     stalled: Option<(usize, usize)>,
     state: OwnerState,
+    /// The earliest timer, apart from write deadlines.
     wake: Option<Duration>,
+    /// True if a [`ReplicaEffect::Changed`] is due once the other effects are drained.
     changed: bool,
     effects: VecDeque<ReplicaEffect>,
 }
 
 impl Replica {
-    /// A node that has nothing and knows nothing of the partition.
+    /// Creates the state of a node that has no replica and knows no config.
     pub(crate) fn new(id: PartitionId, ctx: Context<'_>) -> Self {
         Self {
             id,
@@ -182,8 +257,9 @@ impl Replica {
             reminded: None,
             overdue: None,
             streams: 0,
-            // A cache that is closed and opened again is the same peer, and must not begin an epoch twice. And where
-            // incarnations tell the time, what is born after the loss of all copies comes after what was lost.
+            // A reopened cache is the same peer and must not reuse an epoch, so the counter grows with the
+            // node's uptime. Where incarnations are timestamps, a partition that is recreated after the loss
+            // of all replicas also gets later epochs than the lost ones.
             seen: born_after(ctx),
             retry_at: Duration::ZERO,
             attempts: 0,
@@ -197,7 +273,7 @@ impl Replica {
 
     // ---- getters
 
-    /// The epoch in which this node is the primary and accepts operations; `None` also while it hands over.
+    /// Returns the epoch in which this node accepts operations as primary; `None` during a hand-over.
     pub(crate) fn serving(&self) -> Option<&Epoch> {
         match &self.role {
             Role::Leading(leading) if leading.accepts() => Some(&leading.config.epoch),
@@ -205,32 +281,31 @@ impl Replica {
         }
     }
 
-    /// Whether this node is an owner with a whole copy.
+    /// Returns true if this node is an owner with a complete replica in the current history.
     pub(crate) fn is_active(&self) -> bool {
         self.state == OwnerState::Active
     }
 
-    /// What this node has.
     pub(crate) fn state(&self) -> OwnerState {
         self.state
     }
 
-    /// The newest config that this node knows.
+    /// Returns the newest config known here, which may not be effective.
     pub(crate) fn config(&self) -> Option<&Config> {
         self.known.as_ref().map(|known| &known.config)
     }
 
-    /// The copy (an empty one if there is none).
+    /// Returns the data; empty if this node holds no replica.
     pub(crate) fn store(&self) -> &Store {
         &self.store
     }
 
-    /// The last write that the copy has.
+    /// Returns the version of the last applied write.
     pub(crate) fn end(&self) -> Option<&Version> {
         self.store.applied()
     }
 
-    /// Whether all wanted owners are active, as far as this node is the primary and knows.
+    /// Returns true if this node is the primary and the owners are exactly the wanted ones, all active.
     #[cfg(test)]
     pub(crate) fn is_settled(&self) -> bool {
         match &self.role {
@@ -239,13 +314,13 @@ impl Replica {
         }
     }
 
-    /// Whether the copy has this write.
+    /// Returns whether the replica has the write `at_least`, may still receive it, or never will.
     pub(crate) fn covers(&self, at_least: &Version) -> Coverage {
         if !self.whole {
             return Coverage::NotYet;
         }
         match contains(self.store.lineage(), self.end(), at_least) {
-            // epochs without a write are not in the copy's own lineage
+            // The store's lineage omits epochs without a write, but such an epoch can prove a loss.
             Coverage::NotYet => match self.history() {
                 Some(history) if contains(&history, self.end(), at_least) == Coverage::Lost => Coverage::Lost,
                 _ => Coverage::NotYet,
@@ -254,7 +329,7 @@ impl Replica {
         }
     }
 
-    /// What must always hold, in words if it does not.
+    /// Checks the invariants, and describes the first violation.
     pub(crate) fn check_invariants(&self) -> Result<(), String> {
         self.store.check_invariants()?;
         if self.whole {
@@ -264,15 +339,18 @@ impl Replica {
         match &self.role {
             Role::Idle => Ok(()),
             Role::Following(following) if Some(&following.epoch) > promised => {
-                Err(format!("epoch {} is followed and was not promised", following.epoch))
+                Err(format!("following epoch {}, which is above the promised epoch", following.epoch))
             }
             Role::Following(_) => Ok(()),
             Role::Leading(leading) => {
                 if promised != Some(&leading.config.epoch) {
-                    return Err(format!("{} leads, and {promised:?} is promised", leading.config.epoch));
+                    return Err(format!("leading {}, but promised {promised:?}", leading.config.epoch));
                 }
                 if self.config() != Some(&leading.config) || !self.whole {
-                    return Err(format!("{} leads without its config or a copy", leading.config.epoch));
+                    return Err(format!(
+                        "leading {} without its config or a complete replica",
+                        leading.config.epoch
+                    ));
                 }
                 leading.check(self.end())
             }
@@ -281,7 +359,7 @@ impl Replica {
 
     // ---- inputs
 
-    /// The members or the ring of participants changed. `wanted` are the partition's owners by the ring, without the
+    /// Handles a change of the members or the ring. `wanted` lists the owners that the ring names, without
     /// draining nodes.
     pub(crate) fn handle_members(&mut self, wanted: &[Peer], ctx: Context<'_>) {
         if self.wanted != wanted {
@@ -291,20 +369,21 @@ impl Replica {
         self.settle(ctx);
     }
 
-    /// A link came up. `ctx.members.up` has it already.
+    /// Handles a link that came up. `ctx.members.up` already contains `peer`.
     pub(crate) fn handle_peer_up(&mut self, peer: &Peer, ctx: Context<'_>) {
-        // whatever was in flight before is lost, also if nobody has said that the link was down
+        // Messages in flight on an earlier link are lost, even if no link-down was reported.
         self.forget_peer(peer, ctx);
         self.settle(ctx);
     }
 
-    /// A link went down; everything in flight on it is lost. `ctx.members.up` has it no more.
+    /// Handles a link that went down, losing the messages in flight. `ctx.members.up` no longer contains
+    /// `peer`.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer, ctx: Context<'_>) {
         self.forget_peer(peer, ctx);
         self.settle(ctx);
     }
 
-    /// A message arrived.
+    /// Handles a message. One with an out-of-range counter or sequence number is ignored.
     pub(crate) fn handle_message(&mut self, from: &Peer, message: ReplicaMessage, ctx: Context<'_>) {
         use ReplicaMessage as M;
         if !message.is_bounded() {
@@ -327,7 +406,7 @@ impl Replica {
         }
     }
 
-    /// Whatever is not said with every write.
+    /// Dispatches every message except `Append` and `Ack`, which are on the path of each write.
     fn handle_rare(&mut self, from: &Peer, message: ReplicaMessage, ctx: Context<'_>) {
         use ReplicaMessage as M;
         match message {
@@ -371,7 +450,7 @@ impl Replica {
         }
     }
 
-    /// Time went by.
+    /// Handles the timers that are due at `ctx.now`.
     pub(crate) fn handle_timeout(&mut self, ctx: Context<'_>) {
         self.expire(ctx);
         self.settle(ctx);
@@ -379,12 +458,12 @@ impl Replica {
 
     // ---- commands
 
-    /// Carries out a write, if this node serves the partition. The reply, if it is over; else how it ended comes as
-    /// [`ReplicaEffect::Written`], at the deadline at the latest.
+    /// Applies a write as primary. Returns the reply if it is available at once. Otherwise the result follows
+    /// as [`ReplicaEffect::Written`], at `deadline` at the latest.
     ///
     /// # Errors
-    /// Nothing has changed then: [`CacheError::NotActive`], [`CacheError::NoQuorum`], [`CacheError::TooLarge`], and
-    /// those of [`WriteOp::plan`].
+    /// [`CacheError::NotActive`], [`CacheError::NoQuorum`], [`CacheError::TooLarge`], or an error of
+    /// [`WriteOp::plan`]. The write has not been applied.
     pub(crate) fn write(
         &mut self,
         ticket: u64,
@@ -396,7 +475,7 @@ impl Replica {
         self.carry_out(ticket, op, mode, deadline, ctx)
     }
 
-    /// Whoever waited for this write has gone; the write goes on.
+    /// Cancels the reply for `ticket`. The write stays applied and is still replicated.
     pub(crate) fn forget(&mut self, ticket: u64) {
         if let Role::Leading(leading) = &mut self.role {
             leading.waiting.forget(ticket);
@@ -405,8 +484,8 @@ impl Replica {
             .retain(|effect| !matches!(effect, ReplicaEffect::Written { ticket: of, .. } if *of == ticket));
     }
 
-    /// The operator accepts that acknowledged writes of this partition may be lost: it goes on with the copies that
-    /// can be reached. It may be said to any node.
+    /// Lets the partition continue with the reachable replicas, at the risk of losing committed writes. The
+    /// operator may call this on any node.
     pub(crate) fn accept_loss(&mut self, ctx: Context<'_>) {
         self.on_accept_loss(ctx);
         self.settle(ctx);
@@ -414,7 +493,7 @@ impl Replica {
 
     // ---- outputs
 
-    /// What is to be done next.
+    /// Returns the next effect. `Changed` comes last, once for any number of changes.
     pub(crate) fn poll_effect(&mut self) -> Option<ReplicaEffect> {
         let effect = self.effects.pop_front();
         if effect.is_none() && std::mem::take(&mut self.changed) {
@@ -423,7 +502,7 @@ impl Replica {
         effect
     }
 
-    /// When [`Replica::handle_timeout`] wants to be called.
+    /// Returns when to call [`Replica::handle_timeout`] next.
     pub(crate) fn poll_timeout(&self) -> Option<Duration> {
         let waiting = match &self.role {
             Role::Leading(leading) => leading.waiting.deadline(),
@@ -432,7 +511,7 @@ impl Replica {
         earliest(self.wake, waiting)
     }
 
-    // ---- inside
+    // ---- internals
 
     fn send(&mut self, to: &Peer, lane: Lane, message: ReplicaMessage) {
         self.effects.push_back(ReplicaEffect::Send { to: to.clone(), lane, message });
@@ -442,7 +521,8 @@ impl Replica {
         self.effects.push_back(ReplicaEffect::Event(event));
     }
 
-    /// What there is to do now; after every input.
+    /// Re-evaluates the role, the timers and the owner state. Runs after every input that does not take the
+    /// fast path, [`Self::flow`].
     fn settle(&mut self, ctx: Context<'_>) {
         self.wake = None;
         match self.role {
@@ -460,8 +540,8 @@ impl Replica {
         }
     }
 
-    /// What there is to do after a write, or a part of a stream, that has changed nothing but how far copies are. Who
-    /// leads, who owns and who is active stays, and with it every alarm that was set.
+    /// The fast path after a write, `Append` or `Ack` that only advanced a replica's position. The role, the
+    /// owners and the owner state are unchanged, so all timers stay armed.
     fn flow(&mut self, ctx: Context<'_>) {
         if let Role::Leading(_) = self.role {
             self.pump(ctx);
@@ -490,7 +570,8 @@ impl Replica {
         }
     }
 
-    /// Whether the copy is one that the followed config can count on: it has the base, and nothing that was lost.
+    /// Returns true if the replica belongs to the followed config's history: it has the base, and no write
+    /// that the history lacks.
     fn is_in_line(&self, following: &Following) -> bool {
         let Some(config) = self.config() else { return false };
         let (lineage, end) = (self.store.lineage(), self.end());
@@ -502,7 +583,7 @@ impl Replica {
             })
     }
 
-    /// Drops what this node waits for from peers that cannot be reached.
+    /// Drops the per-peer state of every peer that is unreachable.
     fn forget_unreachable(&mut self, ctx: Context<'_>) {
         let mut gone: BTreeSet<Peer> = BTreeSet::new();
         let mut look = |peer: &Peer| {
@@ -544,7 +625,8 @@ impl Replica {
         }
     }
 
-    /// Takes note of a config; whether it was news.
+    /// Records `config` unless a newer one is known. Returns true if it is new or newly known to be
+    /// effective.
     fn learn(&mut self, config: Config, effective: bool) -> bool {
         self.seen = self.seen.max(config.epoch.counter);
         match &mut self.known {
@@ -566,7 +648,7 @@ impl Replica {
         }
     }
 
-    /// The epochs of the history that this node follows or leads, the current one last.
+    /// Returns the lineage that this node follows or leads, ending with the current epoch.
     fn history(&self) -> Option<super::version::Lineage> {
         match &self.role {
             Role::Idle => None,
@@ -575,7 +657,7 @@ impl Replica {
         }
     }
 
-    /// Gives the copy up.
+    /// Discards the data and the log.
     fn drop_copy(&mut self, ctx: Context<'_>) {
         self.store = Store::new(ctx.config);
         self.log = Log::default();
@@ -584,14 +666,14 @@ impl Replica {
     }
 }
 
-/// The counter that a node begins to count from. Incarnations that are no time may be any number, and others take in what
-/// is in range only.
+/// Returns the node's initial epoch counter: its incarnation plus its uptime in microseconds. Both are
+/// bounded, because an incarnation may be any number and peers ignore counters that are out of range.
 fn born_after(ctx: Context<'_>) -> u64 {
     (ctx.me.incarnation.get() % FIRST_COUNTERS)
         .saturating_add(u64::try_from(ctx.now.as_micros()).unwrap_or(0).min(FIRST_COUNTERS / 4))
 }
 
-/// The earlier of two times, if there is any.
+/// Returns the earlier of two optional deadlines.
 fn earliest(a: Option<Duration>, b: Option<Duration>) -> Option<Duration> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),

@@ -1,13 +1,17 @@
-//! The primary of an epoch: it orders the writes, counts who has them, and answers.
+//! The primary of an epoch: it orders writes, counts cumulative acknowledgements, and commits by majority.
 //!
-//! * **Serving** begins when the config is *in force*: a quorum of every set of owners before it follows it or is known
-//!   to be dead (so no older primary can reach a majority there any more), and a majority of its owners holds everything up to its base
-//!   (so every later takeover finds that, by asking a quorum). A primary that goes on from its own epoch serves all
-//!   along, for nobody else can begin in between; but it confirms nothing until the new config is in force.
-//! * **Confirmed** is what a majority of the owners has, whole copies only, the primary included. The number that
-//!   confirms is counted from acknowledgements of this very epoch.
-//! * **Stepping down** is at once, on the first sign of a later epoch. Writes that wait are answered as unknown: they
-//!   are in this copy, and may or may not be in the next epoch.
+//! * **Serving** starts when the config becomes *effective*. In each preceding owner set a quorum must follow
+//!   the new epoch or be known to have restarted, so that no older primary can reach a majority. And a
+//!   majority of the new owners must have every write up to the base, so that the quorum of any later
+//!   takeover finds them. A primary that moves on from its own epoch keeps serving, because no other epoch
+//!   can begin in between, but it commits nothing until the new config is effective.
+//! * **A `Sync` write is committed** when a majority of the owners, and at least `min_copies`, have it, and
+//!   more than half of `expected_nodes` are in the view. The primary counts itself, and each owner that has
+//!   adopted this very epoch and has a complete replica.
+//! * **The primary steps down** as soon as it learns of a later config, an owner rejects it for a later
+//!   promise, or its config can no longer become effective. An inquiry alone deposes only a primary that is
+//!   not yet effective. Waiting writes fail with an unknown outcome: this replica has applied them, and the
+//!   next epoch may or may not contain them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +30,7 @@ use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// Who waits for a write to be confirmed.
+/// The party that waits for a write to be committed.
 #[derive(Debug)]
 pub(super) enum Waiter {
     Caller {
@@ -34,14 +38,15 @@ pub(super) enum Waiter {
         outcome: Outcome,
         deadline: Duration,
     },
-    /// A copy whose writes were merged.
+    /// A diverged replica that waits for the `OfferAck` of chunk `number`.
     Merge {
         peer: Peer,
         number: u64,
     },
 }
 
-/// The writes that wait for a majority, by number.
+/// The uncommitted writes that have a waiter, by sequence number. Callers are also indexed by deadline and by
+/// ticket.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     by_seq: BTreeMap<u64, (Version, Waiter)>,
@@ -81,7 +86,8 @@ impl Waiting {
         }
     }
 
-    /// The next of the callers up to one number and of the merges up to another, which is not smaller.
+    /// Removes the next committed waiter: any waiter up to sequence number `callers`, or a merge up to
+    /// `merges`, which must not be smaller.
     fn pop_through(&mut self, callers: u64, merges: u64) -> Option<(Version, Waiter)> {
         let first = *self.by_seq.first_key_value()?.0;
         if first <= callers {
@@ -103,41 +109,47 @@ impl Waiting {
         self.remove(first)
     }
 
-    /// Merges of this peer are begun anew when it comes back.
+    /// Drops the merge waiters of a peer. Its merge restarts when it next reports its position.
     pub(super) fn forget_merges_of(&mut self, of: &Peer) {
         self.by_seq.retain(|_, (_, waiter)| !matches!(waiter, Waiter::Merge { peer, .. } if peer == of));
     }
 }
 
-/// A hand-over that is under way: nothing new is accepted until the other has everything.
+/// A hand-over in progress. The primary accepts no operations until it completes or is aborted, at `until` at
+/// the latest.
 #[derive(Debug)]
 pub(super) struct Handing {
     pub(super) to: Peer,
     pub(super) until: Duration,
 }
 
-/// What the primary of an epoch knows.
+/// The state of a primary.
 #[derive(Debug)]
 pub(super) struct Leading {
     pub(super) config: Config,
-    /// By whose authority the config stands.
+    /// The epoch that authorizes the config; see [`ReplicaMessage::NewConfig`].
     pub(super) since: Epoch,
-    /// Whether it is in force.
+    /// True once the current config is effective.
     pub(super) effective: bool,
-    /// Whether this node served before as well.
+    /// True once any config of this leadership has been effective. It stays true during a reconfiguration.
     pub(super) serving: bool,
-    /// Whether all wanted owners are active.
+    /// True if the owners are exactly the wanted ones, and all are active.
     pub(super) settled: bool,
     pub(super) streams: BTreeMap<Peer, Stream>,
+    /// The members that were sent this config, each with the `settled` flag that was sent.
     pub(super) announced: BTreeMap<Peer, bool>,
     pub(super) waiting: Waiting,
     pub(super) handing: Option<Handing>,
+    /// The earliest time for the next hand-over, after one was aborted.
     pub(super) next_hand_over: Duration,
     pub(super) merges: BTreeMap<Peer, Merging>,
-    /// The writes that were reported as losers: a second copy of their side offers them again.
+    /// The version and content hash of each write reported as a conflict. Other replicas from the same side
+    /// of the split offer the same writes again.
     pub(super) reported: BTreeSet<(Version, u64)>,
+    /// True if the operator allows dropping missing owners without a quorum.
     pub(super) accept_loss: bool,
-    /// Somebody has promised an epoch that this one has no authority over; the next one will have.
+    /// True if a node rejected this config because of a promise above `since`. The next epoch is authorized
+    /// by the current one, which is not below that promise, so the node will accept it.
     pub(super) renew: bool,
     pub(super) purge_at: Option<Duration>,
 }
@@ -163,13 +175,14 @@ impl Leading {
         }
     }
 
-    /// Whether all is as it should be: every wanted owner has a whole copy, and nobody else is to lead or to be merged.
-    /// Then an acknowledgement can bring about nothing but that writes are confirmed and more are sent.
+    /// Returns true in the steady state: the owners are settled, this node is the ring's first owner, and no
+    /// hand-over or merge is in progress. An acknowledgement can then only commit writes and open the send
+    /// window.
     pub(super) fn rests(&self, wanted: &[Peer], me: &Peer) -> bool {
         self.settled && self.handing.is_none() && self.merges.is_empty() && wanted.first() == Some(me)
     }
 
-    /// Whether operations are accepted now.
+    /// Returns true if the primary accepts operations now.
     pub(super) fn accepts(&self) -> bool {
         self.serving && self.handing.is_none()
     }
@@ -178,15 +191,15 @@ impl Leading {
         self.streams.keys().chain(self.announced.keys()).chain(self.merges.keys())
     }
 
-    /// A node acknowledges what came late, of a stream that has ended: it was told who keeps the partition when it had
-    /// nothing, and would keep what it has now.
+    /// Schedules another `Announce` for a peer that acknowledged data of a closed stream. It got the last
+    /// announcement while it had no replica, and would otherwise keep its new one forever.
     pub(super) fn tell_again(&mut self, peer: &Peer) {
         self.announced.remove(peer);
     }
 
     pub(super) fn forget_peer(&mut self, peer: &Peer, rules: Rules) {
         if rules.breaks(Mutation::OutOfOrder) {
-            // as if everything that was sent had arrived
+            // The mutation: assume that everything in flight has arrived.
             if let Some(stream) = self.streams.get_mut(peer) {
                 stream.forget_in_flight();
             }
@@ -201,12 +214,13 @@ impl Leading {
         }
     }
 
-    /// The epochs of the copy with the one that is led.
+    /// Returns the store's lineage, extended by the current epoch.
     pub(super) fn history(&self, store: &Store) -> Lineage {
         with_epoch(store.lineage(), &self.config.epoch, self.config.base.as_ref())
     }
 
-    /// How far an owner's whole copy is: `None` if it does not count.
+    /// Returns the last sequence number that `owner` has, or `None` if its replica does not count. `end` is
+    /// the primary's own.
     fn has(&self, owner: &Peer, me: &Peer, end: u64) -> Option<u64> {
         if owner == me {
             return Some(end);
@@ -214,7 +228,7 @@ impl Leading {
         self.streams.get(owner).filter(|stream| stream.counts()).map(Stream::acked_seq)
     }
 
-    /// How many owners have a write.
+    /// Returns the number of owners that have the write `seq`.
     pub(super) fn count(&self, seq: u64, me: &Peer, end: u64) -> usize {
         self.config.owners.iter().filter(|owner| self.has(owner, me, end) >= Some(seq)).count()
     }
@@ -224,7 +238,7 @@ impl Leading {
             stream.check(end).map_err(|what| format!("stream to {peer}: {what}"))?;
         }
         if !self.config.is_sound() {
-            return Err(format!("a config that contradicts itself: {:?}", self.config));
+            return Err(format!("inconsistent config: {:?}", self.config));
         }
         Ok(())
     }
@@ -235,7 +249,7 @@ fn seq_of(version: Option<&Version>) -> u64 {
 }
 
 impl Replica {
-    /// Becomes primary of an epoch, by the authority of `since`. The copy is whole.
+    /// Makes this node the primary of `epoch`, authorized by `since`. The replica must be complete.
     pub(super) fn begin(&mut self, epoch: Epoch, since: Epoch, owners: Vec<Peer>, before: Vec<Vec<Peer>>) {
         let config = Config { epoch: epoch.clone(), base: self.end().cloned(), owners, before };
         if !self.log.ends_with(self.end()) {
@@ -252,7 +266,8 @@ impl Replica {
         self.changed = true;
     }
 
-    /// Begins the next epoch of the same primary, with other owners; whether there is one.
+    /// Moves this primary to its next epoch, with new owners. Returns false if this node is not the primary
+    /// or the epoch counter is exhausted.
     pub(super) fn begin_next(&mut self, owners: Vec<Peer>, before: Vec<Vec<Peer>>) -> bool {
         let base = self.end().cloned();
         let Role::Leading(leading) = &mut self.role else { return false };
@@ -266,7 +281,7 @@ impl Replica {
         leading.settled = false;
         leading.renew = false;
         leading.announced.clear();
-        // whoever offered did so to the epoch that ends, and begins anew
+        // Offers are tied to the epoch that ends, so the merges restart.
         leading.merges.clear();
         leading.streams.values_mut().for_each(Stream::next_epoch);
         self.promised = Some(epoch);
@@ -275,9 +290,11 @@ impl Replica {
         true
     }
 
-    /// What a primary has to do now.
+    /// Runs all of the primary's duties: activation, streams, reconfiguration, commits, announcements, merges
+    /// and hand-over.
     pub(super) fn lead(&mut self, ctx: Context<'_>) {
-        // a change of the owners begins all over, and none follows at once
+        // A reconfiguration restarts these steps. The next one normally has to wait for acknowledgements, so
+        // a few iterations suffice.
         for _ in 0..4 {
             self.check_effective(ctx);
             if let Role::Idle | Role::Following(_) = self.role {
@@ -297,6 +314,7 @@ impl Replica {
         }
     }
 
+    /// Marks the config effective once its conditions hold, or steps down if they no longer can.
     fn check_effective(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
@@ -305,23 +323,23 @@ impl Replica {
         }
         let follows =
             |peer: &&Peer| *peer == ctx.me || leading.streams.get(*peer).is_some_and(|stream| stream.adopted);
-        // who follows this epoch or is dead confirms nothing of an older one
+        // A node that follows this epoch, or is dead, acknowledges no write of an older epoch.
         let fenced = |peer: &&Peer| follows(peer) || ctx.members.has_died(peer);
         let before = &leading.config.before;
         let old = before.iter().all(|set| set.iter().filter(fenced).count() >= quorum(set.len()));
         let base = seq_of(leading.config.base.as_ref());
         let new = leading.count(base, ctx.me, end) >= majority(leading.config.owners.len());
         if !(old && new) {
-            // owners have died meanwhile: it has to be asked again who is left
+            // If too many owners have left in the meantime, a new inquiry must find the survivors.
             let lives = |peer: &&Peer| ctx.members.live.contains(*peer);
             let known = |peer: &&Peer| lives(peer) || ctx.members.has_died(peer);
             let owners = &leading.config.owners;
-            // and an owner whose copy has gone its own way is merged, and so counts, only once the config is in force
+            // A diverged owner counts only after its merge, which itself needs an effective config.
             let may_count = |peer: &&Peer| lives(peer) && !leading.merges.contains_key(*peer);
             let hopeless = owners.iter().filter(may_count).count() < majority(owners.len())
                 || before.iter().any(|set| set.iter().filter(known).count() < quorum(set.len()));
             if hopeless {
-                // and not at once: whoever decides anew might begin the same
+                // Back off, because an immediate inquiry might produce the same config again.
                 self.retry_at = ctx.now.saturating_add(BACK_OFF);
                 self.step_down(ctx);
             }
@@ -341,7 +359,7 @@ impl Replica {
         }
     }
 
-    /// Tells all members who serves.
+    /// Announces an effective config to each reachable member, and again once the owners are settled.
     fn announce(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if !leading.effective {
@@ -410,14 +428,14 @@ impl Replica {
         }
     }
 
-    /// Applies the next write of the epoch; how many records went.
+    /// Applies and logs the next write of the epoch. Returns the number of records removed.
     pub(super) fn append(&mut self, write: Write, ctx: Context<'_>) -> Result<u64, CacheError> {
         let Role::Leading(leading) = &self.role else {
             return Err(CacheError::NotActive { partition: self.id });
         };
         let (epoch, base) = (&leading.config.epoch, leading.config.base.as_ref());
         if self.store.epoch() != Some(epoch) {
-            // with the first write, not before: see `with_epoch`
+            // An epoch is opened by its first write, not earlier: see `with_epoch`.
             if self.store.open_epoch(epoch, base).is_err() {
                 return Err(CacheError::NotActive { partition: self.id });
             }
@@ -438,9 +456,11 @@ impl Replica {
         Ok(removed)
     }
 
-    /// Answers what a majority has, and `min_copies` owners have: owners may have gone since the write began, and with
-    /// them the majority has become smaller. A merge waits for the majority only: the copy that it is from becomes an
-    /// owner after it.
+    /// Answers the waiters whose writes are committed.
+    ///
+    /// `min_copies` is checked again here, because owners may have left since the write started, which
+    /// shrinks the majority. A merge needs only the majority, because the replica that it comes from can
+    /// count as an owner only afterwards.
     pub(super) fn confirm(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
@@ -469,7 +489,7 @@ impl Replica {
         }
     }
 
-    /// Deadlines, and what a hand-over or a throttle waited for.
+    /// Purges tombstones if that is due, and fails the writes whose deadline has passed.
     pub(super) fn expire(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         self.purge(ctx);
@@ -485,7 +505,7 @@ impl Replica {
         }
     }
 
-    /// No longer primary. Writes that wait may have been applied or not.
+    /// Gives up leadership, if this node has it. Waiting writes fail with an unknown outcome.
     pub(super) fn step_down(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
@@ -502,7 +522,7 @@ impl Replica {
         self.changed = true;
     }
 
-    /// Somebody does not follow: it has promised an epoch that the config's authority does not reach.
+    /// Handles a node's refusal to follow `epoch` because it has promised `promised`.
     pub(super) fn on_reject(
         &mut self,
         epoch: &Epoch,
@@ -516,7 +536,8 @@ impl Replica {
             if leading.config.epoch < *promised && *epoch <= leading.config.epoch {
                 self.step_down(ctx);
             } else if leading.config.epoch == *epoch {
-                // a config in force may be followed by the next at once; another one has to be asked for again
+                // The promise is above `since` but not above this epoch. An effective config can authorize
+                // its successor at once; any other needs a new inquiry.
                 leading.renew = true;
                 if !leading.effective {
                     self.step_down(ctx);
@@ -528,26 +549,29 @@ impl Replica {
 }
 
 impl Leading {
+    /// Builds the error for a write that was applied but not committed.
     fn not_enough(&self, version: &Version, ctx: Context<'_>, end: u64) -> CacheError {
         let (got, need) = (self.count(version.seq, ctx.me, end), need(&self.config, ctx));
         match enough_nodes(ctx) {
-            // what is not begun says the same
+            // Enough owners have the write, but too few nodes are in the view. Report the same numbers as for
+            // a write that is refused at the start.
             Err(CacheError::NoQuorum { got: here, need: expected }) if got >= need => {
                 CacheError::NotEnoughAcks { got: here, need: expected }
             }
-            // an epoch that is not in force confirms nothing, whoever has it: one that agrees is missing at least
+            // A config that is not effective commits nothing, however many owners have the write. Report at
+            // least one acknowledgement as missing.
             _ => CacheError::NotEnoughAcks { got: got.min(need.saturating_sub(1)), need },
         }
     }
 }
 
-/// How many owners have to have a `Sync` write before it is answered.
+/// Returns the number of owners that must have a `Sync` write before it is answered.
 fn need(config: &Config, ctx: Context<'_>) -> usize {
     let least = if ctx.rules.breaks(Mutation::MinCopiesForgotten) { 0 } else { ctx.config.min_copies };
     majority(config.owners.len()).max(least)
 }
 
-/// Whether more than half of the nodes that are expected are here.
+/// Fails with `NoQuorum` unless `expected_nodes` is unset or more than half of them are in the view.
 pub(super) fn enough_nodes(ctx: Context<'_>) -> Result<(), CacheError> {
     let (got, expected) = (ctx.members.live.len(), ctx.config.expected_nodes.unwrap_or(0));
     if got * 2 <= expected && expected > 0 && !ctx.rules.breaks(Mutation::ExpectedIgnored) {

@@ -1,62 +1,63 @@
-//! Ways to break the cache's protocol on purpose, so that the checks can be checked.
+//! Mutation testing: switches that each break one rule of the cache protocol, to show that the checkers
+//! detect the violation.
 //!
-//! A rule can be broken only in a build with the `testing` feature; elsewhere [`Rules`] is empty and every question to
-//! it is the constant `false`.
+//! A rule can be broken only with the `testing` feature. Without it, [`Rules`] is zero-sized and
+//! [`Rules::breaks`] is the constant `false`.
 
-/// One broken rule.
+/// A deliberate violation of one protocol rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Mutation {
-    /// A node carries out what is forwarded to it, whether it serves the partition or not.
+    /// A node executes a forwarded operation even if it does not serve the partition.
     BlindExecution,
-    /// A snapshot has the records only: no tombstones, no floor.
+    /// A snapshot's chunks carry only records, and omit all tombstones.
     PutsOnly,
-    /// A replica does not look whether a write before the one that came is missing.
+    /// A follower applies a write without checking for a gap before it.
     OutOfOrder,
-    /// A takeover counts owners that have not answered.
+    /// A candidate takes over without waiting for all promises or for a quorum of complete replicas.
     QuorumCountsSilence,
-    /// An owner takes writes of an epoch that is over.
+    /// An owner accepts configs and writes of an epoch older than its promise.
     NoEpochCheck,
-    /// A delete is forgotten at once.
+    /// Tombstones are purged without waiting for `tombstone_ttl` or for the other owners.
     TombstoneDroppedEarly,
-    /// A node serves before its copy is active: before it has all that was acknowledged.
+    /// A node takes over although its replica may lack committed writes.
     ServeBeforeActive,
-    /// A `Sync` write is answered before the majority has it.
+    /// A `Sync` write is answered before a majority has it.
     AckBeforeMajority,
-    /// A partition is born without asking all members for copies.
+    /// A partition is created without asking all members for existing replicas.
     BirthUnasked,
-    /// A `Strong` primary reads its copy whether the other owners have granted it a lease or not.
+    /// A `Strong` primary serves reads without leases from the other owners.
     ReadWithoutLease,
-    /// A `Strong` write is committed as soon as the primary has it.
+    /// A `Strong` write is committed as soon as the primary has logged it.
     CommitBeforeAll,
-    /// An owner takes over while the lease that it has granted to the primary still runs.
+    /// An owner takes over before the lease that it granted to the primary has expired.
     TakeoverUnderLease,
-    /// A lease is used by one who has not heard what its giver had heard.
+    /// A primary uses a lease before it has applied the Raft log as far as the grantor had.
     LeaseUnheard,
     /// A new `Strong` primary serves before all other owners have its log.
     ServeBeforeAll,
-    /// A node that sees no leader takes what it wishes for decided.
+    /// A node without a Raft leader treats its own proposals as decided.
     DecideAlone,
-    /// A copy that parted from its primary's is dropped without offering what it alone has.
+    /// A diverged replica is dropped without offering its writes to the primary.
     CopyNotOffered,
-    /// A read by quorum is decided by its first answer.
+    /// A quorum read returns the first response.
     OneCopyIsQuorum,
-    /// A copy answers a session whatever it has to have reached.
+    /// A replica answers a session's read without checking the session token.
     TokenIgnored,
-    /// A primary hands over before the next one has everything.
+    /// A primary hands over before its successor has all writes.
     HandOverUnflushed,
-    /// An operation that is sent again, because its answer was lost, is carried out again.
+    /// An operation that is retried after a lost response is executed again.
     AnswersForgotten,
-    /// An owner that the ring no longer wants goes before the new ones are there.
+    /// An owner that the ring no longer names is removed before its replacements are ready.
     OwnersDroppedEarly,
-    /// `min_copies` is asked for when a write begins, and not when it is answered.
+    /// `min_copies` is checked when a write starts, but not when it is committed.
     MinCopiesForgotten,
-    /// `expected_nodes` is not looked at.
+    /// `expected_nodes` is ignored.
     ExpectedIgnored,
 }
 
 impl Mutation {
-    /// Those of write mode `Strong`.
+    /// The mutations of write mode `Strong`.
     pub const STRONG: &[Mutation] = &[
         Mutation::ReadWithoutLease,
         Mutation::CommitBeforeAll,
@@ -66,10 +67,11 @@ impl Mutation {
         Mutation::DecideAlone,
     ];
 
-    /// Those of the other write modes whose effect a run of a whole cluster does not show: a schedule by hand does.
+    /// The mutations of `Async` and `Sync` that only a scripted schedule exposes, and the cluster simulator
+    /// does not.
     pub const BY_HAND: &[Mutation] = &[Mutation::NoEpochCheck];
 
-    /// All others of the other write modes: the simulator of whole clusters finds each.
+    /// The remaining mutations of `Async` and `Sync`. The cluster simulator detects each of them.
     pub const ALL: &[Mutation] = &[
         Mutation::BlindExecution,
         Mutation::PutsOnly,
@@ -90,7 +92,7 @@ impl Mutation {
     ];
 }
 
-/// The rules in force: all of them, or all but one.
+/// The protocol rules that a node obeys: all of them, or all but one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Rules {
     #[cfg(feature = "testing")]
@@ -98,18 +100,18 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// The protocol as written.
+    /// Returns the unmodified protocol.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// The protocol with one rule broken.
+    /// Returns the protocol with `mutation` applied.
     #[cfg(feature = "testing")]
     pub fn broken(mutation: Mutation) -> Self {
         Self { broken: Some(mutation) }
     }
 
-    /// Whether this rule is broken.
+    /// Returns true if `mutation` is applied; always false without the `testing` feature.
     #[inline]
     pub fn breaks(self, mutation: Mutation) -> bool {
         #[cfg(feature = "testing")]

@@ -1,11 +1,13 @@
-//! Snapshots: a whole copy for an owner that the log cannot help.
+//! State transfer by fuzzy snapshot, for a follower that cannot catch up from the log.
 //!
-//! Pieces are taken while writes go on, and the stream from the snapshot's beginning runs between them; every record
-//! has its version, so the order does not matter. But the copy is *whole* only when it has the last piece **and** every
-//! write up to the one that was the last when that piece was taken: before, it may hold a write without the one before
-//! it, and a takeover with it would keep what was never in any history.
+//! The primary reads chunks while writes continue, and streams the writes since the start of the snapshot
+//! between the chunks. Every entry carries its version, so chunks and writes can be applied in any
+//! interleaving. One chunk is in flight at a time, within the node's transfer rate.
 //!
-//! The copy that was there before stays until the new one is whole.
+//! The new replica is complete only when it has the final chunk **and** every write up to the primary's last
+//! write when that chunk was read. Until then it may hold a write without its predecessor, and a takeover
+//! from it would preserve a state that never existed. The follower keeps its previous replica until the new
+//! one is complete.
 
 use super::budget::Slot;
 use super::log::{Log, entry_len};
@@ -16,17 +18,20 @@ use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// A snapshot on its way out.
+/// The primary's state for a snapshot that it is sending.
 #[derive(Debug)]
 pub(super) struct Sending {
-    /// The epoch in which it began: acknowledgements of an older one are of another snapshot.
+    /// The epoch in which the snapshot started. An acknowledgement from an older epoch belongs to another
+    /// snapshot.
     began: Epoch,
+    /// True once `SnapshotBegin` has been sent.
     begun: bool,
     cursor: Option<Cursor>,
+    /// The number of the unacknowledged chunk.
     in_flight: Option<u64>,
-    /// When the next piece may go.
+    /// The rate limiter's reservation for the next chunk.
     slot: Option<Slot>,
-    /// The last piece is on its way.
+    /// True once the final chunk has been sent.
     finished: bool,
 }
 
@@ -36,16 +41,17 @@ impl Sending {
     }
 }
 
-/// A snapshot on its way in.
+/// The follower's state for a snapshot that it is receiving.
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub(super) store: Store,
+    /// The expected chunk number; `None` before the first chunk, which may have any number.
     next: Option<u64>,
-    /// All pieces are in; the copy is whole with this write.
+    /// Set by the final chunk: the write that makes the replica complete.
     through: Option<Option<Version>>,
 }
 
-/// A piece as it arrives.
+/// The payload of a received [`ReplicaMessage::SnapshotChunk`].
 pub(super) struct Piece {
     pub(super) number: u64,
     pub(super) entries: Vec<Entry>,
@@ -54,7 +60,8 @@ pub(super) struct Piece {
 }
 
 impl Replica {
-    /// Sends the next piece, if it is time.
+    /// Starts the snapshot for `peer` if necessary, and sends the next chunk if none is in flight and the
+    /// rate limit allows it.
     pub(super) fn send_snapshot(&mut self, peer: &Peer, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let epoch = leading.config.epoch.clone();
@@ -157,7 +164,7 @@ impl Replica {
         }
     }
 
-    /// Puts the new copy in the place of the old one when it is whole.
+    /// Replaces the replica with the received snapshot if that is complete. Returns true if it did.
     pub(super) fn finish_snapshot(&mut self) -> bool {
         let Role::Following(following) = &mut self.role else { return false };
         let done = following.incoming.as_ref().is_some_and(|incoming| {

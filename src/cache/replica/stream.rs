@@ -1,13 +1,16 @@
-//! The ordered stream from the primary to one owner or learner.
+//! The ordered replication stream from the primary to one follower: a sliding window with cumulative
+//! acknowledgements.
 //!
 //! ```text
-//!  NewConfig ─▶ Position ─▶ the log has what is missing:  Append, Append, ..        ◀─ Ack, Ack
-//!                           it has not:                   SnapshotBegin, Chunk ..,  with Append between
-//!                           the copy has what was lost:   Want, Offer .., OfferAck, then Position again
+//!  NewConfig ─▶ Position ─▶ the log has the missing writes:  Append, Append, ..       ◀─ Ack, Ack
+//!                           the log does not:                SnapshotBegin, chunks, interleaved with Append
+//!                           the replica has diverged:        Want, Offer .., OfferAck, then Position again
 //! ```
 //!
-//! A stream begins with a question, whatever was sent to that peer before: everything in flight is lost when a link
-//! breaks. What is unacknowledged is bounded by a window, and of a snapshot one piece is on its way.
+//! A broken link loses everything in flight, so every stream starts by asking for the follower's position,
+//! whatever was sent before. There is no retransmission timer: writes are resent only from a reported
+//! position. Unacknowledged writes are bounded by the window plus one write, and one snapshot chunk is in
+//! flight at a time.
 
 use std::collections::VecDeque;
 
@@ -25,46 +28,49 @@ use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// How many bytes of writes may be unacknowledged.
+/// The send window, in bytes of unacknowledged writes. A smaller `max_log_bytes` lowers it.
 const WINDOW: usize = 1 << 20;
-/// A copy that is begun anew and larger than this is filled by a snapshot, within the transfer rate, though the log may
-/// have all of it.
+/// The largest partition, in bytes, that an empty follower receives from the log. A larger one is sent as a
+/// rate-limited snapshot, even if the log has all its writes.
 pub(super) const SMALL_COPY: u64 = 64 << 10;
 
-/// How far a stream is.
+/// The state of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It waits for the position of the other side.
+    /// Waiting for the follower's `Position`.
     Asked,
-    /// Writes flow.
+    /// Sending writes, and possibly a snapshot.
     Open,
-    /// The other side has writes that were lost here: they are merged first.
+    /// The follower has writes outside the primary's history, which must be merged first.
     Diverged,
 }
 
-/// One stream.
+/// The primary's state for one follower.
 #[derive(Debug)]
 pub(super) struct Stream {
     number: u64,
-    /// Whether the other side follows this epoch.
+    /// True once the follower has confirmed that it follows the current epoch.
     pub(super) adopted: bool,
-    /// Whether the config of this epoch was sent.
+    /// True once `NewConfig` has been sent for the current epoch.
     told: bool,
     pub(super) phase: Phase,
-    /// Something is said though no write is: an empty copy that it is whole, an owner what it may forget.
+    /// Send an `Append` even without writes, and request an immediate acknowledgement. Such a probe completes
+    /// an empty replica, carries the low watermark, or reveals a gap.
     pub(super) greet: bool,
-    /// Up to where all owners have everything, as was last said.
+    /// The low watermark (`all_have`) that was last sent.
     told_have: Option<Version>,
-    /// The last write that was sent.
+    /// The last write sent.
     pub(super) next: Option<Version>,
-    /// The last write that the other side has.
+    /// The last write acknowledged.
     acked: Option<Version>,
-    /// Whether its copy is whole.
+    /// True if the follower's replica is complete and has not diverged.
     pub(super) whole: bool,
+    /// The sequence number and size of each unacknowledged write.
     in_flight: VecDeque<(u64, usize)>,
+    /// The sum of the sizes in `in_flight`.
     bytes: usize,
     pub(super) snapshot: Option<Sending>,
-    /// The number of the next piece of a snapshot; it goes on from one snapshot to the next.
+    /// The number of the next snapshot chunk. It is not reset between snapshots.
     pub(super) pieces: u64,
 }
 
@@ -87,7 +93,7 @@ impl Stream {
         }
     }
 
-    /// Whether what it has acknowledged counts.
+    /// Returns true if the follower's acknowledgements count towards a majority.
     pub(super) fn counts(&self) -> bool {
         self.adopted && self.whole
     }
@@ -96,12 +102,12 @@ impl Stream {
         self.acked.as_ref().map_or(0, |acked| acked.seq)
     }
 
-    /// Whether the other side has all that has been written.
+    /// Returns true if the follower counts and has acknowledged every write up to `end`.
     pub(super) fn has_all(&self, end: Option<&Version>) -> bool {
         self.counts() && self.phase == Phase::Open && self.acked.as_ref() == end
     }
 
-    /// Whether the other side has everything but for what is on its way.
+    /// Returns true if the follower counts and lacks only writes that are already in flight.
     pub(super) fn is_close(&self, end: Option<&Version>) -> bool {
         self.counts() && self.phase == Phase::Open && self.snapshot.is_none() && self.next.as_ref() == end
     }
@@ -119,7 +125,7 @@ impl Stream {
         self.bytes = 0;
     }
 
-    /// Whether there may be something to send on it.
+    /// Returns true if there may be something to send.
     fn lacks(&self, end: Option<&Version>) -> bool {
         self.next.as_ref() != end || self.greet || self.snapshot.is_some()
     }
@@ -131,7 +137,7 @@ impl Stream {
         self.told_have = None;
     }
 
-    /// Whether the other side has still to hear up to where all owners have everything.
+    /// Returns true if the follower counts and has not been sent this low watermark.
     pub(super) fn is_untold(&self, all_have: &Option<Version>) -> bool {
         self.counts() && self.phase == Phase::Open && self.told_have != *all_have
     }
@@ -139,20 +145,20 @@ impl Stream {
     pub(super) fn check(&self, end: Option<&Version>) -> Result<(), String> {
         let bytes: usize = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
         if bytes != self.bytes {
-            return Err(format!("it counts {} of {bytes} bytes in flight", self.bytes));
+            return Err(format!("counted {} bytes in flight, but the entries sum to {bytes}", self.bytes));
         }
         let largest = self.in_flight.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         if bytes > WINDOW + largest {
-            return Err(format!("{bytes} bytes are in flight"));
+            return Err(format!("{bytes} bytes in flight exceed the window"));
         }
         if self.phase == Phase::Open && self.next.as_ref() > end {
-            return Err(format!("{:?} was sent, and the copy ends with {end:?}", self.next));
+            return Err(format!("sent {:?}, but the store ends at {end:?}", self.next));
         }
         Ok(())
     }
 }
 
-/// Where a copy is, as its node says.
+/// The payload of a received [`ReplicaMessage::Position`].
 pub(super) struct Place {
     pub(super) header: SnapshotHeader,
     pub(super) whole: bool,
@@ -161,7 +167,8 @@ pub(super) struct Place {
 }
 
 impl Replica {
-    /// Opens a stream to everybody who needs one, and closes the others.
+    /// Keeps a stream to each reachable owner and wanted node, and to the preceding owners until the config
+    /// is effective. Closes all others, and sends `NewConfig` where it is due.
     pub(super) fn keep_streams(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let old = leading.config.before.iter().flatten().filter(|_| !leading.effective);
@@ -175,7 +182,8 @@ impl Replica {
         leading.streams.retain(|peer, _| {
             let kept = peers.contains(&peer) || lives(peer);
             if !kept {
-                // it has a copy, and may have been told before it had one
+                // The peer may have built a replica since its last `Announce`. Announce again once the owners
+                // are settled, so that it asks to be released.
                 announced.insert(peer.clone(), false);
             }
             kept
@@ -207,7 +215,8 @@ impl Replica {
         }
     }
 
-    /// Where a copy is that follows this epoch, or one that is no owner's any more.
+    /// Handles the position of a follower, or of a non-owner that still holds a replica: resumes the stream,
+    /// starts a merge, or releases the replica.
     pub(super) fn on_position(&mut self, from: &Peer, epoch: &Epoch, place: Place, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let Place { header, whole, follows, stream: number } = place;
@@ -220,7 +229,7 @@ impl Replica {
         leading.waiting.forget_merges_of(from);
         let follows = follows && leading.streams.get(from).is_none_or(|stream| stream.number == number);
         match leading.streams.get_mut(from) {
-            // it hears of the stream in a moment, and answers once more
+            // `NewConfig` is on its way, and the peer will answer it with another position.
             Some(stream) if !follows && stream.phase == Phase::Asked => {}
             Some(stream) if !follows => {
                 stream.restart();
@@ -246,20 +255,21 @@ impl Replica {
             None if diverged => {
                 leading.merges.insert(from.clone(), Merging::new(header));
             }
-            // all wanted owners are active: nobody needs it
+            // All wanted owners are active, so this replica is not needed.
             None if leading.settled => {
                 let epoch = epoch.clone();
-                // in order with a stream that may begin after it
+                // Use the stream's lane, so that the release cannot overtake a later stream.
                 self.send(from, Lane::Bulk, ReplicaMessage::Release { epoch });
             }
             None => {
-                // told again when they are
+                // Announce again once the owners are settled; the peer then repeats its position.
                 leading.announced.insert(from.clone(), false);
             }
         }
     }
 
-    /// Whether this has changed nothing but how far the copy is.
+    /// Handles an acknowledgement. Returns true if only the follower's position changed, so that the fast
+    /// path suffices.
     pub(super) fn on_ack(
         &mut self,
         from: &Peer,
@@ -291,7 +301,7 @@ impl Replica {
         stream.acked = end;
         let all_sent = stream.next.as_ref() == self.store.applied();
         if !whole && stream.snapshot.is_none() && stream.in_flight.is_empty() && all_sent {
-            // all that was sent has arrived, and its copy is not whole: it is asked anew what it has
+            // Everything sent has arrived, yet the replica is incomplete. Ask for its position again.
             stream.restart();
             stream.phase = Phase::Asked;
             stream.told = false;
@@ -299,7 +309,7 @@ impl Replica {
         flows
     }
 
-    /// Sends what the windows allow.
+    /// Sends writes and snapshot chunks on every open stream, as far as its window allows.
     pub(super) fn pump(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &self.role else { return };
         let end = self.store.applied();
@@ -324,7 +334,7 @@ impl Replica {
                 return;
             }
             let Some(after) = self.log.after(stream.next.as_ref()) else {
-                // it fell behind more than the log keeps
+                // The log no longer reaches back to the follower's position.
                 stream.restart();
                 stream.next = self.store.applied().cloned();
                 stream.snapshot = Some(Sending::new(epoch));
@@ -334,7 +344,8 @@ impl Replica {
             let mut entries = Writes::new();
             let mut bytes = 0;
             for logged in after {
-                // up to a quarter nobody may have asked for an acknowledgement: a large one must not wait for it
+                // Up to a quarter of the window, no acknowledgement may have been requested. Admit a write of
+                // any size then, or a large one would wait for the delayed acknowledgement.
                 let room = stream.bytes <= window / 4 || stream.bytes + logged.bytes <= window;
                 if !room || (bytes > 0 && bytes + logged.bytes > ctx.config.chunk_bytes) {
                     break;
@@ -348,7 +359,8 @@ impl Replica {
             if entries.is_empty() && !stream.greet {
                 return;
             }
-            // before the window is full, or writes would wait for an acknowledgement that takes its time
+            // Request an acknowledgement well before the window is full, or writes would stall on the delayed
+            // one.
             let awaited = !quiet || stream.greet || stream.bytes > window / 4;
             stream.greet = false;
             let all_have = all_have.cloned();
@@ -357,12 +369,16 @@ impl Replica {
         }
     }
 
-    /// Up to where all owners have everything: deletes up to there may be forgotten after a while. Nothing, while a
-    /// copy is under way that may have missed them.
+    /// Returns the low watermark: the last write that every owner has. Tombstones up to it may be purged
+    /// after `tombstone_ttl`.
+    ///
+    /// Returns `None` if the config is not effective, an owner does not count, too few nodes are in the view,
+    /// or a snapshot or merge is in progress, because that replica may have missed the deletes.
     pub(super) fn all_have(&self, ctx: Context<'_>) -> Option<Version> {
         let Role::Leading(leading) = &self.role else { return None };
         let busy = leading.streams.values().any(|stream| stream.snapshot.is_some());
-        // a side that may accept no writes must not become the one that the others are behind
+        // A minority side must not purge: the majority would then have missed purged deletes, and the merge
+        // would discard its replica.
         if !leading.effective || busy || !leading.merges.is_empty() || enough_nodes(ctx).is_err() {
             return None;
         }
@@ -374,14 +390,16 @@ impl Replica {
         Some(all)
     }
 
-    /// The same with those who are to become owners: what the log forgets before they have it costs them a snapshot.
+    /// Returns the low watermark over all open streams, including learners. Evicting log entries beyond it
+    /// would force a learner to take a snapshot.
     pub(super) fn all_streams_have(&self, ctx: Context<'_>) -> Option<Version> {
         let Role::Leading(leading) = &self.role else { return None };
         let mut open = leading.streams.values().filter(|stream| stream.phase == Phase::Open);
         open.try_fold(self.all_have(ctx)?, |all, stream| Some(all.min(stream.acked.clone()?)))
     }
 
-    /// Tells the owners what they may forget, though nothing is written.
+    /// Schedules a probe for each follower that lacks this low watermark, so that an idle partition purges
+    /// its tombstones too.
     pub(super) fn greet_owners(&mut self, all_have: &Option<Version>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if all_have.is_none() {
@@ -391,10 +409,10 @@ impl Replica {
     }
 }
 
-// What readers see, and see to.
+// Replication lag and read repair.
 impl Replica {
-    /// A reader has seen that this owner is behind. Mostly what it lacks is on its way. It is told where the stream is in
-    /// any case, in the order of the stream: if something got lost on the way it says so, and is brought forward.
+    /// Probes an owner that a reader found to be behind. The missing writes are usually in flight. The probe
+    /// follows them in stream order, so if any were lost, the owner detects the gap and reports its position.
     pub(crate) fn handle_nudge(&mut self, owner: &Peer, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let stream = leading.streams.get_mut(owner).filter(|stream| stream.phase == Phase::Open);
@@ -403,7 +421,8 @@ impl Replica {
         self.settle(ctx);
     }
 
-    /// The owners that have not confirmed all writes, and how many they lack, if this node is the primary.
+    /// Returns each lagging owner with its number of unacknowledged writes; `None` if this node is not the
+    /// primary.
     pub(crate) fn behind(&self) -> Option<Vec<(Peer, u64)>> {
         let Role::Leading(leading) = &self.role else { return None };
         let end = self.store.applied().map_or(0, |end| end.seq);
@@ -416,7 +435,8 @@ impl Replica {
 }
 
 impl Stream {
-    /// From where to go on: the log, or a snapshot.
+    /// Resumes the stream after `at`: from the log if `by_log` allows it and the log reaches back that far,
+    /// and otherwise by a snapshot.
     fn place(
         &mut self,
         at: Option<Version>,
@@ -425,14 +445,14 @@ impl Stream {
         history: &Lineage,
         end: Option<&Version>,
     ) {
-        // the receiver opens epochs as the history says, and the history is bounded
+        // The follower looks up each write's epoch in the history, which may have been truncated.
         let known = |epoch: &Epoch| history.entries().iter().any(|(of, _)| of == epoch);
         let from_log = by_log
             && log
                 .after(at.as_ref())
                 .is_some_and(|mut after| after.next().is_none_or(|first| known(&first.version.epoch)));
         if from_log {
-            // what it lacks it has lacked for a while: it says at once when it has it
+            // The follower is catching up, so request an immediate acknowledgement.
             self.greet = !self.whole || at.as_ref() != end;
             self.next = at;
         } else {

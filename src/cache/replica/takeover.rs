@@ -1,34 +1,42 @@
-//! Takeover: who may begin an epoch when the primary is gone, and when a partition is born.
+//! Takeover: starting an epoch when the primary is gone, and creating a partition. The inquiry works like the
+//! prepare phase of Paxos: it collects promises that fence older epochs, together with the state of each
+//! replica.
 //!
 //! ```text
-//!  candidate ── Inquire(attempt) ──▶ all live members
-//!            ◀── Promise(report) ──   nothing older than the attempt is accepted there any more
-//!            ◀── Refuse(config) ───   something newer is known there: learn it, and think again
-//!  all have answered:
-//!    nobody knows a config          birth: an empty copy, at the wanted owners
-//!    a quorum of every set of owners that may have acknowledged writes has a whole copy:
-//!        my copy goes furthest      begin the epoch (NewConfig to all of them)
-//!        another one does           Nominate it
-//!    fewer                          Stalled, until members change or the operator accepts the loss
+//!  candidate ── Inquire(attempt) ──▶ every member of the view
+//!            ◀── Promise(report) ──   the member accepts nothing older than the attempt from now on
+//!            ◀── Refuse(config) ───   the candidate backs off, or learns a newer config and reconsiders
+//!  when all have promised:
+//!    no member knows a config         create the partition, empty, on the wanted owners
+//!    every owner set that may have committed writes has a quorum of complete replicas:
+//!        this one is most advanced    begin the epoch (NewConfig to the owners)
+//!        another one is               Nominate its node
+//!    otherwise                        Stalled, until membership changes or the operator accepts the loss
 //! ```
 //!
-//! * **All live members are asked, and all have to answer.** A quorum of the owners that the candidate knows is not
-//!   enough: with two owners the quorum is one, and the other one may have made others owners in the meantime. Who
-//!   does not answer is a matter for the failure detector, whose view this waits for.
-//! * **A quorum of every set that may have acknowledged what the others lack.** A write was acknowledged by a majority of
-//!   the owners of its config. While a config is not known to be in force, its base may be with the owners before it
-//!   only. Whoever begins a config has ended the one before it first, so all that was ever acknowledged there is up to
-//!   the base: once a copy with the base is found, the owners before need not be asked any more. And if the primary of
-//!   the config answers itself that it has never been in force, it never will be: then only those before it count.
-//! * **Only whole copies count, and only those in line are adopted**: a copy that goes on from an epoch which this
-//!   config has overtaken may end with a higher version, and lacks what was acknowledged here. (It is merged later.)
-//! * **It is the turn of the first living owner of the newest config**; whoever knows that config tells it, for it may
-//!   have died with its primary before all owners had heard of it.
-//! * **The copy that goes furthest is not fetched; its node is asked to take over.** It starts an inquiry of its own,
-//!   so that no promise is ever stretched to another epoch; the ring's first owner gets the partition back later.
-//! * **A promise is for one attempt.** [`Config`]s come with the epoch whose authority they use (`since`): an owner
-//!   takes it only if it has promised nothing above that, so that a live primary may go from epoch to epoch without
-//!   asking, and yet never overtakes a takeover that it has not heard of.
+//! * **The candidate is the first owner of the newest config that is still in the view**, or the ring's first
+//!   owner if there is none, or a nominee. The primary may have died before all owners learned of that
+//!   config, so every node that knows it sends it to that first owner.
+//! * **Every member of the view must promise.** A quorum of the owners that the candidate knows is not
+//!   enough: with two owners the quorum is one, and the other owner may have moved the partition to new
+//!   owners in the meantime. The inquiry waits for a silent member until the failure detector removes it from
+//!   the view.
+//! * **A quorum is needed from every owner set that may hold committed writes.** A write is committed by a
+//!   majority of its config's owners, so for an effective config a quorum of those owners suffices. If the
+//!   config is not known to be effective, its base may exist only on the preceding owners (`before`), and a
+//!   quorum of each of those sets is needed too, with two exceptions. A primary ends the preceding config
+//!   before it begins its own, so the base covers every earlier commit: if a quorum of the owners answers and
+//!   one of them has the base, the preceding sets are not needed. And if the config's own primary promises
+//!   and reports that it never became effective, it never will: then only the preceding sets count.
+//! * **Only complete replicas count, and only one in the config's history is adopted.** A replica that
+//!   continued an epoch which this config superseded may end with a higher version and yet lack writes
+//!   committed here. It is merged later.
+//! * **The most advanced replica is not fetched; its node is nominated.** The nominee runs its own inquiry,
+//!   so a promise is never reused for another epoch. The ring's first owner gets the partition back later by
+//!   a hand-over.
+//! * **A promise covers one attempt.** A [`Config`] is sent with the epoch that authorizes it (`since`), and
+//!   an owner accepts it only if it has promised nothing later. A live primary can therefore move from epoch
+//!   to epoch without an inquiry, but can never overtake a takeover that it does not know of.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,20 +49,21 @@ use crate::ring::key_hash;
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// How long a candidate that was refused waits, doubled each time, and as much again at random.
+/// The initial back-off of a refused candidate. It doubles up to five times, and jitter adds up to 100%.
 pub(super) const BACK_OFF: Duration = Duration::from_millis(50);
-/// How long a candidate waits for the node that it has nominated.
+/// How long a candidate waits for its nominee before it inquires again.
 const NOMINEE_TIME: Duration = Duration::from_secs(1);
-/// How long a promise may come to nothing before the primary that is followed hears of it.
+/// How long a follower waits for a promised takeover before it reports the promise to its primary.
 const PROMISE_TIME: Duration = Duration::from_secs(1);
-/// How long a nomination is good for.
+/// How long a nomination stays valid.
 const NOMINATION_TIME: Duration = Duration::from_secs(3);
 
-/// An attempt to begin an epoch.
+/// A candidate's attempt to begin an epoch.
 #[derive(Debug)]
 pub(super) struct Inquiry {
     attempt: Epoch,
     asked: BTreeSet<Peer>,
+    /// The reports of the members that have promised, including the candidate.
     answers: BTreeMap<Peer, Report>,
 }
 
@@ -68,7 +77,7 @@ impl Inquiry {
         self.answers.remove(peer);
     }
 
-    /// The sets of owners of which a quorum has to be found: every one that may have acknowledged what the others lack.
+    /// Returns the owner sets that each need a quorum, by the rules in the [module](self) documentation.
     fn sets_to_ask(&self, known: &Known) -> Vec<Vec<Peer>> {
         let config = &known.config;
         if known.effective {
@@ -88,10 +97,12 @@ impl Inquiry {
     }
 }
 
-/// What another node, or the operator, has asked this one to do.
+/// A request to take over out of turn, from another node or the operator.
 #[derive(Clone, Debug)]
 pub(super) struct Nomination {
+    /// Take over even without a quorum.
     accept_loss: bool,
+    /// Take over even if another replica is more advanced.
     replace: bool,
     until: Duration,
 }
@@ -103,7 +114,8 @@ impl Nomination {
 }
 
 impl Replica {
-    /// Not primary: whether to become it, and how far that is.
+    /// Advances the takeover on a node that is not the primary: checks its candidacy, runs the inquiry, and
+    /// decides.
     pub(super) fn stand(&mut self, ctx: Context<'_>) {
         if self.nominated.as_ref().is_some_and(|nominated| nominated.until <= ctx.now) {
             self.nominated = None;
@@ -133,13 +145,13 @@ impl Replica {
         }
     }
 
-    /// Whether it is to be primary, or waits for somebody whom it has asked to be.
+    /// Returns true while this node is inquiring, is nominated, or awaits its successor after a hand-over.
     pub(super) fn stands(&self) -> bool {
         self.inquiry.is_some() || self.nominated.is_some() || self.handed.is_some()
     }
 
-    /// Somebody else is to serve. What this node has promised to itself stands: the primary whose stream it follows has
-    /// to hear of it now, and not from the first write that is refused.
+    /// Abandons the inquiry because another node is the candidate. This node's promise to itself still holds,
+    /// so it notifies the primary that it follows now, instead of rejecting that primary's next write.
     fn stand_back(&mut self, ctx: Context<'_>) {
         self.remind(ctx);
         if self.inquiry.take().is_none() {
@@ -152,8 +164,9 @@ impl Replica {
         }
     }
 
-    /// A takeover for which this node has made a promise may come to nothing, and the primary that is followed lives on:
-    /// it has to hear of the promise, and not from the first write that is refused.
+    /// Reports a promise to the followed primary, once, if the takeover has not happened after
+    /// [`PROMISE_TIME`]. The takeover may have been abandoned, and the primary would otherwise learn of the
+    /// promise only when its next write is rejected.
     pub(super) fn mind_promise(&mut self, ctx: Context<'_>) {
         let (Role::Following(following), Some(promised)) = (&self.role, &self.promised) else {
             self.overdue = None;
@@ -179,8 +192,8 @@ impl Replica {
         }
     }
 
-    /// The first living owner of the newest config is to take over, and may know of an older one only, by which it is
-    /// somebody else's turn.
+    /// Sends the newest config to its first owner in the view, if its primary is gone. That owner must take
+    /// over, but may know only an older config in which another node comes first.
     fn remind(&mut self, ctx: Context<'_>) {
         let Some(known) = &self.known else { return };
         let Known { config, effective } = &**known;
@@ -200,8 +213,11 @@ impl Replica {
         self.send(&to, Lane::Control, message);
     }
 
-    /// The first owner that lives; the ring's first owner if none does. Nobody promises anything to itself before it can
-    /// come to a decision: the promise would only keep it from following others.
+    /// Returns true if this node is nominated, is the first owner in the view, or is the ring's first owner
+    /// while no owner is in the view.
+    ///
+    /// Always false while membership is unsettled: the inquiry could not finish, and the node's promise to
+    /// itself would only prevent it from following another primary.
     fn is_candidate(&self, ctx: Context<'_>) -> bool {
         let live = &ctx.members.live;
         let hasty =
@@ -215,6 +231,7 @@ impl Replica {
         self.nominated.is_some() || first == Some(ctx.me)
     }
 
+    /// Starts an inquiry for an epoch above all that this node has seen, and promises that epoch itself.
     fn inquire(&mut self, ctx: Context<'_>) {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
         let Some(counter) = next_counter(self.seen.max(promised)) else { return };
@@ -234,6 +251,7 @@ impl Replica {
         }
     }
 
+    /// Sends `Inquire` to each reachable member that has not been asked yet.
     fn ask(&mut self, ctx: Context<'_>) {
         let known = self.config().map(|config| config.epoch.clone());
         let Some(inquiry) = &mut self.inquiry else { return };
@@ -250,7 +268,7 @@ impl Replica {
         self.inquiry = None;
         let step = BACK_OFF * (1 << self.attempts.min(5));
         self.attempts = self.attempts.saturating_add(1);
-        // the same in every run, different on every node
+        // The jitter is a hash, so it differs between nodes but is reproducible.
         let mut seed = ctx.me.node.as_bytes().to_vec();
         seed.extend_from_slice(&self.id.get().to_le_bytes());
         seed.extend_from_slice(&self.attempts.to_le_bytes());
@@ -258,14 +276,14 @@ impl Replica {
         self.retry_at = ctx.now.saturating_add(step + step * share / 1024);
     }
 
-    // ---- the other side
+    // ---- message handlers
 
     pub(super) fn on_inquire(&mut self, from: &Peer, attempt: Epoch, known: Option<Epoch>, ctx: Context<'_>) {
         if attempt.primary != *from {
             return;
         }
         let newest = self.config().map(|config| &config.epoch);
-        // a primary in force does not make way for somebody who takes it for dead or has not heard of it
+        // An effective primary does not yield to a candidate that considers it dead or does not know of it.
         let in_force =
             matches!(&self.role, Role::Leading(leading) if leading.effective) && newest >= known.as_ref();
         if newest > known.as_ref() || in_force || self.promised.as_ref() > Some(&attempt) {
@@ -326,23 +344,25 @@ impl Replica {
         let leads =
             |config: &Config| config.epoch.primary == *from && promised.as_ref() == Some(&config.epoch);
         if ours {
-            // nobody has to take over from a primary in force, whoever has asked for it
+            // The refusal comes from an effective primary, so no takeover is needed, even on nomination.
             if effective && config.as_ref().is_some_and(leads) {
                 self.nominated = None;
             }
             self.back_off(ctx);
         }
-        // news takes the waiting away
+        // A newer config cancels the back-off.
         self.hear(config, effective, ctx);
     }
 
-    /// Takes note of a config that was told by somebody else than its primary.
+    /// Records a config learned outside a stream. A newer one than was known ends this node's inquiry,
+    /// nomination and leadership.
     pub(super) fn hear(&mut self, config: Option<Config>, effective: bool, ctx: Context<'_>) {
         let Some(config) = config.filter(Config::is_sound) else { return };
         let overtaken = self.config().is_none_or(|known| known.epoch < config.epoch);
         let epoch = config.epoch.clone();
         if self.learn(config, effective) && overtaken {
-            // to follow an older one is of no use any more; but the primary's own stream gets there in order
+            // Fence the older epochs, unless this node follows the same primary: that stream's remaining
+            // writes must be accepted, and it will deliver the new config in order.
             if !self.follows(&epoch.primary) {
                 self.promised = self.promised.take().max(Some(epoch));
             }
@@ -370,9 +390,11 @@ impl Replica {
         self.nominated = Some(Box::new(nomination));
     }
 
-    /// The operator's word is for the node that is to act: the first living owner. Where somebody else knows of a newer
-    /// config, or of fewer that live, it is passed on with what is known here, so always to a newer config or nearer to
-    /// its first owner. A node that is not the first must not keep it: it would take over from a primary that is well.
+    /// Routes the operator's `accept_loss` to the first owner in the view, or acts on it if that is this node
+    /// or is unreachable.
+    ///
+    /// The request travels with the sender's config, so each hop moves to a newer config or to an earlier
+    /// owner of the same one. A later owner must not act on it: it would take over from a healthy primary.
     pub(super) fn on_accept_loss(&mut self, ctx: Context<'_>) {
         let (config, effective) = self.known_config();
         let owners = config.as_ref().map_or(&[][..], |config| &config.owners);
@@ -383,7 +405,7 @@ impl Replica {
         self.send(&first, Lane::Control, ReplicaMessage::AcceptLoss);
     }
 
-    /// Goes on with what there is, as the operator says.
+    /// Acts on `accept_loss`: a primary may drop its missing owners, and any other node nominates itself.
     fn accept_loss_here(&mut self, ctx: Context<'_>) {
         self.stalled = None;
         if let Role::Leading(leading) = &mut self.role {
@@ -397,6 +419,7 @@ impl Replica {
 
     // ---- the decision
 
+    /// Concludes the inquiry once membership is settled and every member has promised.
     fn decide(&mut self, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
         let all = ctx.members.live.iter().all(|peer| inquiry.answers.contains_key(peer));
@@ -414,7 +437,8 @@ impl Replica {
         }
     }
 
-    /// Nobody has anything.
+    /// Creates the partition empty, on this node and the wanted owners that answered. Stalls unless more than
+    /// half of `expected_nodes` answered or the operator accepted the loss.
     fn give_birth(&mut self, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
         let (got, expected) = (inquiry.answers.len(), ctx.config.expected_nodes.unwrap_or(0));
@@ -431,7 +455,8 @@ impl Replica {
         self.begin(attempt.clone(), attempt, owners, Vec::new());
     }
 
-    /// Somebody served before.
+    /// Concludes an inquiry about an existing partition: begins the epoch, nominates a more advanced replica,
+    /// or stalls.
     fn succeed(&mut self, known: &Known, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
         let config = &known.config;
@@ -453,7 +478,7 @@ impl Replica {
         let may_lead = |(peer, report): &(&Peer, &Report)| {
             report.whole && (forced || (in_sets(peer) && in_line(report.end.as_ref(), config)))
         };
-        // of equal copies this node's, then the first owner's
+        // Ties go to this node, then to the earliest owner.
         let rank = |peer: &Peer| config.owners.iter().position(|owner| owner == peer).unwrap_or(usize::MAX);
         let best = inquiry.answers.iter().filter(may_lead).max_by_key(|(peer, report)| {
             (report.end.clone(), *peer == ctx.me, std::cmp::Reverse(rank(peer)))
@@ -464,6 +489,8 @@ impl Replica {
         else {
             return if forced { self.give_birth(ctx) } else { self.stall(0, 1) };
         };
+        // The base of an effective config reached a majority, so a replica that ends before it has lost
+        // writes.
         let lacking = known.effective && end.as_ref() < config.base.as_ref();
         if lacking && !forced && !early && !ctx.rules.breaks(Mutation::QuorumCountsSilence) {
             return self.stall(0, 1);
@@ -491,7 +518,7 @@ impl Replica {
         self.begin(attempt.clone(), attempt, owners, before);
     }
 
-    /// Asks another node to take over.
+    /// Asks `peer` to take over, and suspends this node's own candidacy for [`NOMINEE_TIME`].
     pub(super) fn nominate(&mut self, peer: &Peer, replace: bool, ctx: Context<'_>) {
         let seen = self.promised.clone().unwrap_or_else(|| Epoch::new(self.seen, ctx.me.clone()));
         let accept_loss = self.nominated.as_ref().is_some_and(|nominated| nominated.accept_loss);
@@ -504,7 +531,7 @@ impl Replica {
         self.wake_at(self.retry_at);
     }
 
-    /// Too few copies: it waits, and says so once.
+    /// Emits `Stalled`, unless the last such event had the same numbers.
     pub(super) fn stall(&mut self, got: usize, need: usize) {
         if self.stalled != Some((got, need)) {
             self.stalled = Some((got, need));
@@ -514,12 +541,13 @@ impl Replica {
     }
 }
 
-/// Whether a copy that ends there can be one of this config: it has writes of its epoch, or none after its base.
+/// Returns true if a replica that ends at `end` can belong to the config's history: it has writes of that
+/// epoch or a later one, or none after the base.
 fn in_line(end: Option<&Version>, config: &Config) -> bool {
     end.is_none_or(|end| end.epoch >= config.epoch) || end <= config.base.as_ref()
 }
 
-/// Whether a copy in line has all that was written before this config.
+/// Returns true if the reported replica has every write that precedes the config.
 fn has_base(report: &Report, config: &Config) -> bool {
     report.end == config.base || report.end.as_ref().is_some_and(|end| end.epoch >= config.epoch)
 }

@@ -1,4 +1,5 @@
-//! A small network of replicas of one partition: links that deliver in order, nodes that crash, split and come back.
+//! Tests of replication, takeover, reconfiguration and merging on a simulated network of one partition's
+//! replicas. Each lane delivers in order, a seed picks the interleaving, and nodes crash, split and restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +18,7 @@ mod loss;
 mod numbers;
 mod quiet;
 
-/// The same numbers for the same seed.
+/// A deterministic random generator.
 struct Dice(u64);
 
 impl Dice {
@@ -37,7 +38,7 @@ struct Node {
     served: Option<Epoch>,
 }
 
-/// What a node is told of the view, some time later.
+/// A view that is queued for delivery to a node.
 #[derive(Clone)]
 struct Told {
     live: BTreeSet<Peer>,
@@ -55,14 +56,14 @@ struct Net {
     queues: BTreeMap<(Peer, Peer, Lane), VecDeque<ReplicaMessage>>,
     views: BTreeMap<Peer, VecDeque<Told>>,
     draining: BTreeSet<Peer>,
-    /// What was asked: the key, and whether it was put or deleted.
+    /// The writes issued, by ticket: the key, and true for a put or false for a delete.
     asked: BTreeMap<u64, (i64, bool)>,
     answers: BTreeMap<u64, Result<Reply, CacheError>>,
     budget: Budget,
     losers: Vec<Loser>,
     discarded: usize,
     stalled: usize,
-    /// Who served in which epoch.
+    /// The node that served each epoch.
     primaries: BTreeMap<Epoch, Peer>,
     tickets: u64,
 }
@@ -145,7 +146,7 @@ impl Net {
                     }
                 }
                 ReplicaEffect::Written { ticket, result } => {
-                    assert!(self.answers.insert(ticket, result).is_none(), "answered twice");
+                    assert!(self.answers.insert(ticket, result).is_none(), "write answered twice");
                 }
                 ReplicaEffect::Event(CacheEvent::Conflict { loser, .. }) => self.losers.push(loser),
                 ReplicaEffect::Event(CacheEvent::Discarded { .. }) => self.discarded += 1,
@@ -163,7 +164,7 @@ impl Net {
         ring
     }
 
-    /// These nodes see each other, and nobody else.
+    /// Connects `peers` to each other, disconnects them from all other nodes, and queues their new views.
     fn group(&mut self, peers: &[Peer]) {
         let live: BTreeSet<Peer> = peers.iter().cloned().collect();
         let wanted = self.wanted(&live);
@@ -226,7 +227,7 @@ impl Net {
         next
     }
 
-    /// Delivers one thing; whether there was any.
+    /// Delivers one message or view, or else fires the next timer. Returns false if there is nothing to do.
     fn step(&mut self) -> bool {
         let views: Vec<Peer> =
             self.views.iter().filter(|(_, told)| !told.is_empty()).map(|(p, _)| p.clone()).collect();
@@ -251,7 +252,7 @@ impl Net {
 
     fn view(&mut self, me: &Peer) {
         let first = self.views.get(me).and_then(VecDeque::front).unwrap();
-        // settled only when all have the view
+        // A view is settled only after all its members have received it.
         let unsettled = |peer: &Peer| self.views.get(peer).is_some_and(|told| told.len() == 2);
         if first.complete && first.live.iter().any(unsettled) {
             return;
@@ -264,7 +265,7 @@ impl Net {
         self.with(me, |replica, ctx| replica.handle_members(&told.wanted, ctx));
     }
 
-    /// Time goes by until somebody's timer.
+    /// Advances the clock to the earliest timer and fires it. Returns false if none is armed.
     fn wait(&mut self) -> bool {
         let timers =
             self.nodes.iter().filter_map(|(me, node)| Some((node.replica.poll_timeout()?, me.clone())));
@@ -274,7 +275,7 @@ impl Net {
         true
     }
 
-    /// So many deliveries, and not much time: no delete is forgotten meanwhile.
+    /// Runs up to `steps` steps, stopping after three seconds so that no tombstone expires.
     fn run(&mut self, steps: usize) {
         let until = self.now + Duration::from_secs(3);
         for _ in 0..steps {
@@ -284,7 +285,7 @@ impl Net {
         }
     }
 
-    /// Until all owners are what they should be, and nothing is on its way.
+    /// Runs until the wanted owners hold identical replicas, no other node has one, and nothing is in flight.
     fn settle(&mut self) {
         for _ in 0..200_000 {
             let idle =
@@ -292,9 +293,9 @@ impl Net {
             if idle && self.is_settled() {
                 return;
             }
-            assert!(self.step(), "nothing happens any more:\n{}", self.dump());
+            assert!(self.step(), "no progress before settling:\n{}", self.dump());
         }
-        panic!("it does not settle:\n{}", self.dump());
+        panic!("not settled within the step limit:\n{}", self.dump());
     }
 
     fn dump(&self) -> String {
@@ -353,7 +354,7 @@ impl Net {
         let deadline = self.now + Duration::from_secs(5);
         let reply = self.with(at, |replica, ctx| replica.write(ticket, &op, mode, deadline, ctx)).unwrap()?;
         if let Some(reply) = reply {
-            assert!(self.answers.insert(ticket, Ok(reply)).is_none(), "answered twice");
+            assert!(self.answers.insert(ticket, Ok(reply)).is_none(), "write answered twice");
         }
         self.asked.insert(ticket, (key, put));
         Ok(ticket)
@@ -368,7 +369,8 @@ impl Net {
         self.nodes[&primary].replica.store().get(&Term::from(key)).next().map(|(record, _)| record.clone())
     }
 
-    /// Nothing that was confirmed is lost: keys are put once, and deleted once at most.
+    /// Asserts that every acknowledged write took effect or was reported as a conflict. Assumes that each key
+    /// is put once and deleted at most once.
     fn check(&self) {
         let asked_delete: BTreeSet<i64> =
             self.asked.values().filter(|(_, put)| !put).map(|(key, _)| *key).collect();
@@ -379,10 +381,10 @@ impl Net {
             }
             let held = self.held(*key).is_some();
             if *put && !asked_delete.contains(key) {
-                assert!(held, "key {key} was put and is lost\n{}", self.dump());
+                assert!(held, "key {key} is missing after an acknowledged put\n{}", self.dump());
             }
             if !put {
-                assert!(!held, "key {key} was deleted and is back\n{}", self.dump());
+                assert!(!held, "key {key} reappeared after an acknowledged delete\n{}", self.dump());
             }
         }
     }
@@ -428,7 +430,7 @@ fn a_write_is_confirmed_by_a_majority_and_not_before() {
     net.settle();
     let primary = net.primary().unwrap();
     let ticket = net.ask_at(&primary, 1, true, WriteMode::Sync).unwrap();
-    assert_eq!(net.answers.get(&ticket), None, "nobody else has it yet");
+    assert_eq!(net.answers.get(&ticket), None, "only the primary has the write");
     let at_once = net.ask_at(&primary, 2, true, WriteMode::Async).unwrap();
     assert!(net.confirmed(at_once));
     net.settle();
@@ -474,7 +476,7 @@ fn no_confirmed_write_is_lost_by_as_many_crashes_as_promised() {
     for seed in 0..60 {
         for (replicas, nodes) in [(2, 3), (3, 3), (3, 5), (4, 5), (5, 5)] {
             let net = crashes(seed * 31 + replicas as u64, replicas, nodes, Rules::all());
-            assert_eq!(net.losers, [], "seed {seed}: without a split nothing loses");
+            assert_eq!(net.losers, [], "seed {seed}: conflicts reported without a split");
         }
     }
 }
@@ -540,7 +542,7 @@ fn joins_and_drains_move_the_partition_without_a_loss() {
     }
 }
 
-// caught by: a write that waits is confirmed by a majority of whoever is left
+// caught by: committing a waiting write with a majority of the remaining owners, below `min_copies`
 #[test]
 fn cache_06_owners_that_go_do_not_make_a_write_need_fewer_copies() {
     let mut net = Net::new(1, &NAMES[..2], config(2).min_copies(2));
@@ -551,9 +553,13 @@ fn cache_06_owners_that_go_do_not_make_a_write_need_fewer_copies() {
     net.crash(&other);
     net.heal();
     while !net.answers.contains_key(&ticket) {
-        assert!(net.step(), "it is never answered:\n{}", net.dump());
+        assert!(net.step(), "the write was never answered:\n{}", net.dump());
     }
-    assert_eq!(net.nodes[&primary].replica.config().unwrap().owners, [primary], "it goes on alone");
+    assert_eq!(
+        net.nodes[&primary].replica.config().unwrap().owners,
+        [primary],
+        "the primary is the only owner"
+    );
     let answer = &net.answers[&ticket];
     assert!(matches!(answer, Err(CacheError::NotEnoughAcks { got: 1, need: 2 })), "{answer:?}");
 }

@@ -1,4 +1,9 @@
-//! What a node holds of a partition: the copy as it is applied, and the writes after it that are only logged.
+//! The data of a `Strong` replica: a store with the committed writes, and a log tail with the writes that are
+//! not applied yet.
+//!
+//! The tail continues the store's sequence numbers without a gap, and its epochs never decrease. Only the
+//! tail can be truncated, and reads never see it. As in Raft's log matching property, two logs that share a
+//! version share every earlier write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,10 +14,11 @@ use crate::cache::error::CacheError;
 use crate::cache::store::{Entry, SnapshotHeader, Step, Store, Write};
 use crate::cache::version::{Epoch, Version};
 
-/// How many tombstones are looked at when a write is applied.
+/// The maximum number of tombstones examined for purging with each applied write.
 const PURGE: usize = 8;
-/// How many by timer at a time, and how long until the next time: if there were more, at least, at most.
+/// The maximum number of tombstones examined in one timer-driven purge.
 const PURGE_LATER: usize = 4096;
+/// The minimum and maximum interval between timer-driven purges. The minimum also applies after a full batch.
 const LOOK: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 #[derive(Clone, Debug)]
@@ -24,21 +30,22 @@ pub(super) struct Pending {
 
 #[derive(Debug)]
 pub(super) struct Data {
-    /// What is committed: visible.
+    /// The committed writes, which reads see.
     pub(super) store: Store,
-    /// What is logged after it: visible to nobody.
+    /// The logged writes that follow them.
     tail: VecDeque<Pending>,
     bytes: usize,
-    /// When to look which tombstones are old enough, as long as there are any.
+    /// The time of the next purge; `None` while there are no tombstones.
     purge_at: Option<Duration>,
-    /// Nothing of it is missing.
+    /// False while a snapshot is being received.
     pub(super) whole: bool,
 }
 
-/// About how many bytes a write has beside what is written; as the store counts a record or a delete.
+/// The estimated bytes per write in addition to its payload. The store charges the same for a record or a
+/// tombstone.
 pub(super) const OVERHEAD: usize = 128;
 
-/// About how many bytes a write has.
+/// Estimates the size of a write, in bytes.
 pub(super) fn write_len(write: &Write) -> usize {
     OVERHEAD
         + match write {
@@ -50,12 +57,12 @@ pub(super) fn write_len(write: &Write) -> usize {
 }
 
 impl Data {
-    /// An empty copy of which nothing is missing.
+    /// Creates the complete, empty replica of a new partition.
     pub(super) fn born(config: &CacheConfig) -> Self {
         Self { store: Store::new(config), tail: VecDeque::new(), bytes: 0, purge_at: None, whole: true }
     }
 
-    /// A copy that is being filled.
+    /// Creates an incomplete replica that receives a snapshot.
     pub(super) fn filling(config: &CacheConfig, header: SnapshotHeader) -> Result<Self, CacheError> {
         let store = Store::from_header(config, header)?;
         Ok(Self { store, tail: VecDeque::new(), bytes: 0, purge_at: None, whole: false })
@@ -65,7 +72,7 @@ impl Data {
         self.store.applied().map_or(0, |version| version.seq)
     }
 
-    /// The last write that is logged.
+    /// Returns the sequence number of the last logged write.
     pub(super) fn end(&self) -> u64 {
         self.applied() + self.tail.len() as u64
     }
@@ -83,13 +90,13 @@ impl Data {
         self.tail.iter().skip(skip)
     }
 
-    /// The counter of the epoch of the last write that is logged here.
+    /// Returns the epoch counter of the last logged write.
     pub(super) fn newest(&self) -> Option<u64> {
         let last = self.tail.back().map(|pending| &pending.version).or(self.store.applied());
         last.map(|version| version.epoch.counter)
     }
 
-    /// The epochs of the tail, each with its last number.
+    /// Summarizes the tail: each of its epochs with that epoch's last sequence number.
     pub(super) fn runs(&self) -> Vec<(Epoch, u64)> {
         let mut runs: Vec<(Epoch, u64)> = Vec::new();
         for Pending { version, .. } in &self.tail {
@@ -101,8 +108,9 @@ impl Data {
         runs
     }
 
-    /// The last write that a copy which is there has in common with this one, where this one can go on from; `None` if it
-    /// needs a snapshot. Two logs that have one write in common have all before it in common.
+    /// Returns the sequence number of the last write shared with a follower, given the follower's last
+    /// applied write and its tail summary. Returns `None` if the stream cannot resume from this log, so that
+    /// the follower needs a snapshot.
     pub(super) fn common(&self, applied: Option<&Version>, tail: &[(Epoch, u64)]) -> Option<u64> {
         let first = applied.map_or(0, |version| version.seq);
         let theirs = |seq: u64| {
@@ -117,11 +125,12 @@ impl Data {
                 return Some(version.seq);
             }
         }
-        // both from the very beginning
+        // If neither side has applied a write, they share the empty prefix.
         (self.applied() == 0 && first == 0).then_some(0)
     }
 
-    /// Logs a write: what was logged in its place, and after it, was never committed and goes.
+    /// Logs a write, unless it is a duplicate. A different entry at the same position was never committed,
+    /// and is truncated with all later ones.
     pub(super) fn log(&mut self, version: Version, write: Arc<Write>) {
         if version.seq <= self.applied() {
             return;
@@ -138,24 +147,25 @@ impl Data {
         self.tail.push_back(Pending { version, write, bytes });
     }
 
-    /// Makes the next logged write visible; how many records went by it.
+    /// Applies the oldest logged write. Returns its version and the number of records removed.
     pub(super) fn apply_next(&mut self, config: &CacheConfig, now: Duration) -> Option<(Version, u64)> {
         let Pending { version, write, bytes } = self.tail.pop_front()?;
         self.bytes -= bytes;
         if self.store.epoch() != Some(&version.epoch) {
             let base = self.store.applied().cloned();
-            // cannot fail: epochs of a log rise, and all before is applied
+            // This cannot fail: the log's epochs increase, and all earlier writes are applied.
             let _ = self.store.open_epoch(&version.epoch, base.as_ref());
         }
         let removed = match self.store.apply(&write, &version, now) {
             Ok(Step::Applied { removed }) => removed,
             Ok(Step::Duplicate) => 0,
-            // what does not fit the table changes nothing, on every owner alike; its number is used up
+            // A write that the table rejects becomes a no-op on every owner, and still uses its sequence
+            // number.
             Err(_) => match self.store.apply(&Write::Nothing, &version, now) {
                 Ok(_) | Err(_) => 0,
             },
         };
-        // all owners have logged what is applied, so that nobody who lacks a delete can come to serve
+        // Every owner has logged each applied write, so no replica that missed a delete can become primary.
         self.store.purge(now, config.tombstone_ttl, &version, PURGE);
         self.plan_purge(config, now);
         Some((version, removed))
@@ -179,13 +189,13 @@ impl Data {
         }
     }
 
-    /// When [`Self::purge`] wants to be called.
+    /// Returns when to call [`Self::purge`] next.
     pub(super) fn purge_at(&self) -> Option<Duration> {
         self.purge_at
     }
 
-    /// Forgets by time what is forgotten with each write else: in a partition that is full of tombstones, or that nobody
-    /// writes to, there is none.
+    /// Purges expired tombstones if the timer is due. Writes purge too, but a partition that is idle, or full
+    /// of tombstones, gets no writes.
     pub(super) fn purge(&mut self, config: &CacheConfig, now: Duration) {
         if self.purge_at.take_if(|at| *at <= now).is_none() {
             return;
@@ -206,10 +216,10 @@ impl Data {
         let rises = epochs.clone().zip(epochs.skip(1)).all(|(a, b)| a <= b);
         let bytes: usize = self.tail.iter().map(|pending| pending.bytes).sum();
         if !follows || !rises {
-            return Err("the log has a gap".into());
+            return Err("log has a gap or a decreasing epoch".into());
         }
         if bytes != self.bytes {
-            return Err("the bytes of the log are miscounted".into());
+            return Err("byte count of the log does not match its entries".into());
         }
         self.store.check_invariants()
     }

@@ -1,4 +1,8 @@
-//! As one who follows: an owner, or one who is being filled to become one.
+//! The backup's side of `Strong` replication, on an owner or on a learner that is being filled.
+//!
+//! A follower accepts messages from one stream, identified by its primary and its ID. Adopting a config with
+//! another primary ends that stream, which fences the old primary. As with Raft's log matching, the follower
+//! acknowledges and applies only the prefix of its log that is known to match the primary's.
 
 use std::sync::Arc;
 
@@ -9,12 +13,13 @@ use crate::cache::version::Version;
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// The stream that this copy follows.
+/// The stream that this replica follows.
 #[derive(Debug)]
 pub(super) struct Follow {
     pub(super) primary: Peer,
     stream: u64,
-    /// Up to here the log is the primary's.
+    /// The log matches the primary's up to this sequence number. `None` before the stream's first `Append` or
+    /// `Snapshot`.
     verified: Option<u64>,
 }
 
@@ -28,17 +33,19 @@ impl StrongCopy {
     }
 
     pub(super) fn handle_open(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {
-        // a primary that has gone on to its next config meanwhile goes on with this stream
+        // An older config is acceptable if its primary is still the primary: the stream continues across that
+        // primary's configs.
         let old = self
             .config
             .as_ref()
             .is_some_and(|known| known.epoch.counter > config.epoch.counter && known.epoch.primary != *from);
         if old || config.epoch.primary != *from || *from == *ctx.base.me {
-            // it will hear what is decided
+            // A deposed primary will learn the decision from the group.
             return;
         }
-        // What a primary says comes in its order: what it opens when this copy has writes of a later epoch is left from
-        // before another one took over, and would replace what that one's owners have.
+        // A primary's messages arrive in order. If this replica has writes of a later epoch, this `Open`
+        // therefore predates another primary's takeover, and its stream would overwrite that primary's
+        // writes.
         let newest = self.data.as_ref().filter(|data| data.whole).and_then(|data| data.newest());
         if newest.is_some_and(|newest| newest > config.epoch.counter) {
             return;
@@ -110,7 +117,8 @@ impl StrongCopy {
         }
         let (Some(data), Some(follow)) = (self.data.as_mut(), self.follow.as_mut()) else { return };
         let first = follow.verified.is_none();
-        // the primary has worked out that all up to here is equal, or has sent it
+        // The first `Append` starts at the common prefix that the primary computed from `Opened`. Each later
+        // one must continue without a gap.
         let follows = match follow.verified {
             Some(verified) => verified == after,
             None => (data.applied()..=data.end()).contains(&after),

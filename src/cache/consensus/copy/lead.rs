@@ -1,4 +1,14 @@
-//! As the primary: streams to the owners and to those who shall become owners, writes under way, and the config.
+//! The primary's side of `Strong` replication: streams with cumulative acknowledgements, the write pipeline,
+//! and changes of the owners.
+//!
+//! A write is *queued*, then *logged* and sent, and then *committed*, applied and answered, in arrival order.
+//!
+//! * The commit point is the lowest position logged by any owner or proposed owner. A replica that is still
+//!   receiving a snapshot counts as having nothing.
+//! * A new primary serves only after the first entry of its own epoch is committed.
+//! * Committed entries leave the log, so each entry is sent on every started stream before it is committed.
+//! * The primary stops serving before it proposes a hand-over, because the proposal may be decided at any
+//!   time afterwards.
 
 use super::data::{OVERHEAD, write_len};
 use super::{
@@ -12,13 +22,14 @@ use crate::cache::store::{Cursor, Write};
 use crate::transport::Lane;
 use std::sync::Arc;
 
-/// How many bytes of writes may be logged and not committed; more wait.
+/// The limit on logged but uncommitted writes, in bytes. Further writes stay queued.
 const WINDOW: usize = 1 << 20;
-/// About how many bytes of entries one message has.
+/// The approximate limit on the entries of one `Append`, in bytes.
 const MESSAGE: usize = 256 << 10;
-/// How many writes may wait.
+/// The maximum number of queued writes, and of entries by which a stream may lag before new writes stay
+/// queued.
 const QUEUE: usize = 4096;
-/// And how many bytes of them, those that are logged included: none is taken in once so many wait.
+/// The limit on queued plus uncommitted writes, in bytes. At this limit new writes fail with `Busy`.
 const QUEUE_BYTES: usize = 16 << 20;
 
 #[derive(Debug)]
@@ -29,7 +40,7 @@ struct Queued {
     bytes: usize,
 }
 
-/// The writes that are not begun.
+/// The writes that have been accepted but not yet logged.
 #[derive(Debug, Default)]
 struct Queue {
     writes: VecDeque<Queued>,
@@ -58,49 +69,59 @@ impl Queue {
     }
 }
 
+/// An operation that is logged but not yet committed.
 #[derive(Debug)]
 struct Running {
+    /// `None` once the caller has gone or has been answered with a timeout.
     ticket: Option<u64>,
     op: WriteOp,
     deadline: Duration,
+    /// The sequence number of its last log entry.
     last: u64,
+    /// The number of records that its applied entries have removed.
     removed: u64,
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// It was asked where its copy is.
+    /// Waiting for `Opened`.
     Asked,
-    /// It takes in a snapshot.
+    /// Sending a snapshot. `under_way`: a chunk is unacknowledged. `done`: the final chunk has been sent.
+    /// `slot`: the rate limiter's reservation for the next chunk.
     Filling { cursor: Option<Cursor>, under_way: bool, done: bool, slot: Option<Slot> },
-    /// It has a whole copy.
+    /// The follower has a complete replica.
     Whole,
 }
 
-/// The stream to one peer.
+/// The primary's state for one follower.
 #[derive(Debug)]
 pub(super) struct Stream {
     number: u64,
     phase: Phase,
+    /// The last sequence number sent.
     sent: u64,
+    /// The last sequence number acknowledged.
     logged: u64,
+    /// The commit point last sent.
     told_commit: Option<u64>,
 }
 
-/// What a primary knows beside the data.
+/// The state of a primary, apart from the data.
 #[derive(Debug)]
 pub(super) struct Lead {
-    /// The number of the first entry of this primary: it serves when that is committed.
+    /// The sequence number of this primary's first entry.
     opening: u64,
+    /// True once that entry is committed.
     effective: bool,
     pub(super) streams: BTreeMap<Peer, Stream>,
     queue: Queue,
     running: VecDeque<Running>,
-    /// Those who may be owners already, for all this node knows.
+    /// The nodes proposed as owners since the last config. The group may already have decided them, so
+    /// commits and reads must include them.
     maybe_owners: BTreeSet<Peer>,
-    /// It hands over: nothing new is begun.
+    /// True while a hand-over drains the log. Queued writes are not started.
     pausing: bool,
-    /// Somebody else may be the primary already.
+    /// True once a hand-over has been proposed. The successor may already be the primary.
     given_up: bool,
 }
 
@@ -121,9 +142,9 @@ impl Lead {
             .all(|stream| stream.logged <= stream.sent || matches!(stream.phase, Phase::Asked));
         let bytes: usize = self.queue.writes.iter().map(|write| write.bytes).sum();
         if bytes != self.queue.bytes {
-            return Err("the bytes that wait are miscounted".into());
+            return Err("byte count of the write queue does not match its entries".into());
         }
-        if rises && known { Ok(()) } else { Err("writes or streams of a primary are out of order".into()) }
+        if rises && known { Ok(()) } else { Err("writes out of order, or unsent entry acknowledged".into()) }
     }
 
     pub(super) fn next_timeout(&self) -> Option<Duration> {
@@ -137,7 +158,7 @@ impl Lead {
     }
 }
 
-/// About how many bytes an operation has that waits.
+/// Estimates the size of a queued operation, in bytes.
 fn op_len(op: &WriteOp) -> usize {
     let each = |len: usize| OVERHEAD + len;
     match op {
@@ -148,8 +169,9 @@ fn op_len(op: &WriteOp) -> usize {
     }
 }
 
-// Beginning and end.
+// Starting and ending leadership.
 impl StrongCopy {
+    /// Becomes primary, and logs the empty entry whose commit also commits all inherited entries.
     pub(super) fn begin_to_lead(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(data)) = (&self.config, &mut self.data) else { return };
         let opening = data.end() + 1;
@@ -168,7 +190,7 @@ impl StrongCopy {
         self.advance(ctx);
     }
 
-    /// A new config, and this node is still the primary: all that it has wished is decided or void.
+    /// Continues as primary in a new config. Every earlier proposal is now either decided or void.
     pub(super) fn go_on_leading(&mut self) {
         if let Some(lead) = &mut self.lead {
             lead.maybe_owners.clear();
@@ -180,7 +202,7 @@ impl StrongCopy {
         let Some(lead) = self.lead.take() else { return };
         let need = self.config.as_ref().map_or(1, |config| config.owners.len());
         for ticket in lead.running.into_iter().filter_map(|op| op.ticket) {
-            // the next primary may have it
+            // The outcome is unknown: the next primary may have logged the write, and would then commit it.
             let result = Err(CacheError::NotEnoughAcks { got: 1, need });
             self.effects.push_back(CopyEffect::Written { ticket, result });
         }
@@ -191,9 +213,11 @@ impl StrongCopy {
     }
 }
 
-// Who owns.
+// Reconfiguration.
 impl StrongCopy {
-    /// Does the next thing that the partition needs; whether something is left to do.
+    /// Proposes the next change of the owners, in this order of priority: remove those that have left the
+    /// view, add a wanted node that has caught up, hand over to the ring's first owner, remove surplus
+    /// owners. Returns true if work remains.
     pub(super) fn tend(&mut self, ctx: StrongContext<'_>) -> bool {
         self.open_streams(ctx);
         self.advance(ctx);
@@ -222,7 +246,7 @@ impl StrongCopy {
                     .is_some_and(|s| matches!(s.phase, Phase::Whole) && s.logged >= data.applied())
             });
             if let Some(new) = ready.filter(|_| can_decide && !lead.given_up) {
-                // from here on nothing is committed without it
+                // From now on, every commit needs this node's acknowledgement.
                 lead.maybe_owners.insert(new.clone());
                 let mut owners = config.owners.clone();
                 owners.push(new);
@@ -256,11 +280,12 @@ impl StrongCopy {
                 self.propose(next, ctx);
             }
         }
-        // until what was given up is decided, one way or the other
+        // Keep retrying until an outstanding hand-over or addition is decided or superseded.
         extra || lead_is_waiting(self.lead.as_deref())
     }
 
-    /// Streams to everybody who is or shall be an owner, and to nobody else.
+    /// Opens a stream to each connected owner and proposed owner, and to the wanted nodes once this primary
+    /// is effective. Closes all other streams.
     fn open_streams(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(lead)) = (&self.config, &mut self.lead) else { return };
         let up = &ctx.base.members.up;
@@ -360,7 +385,7 @@ impl StrongCopy {
         }
     }
 
-    /// Commits what all owners have, begins what has room now, and sends.
+    /// Starts the queued writes that fit the window, commits the entries that all owners have, and sends.
     fn advance(&mut self, ctx: StrongContext<'_>) {
         loop {
             self.begin_queued(ctx);
@@ -371,7 +396,8 @@ impl StrongCopy {
         self.pump(ctx);
     }
 
-    /// The owners that have not confirmed all writes, and how many they lack, if this node is the primary.
+    /// Returns each lagging owner with its number of unacknowledged writes; `None` if this node is not the
+    /// primary.
     pub(crate) fn behind(&self) -> Option<Vec<(Peer, u64)>> {
         let (config, lead, data) = (self.config.as_ref()?, self.lead.as_ref()?, self.data.as_ref()?);
         let primary = &config.epoch.primary;
@@ -384,9 +410,9 @@ impl StrongCopy {
         Some(lacks.filter(|(_, writes)| *writes > 0).collect())
     }
 
-    /// Whether anything was committed.
+    /// Applies and answers the writes that all owners have logged. Returns true if any entry was committed.
     fn commit(&mut self, ctx: StrongContext<'_>) -> bool {
-        // what is committed leaves the log: whoever is still being filled has to have been sent it before
+        // Send first: committed entries leave the log, and a learner could not get them afterwards.
         self.pump(ctx);
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &mut self.data) else {
             return false;
@@ -394,7 +420,7 @@ impl StrongCopy {
         let others = config.owners.iter().chain(&lead.maybe_owners).filter(|owner| *owner != ctx.base.me);
         let logged = |peer: &Peer| match lead.streams.get(peer) {
             Some(Stream { phase: Phase::Whole, logged, .. }) => *logged,
-            // a copy with holes does not count
+            // An incomplete replica does not count.
             Some(_) | None => 0,
         };
         let mut ends: Vec<u64> = others.map(logged).collect();
@@ -403,8 +429,8 @@ impl StrongCopy {
         if ctx.base.rules.breaks(Mutation::CommitBeforeAll) {
             all = data.end();
         }
-        // an owner that has gone since a write was begun has taken its copy along: whoever counts on `min_copies` of them is
-        // not told that they are there
+        // Owners may have been removed since a write started. The write is still applied, but the caller must
+        // not be told that `min_copies` replicas have it.
         let (got, need) = (config.owners.len(), ctx.base.config.min_copies);
         let before = data.applied();
         while data.applied() < all {
@@ -427,13 +453,13 @@ impl StrongCopy {
             let (partition, epoch) = (self.id, config.epoch.clone());
             self.effects.push_back(CopyEffect::Event(CacheEvent::Primary { partition, epoch }));
             self.effects.push_back(CopyEffect::Changed);
-            // now those who shall become owners
+            // Streams to learners can be opened now.
             self.review_at = Some(ctx.base.now);
         }
         data.applied() > before
     }
 
-    /// Sends everybody what they have not got: pieces of the snapshot, entries, how far all is committed.
+    /// Sends each follower its next snapshot chunk, the entries it has not been sent, and the commit point.
     pub(super) fn pump(&mut self, ctx: StrongContext<'_>) {
         let (Some(lead), Some(data)) = (&mut self.lead, &self.data) else { return };
         let (end, commit, now) = (data.end(), data.applied(), ctx.base.now);
@@ -490,12 +516,15 @@ impl StrongCopy {
 
 // Writes.
 impl StrongCopy {
-    /// Begins a write, if this node serves; how it ended comes as [`CopyEffect::Written`].
+    /// Queues a write. The result follows as [`CopyEffect::Written`].
     ///
     /// # Errors
-    /// Nothing has changed then: [`CacheError::NotActive`], [`CacheError::NoQuorum`]; [`CacheError::TooLarge`] for a put
-    /// that does not fit with what is there; [`CacheError::Busy`] if too much waits, or if it may not fit with what waits,
-    /// of which nobody knows yet what it replaces.
+    /// In each case the write has not been applied:
+    /// * [`CacheError::NotActive`] if this node is not serving.
+    /// * [`CacheError::NoQuorum`] if there are fewer owners than `min_copies`.
+    /// * [`CacheError::TooLarge`] if the write does not fit into the partition with the committed data.
+    /// * [`CacheError::Busy`] if the queue is full, or a put might not fit together with the pending writes.
+    ///   It is not known yet which records those will replace.
     pub(crate) fn write(
         &mut self,
         ticket: u64,
@@ -540,13 +569,13 @@ impl StrongCopy {
             let slowest = lead.streams.values().filter(|stream| !matches!(stream.phase, Phase::Asked));
             let behind = slowest.map(|stream| data.end().saturating_sub(stream.logged)).max().unwrap_or(0);
             let room = data.tail_bytes() < WINDOW && behind < QUEUE as u64;
-            // what a pattern finds depends on all writes before it
+            // A pattern is matched against the applied data, so all earlier writes must commit first.
             let alone = matches!(lead.queue.writes.front(), Some(Queued { op: WriteOp::DeleteMatch(_), .. }));
             if lead.pausing || lead.given_up || !room || (alone && data.tail_len() > 0) {
                 return;
             }
             let Some(Queued { ticket, op, deadline, .. }) = lead.queue.pop() else { return };
-            // owners may have gone while it waited
+            // Owners may have been removed while the write was queued.
             let (got, need) = (config.owners.len(), ctx.base.config.min_copies);
             let plan = match got < need {
                 true => Err(CacheError::NoQuorum { got, need }),
@@ -566,21 +595,21 @@ impl StrongCopy {
                 data.log(version, Arc::new(write));
             }
             lead.running.push_back(Running { ticket, op, deadline, last: data.end(), removed: 0 });
-            // a sole owner is done with it at once
+            // A sole owner needs no acknowledgement.
             if config.owners.len() == 1 && lead.maybe_owners.is_empty() {
                 self.commit(ctx);
             }
         }
     }
 
-    /// Whoever waited has gone; the write goes on.
+    /// Cancels the reply for `ticket`. A queued write is dropped; a logged one continues.
     pub(crate) fn forget(&mut self, ticket: u64) {
         let Some(lead) = &mut self.lead else { return };
         lead.queue.retain(|op| op.ticket != Some(ticket));
         lead.running.iter_mut().filter(|op| op.ticket == Some(ticket)).for_each(|op| op.ticket = None);
     }
 
-    /// Ends what has waited too long.
+    /// Fails the writes whose deadline has passed.
     pub(super) fn expire(&mut self, now: Duration) {
         let (Some(config), Some(lead)) = (&self.config, &mut self.lead) else { return };
         let mut ended = Vec::new();
@@ -595,7 +624,7 @@ impl StrongCopy {
         for op in lead.running.iter_mut().filter(|op| op.deadline <= now) {
             let has = |owner: &&Peer| lead.streams.get(*owner).is_some_and(|stream| stream.logged >= op.last);
             let got = 1 + config.owners.iter().filter(has).count();
-            // it stays logged, and may be committed yet
+            // The write stays in the log and may still be committed.
             ended.extend(op.ticket.take().map(|ticket| (ticket, CacheError::NotEnoughAcks { got, need })));
         }
         self.effects.extend(

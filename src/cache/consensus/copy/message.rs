@@ -1,4 +1,5 @@
-//! What the copies of one partition say to each other in write mode `strong`.
+//! The wire messages between the replicas of one `Strong` partition, and their validation. Fields and
+//! variants are encoded by position, so their order is part of the wire format.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,74 +8,76 @@ use crate::cache::consensus::message::MAX_NUMBER;
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::{Epoch, Version};
 
-/// The most runs and entries of one message that are taken in.
+/// The maximum number of epochs in the `tail` of a received `Opened`.
 const MAX_RUNS: usize = 4096;
+/// The maximum number of entries in a received `Append` or `Piece`.
 const MAX_ENTRIES: usize = 1 << 20;
 
-/// One message of the stream of a partition; the module's documentation draws who says what when. Each carries the number
-/// of the stream that it belongs to; what belongs to an older one is nothing any more.
+/// A message on the replication stream of a `Strong` partition. The [module
+/// documentation](crate::cache::consensus) describes the protocol. Every message carries its stream's ID, and
+/// messages of a replaced stream are ignored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum CopyMessage {
-    /// The primary begins a stream: where is the receiver?
+    /// Primary to follower: opens a stream and asks for the follower's position.
     Open {
-        /// The stream.
+        /// The ID of the new stream.
         stream: u64,
-        /// What is decided.
+        /// The decided config that makes the sender the primary.
         config: Decided,
     },
-    /// Where the sender's copy is.
+    /// Follower to primary: answers `Open` with the replica's position.
     Opened {
-        /// The stream.
+        /// The ID from `Open`.
         stream: u64,
-        /// Whether it has a whole copy.
+        /// True if the sender has a complete replica.
         whole: bool,
-        /// The last write that it has applied.
+        /// The last write that the sender has applied.
         applied: Option<Version>,
-        /// The writes after it that it has logged: epochs with the last number of each.
+        /// The logged writes after `applied`: each epoch with its last sequence number.
         tail: Vec<(Epoch, u64)>,
     },
-    /// Everything there was before is forgotten: a snapshot begins.
+    /// Primary to follower: starts a snapshot. The follower discards its replica.
     Snapshot {
-        /// The stream.
+        /// The ID from `Open`.
         stream: u64,
-        /// Where the snapshot is.
+        /// The primary's lineage and last applied write at the start of the snapshot.
         header: SnapshotHeader,
     },
-    /// A piece of the snapshot.
+    /// Primary to follower: one chunk of the snapshot.
     Piece {
-        /// The stream.
+        /// The ID from `Open`.
         stream: u64,
-        /// What is in it.
+        /// Records and tombstones, with their versions.
         entries: Vec<Entry>,
-        /// It is the last one.
+        /// True for the final chunk.
         last: bool,
     },
-    /// A piece is in.
+    /// Follower to primary: the chunk is installed, and the next may be sent.
     PieceIn {
-        /// The stream.
+        /// The ID from `Open`.
         stream: u64,
     },
-    /// *Prepare*: the next writes, to be logged; and *commit*: up to where all owners have logged them.
+    /// Primary to follower: the next writes to log (*prepare*), and the commit point (*commit*).
     Append {
-        /// The stream.
+        /// The ID from `Open`.
         stream: u64,
-        /// The number of the write before.
+        /// The sequence number that precedes `entries`.
         after: u64,
-        /// The writes.
+        /// Consecutive writes; empty if only the commit point is sent.
         entries: Vec<(Version, Write)>,
-        /// All up to here is committed.
+        /// The sequence number up to which all writes are committed and may be applied.
         commit: u64,
     },
-    /// Everything up to this number is logged.
+    /// Follower to primary: a cumulative acknowledgement.
     Logged {
-        /// The stream.
+        /// The ID from `Open`.
         stream: u64,
-        /// The number.
+        /// The sequence number up to which the sender's log matches the primary's.
         end: u64,
     },
-    /// The receiver is not needed any more.
+    /// Primary to follower: closes the stream, because the receiver is no longer needed.
     Drop {
-        /// The stream.
+        /// The ID from `Open`.
         stream: u64,
     },
 }
@@ -84,7 +87,7 @@ fn is_bounded(version: &Version) -> bool {
 }
 
 impl CopyMessage {
-    /// Whether it is bounded and does not contradict itself.
+    /// Returns true if a received message is self-consistent and within the limits.
     pub(super) fn is_sound(&self) -> bool {
         match self {
             CopyMessage::Open { config, .. } => config.is_sound(),
@@ -102,7 +105,7 @@ impl CopyMessage {
                     .zip(1..)
                     .all(|((version, _), at)| after.checked_add(at) == Some(version.seq));
                 let rises = entries.windows(2).all(|pair| pair[0].0.epoch <= pair[1].0.epoch);
-                // an entry of another side of a split cannot be: there are none
+                // `Strong` partitions never diverge, so a merge write is invalid.
                 let plain = entries.iter().all(|(_, write)| !matches!(write, Write::Merge(_)));
                 let bounded = *after <= MAX_NUMBER && entries.iter().all(|(version, _)| is_bounded(version));
                 entries.len() <= MAX_ENTRIES && follows && rises && plain && bounded

@@ -1,34 +1,41 @@
-//! One partition's copy on one node in write mode `strong`: primary-backup on the ground of the group's decisions.
+//! Replication of one partition in write mode `Strong`: primary-backup with acknowledgement by all owners,
+//! under configs that the Raft group decides.
 //!
-//! # Three phases
+//! # The three phases of a write
 //! ```text
 //!  primary                                             each owner
-//!  prepare  Append{entries}            ─────────────▶  logs them: visible to nobody
+//!  prepare  Append{entries}            ─────────────▶  logs the writes, which stay invisible
 //!                                      ◀─────────────  Logged{end}
-//!  decide   all owners have it: committed, applied, answered
-//!  commit   Append{commit}             ─────────────▶  applies them
+//!  decide   all owners have logged them: commit, apply, answer
+//!  commit   Append{commit}             ─────────────▶  applies the writes
 //! ```
-//! The primary answers only what **all** owners of the config have logged. So whatever was acknowledged is in the log of
-//! every owner, and any one of them can go on alone: `replicas - 1` may crash at a time.
+//! The primary commits only writes that **all** owners have logged. Every committed write is therefore in
+//! every owner's log and any one owner can continue alone, so `replicas - 1` owners may crash at once.
 //!
-//! # Who may do what
-//! * The group decides one [`Decided`] config after the other; each names the one before. Nobody acts on a config that is
-//!   not decided.
-//! * Only the **primary** takes an owner in: it fills it by a snapshot and the stream, counts it among those who must have
-//!   logged a write from *before* it wishes it to be an owner, and so whoever is decided to be an owner has everything
-//!   that was ever acknowledged. It leaves owners out that have gone, and hands over to the ring's first owner when nothing
-//!   is under way.
-//! * An **owner** with a whole copy makes itself primary if the primary has gone from the view and the lease that it has
-//!   granted to it is over ([`lease`](super::lease)); it leaves out who else has gone, and takes nobody in.
-//! * A **new primary** has everything that was acknowledged, and possibly writes that were only logged. It logs one entry of
-//!   its own epoch after them, brings every other owner to just this log (what differs there was never acknowledged and
-//!   goes), and serves when all have it: then all of it is committed. An old primary cannot commit anything any more, since
-//!   the new one is among its owners and logs nothing from it.
-//! * It **reads** what is applied, only at a primary that serves, and only while the leases of all other owners hold.
-//! * A partition **begins** empty at one owner only, the one who has wished it, and only in the life in which it did: no
-//!   owner ever takes its own lack of data for an empty partition.
+//! # Rules
+//! * **Configs.** The group decides one [`Decided`] config after another, each by compare-and-swap on its
+//!   predecessor. A node takes a role only from a decided config.
+//! * **Adding an owner.** Only the primary adds one. It fills the node by snapshot and stream, and requires
+//!   its acknowledgement for every commit from *before* it proposes the new config. So whenever that config
+//!   is decided, the new owner has every committed write. The primary also removes owners that have left the
+//!   view, and hands over to the ring's first owner once no write is in progress.
+//! * **Takeover.** An owner with a complete replica proposes itself as primary when the primary has left its
+//!   view, the [`lease`](super::lease) that it granted has expired, and it has waited [`TURN`] for each
+//!   earlier owner in the view. It drops the other missing owners and adds none.
+//! * **Recovery.** A new primary has every committed write, and possibly uncommitted ones. It appends an
+//!   empty entry of its own epoch and makes every other owner's log match its own; entries that differ were
+//!   never committed and are truncated. When all owners have that entry, the whole log is committed and the
+//!   primary serves.
+//! * **Fencing.** The old primary cannot commit again: the new primary is one of its owners and logs nothing
+//!   more from it.
+//! * **Reads.** A linearizable read sees only applied writes, on a serving primary that holds a lease from
+//!   every other owner, including proposed ones.
+//! * **Creation.** A partition starts empty on a single owner: the node that proposed it, and only if that
+//!   node still remembers the proposal. An owner that has lost its data never mistakes that for an empty
+//!   partition.
 //!
-//! Nothing is merged, since no two primaries can accept: a side without what it needs accepts nothing.
+//! Two primaries can never both commit, so nothing is merged after a split. A side that lacks an owner, and
+//! cannot get a new config decided, commits nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -56,12 +63,12 @@ use follow::Follow;
 use lead::Lead;
 pub use message::CopyMessage;
 
-/// How long until what could not be done is tried again.
+/// The delay before a pending step, such as a takeover or a change of owners, is evaluated again.
 const AGAIN: Duration = Duration::from_millis(250);
-/// How long each owner before this one gets to take over.
+/// The time that each earlier owner in the view gets to take over before the next one tries.
 const TURN: Duration = Duration::from_millis(1000);
 
-/// What a copy needs to know at each input.
+/// The node-wide state that a replica borrows for each input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StrongContext<'a> {
     pub(crate) base: Context<'a>,
@@ -69,44 +76,49 @@ pub(crate) struct StrongContext<'a> {
     pub(crate) leases: &'a Leases,
 }
 
-/// What the caller has to do, in this order.
+/// An action for the replica's caller to execute, in the order of emission.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum CopyEffect {
-    /// Send a message.
+    /// Send `message` to the peer `to`.
     Send { to: Peer, lane: Lane, message: CopyMessage },
-    /// Wish this of the group.
+    /// Submit the change to the Raft group.
     Propose(Change),
-    /// Do not wish it any more.
+    /// Stop resubmitting the change.
     Withdraw(Change),
-    /// A write has ended.
+    /// The write with this ticket has finished.
     Written { ticket: u64, result: Result<Reply, CacheError> },
-    /// Something to tell.
+    /// Deliver an event to the application.
     Event(CacheEvent),
-    /// Who serves, who owns, or what this node has has changed.
+    /// The primary, the owners or this node's state may have changed.
     Changed,
 }
 
-/// See the [module](self). Methods are grouped: getters, inputs, commands, outputs.
+/// The state machine of one `Strong` partition on one node; see the [module](self). Methods are grouped:
+/// getters, inputs, commands, outputs.
 #[derive(Debug)]
 pub(crate) struct StrongCopy {
     id: PartitionId,
+    /// Returned by [`Self::store`] while there is no data.
     empty: Store,
+    /// The owners that the ring names, preferred primary first.
     wanted: Vec<Peer>,
     config: Option<Decided>,
-    /// The same, as others show it.
+    /// `config` in the form that the other write modes report.
     shown: Option<Config>,
     data: Option<Box<Data>>,
-    /// Since which birth of the partition the data is.
+    /// The [`Decided::born`] that `data` belongs to.
     data_born: u64,
     lead: Option<Box<Lead>>,
     follow: Option<Follow>,
-    /// What this node has wished the partition to begin with.
+    /// The config with which this node has proposed to create or restart the partition.
     birth: Option<Decided>,
-    /// The primary has gone since then.
+    /// When this node first saw the primary missing from its view.
     gone_since: Option<Duration>,
     review_at: Option<Duration>,
     last_stream: u64,
+    /// The state last reported in an event.
     told: OwnerState,
+    /// The epoch counter for which `Stalled` was last emitted.
     stalled: Option<u64>,
     effects: VecDeque<CopyEffect>,
 }
@@ -134,19 +146,19 @@ impl StrongCopy {
         }
     }
 
-    /// The epoch in which this node is the primary and takes writes.
+    /// Returns the epoch in which this node accepts writes as primary.
     pub(crate) fn serving(&self) -> Option<&Epoch> {
         let config =
             self.config.as_ref().filter(|_| self.lead.as_ref().is_some_and(|lead| lead.is_serving()))?;
         Some(&config.epoch)
     }
 
-    /// Whether this node is the primary and may read its copy at this moment.
+    /// Returns true if this node is serving and holds a usable lease from every other owner.
     pub(crate) fn may_read(&self, ctx: StrongContext<'_>) -> bool {
         let (Some(config), Some(lead)) = (&self.config, &self.lead) else { return false };
         let unleased = ctx.base.rules.breaks(Mutation::ReadWithoutLease);
         let heard = ctx.consensus.heard();
-        // who may be an owner already may already take over
+        // A proposed owner may already have been decided, and could then take over.
         let mut others =
             config.owners.iter().chain(lead.maybe_owners()).filter(|owner| *owner != ctx.base.me);
         lead.is_serving() && (unleased || others.all(|owner| ctx.leases.holds(owner, heard, ctx.base.now)))
@@ -164,7 +176,7 @@ impl StrongCopy {
         self.shown.as_ref()
     }
 
-    /// What is committed (an empty copy if there is none).
+    /// Returns the committed data; empty if this node holds no replica.
     pub(crate) fn store(&self) -> &Store {
         self.data.as_ref().map_or(&self.empty, |data| &data.store)
     }
@@ -173,7 +185,7 @@ impl StrongCopy {
         self.store().applied()
     }
 
-    /// Whether the copy has this write. What was written before an operator accepted the loss is gone for good.
+    /// Returns whether the replica has the write `at_least`. A write from before an accepted loss is `Lost`.
     pub(crate) fn covers(&self, at_least: &Version) -> Coverage {
         if self.data.is_some() && at_least.epoch.counter < self.data_born {
             return Coverage::Lost;
@@ -181,9 +193,11 @@ impl StrongCopy {
         contains(self.store().lineage(), self.end(), at_least)
     }
 
-    /// Whether this node has every write that anybody was told of, so that one that it does not know of is lost: as long as
-    /// the leases hold nobody has taken over. Only an operator's word overrides leases, and a node that the deciding
-    /// side cannot reach hears of it late; so none of that side may be there, and somebody has to lead the group.
+    /// Returns true if this node would have `write` had it survived, so that its absence proves it lost.
+    ///
+    /// While the leases hold, no owner has taken over, and this primary has every committed write. Only an
+    /// operator's `accept_loss` overrides leases, and a node that is cut off from the deciding side learns of
+    /// it late. So the write's primary must also be absent from the view, and the group must have a leader.
     pub(crate) fn would_know(&self, write: &Version, ctx: StrongContext<'_>) -> bool {
         let alive = ctx.base.members.live.contains(&write.epoch.primary);
         !alive && ctx.consensus.can_decide() && self.may_read(ctx)
@@ -195,12 +209,12 @@ impl StrongCopy {
         }
         if let Some(lead) = &self.lead {
             if self.data.as_ref().is_none_or(|data| !data.whole) {
-                return Err("it leads without a whole copy".into());
+                return Err("primary has no complete replica".into());
             }
             lead.check()?;
         }
         if self.lead.is_some() && self.follow.is_some() {
-            return Err("it leads and follows".into());
+            return Err("replica is both primary and follower".into());
         }
         Ok(())
     }
@@ -228,7 +242,7 @@ impl StrongCopy {
         self.review(ctx);
     }
 
-    /// The group has decided something about the partition.
+    /// Handles a decision of the group about this partition.
     pub(crate) fn handle_decided(&mut self, ctx: StrongContext<'_>) {
         if let Some(config) = ctx.consensus.config(self.id) {
             let config = config.clone();
@@ -275,14 +289,15 @@ impl StrongCopy {
         }
     }
 
-    /// A config that is decided.
+    /// Switches to a decided config, unless it is not newer than the current one, and takes the role that it
+    /// assigns.
     fn adopt(&mut self, config: Decided, ctx: StrongContext<'_>) {
         let newer = self.config.as_ref().is_none_or(|known| known.epoch.counter < config.epoch.counter);
         if !newer {
             return;
         }
         if self.data_born != config.born && self.data.is_some() {
-            // what was lost with the operator's consent stays lost
+            // The operator accepted the loss of this data, so it must not come back.
             self.stop_leading();
             (self.data, self.follow) = (None, None);
         }
@@ -313,7 +328,7 @@ impl StrongCopy {
         self.effects.push_back(CopyEffect::Changed);
     }
 
-    /// Everything that follows from what is known now.
+    /// Takes the next step for this node's role, and arms the retry timer if anything remains pending.
     fn review(&mut self, ctx: StrongContext<'_>) {
         let waits = self.reconsider_loss(ctx);
         let unsettled = match &self.config {
@@ -327,8 +342,8 @@ impl StrongCopy {
         self.review_at = (unsettled || waits).then(|| ctx.base.now + AGAIN);
     }
 
-    /// Withdraws an operator's word that is not carried out yet, if an owner is back, or if the group cannot decide: when it
-    /// can again, after a split, the owners may be there too. Whether one waits still.
+    /// Withdraws an undecided `accept_loss` if an owner is back or the group cannot decide: by the time it
+    /// can again, after a split, the owners may be back too. Returns true if the proposal is still pending.
     fn reconsider_loss(&mut self, ctx: StrongContext<'_>) -> bool {
         let is_loss = |wish: &&Change| wish.expect.is_some() && wish.config.born == wish.config.epoch.counter;
         let Some(wish) = ctx.consensus.wish(self.id).filter(is_loss) else { return false };
@@ -339,7 +354,7 @@ impl StrongCopy {
         false
     }
 
-    /// Whether somebody who has all of it is there, for all this node knows.
+    /// Returns true if another owner is in the view, or this node is an owner with a complete replica.
     fn owner_is_there(&self, ctx: StrongContext<'_>) -> bool {
         let mut owners = self.config.iter().flat_map(|config| &config.owners);
         owners.any(|owner| match owner == ctx.base.me {
@@ -356,14 +371,15 @@ impl StrongCopy {
         }
     }
 
-    /// The next config, in which these are the owners.
+    /// Builds the successor of the current config.
     fn next(&self, primary: &Peer, owners: Vec<Peer>) -> Option<Decided> {
         let current = self.config.as_ref()?;
         let epoch = Epoch::new(current.epoch.counter.saturating_add(1), primary.clone());
         Some(Decided { epoch, owners, born: current.born })
     }
 
-    /// Nobody has ever had it: the ring's first owner begins it.
+    /// Proposes to create the partition, if this node is the ring's first owner. Returns true if a retry is
+    /// needed.
     fn consider_birth(&mut self, ctx: StrongContext<'_>) -> bool {
         if self.wanted.first() != Some(ctx.base.me) {
             return false;
@@ -377,8 +393,8 @@ impl StrongCopy {
         true
     }
 
-    /// This node is decided to be the primary and has no whole copy (its cache was closed and opened again): somebody else
-    /// has to go on.
+    /// Proposes a hand-over because this node is the decided primary but has no complete replica, as after
+    /// reopening the cache. Returns true if a retry is needed.
     fn yield_to_another(&mut self, ctx: StrongContext<'_>) -> bool {
         let Some(config) = &self.config else { return false };
         let others: Vec<_> = config
@@ -397,6 +413,8 @@ impl StrongCopy {
         true
     }
 
+    /// Proposes this node as primary if the takeover rule of the [module](self) allows it. Returns true if a
+    /// retry is needed.
     fn consider_takeover(&mut self, ctx: StrongContext<'_>) -> bool {
         let (me, live, now) = (ctx.base.me, &ctx.base.members.live, ctx.base.now);
         let Some(config) = &self.config else { return false };
@@ -426,7 +444,7 @@ impl StrongCopy {
         whole
     }
 
-    /// Nobody who has all of it is there.
+    /// Emits `Stalled`, once per config, because no owner with the data is in the view.
     fn stall(&mut self) {
         let counter = self.config.as_ref().map(|config| config.epoch.counter);
         if self.stalled != counter {
@@ -439,7 +457,7 @@ impl StrongCopy {
         }
     }
 
-    /// A copy that is neither an owner's, nor being filled, nor soon to be, goes.
+    /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring.
     fn drop_what_nobody_needs(&mut self, ctx: StrongContext<'_>) {
         let owner = self.config.as_ref().is_some_and(|config| config.has(ctx.base.me));
         if !owner && self.follow.is_none() && !self.wanted.contains(ctx.base.me) {
@@ -464,8 +482,12 @@ impl StrongCopy {
 
 // Commands.
 impl StrongCopy {
-    /// The operator accepts the loss: if none of the owners is there, it begins again, empty. Refused if the group cannot
-    /// decide that now: decided later, it might be about owners that are back.
+    /// Proposes to restart the partition empty on this node, if no owner is available. Otherwise does
+    /// nothing.
+    ///
+    /// # Errors
+    /// [`CacheError::NoQuorum`] if the group cannot decide now. A later decision could discard the data of
+    /// owners that have returned by then.
     pub(crate) fn accept_loss(&mut self, ctx: StrongContext<'_>) -> Result<(), CacheError> {
         if !ctx.consensus.can_decide() {
             let (got, need) = ctx.consensus.quorum();

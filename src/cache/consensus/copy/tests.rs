@@ -1,5 +1,5 @@
-//! Copies of one partition, and one group that decides for all of them: what is said arrives at once and in order, unless
-//! its receiver stands still.
+//! Tests of `Strong` replication for one partition. A single-node Raft group decides for all replicas.
+//! Messages arrive at once and in order, except that those to a frozen node are dropped.
 
 use super::*;
 use crate::cache::config::{CacheConfig, WriteMode};
@@ -24,14 +24,14 @@ fn peer(node: usize) -> Peer {
 struct Net {
     config: CacheConfig,
     group: Consensus,
-    /// One that decides nothing.
+    /// A member without a group, which never decides.
     leaderless: Consensus,
     copies: Vec<StrongCopy>,
     members: Vec<Members>,
     frozen: BTreeSet<usize>,
-    /// These are without a leader.
+    /// The nodes that use `leaderless` instead of `group`.
     lost: BTreeSet<usize>,
-    /// What is wished is not decided.
+    /// If true, proposals stay pending.
     stuck: bool,
     leases: Leases,
     budget: Budget,
@@ -41,7 +41,7 @@ struct Net {
 }
 
 impl Net {
-    /// The first `owners` of `count` nodes own the partition.
+    /// Creates `count` nodes, of which the first `owners` own the partition.
     fn new(count: usize, owners: usize, config: CacheConfig) -> Self {
         let now = Duration::from_secs(1);
         let member = |node| Member { peer: peer(node), opening: 1 };
@@ -113,7 +113,7 @@ impl Net {
         }
     }
 
-    /// All that follows at this moment.
+    /// Delivers all decisions and messages without advancing the clock.
     fn settle(&mut self) {
         loop {
             if let Some(effect) = self.group.poll_effect() {
@@ -147,7 +147,7 @@ impl Net {
         }
     }
 
-    /// This node sees only these, itself included.
+    /// Sets the view and the links of `node` to `others`, which must include `node` itself.
     fn sees(&mut self, node: usize, others: &[usize]) {
         let seen: BTreeSet<Peer> = others.iter().copied().map(peer).collect();
         let before = std::mem::replace(&mut self.members[node].live, seen.clone());
@@ -172,7 +172,8 @@ fn put(key: i64) -> WriteOp {
     WriteOp::Put(vec![record![key, "value"]])
 }
 
-// caught by: a primary that counts the owners of the moment when a write was begun, and not those that are left
+// caught by: checking `min_copies` against the owners at the start of a write, not against those at its
+// commit
 #[test]
 fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
     let mut net = Net::new(2, 2, CacheConfig::new("c").min_copies(2));
@@ -181,7 +182,7 @@ fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
     net.written.clear();
     net.frozen.insert(1);
     net.write(2, &put(2)).unwrap();
-    // what a pattern finds depends on the write before, so it is not begun yet
+    // A pattern delete depends on the preceding write, so it stays queued.
     net.write(3, &WriteOp::DeleteMatch(pattern![_, _].try_into().unwrap())).unwrap();
     assert_eq!(net.written, []);
     net.sees(0, &[0]);
@@ -191,11 +192,11 @@ fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
     assert_eq!(few.applied(), Applied::Unknown);
     let refused = CacheError::NoQuorum { got: 1, need: 2 };
     assert_eq!(net.written, [(2, Err(few)), (3, Err(refused.clone()))]);
-    assert_eq!(net.copies[0].store().len(), 2, "it is there all the same");
+    assert_eq!(net.copies[0].store().len(), 2, "the write is applied despite the error");
     assert_eq!(net.write(4, &put(4)), Err(refused));
 }
 
-// caught by: a counter or the number of a write from the network that this node counts on from
+// caught by: accepting an epoch counter or sequence number from the network that overflows when incremented
 #[test]
 fn numbers_that_nobody_counts_to_are_refused() {
     for number in [u64::MAX / 2 + 1, u64::MAX] {
@@ -233,7 +234,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
         ];
         for message in hostile {
             assert!(!message.is_sound(), "{message:?}");
-            // and so nothing comes of it
+            // The message therefore has no effect.
             for node in 0..3 {
                 net.with(node, |copy, ctx| copy.handle_message(&from, message.clone(), ctx));
             }
@@ -242,7 +243,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
         let _ = net.with(2, StrongCopy::accept_loss);
         net.wait(1000);
         assert_eq!(net.copies[2].config().unwrap().epoch, *net.copies[0].serving().unwrap());
-        // what is just allowed does no harm either, when the next one is counted
+        // Incrementing the highest accepted counter does not overflow either.
         net.with(2, |copy, ctx| {
             copy.handle_message(&from, CopyMessage::Open { stream: 9, config: config(u64::MAX / 2) }, ctx);
         });
@@ -252,14 +253,14 @@ fn numbers_that_nobody_counts_to_are_refused() {
     }
 }
 
-// caught by: an operator's word that waits, for as long as it takes, until owners are back whose data it throws away
+// caught by: an `accept_loss` that stays pending until the owners return, and then discards their data
 #[test]
 fn an_accepted_loss_is_decided_at_once_or_never() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     net.sees(2, &[2]);
     let before = net.group.config(id()).cloned();
-    // nobody decides on its side: it is refused, and nothing is left of it
+    // Without a leader the call is refused, and leaves no proposal behind.
     net.lost.insert(2);
     let refused = net.with(2, StrongCopy::accept_loss);
     assert!(matches!(refused, Err(CacheError::NoQuorum { .. })), "{refused:?}");
@@ -269,22 +270,22 @@ fn an_accepted_loss_is_decided_at_once_or_never() {
     let word = |net: &mut Net| {
         net.with(2, StrongCopy::accept_loss).unwrap();
         net.wait(3000);
-        net.group.wish(id()).expect("it waits as long as nothing changes").clone()
+        net.group.wish(id()).expect("the proposal stays pending").clone()
     };
-    // an owner comes back
+    // An owner returns.
     let wish = word(&mut net);
     assert_eq!(wish.config.owners, [peer(2)]);
     net.sees(2, &[1, 2]);
     assert_eq!(net.group.wish(id()), None);
     net.sees(2, &[2]);
-    // its side loses the leader: at the end of a split somebody may lead again before an owner is seen
+    // The node loses its leader. When a split heals, a leader may appear before the owners do.
     let wish = word(&mut net);
     net.leaderless.wishes.insert(id(), Wish { change: wish, again: Duration::MAX });
     net.lost.insert(2);
     net.wait(500);
     assert_eq!(net.leaderless.wish(id()), None);
     assert_eq!(net.group.config(id()).cloned(), before);
-    // and if none comes back it begins again
+    // If no owner returns, the partition restarts empty.
     net.lost.clear();
     net.stuck = false;
     net.group.wishes.clear();
@@ -295,7 +296,7 @@ fn an_accepted_loss_is_decided_at_once_or_never() {
     assert!(net.copies[2].serving().is_some() && net.copies[2].store().is_empty());
 }
 
-// caught by: tombstones that are forgotten with the next write only, for which they leave no room
+// caught by: purging tombstones only on writes, which a partition full of tombstones refuses
 #[test]
 fn deletes_are_forgotten_by_time() {
     let ttl = Duration::from_secs(20);
@@ -317,16 +318,16 @@ fn deletes_are_forgotten_by_time() {
     assert!(many[0] > 100 && many[0] == many[1], "{many:?}");
     assert!(net.copies[0].store().is_empty());
     net.wait(19_000);
-    assert_eq!(held(&net), many, "too early");
+    assert_eq!(held(&net), many, "no tombstone is purged before its TTL");
     assert_eq!(net.write(1, &put(ticket as i64)), Err(full));
-    // on every owner, without a write
+    // Every owner purges, without any write.
     net.wait(8_000);
     assert_eq!(held(&net), [0, 0]);
     net.write(1, &put(ticket as i64)).unwrap();
     assert!(net.copies.iter().all(|copy| copy.poll_timeout().is_none_or(|at| at > net.now + ttl)), "idle");
 }
 
-// caught by: any stream taken that the primary of today has begun, however long ago
+// caught by: accepting any stream from the current primary, however old its config
 #[test]
 fn a_stream_from_before_another_primary_took_over_is_refused() {
     let mut net = Net::new(3, 3, CacheConfig::new("c"));
@@ -334,22 +335,22 @@ fn a_stream_from_before_another_primary_took_over_is_refused() {
     let primary = decided.epoch.primary.clone();
     net.write(1, &put(1)).unwrap();
     assert_eq!(net.copies[1].data.as_ref().unwrap().newest(), Some(decided.epoch.counter));
-    // as if it had led before, and somebody else in between
+    // Pretend that this primary also led an earlier epoch, with another primary in between.
     let mut late = decided.clone();
     late.epoch.counter -= 1;
     let open = |stream, config: &Decided| CopyMessage::Open { stream, config: config.clone() };
     net.with(1, |copy, ctx| copy.handle_message(&primary, open(900, &late), ctx));
-    assert!(!net.copies[1].follows(&primary, 900), "its writes would replace later ones");
+    assert!(!net.copies[1].follows(&primary, 900), "a stale stream would overwrite later writes");
     net.with(1, |copy, ctx| copy.handle_message(&primary, open(901, &decided), ctx));
     assert!(net.copies[1].follows(&primary, 901));
 }
 
-/// The last write that a copy has applied, as a session remembers it.
+/// Returns the node's last applied write, as a session would record it.
 fn last(net: &Net, node: usize) -> Version {
     net.copies[node].end().unwrap().clone()
 }
 
-/// These two hand the partition to each other until the lineage no longer tells of the epochs before.
+/// Hands the partition back and forth within `pair` until all earlier epochs have left the lineage.
 fn hand_to_and_fro(net: &mut Net, pair: [usize; 2]) {
     for round in 0..2 * MAX_LINEAGE {
         let [first, second] = [pair[round % 2], pair[(round + 1) % 2]];
@@ -361,7 +362,8 @@ fn hand_to_and_fro(net: &mut Net, pair: [usize; 2]) {
     assert_eq!(net.copies[pair[0]].store().lineage().entries().len(), MAX_LINEAGE);
 }
 
-// caught by: whatever is older than the lineage taken for lost; a takeover that the lineage does not count on from
+// caught by: treating every write older than the lineage as lost; a takeover that does not continue the
+// lineage
 #[test]
 fn a_session_has_its_write_through_takeovers_and_hand_overs_without_number() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
@@ -369,19 +371,19 @@ fn a_session_has_its_write_through_takeovers_and_hand_overs_without_number() {
     let write = last(&net, 0);
     net.sees(1, &[1, 2]);
     net.wait(1000);
-    assert!(net.copies[1].serving().is_some(), "it takes over");
+    assert!(net.copies[1].serving().is_some(), "the second owner takes over");
     assert_eq!(net.copies[1].covers(&write), Coverage::Yes);
     net.sees(1, &[0, 1, 2]);
     hand_to_and_fro(&mut net, [0, 1]);
     for node in [0, 1] {
-        assert!(net.copies[node].store().lineage().entries()[0].0 > write.epoch, "nothing tells of it");
+        assert!(net.copies[node].store().lineage().entries()[0].0 > write.epoch, "the epoch is truncated");
         assert_eq!(net.copies[node].covers(&write), Coverage::Yes);
         assert_eq!(net.copies[node].store().len(), 1);
     }
 }
 
-// caught by: every epoch before the first one of the lineage taken for one that the copy has; after a cut of the lineage,
-// what is in front of its beginning
+// caught by: treating every epoch before the lineage's first as contained, before or after the lineage is
+// truncated
 #[test]
 fn a_session_is_told_that_an_accepted_loss_took_its_write() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
@@ -396,7 +398,7 @@ fn a_session_is_told_that_an_accepted_loss_took_its_write() {
     assert_eq!(net.copies[2].covers(&write), Coverage::Lost);
     let later = last(&net, 2);
     assert_eq!(net.copies[2].covers(&later), Coverage::Yes);
-    // however long ago that was
+    // The answer stays the same after the lineage is truncated.
     net.sees(2, &[0, 1, 2]);
     hand_to_and_fro(&mut net, [1, 2]);
     for node in [1, 2] {
@@ -405,38 +407,39 @@ fn a_session_is_told_that_an_accepted_loss_took_its_write() {
     }
 }
 
-// caught by: a token of a cluster that is no more, which is waited for until the deadline; one of a primary that is there and
-// may be ahead, or of a side that this node may only not see, taken for lost
+// caught by: waiting until the deadline on a token from a defunct cluster; declaring a write lost although
+// its primary is in the view and may be ahead, or this node may merely be cut off
 #[test]
 fn a_primary_that_may_read_knows_every_write_there_is() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     let dead = Peer::new(NodeId::new("n0").unwrap(), Incarnation::new(7).unwrap());
     let old = |counter, peer: &Peer| Version::new(Epoch::new(counter, peer.clone()), 5);
-    // of its beginning, and of a later time
+    // One epoch from before the partition's creation, and one later than the current epoch.
     assert_eq!(net.copies[0].covers(&old(0, &dead)), Coverage::Lost);
     assert_eq!(net.copies[0].covers(&old(90, &dead)), Coverage::NotYet);
     let would_know = |net: &mut Net, write: &Version| net.with(0, |copy, ctx| copy.would_know(write, ctx));
-    assert!(!would_know(&mut net, &old(90, &dead)), "nobody has promised not to take over");
+    assert!(!would_know(&mut net, &old(90, &dead)), "no lease is held");
     let now = net.now;
     net.leases.granted(&peer(1), now, 0, now);
     assert!(would_know(&mut net, &old(90, &dead)));
-    assert!(!would_know(&mut net, &old(90, &peer(2))), "it may have gone on by an operator's word");
+    assert!(!would_know(&mut net, &old(90, &peer(2))), "a live node may have accepted a loss");
     net.lost.insert(0);
-    assert!(!would_know(&mut net, &old(90, &dead)), "what others decide is not heard");
+    assert!(!would_know(&mut net, &old(90, &dead)), "without a leader, decisions may be missed");
 }
 
 fn large(key: u64, bytes: usize) -> WriteOp {
     WriteOp::Put(vec![record![key as i64, "x".repeat(bytes)]])
 }
 
-/// Writes until one is refused.
+/// Writes until a write is refused. Returns its ticket and the error.
 fn fill(net: &mut Net, bytes: usize) -> (u64, CacheError) {
     let mut refused = |ticket| Some((ticket, net.write(ticket, &large(ticket, bytes)).err()?));
-    (1..4096).find_map(&mut refused).expect("it is bounded by more than the number of writes")
+    (1..4096).find_map(&mut refused).expect("a byte limit applies before the count limit")
 }
 
-// caught by: what waits bounded by the number of writes only, which may be of half a MiB each, and more from a peer
+// caught by: bounding the queue only by count, although a write may have 512 KiB, or more if it comes from a
+// peer
 #[test]
 fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
     let mut net = Net::new(2, 2, CacheConfig::new("c"));
@@ -444,8 +447,8 @@ fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
     let (refused, error) = fill(&mut net, 512 << 10);
     assert_eq!(error, CacheError::Busy);
     assert!((32..=33).contains(&refused), "{refused}");
-    assert_eq!(net.write(9000, &WriteOp::DeleteAll), Err(CacheError::Busy), "whatever it is");
-    // what nobody waits for any more makes room
+    assert_eq!(net.write(9000, &WriteOp::DeleteAll), Err(CacheError::Busy), "deletes are refused too");
+    // Cancelling a queued write frees its capacity.
     net.with(0, |copy, _| copy.forget(refused - 1));
     assert_eq!(net.write(9001, &WriteOp::DeleteKeys(vec![1.into()])), Ok(()));
     assert_eq!(net.write(9002, &put(1)), Ok(()));
@@ -453,22 +456,23 @@ fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
     net.wait(1000);
     assert_eq!(net.written.len() as u64, refused - 2 + 2);
     assert!(net.written.iter().all(|(_, result)| result.is_ok()), "{:?}", net.written);
-    assert_eq!(net.write(9003, &put(2)), Ok(()), "and nothing waits");
+    assert_eq!(net.write(9003, &put(2)), Ok(()), "the queue has drained");
 }
 
-// caught by: what waits not counted with what is there: a partition that is several times as large as it may be
+// caught by: leaving pending writes out of the size check, so that a partition grows to several times its
+// limit
 #[test]
 fn what_waits_does_not_fill_a_partition_beyond_its_size() {
     let mut net = Net::new(2, 2, CacheConfig::new("c").max_partition_bytes(100_000));
     net.frozen.insert(1);
     let (refused, error) = fill(&mut net, 1000);
-    assert_eq!(error, CacheError::Busy, "it may replace what is there: nobody knows yet");
+    assert_eq!(error, CacheError::Busy, "pending writes may replace records, so the size is unknown");
     assert!((80..=100).contains(&refused), "{refused}");
     net.sees(0, &[0]);
     net.wait(1000);
     assert_eq!(net.written.len() as u64, refused - 1);
     assert!(net.copies[0].store().bytes() <= 100_000);
-    // and now it is known
+    // With no pending writes, the size is known.
     let (_, error) = fill(&mut net, 50_000);
     assert!(matches!(error, CacheError::TooLarge { .. }), "{error}");
 }

@@ -1,9 +1,9 @@
-//! Which deletes are forgotten, and what that does to the other side of a split.
+//! Tests when tombstones are purged during a split, and how that affects the merge.
 
 use super::*;
 
 impl Net {
-    /// Until then, also where nobody waits for anything.
+    /// Advances the clock by `time`, even if no timer is armed.
     fn pass(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
@@ -19,8 +19,8 @@ impl Net {
     }
 }
 
-/// The side of the old primary, without a majority of the nodes, deletes something that nobody has to confirm; the other
-/// one goes on with `Sync` writes; both for longer than deletes are kept.
+/// Isolates the primary, which applies an `Async` delete, while the majority commits a `Sync` write. The
+/// split heals long after `tombstone_ttl`. Returns the network and the ticket of the `Sync` write.
 fn split_for_long(expected_nodes: usize) -> (Net, u64) {
     let ttl = Duration::from_secs(2);
     let mut config = config(2).tombstone_ttl(ttl);
@@ -47,17 +47,17 @@ fn split_for_long(expected_nodes: usize) -> (Net, u64) {
     (net, ticket)
 }
 
-// caught by: a side that may accept nothing, and forgets deletes all the same: the other one is behind them
+// caught by: a minority side that purges tombstones, so that the merge discards the majority's replica
 #[test]
 fn a_side_without_the_expected_nodes_forgets_no_deletes_that_the_other_has_missed() {
     let (net, _) = split_for_long(3);
     assert_eq!((net.discarded, net.losers.len()), (0, 0), "nothing of the larger side is discarded");
-    assert!(net.held(2).is_some(), "it was acknowledged by the larger side");
+    assert!(net.held(2).is_some(), "the write committed by the larger side survives");
     assert!(net.held(1).is_none(), "the delete is merged");
     net.check();
 }
 
-/// And what it is about: without `expected_nodes`, no side knows that it is the smaller one.
+/// The counterpart: without `expected_nodes`, neither side knows that it is the minority.
 #[test]
 fn a_side_that_has_missed_forgotten_deletes_is_discarded() {
     let (net, _) = split_for_long(0);

@@ -1,11 +1,13 @@
-//! An owner that has promised a later epoch confirms nothing of an older one. In a whole cluster nobody can see that
-//! this rule is broken: only an old primary that lives on, on the other side of a link that broke, asks for it; and in
-//! the merge after a split its writes are taken in or reported. So this is looked at step by step.
+//! Tests fencing: an owner that has promised a later epoch acknowledges no write of an older one.
+//!
+//! The cluster simulator cannot detect a violation. It matters only when the old primary survives behind a
+//! broken link, and the later merge then adopts or reports that primary's writes. So this test scripts each
+//! step.
 
 use super::*;
 
 impl Net {
-    /// All that is on its way from one node to another, and nothing that this leads to.
+    /// Delivers the messages now queued from `from` to `to`, but not the responses.
     pub(super) fn carry(&mut self, from: &Peer, to: &Peer) {
         let queues = self.queues.iter_mut().filter(|((a, b, _), _)| a == from && b == to);
         let messages: Vec<ReplicaMessage> = queues.flat_map(|(_, queue)| queue.drain(..)).collect();
@@ -22,9 +24,9 @@ impl Net {
     }
 }
 
-/// The old primary and the next one do not see each other, and the third owner sees both. Whether a write is confirmed
-/// that the old one accepts after the third has told the next one how far its copy is; and whether the next one serves
-/// without it in the end.
+/// Cuts the link between the old primary and the candidate, while the third owner reaches both. After the
+/// third owner has promised, the old primary accepts a write. Returns whether that write is committed, and
+/// whether the candidate ends up serving without it.
 fn written_behind_a_promise(rules: Rules) -> (bool, bool) {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
@@ -34,7 +36,11 @@ fn written_behind_a_promise(rules: Rules) -> (bool, bool) {
     net.link(old, next, false);
     net.tell_view(next, &[next, third]);
     net.carry(next, third);
-    assert_eq!(net.nodes[third].replica.promised.as_ref().unwrap().primary, *next, "the third has promised");
+    assert_eq!(
+        net.nodes[third].replica.promised.as_ref().unwrap().primary,
+        *next,
+        "the third owner has promised"
+    );
     let ticket = net.ask_at(old, 1, true, WriteMode::Sync).unwrap();
     net.carry(old, third);
     net.carry(third, old);
@@ -53,6 +59,6 @@ fn an_owner_confirms_nothing_behind_its_promise() {
     let (confirmed, _) = written_behind_a_promise(Rules::broken(Mutation::NoEpochCheck));
     assert!(
         confirmed,
-        "this test sees the rule broken: it is confirmed, and no answer to the next one tells of it"
+        "without fencing, the write is committed although no report to the candidate includes it"
     );
 }

@@ -1,4 +1,4 @@
-//! What arrives late, of a stream that has ended meanwhile.
+//! Tests messages that arrive after their stream has been closed.
 
 use super::*;
 
@@ -9,7 +9,7 @@ impl Net {
     }
 }
 
-// caught by: an acknowledgement of a stream that is gone passed over
+// caught by: ignoring an acknowledgement for a closed stream
 #[test]
 fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
@@ -24,17 +24,17 @@ fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
     net.want(&primary, &more);
     net.carry(&primary, &outsider);
     net.carry(&outsider, &primary);
-    // the writes are on their way
+    // The writes are now in flight.
     net.want(&primary, &owners);
     net.carry(&primary, &outsider);
-    assert!(!net.nodes[&outsider].replica.store().is_empty(), "they came");
+    assert!(!net.nodes[&outsider].replica.store().is_empty(), "the writes arrived");
     net.settle();
     assert!(net.nodes[&outsider].replica.store().is_empty(), "{}", net.dump());
     assert_eq!(net.nodes[&outsider].replica.state(), OwnerState::Absent);
     net.check();
 }
 
-// caught by: the position of an earlier stream taken for that of the new one
+// caught by: attributing the position of an earlier stream to the new one
 #[test]
 fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
@@ -51,7 +51,7 @@ fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
     }
     net.settle();
     assert_eq!(net.nodes[&third].replica.state(), OwnerState::Active);
-    // it is not wanted any more, and the owners agree about that
+    // The ring drops the third node, and the remaining owners adopt the new config.
     net.want(&primary, &owners);
     for _ in 0..4 {
         net.carry(&primary, &owners[1]);
@@ -60,14 +60,14 @@ fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
     net.carry(&primary, &third);
     let twice = net.with(&third, |replica, _| replica.tell_position(&primary));
     assert!(twice.is_some());
-    // one answer of its has the copy let go; the other one arrives when it is wanted again
+    // The first position gets the replica released. The second arrives when the node is wanted again.
     let queue = net.queues.get_mut(&(third.clone(), primary.clone(), Lane::Control)).unwrap();
     let last = queue.pop_back().unwrap();
     net.carry(&third, &primary);
     net.want(&primary, &all);
     net.with(&primary, |replica, ctx| replica.handle_message(&third, last, ctx));
     let counted = |net: &Net| net.nodes[&primary].replica.config().unwrap().owners.contains(&third);
-    assert!(!counted(&net), "what it said of the copy that is let go makes it no owner");
+    assert!(!counted(&net), "the position of a released replica does not make its node an owner");
     net.settle();
     let copy = &net.nodes[&third].replica;
     assert!(copy.state() == OwnerState::Active && !copy.store().is_empty(), "{}", net.dump());
@@ -75,10 +75,11 @@ fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
     net.check();
 }
 
-// caught by: a node whose stream ends passed over, because it was told who keeps the partition before it had a copy
+// caught by: not announcing again to a node whose stream is closed, because it got an announcement before it
+// had a replica
 #[test]
 fn a_node_whose_stream_ends_between_two_pieces_is_told_anew_who_keeps_the_partition() {
-    // the log has not all of it, and pieces are given slowly
+    // A short log forces a snapshot, and a low rate spaces out its chunks.
     let slow = config(2).max_log_bytes(256).transfer_rate(512);
     let mut net = Net::new(1, &NAMES[..3], slow);
     net.settle();
@@ -98,7 +99,7 @@ fn a_node_whose_stream_ends_between_two_pieces_is_told_anew_who_keeps_the_partit
     assert!(
         matches!(&net.nodes[&outsider].replica.role, Role::Following(following) if following.incoming.is_some())
     );
-    assert!(net.queues.values().all(VecDeque::is_empty), "nothing is on its way that the primary would hear");
+    assert!(net.queues.values().all(VecDeque::is_empty), "no message to the primary is in flight");
     net.want(&primary, &owners);
     net.settle();
     assert_eq!(net.nodes[&outsider].replica.state(), OwnerState::Absent);

@@ -1,8 +1,9 @@
-//! What an operator accepts.
+//! Tests the operator's `accept_loss`.
 
 use super::*;
 
-/// Whether a primary that is cut off from both other owners confirms a write alone.
+/// Returns true if a primary that is cut off from both other owners commits a write. The flags say whether
+/// the operator accepted the loss before the split and during it.
 fn confirms_alone(accepted_before: bool, accepted_since: bool) -> bool {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
@@ -23,15 +24,15 @@ fn confirms_alone(accepted_before: bool, accepted_since: bool) -> bool {
     net.confirmed(ticket)
 }
 
-// caught by: a word that is kept until it is of use
+// caught by: remembering an `accept_loss` until the partition next stalls
 #[test]
 fn what_an_operator_accepts_of_a_partition_that_is_well_is_not_kept() {
     assert!(!confirms_alone(false, false));
-    assert!(!confirms_alone(true, false), "in the next split nobody has accepted anything");
+    assert!(!confirms_alone(true, false), "accept_loss does not carry over to a later split");
     assert!(confirms_alone(false, true));
 }
 
-/// A network that is well, its primary, and somebody who follows.
+/// Returns a healthy network, its primary and one follower.
 fn well() -> (Net, Peer, Peer) {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
@@ -40,7 +41,7 @@ fn well() -> (Net, Peer, Peer) {
     (net, primary, follower)
 }
 
-// caught by: whoever gets the word acts on it (simulation seed 9001349)
+// caught by: acting on `AcceptLoss` at any node that receives it (simulation seed 9001349)
 #[test]
 fn an_operators_word_that_comes_to_a_follower_does_not_disturb_the_primary() {
     let (mut net, primary, follower) = well();
@@ -51,7 +52,7 @@ fn an_operators_word_that_comes_to_a_follower_does_not_disturb_the_primary() {
     assert_eq!((net.primaries.len(), net.primary()), (epochs, Some(primary)));
 }
 
-// caught by: a nomination that is kept where the primary has refused it (simulation seed 9001349)
+// caught by: keeping a nomination after the primary has refused the inquiry (simulation seed 9001349)
 #[test]
 fn a_nominee_that_the_primary_refuses_asks_once() {
     let (mut net, primary, follower) = well();
@@ -60,7 +61,7 @@ fn a_nominee_that_the_primary_refuses_asks_once() {
     let nominate =
         ReplicaMessage::Nominate { seen, config: None, effective: false, accept_loss: true, replace: false };
     net.with(&follower, |replica, ctx| replica.handle_message(&primary, nominate, ctx));
-    // one inquiry takes the promise away from the primary, which hears of it and begins one epoch more
+    // The single inquiry raises the follower's promise. The primary learns of it and begins one more epoch.
     while net.primaries.len() == epochs {
         assert!(net.step());
     }

@@ -1,4 +1,4 @@
-//! Counters that nobody counts to.
+//! Tests that extreme epoch counters and sequence numbers are ignored or harmless.
 
 use super::*;
 use crate::cache::replica::message::MAX_NUMBER;
@@ -6,7 +6,8 @@ use crate::cache::store::{SnapshotHeader, Write};
 use crate::cache::version::Lineage;
 use smallvec::smallvec;
 
-/// Whether the next owner takes over from a primary that crashes, after a peer has said this to everybody.
+/// Returns true if the partition recovers from a crash of its primary after a faulty peer has sent the given
+/// message to every node.
 fn takes_over(said: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
@@ -31,7 +32,7 @@ fn takes_over(said: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
     false
 }
 
-// caught by: any counter but the highest taken in
+// caught by: rejecting only the highest possible counter
 #[test]
 fn a_number_that_nobody_counts_to_keeps_nobody_from_taking_over() {
     let half = u64::MAX / 2;
@@ -74,7 +75,8 @@ fn a_number_that_nobody_counts_to_keeps_nobody_from_taking_over() {
             "Reject {counter}"
         );
         if counter > MAX_NUMBER {
-            // it is not learned either; a number in range is news of a primary, from which there is a copy to fetch
+            // An out-of-range config is not learned either. One in range would be a real config, whose
+            // replica the takeover would need.
             assert!(
                 takes_over(|broken, _| ReplicaMessage::Known { config: alone(broken), effective: true }),
                 "Known {counter}"
@@ -87,7 +89,7 @@ fn a_number_that_nobody_counts_to_keeps_nobody_from_taking_over() {
     }
 }
 
-// caught by: numbers looked at where they are counted on from only
+// caught by: checking the range only of numbers that are incremented directly
 #[test]
 fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
     let me = peer("a", 1);
@@ -143,7 +145,7 @@ fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
     }
 }
 
-// caught by: a node that begins to count where its incarnation is
+// caught by: using the incarnation as the initial epoch counter without bounding it
 #[test]
 fn nodes_whose_incarnations_are_no_time_count_in_range() {
     let mut net = Net::new(1, &[], config(2));

@@ -1,9 +1,9 @@
-//! Writes that nobody waits for: they are acknowledged together, a moment later.
+//! Tests delayed acknowledgements of `Async` writes, the send window, and log retention.
 
 use super::*;
 
 impl Net {
-    /// A settled pair: the primary, and the other owner.
+    /// Returns a settled network of two owners, its primary and its follower.
     fn pair() -> (Self, Peer, Peer) {
         let mut net = Self::new(1, &NAMES[..2], config(2));
         net.settle();
@@ -12,14 +12,18 @@ impl Net {
         (net, primary, copy)
     }
 
-    /// So many writes that the copy has, and has not acknowledged.
+    /// Issues `count` writes, which the follower applies but does not acknowledge yet.
     fn write_quietly(&mut self, primary: &Peer, copy: &Peer, count: i64) {
         for key in 0..count {
             self.ask_at(primary, key, true, WriteMode::Async).unwrap();
             self.carry(primary, copy);
         }
-        assert_eq!(self.nodes[copy].replica.store().len(), count as u64, "it has them at once");
-        assert!(self.queues.values().all(VecDeque::is_empty), "and says nothing yet");
+        assert_eq!(
+            self.nodes[copy].replica.store().len(),
+            count as u64,
+            "the follower applies writes at once"
+        );
+        assert!(self.queues.values().all(VecDeque::is_empty), "the acknowledgement is delayed");
     }
 
     fn lag(&self, primary: &Peer) -> u64 {
@@ -27,7 +31,7 @@ impl Net {
     }
 }
 
-// caught by: an acknowledgement for each write; none at all
+// caught by: acknowledging each write separately; never acknowledging
 #[test]
 fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
     let (mut net, primary, copy) = Net::pair();
@@ -43,7 +47,7 @@ fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
     assert_eq!(net.lag(&primary), 0);
 }
 
-// caught by: a copy that takes its time though somebody waits
+// caught by: delaying an acknowledgement that the primary is waiting for
 #[test]
 fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() {
     let (mut net, primary, copy) = Net::pair();
@@ -55,7 +59,7 @@ fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() 
     assert_eq!(net.lag(&primary), 0);
 }
 
-// caught by: a hand-over that waits until the copy says by itself how far it is, while nobody may write
+// caught by: a hand-over that blocks writes while it waits for a delayed acknowledgement
 #[test]
 fn a_hand_over_asks_how_far_the_copy_is() {
     let (mut net, primary, copy) = Net::pair();
@@ -68,10 +72,10 @@ fn a_hand_over_asks_how_far_the_copy_is() {
         net.carry(&primary, &copy);
         net.carry(&copy, &primary);
     }
-    assert!(net.nodes[&copy].replica.serving().is_some(), "no time has passed\n{}", net.dump());
+    assert!(net.nodes[&copy].replica.serving().is_some(), "the hand-over needs no timer\n{}", net.dump());
 }
 
-/// A thousand bytes that nobody waits for.
+/// Issues an `Async` put of about 1,000 bytes.
 fn put_much(net: &mut Net, primary: &Peer, key: i64) {
     let op = WriteOp::Put(vec![record![key, "x".repeat(1000)]]);
     let deadline = net.now + Duration::from_secs(5);
@@ -81,7 +85,7 @@ fn put_much(net: &mut Net, primary: &Peer, key: i64) {
     assert!(net.with(primary, write).unwrap().is_some());
 }
 
-// caught by: a window that fills up while the copy takes its time
+// caught by: a window that fills up while the follower delays its acknowledgement
 #[test]
 fn many_bytes_are_acknowledged_before_the_window_is_full() {
     let (mut net, primary, copy) = Net::pair();
@@ -93,7 +97,7 @@ fn many_bytes_are_acknowledged_before_the_window_is_full() {
     }
 }
 
-// caught by: a log that is as long for those who have everything as for those who lack something
+// caught by: retaining acknowledged log entries as long as unacknowledged ones
 #[test]
 fn of_what_all_owners_have_little_is_kept() {
     let (mut net, primary, copy) = Net::pair();
@@ -106,14 +110,14 @@ fn of_what_all_owners_have_little_is_kept() {
         let kept = (log(&net, &primary), log(&net, &copy));
         assert!(kept.0 <= bound / 4 && kept.1 <= bound / 4, "write {key}: {kept:?} of {bound}");
     }
-    // what the copy lacks is kept for it
+    // The writes that the follower lacks are retained.
     let (lacks, end) = (1500, net.nodes[&copy].replica.end().cloned());
     (0..lacks).for_each(|key| put_much(&mut net, &primary, key % 10));
     let after = net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count);
     assert_eq!(after, Some(lacks as usize));
 }
 
-// caught by: a window in which a large write finds no room behind small ones that nobody has asked about
+// caught by: a large write that does not fit the window behind small ones whose acknowledgement is delayed
 #[test]
 fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
     let (mut net, primary, copy) = Net::pair();
@@ -125,10 +129,10 @@ fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
     };
     net.with(&primary, write).unwrap();
     net.carry(&primary, &copy);
-    assert_eq!(net.nodes[&copy].replica.end(), net.nodes[&primary].replica.end(), "no time has passed");
+    assert_eq!(net.nodes[&copy].replica.end(), net.nodes[&primary].replica.end(), "sent without delay");
 }
 
-// caught by: a log that is kept for the owners only
+// caught by: retaining log entries for owners but not for learners
 #[test]
 fn what_a_learner_lacks_is_kept() {
     let mut net = Net::new(1, &["a"], CacheConfig::new("c").replicas(2));
@@ -145,7 +149,7 @@ fn what_a_learner_lacks_is_kept() {
     assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(1500));
 }
 
-// caught by: a log that is kept though nobody is left who could need it
+// caught by: retaining log entries that no node can need
 #[test]
 fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
     let (mut net, primary, copy) = Net::pair();
@@ -160,7 +164,7 @@ fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
     }
 }
 
-// caught by: a log that forgets all that the owners have, also when one of them has just gone
+// caught by: evicting all that the remaining owners have, just after an owner has left
 #[test]
 fn what_is_written_while_an_owner_is_away_is_kept_for_a_while() {
     let (mut net, primary, copy) = Net::pair();
@@ -173,6 +177,6 @@ fn what_is_written_while_an_owner_is_away_is_kept_for_a_while() {
     (0..100).for_each(|key| put_much(&mut net, &primary, key));
     assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(100));
     (0..1000).for_each(|key| put_much(&mut net, &primary, key % 10));
-    assert_eq!(net.nodes[&primary].replica.log.bytes(), 0, "it would need a snapshot in any case");
-    assert!(net.nodes[&primary].replica.log.room() <= 128, "the memory is given back");
+    assert_eq!(net.nodes[&primary].replica.log.bytes(), 0, "past the retention limit the log is emptied");
+    assert!(net.nodes[&primary].replica.log.room() <= 128, "the log's capacity shrinks");
 }
