@@ -1,4 +1,7 @@
-//! Every option of a cache: what it means, what is allowed, how to choose.
+//! Cache configuration: [`CacheConfig`], the table kinds, and the read and write modes.
+//!
+//! Each option documents its range and default. The options are validated when the cache is opened, and those
+//! that determine data placement are compared with every peer before any data is exchanged.
 
 use std::fmt::{self, Debug};
 use std::ops::RangeInclusive;
@@ -14,23 +17,27 @@ use super::term::{Record, Term};
 use crate::config::{ConfigError, at_most, within};
 use crate::types::Peer;
 
-/// How many records a key may have.
+/// The kind of table, which determines how many records a key can have.
+///
+/// In both kinds of bag, the records of a key are returned in value order, not in insertion order: they are
+/// compared field by field, using the [order of terms](super::term#ordering-and-hashing).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Table {
-    /// One record a key within a partition: a put replaces it.
+    /// One record per key within a partition. A put replaces the existing record.
     #[default]
     Set,
-    /// As `Set`, and everything is given in the order of keys.
+    /// Like [`Set`](Table::Set), but pattern matches across all partitions are also sorted by key.
     OrderedSet,
-    /// Any number of different records a key; identical ones once.
+    /// Any number of distinct records per key, returned in value order. Identical records are stored once.
     Bag,
-    /// Any number of records a key; identical ones are kept, as often as they were put.
+    /// Any number of records per key, returned in value order. Every put adds a record, even an identical
+    /// one.
     DuplicateBag,
 }
 
 impl Table {
-    /// Whether a put replaces the record of its key.
+    /// Returns `true` for the kinds in which a put replaces the key's record: `Set` and `OrderedSet`.
     pub fn is_set(self) -> bool {
         match self {
             Table::Set | Table::OrderedSet => true,
@@ -39,33 +46,40 @@ impl Table {
     }
 }
 
-/// When a write is answered.
+/// Determines when a write is acknowledged to the caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteMode {
-    /// When the primary has applied it; a crash of the primary may lose it.
+    /// Acknowledges once the primary has applied the write. The write can be lost if the primary crashes.
     Async,
-    /// When a majority of the owners, the primary included, has it.
+    /// Acknowledges once a majority of the owners, including the primary, and at least
+    /// [`min_copies`](CacheConfig#structfield.min_copies) owners have applied the write.
     #[default]
     Sync,
-    /// When all owners have it, on the ground of a consensus (feature `consensus`): linearizable per key, splits
-    /// included. For a whole cache only, and it needs `expected_nodes`.
+    /// Acknowledges once all owners have the write. Primaries and owners are chosen by consensus, which makes
+    /// the cache linearizable per key, even during a network split.
+    ///
+    /// This mode applies to a whole cache, not to individual calls. It requires the `consensus` feature and
+    /// [`expected_nodes`](CacheConfig#structfield.expected_nodes).
     Strong,
 }
 
-/// Who answers a read.
+/// Determines which replica answers a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReadMode {
-    /// This node if it is an active owner, else one of the active owners, always the same for a node.
+    /// Reads the local replica if this node is an active owner. Otherwise reads from another owner, chosen
+    /// consistently for this node, and falls back to the primary. The result can be stale.
     Local,
-    /// The primary; an error if it cannot be reached.
+    /// Reads from the primary, and fails if the primary is unreachable.
     #[default]
     Primary,
-    /// A majority of the owners; the highest version wins.
+    /// Reads from a majority of the owners and returns the result of the most up-to-date replica. In a
+    /// [`Strong`](WriteMode::Strong) cache this is the same as `Primary`.
     Quorum,
 }
 
+/// Implements `Display` and `FromStr` with the names that configuration files use.
 macro_rules! names {
     ($type:ident, $option:literal: $($variant:ident = $name:literal),*) => {
         impl fmt::Display for $type {
@@ -92,13 +106,18 @@ names! { Table, "table": Set = "set", OrderedSet = "ordered_set", Bag = "bag", D
 names! { WriteMode, "write_mode": Async = "async", Sync = "sync", Strong = "strong" }
 names! { ReadMode, "read_mode": Local = "local", Primary = "primary", Quorum = "quorum" }
 
-/// The options of a cache.
+/// The configuration of a cache.
 ///
-/// Start from [`CacheConfig::new`], change what you need by the setter of the same name, and let the start of the
-/// cache check it ([`CacheConfig::validate`]). From a file, durations are written as in `"30s"`, missing fields take
-/// their defaults and unknown ones are refused. Options marked **the same on every node** are compared when peers
-/// meet; nodes that differ do not exchange data, and the error names both values.
+/// Start with [`CacheConfig::new`] and override options with the setters of the same name. Opening the cache
+/// calls [`CacheConfig::validate`].
 ///
+/// The type can be deserialized from a configuration file. Durations are strings such as `"30s"`, missing
+/// fields take their defaults, and unknown fields are rejected.
+///
+/// Some options **must match on all nodes**. Peers compare them when they connect. Nodes that disagree
+/// exchange no data and report [`CacheError::ConfigMismatch`] with both values.
+///
+/// # Examples
 /// ```
 /// use muster_router::cache::{CacheConfig, Table};
 /// let config = CacheConfig::new("sessions").table(Table::OrderedSet).replicas(3).min_copies(2);
@@ -109,67 +128,124 @@ names! { ReadMode, "read_mode": Local = "local", Primary = "primary", Quorum = "
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct CacheConfig {
-    /// The name of the cache on its scope, 1 to 255 bytes without a zero byte (default "cache"). Nodes that open a
-    /// cache of one name share its data.
+    /// The name of the cache within its scope. Nodes that open the same name share the same data.
+    ///
+    /// Range: 1 to 255 bytes, without NUL bytes. Default: `"cache"`.
     pub name: String,
-    /// Which field of a record is its key, from 0 to 1023 (default 0). **The same on every node.**
+    /// The zero-based index of the record field that holds the key.
+    ///
+    /// Range: 0 to 1023. Default: 0. **Must match on all nodes.**
     pub key_field: usize,
-    /// Which field decides the partition, from 0 to 1023 (default 0). **The same on every node.** Choose another
-    /// than the key to keep records that are read together on one node; then a key is unique within its partition
-    /// only.
+    /// The zero-based index of the record field that determines the partition.
+    ///
+    /// Use a field other than the key to keep related records on one node. Keys are then unique only within a
+    /// partition.
+    ///
+    /// Range: 0 to 1023. Default: 0. **Must match on all nodes.**
     pub partition_field: usize,
-    /// How many fields every record has, above `key_field` and `partition_field`, to 1024; or none: records may
-    /// differ (default none). **The same on every node.**
+    /// The number of fields that every record must have, or `None` to allow records of different lengths.
+    ///
+    /// Range: greater than `key_field` and `partition_field`, up to 1024. Default: `None`. **Must match on
+    /// all nodes.**
     pub arity: Option<usize>,
-    /// How many records a key may have (default `set`). **The same on every node.**
+    /// The kind of table, which determines how many records a key can have.
+    ///
+    /// Default: [`Table::Set`]. **Must match on all nodes.**
     pub table: Table,
-    /// Into how many parts the data is divided, 1 to 65,536 (default 256). **The same on every node**, and never
-    /// changed while data is held. Choose at least ten for each node of the largest cluster: a part is what moves
-    /// when a node comes, and what one lock guards.
+    /// The number of partitions. It cannot be changed while the cache holds data.
+    ///
+    /// A partition is the unit of rebalancing, and a pattern match holds a lock while it scans one. Choose at
+    /// least ten per node for the largest cluster that you expect.
+    ///
+    /// Range: 1 to 65,536. Default: 256. **Must match on all nodes.**
     pub partitions: u32,
-    /// How many nodes keep each partition, 1 to 16 (default 2). **The same on every node.** 2 survive one crash,
-    /// and 3 give quorums that survive one.
+    /// The number of nodes that store each partition, including the primary.
+    ///
+    /// With 2 replicas the data survives one crash. With 3, a majority also remains available after one
+    /// crash.
+    ///
+    /// Range: 1 to 16. Default: 2. **Must match on all nodes.**
     pub replicas: usize,
-    /// When a write is answered (default `sync`). One call may choose otherwise, but for `strong`, which is **the same
-    /// on every node** and in every call.
+    /// When writes are acknowledged.
+    ///
+    /// Individual calls can switch between `Async` and `Sync`. [`WriteMode::Strong`] cannot be selected or
+    /// overridden per call, and its use **must match on all nodes**.
+    ///
+    /// Default: [`WriteMode::Sync`].
     pub write_mode: WriteMode,
-    /// Who answers a read (default `primary`). One call may choose otherwise.
+    /// Which replica answers reads. Individual calls can override it.
+    ///
+    /// Default: [`ReadMode::Primary`].
     pub read_mode: ReadMode,
-    /// How many owners must be reachable for a write to begin, 1 to `replicas` (default 1).
+    /// The minimum number of owners that must be reachable for a write to start, in every write mode. A
+    /// `Sync` write also waits for at least this many owners to confirm it.
+    ///
+    /// Range: 1 to `replicas`. Default: 1.
     pub min_copies: usize,
-    /// How many nodes the cluster is meant to have, 1 to 1024, at least `replicas`; or none (default none). With
-    /// it, a side of a split with no more than half of them refuses `sync` writes, and no partition starts empty
-    /// unless most of them hold no copy. Set it wherever the number is fixed. `strong` needs it, at least `2 * replicas -
-    /// 1`: nothing is served before so many nodes have met, and there must never be twice as many. **The same on every
-    /// node.**
+    /// The intended size of the cluster. Set it whenever the size is fixed.
+    ///
+    /// When it is set, a side of a network split with at most half of these nodes rejects `Sync` writes, and
+    /// a partition starts empty only if a majority of these nodes hold no replica of it.
+    ///
+    /// [`WriteMode::Strong`] requires a value of at least `2 * replicas - 1`. A `Strong` cache serves nothing
+    /// until this many nodes have connected, and the cluster must stay below twice this size.
+    ///
+    /// Range: `replicas` to 1024. Default: `None`. **Must match on all nodes.**
     pub expected_nodes: Option<usize>,
-    /// How long a delete is remembered at least, 1 s to 7 days (default 10 min); a delete is also kept until all
-    /// owners have it. A copy that was away longer is discarded, not merged. Choose it longer than the longest
-    /// split that should be merged.
+    /// The minimum time for which a tombstone records a delete. A tombstone is also kept until all owners
+    /// have it.
+    ///
+    /// A replica that has missed a purged tombstone is discarded instead of merged, so choose a value longer
+    /// than the longest network split that should be merged.
+    ///
+    /// Range: 1 s to 7 days. Default: 10 min.
     #[serde(with = "humantime_serde")]
     pub tombstone_ttl: Duration,
-    /// How many bytes a second a node sends to fill the copies of others when owners change, all partitions together,
-    /// 64 KiB to 1 TiB (default 64 MiB). Choose a quarter of the network: service goes on meanwhile.
+    /// The rate, in bytes per second, at which a node sends data to fill other nodes' replicas after a change
+    /// of owners. The limit covers all partitions of the cache together.
+    ///
+    /// Choose about a quarter of the network bandwidth, because the cache keeps serving during a transfer.
+    ///
+    /// Range: 64 KiB to 1 TiB. Default: 64 MiB.
     pub transfer_rate: u64,
-    /// How long an operation may take, forwards and retries included, 1 ms to 10 min (default 5 s).
+    /// The time limit for one operation, including forwarding and retries.
+    ///
+    /// Range: 1 ms to 10 min. Default: 5 s.
     #[serde(with = "humantime_serde")]
     pub operation_timeout: Duration,
-    /// The largest record in bytes of its encoding, 16 bytes to 64 MiB (default 1 MiB). **The same on every node.**
+    /// The maximum encoded size of a record, in bytes.
+    ///
+    /// Range: 16 bytes to 64 MiB. Default: 1 MiB. **Must match on all nodes.**
     pub max_record_len: usize,
-    /// How many records one batch may have, 1 to 1,048,576 (default 65,536).
+    /// The maximum number of records or keys in one batch.
+    ///
+    /// Range: 1 to 1,048,576. Default: 65,536.
     pub max_batch_records: usize,
-    /// How many bytes of records and tombstones one partition may hold, from `max_record_len` to 1 TiB (default 1
-    /// GiB). A put beyond it is refused; in write mode `Strong` also (`Busy`) as long as writes under way may fill it.
+    /// The maximum size of a partition, in bytes. Each record and tombstone counts with its encoded size plus
+    /// 128 bytes.
+    ///
+    /// A put that would exceed the limit fails with [`CacheError::TooLarge`]. In a `Strong` cache, a put
+    /// fails with [`CacheError::Busy`] while it and the writes in flight might together exceed the limit.
+    ///
+    /// Range: `max_record_len` to 1 TiB. Default: 1 GiB.
     pub max_partition_bytes: u64,
-    /// How many bytes of writes a node keeps of a partition for replicas that are behind, from `max_record_len` to 1 GiB
-    /// (default 4 MiB); beyond it they get a snapshot. For one that has dropped out and may come back an eighth of it is
-    /// kept: choose eight times the bytes written in a short absence. Else what all replicas have goes with the next write.
+    /// The maximum size, in bytes, of the log that a node keeps per partition for lagging replicas. A replica
+    /// that falls further behind receives a snapshot instead.
+    ///
+    /// Entries that all replicas have are normally dropped at the next write. While an owner is missing and
+    /// may return, an eighth of this size is retained for it, so choose eight times the volume written to a
+    /// partition during a short outage.
+    ///
+    /// Range: `max_record_len` to 1 GiB. Default: 4 MiB.
     pub max_log_bytes: usize,
-    /// How many bytes one piece of a snapshot has, 1 KiB to 16 MiB (default 256 KiB); a larger record is a piece
-    /// alone.
+    /// The target size of a snapshot chunk, in bytes. A larger record is sent as a chunk of its own.
+    ///
+    /// Range: 1 KiB to 16 MiB. Default: 256 KiB.
     pub chunk_bytes: usize,
-    /// How many operations of this node may wait at once, 1 to 1,048,576 (default 65,536); more are refused
-    /// (`Busy`).
+    /// The maximum number of this node's operations that can be in flight at once. Further operations fail
+    /// with [`CacheError::Busy`].
+    ///
+    /// Range: 1 to 1,048,576. Default: 65,536.
     pub max_pending: usize,
 }
 
@@ -200,7 +276,7 @@ impl Default for CacheConfig {
     }
 }
 
-/// How long a name may be, in bytes.
+/// The allowed length of a cache name, in bytes.
 pub(crate) const NAME_LEN: RangeInclusive<usize> = 1..=255;
 const FIELD: RangeInclusive<usize> = 0..=1023;
 const ARITY: RangeInclusive<usize> = 1..=1024;
@@ -254,15 +330,16 @@ fn one_of(option: &'static str, given: &str, allowed: &str) -> ConfigError {
 }
 
 impl CacheConfig {
-    /// The defaults, under this name.
+    /// Creates a configuration with the given name and default options.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
     }
 
-    /// Checks every option, then what options ask of one another. Nothing is started or changed.
+    /// Checks that every option is in range and that the options are consistent with each other.
     ///
     /// # Errors
-    /// [`ConfigError`] for the first option that is not allowed: its name, its value, and what is allowed.
+    /// Returns a [`ConfigError`] for the first invalid option, with its name, its value and the allowed
+    /// values.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.validate_name()?;
         within("key_field", self.key_field, FIELD)?;
@@ -308,9 +385,10 @@ impl CacheConfig {
         Ok(())
     }
 
+    /// Checks the constraints that involve two options.
     fn validate_pairs(&self) -> Result<(), ConfigError> {
         if let Some(arity) = self.arity {
-            // the last field has the number arity - 1
+            // Field indices are zero-based.
             let last = ("arity - 1", arity.saturating_sub(1));
             at_most(("key_field", self.key_field), last, "every record has a key")?;
             at_most(("partition_field", self.partition_field), last, "every record has a partition")?;
@@ -318,8 +396,9 @@ impl CacheConfig {
         let replicas = ("replicas", self.replicas);
         at_most(("min_copies", self.min_copies), replicas, "no write could ever begin")?;
         if self.write_mode == WriteMode::Strong {
-            // the consensus has to bear as many crashes as the data, and without a disk nobody can tell a cluster that
-            // begins from one side of a split unless it knows how many nodes there should be
+            // The consensus group must tolerate as many crashes as the data does. Nothing is stored on disk,
+            // so a node can distinguish a new cluster from one side of a split only if it knows the cluster
+            // size.
             let voters = self.replicas.saturating_mul(2).saturating_sub(1);
             let Some(nodes) = self.expected_nodes else {
                 let (given, allowed) = ("none".into(), format!("{voters} to 1024 with write_mode strong"));
@@ -341,20 +420,23 @@ impl CacheConfig {
         at_most(record, ("max_partition_bytes", self.max_partition_bytes), fits)
     }
 
-    /// How many owners are a majority of all replicas.
+    /// Returns the size of a majority of `replicas` owners.
     pub fn majority(&self) -> usize {
         self.replicas / 2 + 1
     }
 
-    /// Checks a record before it is put: no NaN, not too deep, long enough, of the right arity, not too large.
+    /// Checks that a record can be stored in this cache.
     ///
     /// # Errors
-    /// [`CacheError::Term`], [`CacheError::RecordTooShort`], [`CacheError::Arity`], [`CacheError::TooLarge`].
+    /// * [`CacheError::RecordTooShort`] if the record lacks the key field or the partition field.
+    /// * [`CacheError::Arity`] if `arity` is set and the record has a different number of fields.
+    /// * [`CacheError::Term`] if the record contains NaN or is nested too deeply.
+    /// * [`CacheError::TooLarge`] if its encoding is longer than `max_record_len`.
     pub fn check_record(&self, record: &Record) -> Result<(), CacheError> {
         self.place_record(record).map(drop)
     }
 
-    /// The partition of a record, if it is allowed.
+    /// Validates a record as [`Self::check_record`] does and returns its partition.
     pub(crate) fn place_record(&self, record: &Record) -> Result<PartitionId, CacheError> {
         let (_, partition) = self.key_and_partition(record)?;
         if let Some(allowed) = self.arity.filter(|arity| *arity != record.len()) {
@@ -370,10 +452,10 @@ impl CacheConfig {
         Ok(partition)
     }
 
-    /// The key of a record and its partition. Only these two fields are looked at.
+    /// Returns the key and the partition of a record, without validating it.
     ///
     /// # Errors
-    /// [`CacheError::RecordTooShort`].
+    /// Returns [`CacheError::RecordTooShort`] if the record lacks the key field or the partition field.
     pub fn key_and_partition<'a>(&self, record: &'a Record) -> Result<(&'a Term, PartitionId), CacheError> {
         let partition = PartitionId::of_record(record, self.partition_field, self.partitions)?;
         match record.get(self.key_field) {
@@ -385,15 +467,15 @@ impl CacheConfig {
         }
     }
 
-    /// The partition of a term of the partition field.
+    /// Returns the partition of the records whose partition field equals `term`.
     pub fn partition_of(&self, term: &Term) -> PartitionId {
         PartitionId::of(term, self.partitions)
     }
 
-    /// The partition of a key, where the key is the partition field.
+    /// Returns the partition of a key, in a cache that is partitioned by key.
     ///
     /// # Errors
-    /// [`CacheError::KeyIsNotPartition`] where it is not.
+    /// Returns [`CacheError::KeyIsNotPartition`] if `key_field` and `partition_field` differ.
     pub fn partition_of_key(&self, key: &Term) -> Result<PartitionId, CacheError> {
         let (key_field, partition_field) = (self.key_field, self.partition_field);
         if key_field == partition_field {
@@ -403,10 +485,11 @@ impl CacheConfig {
         }
     }
 
-    /// Checks a pattern before it is used: it reaches the key and the partition field, and has the table's arity.
+    /// Checks that a pattern has a valid number of fields for this cache.
     ///
     /// # Errors
-    /// [`PatternError::TooShort`], [`PatternError::Arity`].
+    /// * [`PatternError::TooShort`] if the pattern lacks the key field or the partition field.
+    /// * [`PatternError::Arity`] if `arity` is set and the pattern has a different number of fields.
     pub fn check_pattern(&self, pattern: &RecordPattern) -> Result<(), PatternError> {
         pattern.reaches(self.key_field, "key_field")?;
         pattern.reaches(self.partition_field, "partition_field")?;
@@ -418,7 +501,7 @@ impl CacheConfig {
         }
     }
 
-    /// The options that have to be equal on all nodes; peers send them to each other when they meet.
+    /// Returns the options that must match on all nodes, in the form that peers exchange in their handshake.
     pub fn terms(&self) -> CacheTerms {
         let text = |value: &dyn fmt::Display| value.to_string();
         let number = |value: Option<usize>| value.map_or("none".into(), |value| value.to_string());
@@ -435,9 +518,9 @@ impl CacheConfig {
         ])
     }
 
-    /// The first option that is not the same in another config, with its value here and there.
+    /// Returns the first option that differs from `other`, as its name, this value and the other value.
     pub(crate) fn difference(&self, other: &Self) -> Option<(&'static str, String, String)> {
-        // all fields are named, so that a new one is not forgotten
+        // Destructuring without `..` makes a newly added field a compile error here.
         let Self {
             name,
             key_field,
@@ -486,10 +569,10 @@ impl CacheConfig {
         texts.into_iter().find(|(_, here, there)| here != there)
     }
 
-    /// Compares with the options of a peer.
+    /// Checks this configuration against the options that a peer sent in its handshake.
     ///
     /// # Errors
-    /// [`CacheError::ConfigMismatch`] for the first option that differs, with both values.
+    /// Returns [`CacheError::ConfigMismatch`], with both values, for the first option that differs.
     pub fn agrees_with(&self, theirs: &CacheTerms, peer: &Peer) -> Result<(), CacheError> {
         let ours = self.terms();
         let missing = (String::new(), "unknown".to_string());
@@ -511,7 +594,9 @@ impl CacheConfig {
     }
 }
 
-/// The options of a cache that have to be equal on all nodes, by name, as text.
+/// The options that must match on all nodes, as pairs of name and value.
+///
+/// The list is compared by position, so its length and order are part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CacheTerms(Vec<(String, String)>);
 

@@ -1,3 +1,6 @@
+//! Tests of option ranges, parsing, record and pattern validation, and the comparison of options between
+//! peers.
+
 use super::*;
 use crate::cache::var;
 use crate::types::{Incarnation, NodeId};
@@ -7,7 +10,7 @@ fn refused(config: &CacheConfig) -> String {
     config.validate().expect_err("it should be refused").to_string()
 }
 
-/// The last value that is allowed on each side, and the first that is not.
+/// Generates a test per option: both bounds are accepted, and values outside them are rejected.
 macro_rules! bounds {
     ($($field:ident: $low:expr, $below:expr, $high:expr, $above:expr $(, with $($with:ident = $value:expr),*)?;)*) => {
         $(
@@ -113,7 +116,8 @@ fn an_unknown_mode_is_refused_with_the_known_ones() {
 fn strong_needs_its_feature() {
     let strong = CacheConfig::default().write_mode(WriteMode::Strong);
     assert_eq!(strong.clone().expected_nodes(Some(3)).validate().is_ok(), cfg!(feature = "consensus"));
-    // one side of a split must not take itself for a new cluster, and the consensus bears what the data bears
+    // `expected_nodes` keeps one side of a split from founding a new cluster, and must be large enough for
+    // the consensus group to tolerate as many crashes as the data.
     if cfg!(feature = "consensus") {
         let error = |config: CacheConfig| config.validate().unwrap_err().to_string();
         assert_eq!(
@@ -194,7 +198,7 @@ fn peers_that_differ_are_told_both_values() {
     ] {
         assert!(ours.agrees_with(&theirs.terms(), &peer).is_err());
     }
-    // a release that knows fewer or more of them
+    // A peer on another release may send a list of a different length.
     let mut fewer = ours.terms();
     fewer.0.pop();
     assert!(ours.agrees_with(&fewer, &peer).unwrap_err().to_string().contains("unknown on b#1"));

@@ -1,4 +1,8 @@
-//! What can go wrong with the cache: what happened, whether anything changed, and what the caller can do.
+//! The errors of cache operations.
+//!
+//! Every [`CacheError`] reports whether the operation took effect ([`CacheError::applied`]) and whether a
+//! retry can succeed ([`CacheError::is_retryable`]). An operation that might have changed data is never
+//! reported as [`Applied::No`].
 
 use std::fmt;
 
@@ -13,14 +17,14 @@ use crate::types::{NodeId, Peer};
 
 mod depth;
 
-/// Whether an operation that failed has changed anything.
+/// Whether a failed operation took effect. Returned by [`CacheError::applied`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Applied {
-    /// Nothing has changed, and nothing will.
+    /// The operation changed nothing and will not take effect later.
     No,
-    /// It has changed all that it should.
+    /// The operation took effect completely.
     Yes,
-    /// It may have changed everything, a part, or nothing, or may do so still.
+    /// The operation may have taken effect completely, partly or not at all, and may still do so.
     Unknown,
 }
 
@@ -34,242 +38,263 @@ impl fmt::Display for Applied {
     }
 }
 
-/// What an operation on all partitions found or did in those that answered.
+/// The partial result in [`CacheError::Partial`], collected from the partitions that responded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Found {
-    /// Bindings of a pattern's variables.
+    /// The values of the pattern's variables, one list per matching record.
     Bindings(Vec<Vec<Term>>),
-    /// Whole records.
+    /// The matching records.
     Records(Vec<Record>),
-    /// How many records went.
+    /// The number of records removed.
     Removed(u64),
 }
 
-/// Why an operation of the cache failed. "Not found" is never an error, and no error means "not found".
+/// The error type of cache operations.
 ///
-/// It goes over the wire: the node that finds it is often not the one that is told.
+/// A missing key is not an error: it produces an empty result. Conversely, a failure is never reported as an
+/// empty result. Use [`applied`](CacheError::applied) to find out whether a failed write took effect, and
+/// [`is_retryable`](CacheError::is_retryable) to decide whether to retry it.
+///
+/// The type is serializable because an error can originate on the node to which an operation was forwarded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CacheError {
-    /// A cache of this name is open on this scope with other options.
+    /// A cache with this name is already open in this scope with different options.
     #[error(
         "cache {name:?} is open already with other options: {option} is {open}, and was given as {given}"
     )]
     AlreadyOpen {
-        /// The name.
+        /// The name of the cache.
         name: String,
         /// The first option that differs.
         option: String,
-        /// What it is in the open cache.
+        /// The option's value in the open cache.
         open: String,
-        /// What was asked for.
+        /// The requested value.
         given: String,
     },
-    /// A cache of this name was closed on this node: it can be opened again after a restart of the scope.
+    /// A cache with this name was closed on this node, and cannot be reopened until the scope is restarted.
+    ///
+    /// A reopened cache would have lost its replication state, but its peers would mistake it for the old
+    /// instance and rely on that state.
     #[error(
         "cache {name:?} was closed on this node; it can be opened when the scope has been started anew, for \
              the others would take the new copy, which has forgotten what it promised, for the old one"
     )]
     Closed {
-        /// The name.
+        /// The name of the cache.
         name: String,
     },
-    /// Two nodes have opened the cache with options that have to be equal.
+    /// This node and a peer disagree on an option that must match on all nodes.
     #[error("cache {name:?}: option {option} is {here} on this node and {there} on {peer}; make them equal")]
     ConfigMismatch {
         /// The name of the cache.
         name: String,
-        /// The option.
+        /// The first option that differs.
         option: String,
-        /// Its value on this node.
+        /// The option's value on this node.
         here: String,
-        /// Its value on the other.
+        /// The option's value on the peer.
         there: String,
-        /// The other.
+        /// The peer with the other value.
         peer: Peer,
     },
-    /// A value is no term.
+    /// A value is not a valid term, or a conversion to or from a term failed.
     #[error("nothing has changed: {0}")]
     Term(#[from] TermError),
-    /// A pattern is not allowed.
+    /// A pattern is invalid, or does not have the number of fields that the records have.
     #[error("nothing was looked for: {0}")]
     Pattern(#[from] PatternError),
-    /// A record has no such field, and the cache needs it.
+    /// A record lacks the key field or the partition field.
     #[error("nothing has changed: the record has {given} fields, and field {field} is its {option}")]
     RecordTooShort {
-        /// How many fields it has.
+        /// The number of fields in the record.
         given: usize,
-        /// The field that is missing, from 0.
+        /// The zero-based index of the missing field.
         field: usize,
-        /// Which option names this field: "key_field" or "partition_field".
+        /// The option that requires the field: `"key_field"` or `"partition_field"`.
         option: String,
     },
-    /// The cache allows records of one arity only (option `arity`).
+    /// A record does not have the number of fields that the `arity` option requires.
     #[error("nothing has changed: the record has {given} fields; it must have {allowed} (arity)")]
     Arity {
-        /// How many fields it has.
+        /// The number of fields in the record.
         given: usize,
-        /// How many it must have.
+        /// The required number of fields.
         allowed: usize,
     },
-    /// Something is larger than its limit.
+    /// A size or count exceeds its limit.
     #[error("nothing has changed: {what} is {given}; at most {max} is allowed ({option})")]
     TooLarge {
-        /// What, as text: "the record in bytes".
+        /// A description of the quantity, such as `"the record in bytes"`.
         what: String,
-        /// How large.
+        /// The actual value.
         given: u64,
-        /// How large it may be.
+        /// The largest allowed value.
         max: u64,
         /// The option that sets the limit.
         option: String,
     },
-    /// A call for tables where the key field is the partition field, on another one.
+    /// The operation takes only a key, but this cache is partitioned by another field.
+    ///
+    /// Use a method that also takes the partition term, such as
+    /// [`get_by_key_partition`](crate::cache::Cache::get_by_key_partition).
     #[error(
         "nothing was looked for: key_field is {key_field} and partition_field is {partition_field}; \
          use the call that takes both"
     )]
     KeyIsNotPartition {
-        /// The key field.
+        /// The index of the key field.
         key_field: usize,
-        /// The partition field.
+        /// The index of the partition field.
         partition_field: usize,
     },
-    /// A forwarded operation came to a node that is not the primary. The caller follows the hint by itself.
+    /// An operation reached a node that does not serve its partition. The forwarding node handles this error
+    /// itself, by retrying at the indicated primary.
     #[error("partition {partition} is served by {}", primary.as_ref().map_or("nobody known".into(), Peer::to_string))]
     WrongOwner {
-        /// The partition.
+        /// The partition of the operation.
         partition: PartitionId,
-        /// Who serves it, as far as the node knows.
+        /// The current primary, if the responding node knows it.
         primary: Option<Peer>,
-        /// Since which epoch.
+        /// The epoch of that primary, if known.
         epoch: Option<Epoch>,
     },
-    /// An owner has seen a later epoch than the one of the operation.
+    /// A primary does not have a write that a session's read depends on. The forwarding node handles this
+    /// error itself: it retries until the timeout, and then reports [`WriteLost`](CacheError::WriteLost).
     #[error("epoch {given} of partition {partition} is over; it is in {current}")]
     StaleEpoch {
-        /// The partition.
+        /// The partition of the operation.
         partition: PartitionId,
-        /// The epoch of the operation.
+        /// The epoch of the write that the read depends on.
         given: Epoch,
-        /// The epoch of the owner.
+        /// The epoch in which the primary serves.
         current: Epoch,
     },
-    /// No owner of the partition is ready to serve.
+    /// No owner is ready to serve the partition, for example during startup or failover.
     #[error("no owner of partition {partition} is active yet; nothing has changed")]
     NotActive {
-        /// The partition.
+        /// The partition without an active owner.
         partition: PartitionId,
     },
-    /// A node could not be reached, and nobody else may answer.
+    /// The node that has to handle the operation is unreachable, and no other node can take its place.
     #[error("node {node} could not be reached for partition {partition}; {applied}")]
     Unreachable {
-        /// The partition.
+        /// The partition of the operation.
         partition: PartitionId,
-        /// The node.
+        /// The unreachable node.
         node: NodeId,
-        /// Whether anything has changed.
+        /// Whether the operation took effect.
         applied: Applied,
     },
-    /// The deadline was over.
+    /// The operation did not complete within its timeout.
     #[error("the deadline was over; {applied}")]
     Timeout {
-        /// Whether anything has changed.
+        /// Whether the operation took effect.
         applied: Applied,
     },
-    /// Too few owners have confirmed a write in time; those that have keep it. Where enough owners have, and fewer of the
-    /// expected nodes are left than when it began (`expected_nodes`), these are the nodes.
+    /// Too few owners acknowledged a write in time. The owners that applied the write keep it.
+    ///
+    /// This error is also returned if enough owners acknowledged the write, but the cluster lost its majority
+    /// of `expected_nodes` in the meantime. The counts then refer to nodes instead of owners.
     #[error("{got} of {need} nodes confirmed the write; it may have been applied or not")]
     NotEnoughAcks {
-        /// How many owners have confirmed it; or how many of the expected nodes are there.
+        /// The number of owners that acknowledged the write, or the number of nodes present.
         got: usize,
-        /// How many are needed of them.
+        /// The number required.
         need: usize,
     },
-    /// Too few owners, or too few of the expected nodes, can be reached to begin.
+    /// The operation did not start, because too few owners or too few of the `expected_nodes` are reachable.
     #[error("{got} nodes can be reached and {need} are needed; nothing has changed")]
     NoQuorum {
-        /// How many can be reached.
+        /// The number of reachable owners or nodes.
         got: usize,
-        /// How many are needed.
+        /// The number required.
         need: usize,
     },
-    /// The history that is served now went on without this write of the session. It was lost with its primary; or it was
-    /// made on the side of a split that gave way: then it was taken over in the merge, or reported as a loser. Look
-    /// whether it is there, and [`forget`](crate::cache::Session::forget) it.
+    /// The partition's current history does not contain one of the session's writes.
+    ///
+    /// Either the write was lost when its primary failed, or it was made on the losing side of a network
+    /// split, in which case the merge has adopted it or reported it as a conflict. Check whether the data is
+    /// present, then call [`Session::forget`](crate::cache::Session::forget) to resume reading the partition.
     #[error(
         "partition {partition} went on without the session's write {version}: it is lost, or a merge has taken it over or reported it"
     )]
     WriteLost {
-        /// The partition.
+        /// The partition of the write.
         partition: PartitionId,
-        /// The write.
+        /// The version of the missing write.
         version: Version,
     },
-    /// An operation on all partitions had answers of some only.
+    /// An operation on all partitions succeeded in only some of them.
     #[error("{} partitions did not answer: {}", missing.len(), silent(missing))]
     Partial {
-        /// What the others found or did.
+        /// The combined result of the partitions that succeeded.
         found: Found,
-        /// The partitions that did not answer, and why.
+        /// The partitions that failed, each with its error.
         #[serde(deserialize_with = "depth::nested")]
         missing: Vec<(PartitionId, CacheError)>,
     },
-    /// Parts of a batch failed; the others are applied.
+    /// Part of a batch failed. The remaining records were applied.
     #[error("{applied} records of the batch were applied; {}", failures(refused, failed))]
     Batch {
-        /// How many records were applied.
+        /// The number of records applied.
         applied: u64,
-        /// The records that are not allowed, by their place in the batch, from 0, and why. They were not sent.
+        /// The invalid records, each as its zero-based index in the batch and its error. They were not sent.
         #[serde(deserialize_with = "depth::nested")]
         refused: Vec<(u64, CacheError)>,
-        /// The partitions that failed, and why.
+        /// The partitions that failed, each with its error.
         #[serde(deserialize_with = "depth::nested")]
         failed: Vec<(PartitionId, CacheError)>,
     },
-    /// What was given as a session's token is none of this cache.
+    /// A session token is malformed or belongs to another cache.
     #[error("the session's token cannot be used: {reason}")]
     Token {
-        /// What is wrong with it.
+        /// The reason why the token was rejected.
         reason: String,
     },
-    /// Too much waits.
+    /// Too many operations or bytes are queued. Retry after some operations have completed.
     #[error("nothing has changed: too many operations wait; try again when some are done")]
     Busy,
-    /// A peer sent what cannot be understood.
+    /// A peer sent an invalid response.
     #[error("node {node} sent what cannot be understood: {reason}")]
     Malformed {
-        /// The node.
+        /// The node that sent the response.
         node: NodeId,
-        /// What is wrong with it.
+        /// A description of the defect.
         reason: String,
     },
-    /// The node drains: it accepts nothing new.
+    /// The cache cannot be opened, because the node is draining.
     #[error("nothing has changed: the node is draining")]
     Draining,
-    /// The scope is stopped, or the cache closed.
+    /// The scope is stopped or the cache is closed.
     #[error("nothing has changed: the scope is stopped or the cache closed")]
     Stopped,
-    /// The scope was stopped or the cache closed while a write was under way.
+    /// The scope was stopped or the cache was closed while a write was in flight.
     #[error("the scope was stopped or the cache closed meanwhile; {}", Applied::Unknown)]
     Interrupted,
-    /// A delete was carried out, perhaps twice: the first answer was lost, or its primary replaced. What was to go is gone,
-    /// and how many records went is not known. A session remembers the write. There is nothing to try again; whoever
-    /// does not need the number takes it for success ([`Applied::Yes`]).
+    /// A delete succeeded, but the number of records that it removed is unknown.
+    ///
+    /// The delete was retried after a lost response or a change of primary, and the first attempt may already
+    /// have removed records. The records are gone, a session tracks the write as usual, and there is nothing
+    /// to retry. If you do not need the count, treat this error as success ([`Applied::Yes`]).
     #[error("it was applied: {at_least} records went at least, and how many by a first try is not known")]
     Uncounted {
-        /// How many went by the last try.
+        /// The number of records that the last attempt removed.
         at_least: u64,
-        /// The write, in the order of its partition; `None` if it was about several partitions.
+        /// The version of the delete, or `None` if it spanned several partitions.
         version: Option<Version>,
     },
-    /// An option is not allowed: of a cache, which did not start, or of one call, of which nothing was carried out. It never goes over the wire, and stays last because of it.
+    /// An option of the cache or of a single call is invalid. The cache was not opened, or the call was not
+    /// executed.
+    // Never serialized. Variants are encoded by position, so a skipped variant has to stay last.
     #[error("nothing has changed: {0}")]
     #[serde(skip)]
     Config(#[from] ConfigError),
 }
 
+/// Formats the failed partitions of a [`CacheError::Partial`] and the first of their errors.
 fn silent(missing: &[(PartitionId, CacheError)]) -> String {
     let mut text = ids(&missing.iter().map(|(partition, _)| *partition).collect::<Vec<_>>());
     if let Some((_, error)) = missing.first() {
@@ -278,6 +303,7 @@ fn silent(missing: &[(PartitionId, CacheError)]) -> String {
     text
 }
 
+/// Formats at most eight partition numbers.
 fn ids(partitions: &[PartitionId]) -> String {
     let mut text = partitions.iter().take(8).map(PartitionId::to_string).collect::<Vec<_>>().join(", ");
     if partitions.len() > 8 {
@@ -286,6 +312,7 @@ fn ids(partitions: &[PartitionId]) -> String {
     text
 }
 
+/// Formats the rejected records and the failed partitions of a [`CacheError::Batch`].
 fn failures(refused: &[(u64, CacheError)], failed: &[(PartitionId, CacheError)]) -> String {
     let mut text = Vec::new();
     if let Some((index, error)) = refused.first() {
@@ -298,7 +325,7 @@ fn failures(refused: &[(u64, CacheError)], failed: &[(PartitionId, CacheError)])
     text.join("; ")
 }
 
-/// A conversion that cannot fail did not.
+/// Lets methods that accept `impl TryInto<RecordPattern>` take an already validated pattern.
 impl From<std::convert::Infallible> for CacheError {
     fn from(never: std::convert::Infallible) -> Self {
         match never {}
@@ -306,8 +333,10 @@ impl From<std::convert::Infallible> for CacheError {
 }
 
 impl CacheError {
-    /// Whether the same call may succeed later without the caller changing anything. After
-    /// [`Applied::Unknown`] a second call may apply it a second time.
+    /// Returns `true` if the same call, unchanged, may succeed later.
+    ///
+    /// Check [`applied`](Self::applied) before retrying a write: after [`Applied::Unknown`], a retry can
+    /// apply the write a second time.
     pub fn is_retryable(&self) -> bool {
         match self {
             CacheError::WrongOwner { .. }
@@ -342,7 +371,7 @@ impl CacheError {
         }
     }
 
-    /// Whether the operation has changed anything.
+    /// Returns whether the failed operation took effect.
     pub fn applied(&self) -> Applied {
         match self {
             CacheError::Unreachable { applied, .. } | CacheError::Timeout { applied } => *applied,

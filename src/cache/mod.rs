@@ -1,14 +1,22 @@
-//! A partitioned, replicated in-memory cache on the ring that routes broadcasts.
+//! A partitioned, replicated in-memory cache, placed on the cluster by consistent hashing.
 //!
-//! # For users
-//! * [`Cache`] is what [`Muster::cache`](crate::Muster::cache) opens: all operations. [`KeyValue`] is its typed face,
-//!   [`Session`] reads its own writes, [`CallOptions`] change one call. The [guide](crate::guide::cache) says what each
-//!   mode promises.
-//! * [`Term`] and [`Record`] are what is kept; [`to_term`], [`from_term`] and [`record!`](crate::record) make them.
-//! * [`RecordPattern`] finds records and binds their parts; [`pattern!`](crate::pattern) and [`var`] write it.
-//! * [`CacheConfig`] has every option; [`CacheError`] says what went wrong and whether anything has changed.
-//! * [`PartitionId`] is where a record belongs; [`Epoch`] and [`Version`] order the writes of a partition.
-//! * [`Store`] holds the records of one partition: what a [`Write`] of the stream does, and how copies compare.
+//! Open a cache with [`Muster::cache`](crate::Muster::cache) on every node that should hold a share of the
+//! data. Each partition has one primary, which orders its writes, and up to `replicas - 1` backups. Any node
+//! accepts any operation and forwards it if necessary. The [guide](crate::guide::cache) gives the guarantees
+//! of each read and write mode.
+//!
+//! # Overview
+//! * [`Cache`] is the handle for all operations. [`KeyValue`] is a typed key-value view of it, [`Session`]
+//!   adds read-your-writes consistency, and [`CallOptions`] overrides modes and timeouts for individual
+//!   calls.
+//! * [`Record`] is the unit of storage, a tuple of [`Term`]s. Build them with [`record!`](crate::record), and
+//!   convert serde types with [`to_term`] and [`from_term`].
+//! * [`RecordPattern`] selects records and extracts parts of them. Build one with
+//!   [`pattern!`](crate::pattern!) and [`var`].
+//! * [`CacheConfig`] holds the options of a cache.
+//! * [`CacheError`] gives the cause of a failure, and whether the operation took effect.
+//! * [`Readiness`], [`PartitionStatus`], [`CacheEvent`] and [`CacheStats`] report the health of a cache.
+//! * [`PartitionId`] identifies a partition. [`Epoch`] and [`Version`] order the writes within it.
 
 pub mod config;
 #[cfg(feature = "consensus")]

@@ -1,8 +1,10 @@
-//! What a cache is asked and what it answers, as data: no closure crosses the wire, so that every node can check what
-//! it is asked and every owner does the same.
+//! Cache operations and their results, represented as data.
 //!
-//! A [`ReadOp`] or [`WriteOp`] is about one partition. What is about several (a batch, a match in all partitions) is
-//! several of them, made and put together by the caller's side.
+//! Operations contain no closures, so any node can validate an operation that it receives. The primary turns
+//! each [`WriteOp`] into log entries with deterministic effects, so every owner reaches the same state.
+//!
+//! A [`ReadOp`] or [`WriteOp`] addresses exactly one partition. The calling node splits batches and
+//! cache-wide matches into one operation per partition and combines the results.
 
 use std::time::Duration;
 
@@ -17,76 +19,77 @@ use super::store::{Store, Write};
 use super::term::{Record, Term};
 use super::version::Version;
 
-/// About how many bytes one entry of the stream may have: a delete of many keys is cut into several.
+/// The approximate size limit of a log entry, in bytes. A larger delete is split into several entries.
 const ENTRY_BYTES: usize = 256 << 10;
-/// What a row of an answer has on the wire besides its terms: its length.
+/// The estimated wire overhead of one result row (its length prefix), in bytes.
 const ROW: usize = 4;
 
-/// A change of one partition.
+/// A write to one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOp {
-    /// Puts these records, in this order; each is a write of its own.
+    /// Stores the records in order. Each record gets its own log entry and version.
     Put(Vec<Record>),
-    /// Removes all records of these keys.
+    /// Removes all records with these keys.
     DeleteKeys(Vec<Term>),
-    /// Removes all records that fit. The primary decides which, and only those are removed on the replicas.
+    /// Removes the matching records. Only the primary evaluates the pattern; it replicates the resulting
+    /// deletes.
     DeleteMatch(RecordPattern),
-    /// Removes everything.
+    /// Removes all records of the partition.
     DeleteAll,
 }
 
-/// A question to one partition.
+/// A read of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadOp {
-    /// The records of a key.
+    /// Returns the records of a key, in value order.
     Get(Term),
-    /// The bindings of a pattern's variables, one list for each record that fits.
+    /// Returns the values of the pattern's variables, one list per matching record.
     Match(RecordPattern),
-    /// The records that fit.
+    /// Returns the matching records.
     MatchObject(RecordPattern),
 }
 
-/// What a partition can be asked to do.
+/// A read or a write that addresses one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// A question.
+    /// An operation that leaves the partition unchanged.
     Read(ReadOp),
-    /// A change.
+    /// An operation that only the primary can execute.
     Write(WriteOp),
 }
 
-/// What an operation found or did.
+/// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// How many records were put.
+    /// The number of records stored.
     Written(u64),
-    /// How many records went.
+    /// The number of records removed.
     Removed(u64),
-    /// The records; none if there are none.
+    /// The records found, possibly none.
     Records(Vec<Record>),
-    /// The values of a pattern's variables in their numeric order, one list for each record that fits.
+    /// The values of the pattern's variables, ordered by variable number, one list per matching record.
     Bindings(Vec<Vec<Term>>),
-    /// Of a question by pattern: the partition has no records at all, so that it cannot say whether the pattern has the arity
-    /// of any.
+    /// A pattern was matched against an empty partition. Unlike an empty result, this does not confirm that
+    /// any record has the pattern's arity.
     Nothing,
 }
 
-/// How one operation is carried out.
+/// The modes and the deadline of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// When a write is answered; reads do not look at it.
+    /// When a write is acknowledged. Reads ignore it.
     pub write_mode: WriteMode,
-    /// Who answers a read; writes do not look at it.
+    /// Which replica answers a read. Writes ignore it.
     pub read_mode: ReadMode,
-    /// The writes that the answer has to know of: the session's last of this partition, or its last of each side of a
-    /// split.
+    /// The writes that a read must reflect: the session's last write to the partition, or its last write on
+    /// each side of a network split.
     pub at_least: Vec<Version>,
-    /// When the operation is given up, since the node's start.
+    /// The time at which the operation fails, measured from the start of the node.
     pub deadline: Duration,
 }
 
 impl Options {
-    /// As the cache's options say, with a deadline counted from `now`.
+    /// Returns the cache's configured modes, with a deadline of `operation_timeout` after `now`.
     pub fn of(config: &CacheConfig, now: Duration) -> Self {
         Self {
             write_mode: config.write_mode,
@@ -97,22 +100,24 @@ impl Options {
     }
 }
 
-/// A good answer.
+/// The response to a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    /// What was found or done.
+    /// The data read, or the number of records written or removed.
     pub outcome: Outcome,
-    /// Of a write: its version, the last one if it was several entries. Of a read: how far the copy was that was
-    /// read. A session remembers it.
+    /// For a write, the version of its last log entry, which a session records. For a read, the last write
+    /// that the replica had applied.
     pub version: Option<Version>,
 }
 
 impl WriteOp {
-    /// The effects that this has on a store as it is now, one entry of the stream each; at least one, so that also a
-    /// delete that finds nothing is confirmed by the owners and not only by a primary that may be outdated.
+    /// Translates the operation into log entries, based on the current contents of `store`.
+    ///
+    /// There is always at least one entry. Even a delete that matches nothing is thus confirmed by the
+    /// owners, and not just by a primary that may have been superseded.
     ///
     /// # Errors
-    /// [`CacheError::Pattern`] for a pattern that no record can fit.
+    /// Returns [`CacheError::Pattern`] if the pattern's arity rules out every record.
     pub(crate) fn plan(&self, store: &Store) -> Result<SmallVec<[Write; 1]>, CacheError> {
         let mut writes: SmallVec<[Write; 1]> = match self {
             WriteOp::Put(records) => records.iter().cloned().map(Write::Put).collect(),
@@ -130,11 +135,14 @@ impl WriteOp {
         Ok(writes)
     }
 
-    /// Refuses what would leave a partition with more than `max` bytes: puts, less what they replace, and deletes that
-    /// remove nothing and have to be remembered all the same. Any other delete makes room.
+    /// Rejects a write that would grow the partition beyond `max` bytes.
+    ///
+    /// A put is charged for its records, minus those that it replaces. A delete by key is charged for its
+    /// tombstones only if none of its keys is present and the partition is more than half full. All other
+    /// deletes are accepted.
     ///
     /// # Errors
-    /// [`CacheError::TooLarge`].
+    /// Returns [`CacheError::TooLarge`] if the limit would be exceeded.
     pub(crate) fn check_room(&self, store: &Store, max: u64) -> Result<(), CacheError> {
         let given = match self {
             WriteOp::Put(records) => store.bytes_with(records, max),
@@ -150,7 +158,7 @@ impl WriteOp {
         Err(CacheError::TooLarge { what, given, max, option })
     }
 
-    /// The answer once every entry is in, and so many records went by them.
+    /// Returns the outcome of the write, given the number of records that its log entries removed.
     pub(crate) fn outcome(&self, removed: u64) -> Outcome {
         match self {
             WriteOp::Put(records) => Outcome::Written(records.len() as u64),
@@ -161,7 +169,7 @@ impl WriteOp {
     }
 }
 
-/// Cuts a list into entries of bounded size.
+/// Splits `items` into log entries of at most [`ENTRY_BYTES`]. A larger item gets an entry of its own.
 fn pieces<T: Clone>(
     items: &[T],
     len: impl Fn(&T) -> usize,
@@ -184,10 +192,10 @@ fn pieces<T: Clone>(
 }
 
 impl ReadOp {
-    /// What a store says now.
+    /// Executes the read against `store`.
     ///
     /// # Errors
-    /// [`CacheError::Pattern`] for a pattern that no record can fit.
+    /// Returns [`CacheError::Pattern`] if the pattern's arity rules out every record.
     pub(crate) fn read(&self, store: &Store) -> Result<Outcome, CacheError> {
         Ok(match self {
             ReadOp::Get(key) => Outcome::Records(store.records_of(key)),
@@ -199,12 +207,16 @@ impl ReadOp {
 }
 
 impl Operation {
-    /// Refuses what this cache does not allow, and records that belong to another partition. Both the caller's node and
-    /// the one that executes it ask: what came over the wire is never trusted.
+    /// Checks that the operation is valid for this cache and addresses `partition`.
+    ///
+    /// Both the calling node and the executing node run this check, because input from the network is not
+    /// trusted.
     ///
     /// # Errors
-    /// Those of [`CacheConfig::check_record`] and [`CacheConfig::check_pattern`]; [`CacheError::TooLarge`] for more
-    /// than `max_batch_records`; [`CacheError::WrongOwner`] without a hint for what belongs to another partition.
+    /// * The errors of [`CacheConfig::check_record`], [`CacheConfig::check_pattern`] and [`Term::check`].
+    /// * [`CacheError::TooLarge`] for more than `max_batch_records` records or keys.
+    /// * [`CacheError::WrongOwner`], without a hint, if a record, key or pattern belongs to another
+    ///   partition.
     pub(crate) fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
         let belongs = |place: PartitionId| {
             let there = CacheError::WrongOwner { partition: place, primary: None, epoch: None };
@@ -212,7 +224,7 @@ impl Operation {
         };
         let key_belongs = |key: &Term| match config.partition_of_key(key) {
             Ok(place) => belongs(place),
-            // the caller names the partition, and the key does not tell
+            // The cache is partitioned by another field, so the key cannot be checked.
             Err(_) => Ok(()),
         };
         let pattern_fits = |pattern: &RecordPattern| {
@@ -241,7 +253,6 @@ impl Operation {
         }
     }
 
-    /// Whether it changes something.
     pub(crate) fn is_write(&self) -> bool {
         match self {
             Operation::Write(_) => true,
@@ -249,8 +260,8 @@ impl Operation {
         }
     }
 
-    /// Whether carrying it out a second time leaves the same records as once: the second put of a record into a
-    /// `DuplicateBag` would be a second record.
+    /// Returns `true` if executing the operation twice in a row leaves the same records as executing it once.
+    /// The only exception is a put into a `DuplicateBag`.
     pub(crate) fn is_idempotent(&self, config: &CacheConfig) -> bool {
         use super::config::Table;
         match self {
@@ -260,7 +271,7 @@ impl Operation {
         }
     }
 
-    /// About how many bytes it has on the wire.
+    /// Returns the approximate size on the wire, in bytes.
     pub(crate) fn wire_len(&self) -> usize {
         match self {
             Operation::Write(WriteOp::Put(records)) => records.iter().map(Record::encoded_len).sum(),
@@ -274,7 +285,7 @@ impl Operation {
 }
 
 impl Outcome {
-    /// About how many bytes it has on the wire.
+    /// Returns the approximate size on the wire, in bytes.
     pub(crate) fn wire_len(&self) -> usize {
         match self {
             Outcome::Written(_) | Outcome::Removed(_) | Outcome::Nothing => 8,

@@ -1,3 +1,5 @@
+//! Tests of how operations are validated and translated into log entries.
+
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use std::time::Duration;
@@ -38,7 +40,7 @@ fn a_batch_is_one_entry_for_each_record_and_what_finds_nothing_is_one_too() {
     assert!(matches!(WriteOp::DeleteMatch(long).plan(&store), Err(CacheError::Pattern(_))));
 }
 
-// caught by: one entry however large, which no frame could carry
+// Catches: a single log entry of unbounded size, which no frame could carry.
 #[test]
 fn a_delete_of_many_keys_is_cut() {
     let store = store_of(&CacheConfig::new("c"), &[]);
@@ -73,7 +75,7 @@ fn what_belongs_elsewhere_or_is_not_allowed_is_refused() {
         check(put(vec![record!["k", "p"]; 3])),
         Err(CacheError::TooLarge { given: 3, max: 2, .. })
     ));
-    // the key does not tell the partition here, and a pattern may
+    // In this cache a key does not determine the partition, but a pattern can.
     assert_eq!(check(Operation::Read(ReadOp::Get("anything".into()))), Ok(()));
     let matching =
         |second| Operation::Read(ReadOp::MatchObject(RecordPattern::new([Pattern::Any, second]).unwrap()));

@@ -1,6 +1,7 @@
-//! Which partition a record belongs to: the same on every node, platform and release.
+//! The mapping of records to partitions.
 //!
-//! `partition = stable hash of the partition field modulo partitions`.
+//! A record's partition is the [stable hash](Term::stable_hash) of its partition field, modulo the number of
+//! partitions. The mapping is the same on every node and platform, and in every release.
 
 use std::fmt;
 
@@ -9,38 +10,40 @@ use serde::{Deserialize, Serialize};
 use super::error::CacheError;
 use super::term::{Record, Term};
 
-/// A partition of a cache, from 0 to `partitions` - 1.
+/// The number of a partition, in the range `0..partitions`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PartitionId(u32);
 
 impl PartitionId {
-    /// The partition of this number. Whether a cache has so many is for the cache to say.
+    /// Creates a partition ID. The number is not checked against the partition count of any cache.
     pub fn new(number: u32) -> Self {
         Self(number)
     }
 
-    /// The number.
+    /// Returns the partition number.
     pub fn get(self) -> u32 {
         self.0
     }
 
-    /// The partition of a term, among so many partitions (0 counts as 1).
+    /// Returns the partition of `term` in a cache with the given number of partitions. A count of 0 is
+    /// treated as 1.
     ///
+    /// # Examples
     /// ```
     /// use muster_router::cache::{PartitionId, Term};
     /// assert_eq!(PartitionId::of(&Term::from("user:1"), 64), PartitionId::of(&Term::from("user:1"), 64));
     /// ```
     pub fn of(term: &Term, partitions: u32) -> Self {
         let within = term.stable_hash() % u64::from(partitions.max(1));
-        // below `partitions`, so that it fits
+        // The remainder is less than `partitions`, so the conversion cannot fail.
         Self(u32::try_from(within).unwrap_or(0))
     }
 
-    /// The partition of a record whose partition field is `field`.
+    /// Returns the partition of a record, given the index of its partition field.
     ///
     /// # Errors
-    /// [`CacheError::RecordTooShort`] if it has no such field.
+    /// Returns [`CacheError::RecordTooShort`] if the record has no field at that index.
     pub fn of_record(record: &Record, field: usize, partitions: u32) -> Result<Self, CacheError> {
         match record.get(field) {
             Some(term) => Ok(Self::of(term, partitions)),
@@ -51,13 +54,15 @@ impl PartitionId {
         }
     }
 
-    /// All partitions, if there are so many.
+    /// Returns all partitions of a cache in ascending order. A count of 0 is treated as 1.
     pub fn all(partitions: u32) -> impl ExactSizeIterator<Item = Self> + Clone {
         (0..partitions.max(1) as usize).map(|number| Self(number as u32))
     }
 
-    /// The key under which the ring places this partition of a cache: the cache's name, a zero byte, the number in
-    /// four bytes, little-endian. Names hold no zero byte, so no two keys are equal.
+    /// Returns the key that places this partition of the named cache on the ring.
+    ///
+    /// The key consists of the cache name, a NUL byte, and the partition number as four little-endian bytes.
+    /// Cache names contain no NUL bytes, so every partition of every cache has a distinct key.
     pub fn ring_key(self, cache: &str) -> Vec<u8> {
         let mut key = Vec::with_capacity(cache.len() + 5);
         key.extend_from_slice(cache.as_bytes());
@@ -84,7 +89,7 @@ mod tests {
     use super::*;
     use crate::record;
 
-    /// A change here moves data: never change a line.
+    /// These values determine data placement across releases and must never change.
     #[test]
     fn golden_partitions() {
         let of = |term: Term| [1, 3, 64, 1000, u32::MAX].map(|n| PartitionId::of(&term, n).get());

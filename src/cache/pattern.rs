@@ -1,10 +1,16 @@
-//! Patterns over records: exact terms, wildcards and numbered variables, nested as records are.
+//! Patterns that select records and extract values from them.
 //!
-//! A pattern names one [`Pattern`] per field and fits records of as many fields. Matching gives the **bindings**:
-//! the values of the variables, each variable once, in the numeric order of the variables (not in the order in which
-//! they stand). A variable that stands twice fits only where both places hold equal terms; 1 and 1.0 are not equal.
-//! A list or tuple fits one of the same kind and length, a map fits a map that holds at least the named keys.
+//! A [`RecordPattern`] has one [`Pattern`] per field, and matches only records with exactly that many fields.
+//! Patterns consist of exact terms, wildcards and numbered variables, and can be nested like terms.
 //!
+//! * A match produces **bindings**: one value per distinct variable, ordered by variable number rather than
+//!   by position in the pattern.
+//! * A variable that occurs more than once matches only if all its positions hold equal terms. The integer 1
+//!   and the float 1.0 are not equal.
+//! * A list or tuple pattern matches a term of the same kind and length. A map pattern matches any map that
+//!   contains at least the given keys.
+//!
+//! # Examples
 //! ```
 //! use muster_router::{cache::{RecordPattern, Term, var}, pattern, record};
 //! let pattern = RecordPattern::new(pattern![var(2), _, ("age", var(1))])?;
@@ -26,29 +32,33 @@ use super::term::{
     write_varint,
 };
 
-/// How many parts a pattern may have: places, and exact terms inside it each count one.
+/// The maximum number of [`Pattern`] nodes in a [`RecordPattern`], including nested ones. An exact term
+/// counts as one node, whatever its size.
 pub const MAX_PATTERN_PARTS: usize = 1024;
-/// How many different variables a pattern may have.
+/// The maximum number of distinct variables in a [`RecordPattern`].
 pub const MAX_PATTERN_VARIABLES: usize = 256;
 
-/// What one place of a record has to hold.
+/// A pattern for a single term.
 ///
-/// Numbers, text, bytes and [`Term`]s convert into the pattern that fits just them; tuples and vectors of patterns
-/// into tuples and lists. [`RecordPattern::new`] refuses what is nested too deeply; of deeper ones holds what
-/// [`Term`] says.
+/// Numbers, strings, bytes and [`Term`]s convert into [`Pattern::Exact`]. Tuples of patterns convert into
+/// [`Pattern::Tuple`], and vectors and arrays into [`Pattern::List`].
+///
+/// [`RecordPattern::new`] rejects patterns that are nested too deeply. Until a pattern has passed that check,
+/// the caveats on [deeply nested terms](Term#deep-nesting) apply to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pattern {
-    /// Anything.
+    /// Matches any term.
     Any,
-    /// Anything, bound to the variable of this number; equal terms wherever it stands.
+    /// Matches any term and binds it to the variable with this number. All occurrences of a variable must
+    /// match equal terms.
     Var(u16),
-    /// This term.
+    /// Matches only an equal term.
     Exact(Term),
-    /// A list of just these.
+    /// Matches a list of the same length, element by element.
     List(Vec<Pattern>),
-    /// A tuple of just these.
+    /// Matches a tuple of the same length, element by element.
     Tuple(Vec<Pattern>),
-    /// A map that holds at least these keys.
+    /// Matches a map that contains at least these keys, with matching values.
     Map(BTreeMap<Term, Pattern>),
 }
 
@@ -74,14 +84,16 @@ impl Drop for Pattern {
     }
 }
 
-/// A variable of a pattern.
+/// Returns the variable with the given number. Shorthand for [`Pattern::Var`].
 pub fn var(number: u16) -> Pattern {
     Pattern::Var(number)
 }
 
-/// The fields of a [`RecordPattern`](crate::cache::RecordPattern): `_` fits anything, every other expression is a
-/// [`Pattern`](crate::cache::Pattern) or converts into one.
+/// Builds the fields of a [`RecordPattern`](crate::cache::RecordPattern), as a `Vec<Pattern>`.
 ///
+/// `_` matches any term. Every other argument must convert into a [`Pattern`](crate::cache::Pattern).
+///
+/// # Examples
 /// ```
 /// use muster_router::{cache::{Pattern, var}, pattern};
 /// assert_eq!(pattern![_, var(1), "x"], [Pattern::Any, Pattern::Var(1), Pattern::from("x")]);
@@ -102,43 +114,44 @@ macro_rules! pattern {
     ($($fields:tt)*) => { $crate::pattern!(@fields [] $($fields)*) };
 }
 
-/// Why a pattern was refused. Nothing was looked for.
+/// The reason why a pattern was rejected. No records were matched against it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum PatternError {
-    /// The records have another number of fields.
+    /// The number of fields in the pattern differs from the cache's `arity`, or from that of every stored
+    /// record.
     #[error("the pattern has {given} fields; the records have {}", numbers(.held))]
     Arity {
-        /// How many fields the pattern has.
+        /// The number of fields in the pattern.
         given: usize,
-        /// How many fields the records have, rising; at most 8 are named.
+        /// The field counts that the records have, in ascending order. At most 8 are listed.
         held: Vec<usize>,
     },
-    /// The pattern ends before a field that every record has.
+    /// The pattern lacks the key field or the partition field.
     #[error("the pattern has {given} fields; it must reach field {field}, the {option}, counted from 0")]
     TooShort {
-        /// How many fields it has.
+        /// The number of fields in the pattern.
         given: usize,
-        /// The field that it has to reach.
+        /// The zero-based index of the missing field.
         field: usize,
-        /// Which option names this field: "key_field" or "partition_field".
+        /// The option that requires the field: `"key_field"` or `"partition_field"`.
         option: String,
     },
-    /// Too many parts.
+    /// The pattern has more than [`MAX_PATTERN_PARTS`] nodes.
     #[error("the pattern has more than {max} parts")]
     TooLarge {
-        /// How many are allowed.
+        /// The maximum number of nodes.
         max: usize,
     },
-    /// Too many different variables.
+    /// The pattern has more than [`MAX_PATTERN_VARIABLES`] distinct variables.
     #[error("the pattern has {given} variables; at most {max} are allowed")]
     TooManyVariables {
-        /// How many it has.
+        /// The number of distinct variables in the pattern.
         given: usize,
-        /// How many are allowed.
+        /// The maximum number of distinct variables.
         max: usize,
     },
-    /// A term in it is none, or it is nested too deeply, or its bytes are malformed.
+    /// The pattern contains NaN, is nested too deeply, or has a malformed encoding.
     #[error("the pattern is not allowed: {0}")]
     Term(#[from] TermError),
 }
@@ -148,7 +161,7 @@ fn numbers(numbers: &[usize]) -> String {
 }
 
 impl Pattern {
-    /// Whether the term fits; binds variables on the way. After `false` the bindings mean nothing.
+    /// Matches `term`, adding variable bindings to `bound`. After a failed match, `bound` is unspecified.
     fn fits<'t>(&self, term: &'t Term, bound: &mut BTreeMap<u16, &'t Term>) -> bool {
         match (self, term) {
             (Pattern::Any, _) => true,
@@ -164,7 +177,8 @@ impl Pattern {
         }
     }
 
-    /// Counts the parts and gathers the variables.
+    /// Validates the pattern within `levels` levels of nesting, counting its nodes and collecting its
+    /// variables.
     fn survey(&self, levels: usize, survey: &mut Survey) -> Result<(), PatternError> {
         survey.parts += 1;
         if survey.parts > MAX_PATTERN_PARTS {
@@ -191,7 +205,8 @@ impl Pattern {
         Ok(())
     }
 
-    /// The term that this fits alone, if it has neither variables nor wildcards and no map.
+    /// Returns the only term that the pattern matches, or `None` if it contains a variable, a wildcard or a
+    /// map pattern.
     fn exact(&self) -> Option<Term> {
         match self {
             Pattern::Exact(term) => Some(term.clone()),
@@ -222,6 +237,7 @@ impl Pattern {
         }
     }
 
+    /// Decodes a pattern within `levels` levels of nesting. `left` is the remaining budget of nodes.
     fn read(reader: &mut Reader<'_>, levels: usize, left: &mut usize) -> Result<Self, PatternError> {
         *left = left.checked_sub(1).ok_or(PatternError::TooLarge { max: MAX_PATTERN_PARTS })?;
         let Some(tag) = reader.peek() else { return Err(TermError::Truncated.into()) };
@@ -254,7 +270,7 @@ impl Pattern {
     }
 }
 
-// above every tag of a term
+// Pattern tags lie above all term tags, so an exact term is encoded as itself, without a prefix.
 const ANY: u8 = 0x10;
 const VAR: u8 = 0x11;
 const LIST: u8 = 0x12;
@@ -325,13 +341,14 @@ from_tuple! { A B C D }
 from_tuple! { A B C D E }
 from_tuple! { A B C D E F }
 
+/// The node count and the variables collected while validating a pattern.
 #[derive(Default)]
 struct Survey {
     parts: usize,
     variables: BTreeSet<u16>,
 }
 
-/// A pattern for whole records, checked and ready.
+/// A validated pattern for whole records. See the [module documentation](self) for the matching rules.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecordPattern {
     fields: Vec<Pattern>,
@@ -339,17 +356,19 @@ pub struct RecordPattern {
 }
 
 impl RecordPattern {
-    /// How many bytes it has on the wire.
+    /// Returns the serialized size in bytes.
     pub(crate) fn wire_len(&self) -> usize {
-        // one that cannot be written is refused as too large
+        // A pattern that cannot be serialized fails the caller's size check.
         postcard::experimental::serialized_size(self).unwrap_or(usize::MAX)
     }
 
-    /// A pattern of one [`Pattern`] per field; [`pattern!`](crate::pattern) writes them.
+    /// Creates a record pattern from one [`Pattern`] per field, usually written with
+    /// [`pattern!`](crate::pattern!).
     ///
     /// # Errors
-    /// [`PatternError::TooLarge`], [`PatternError::TooManyVariables`], and [`PatternError::Term`] for NaN and for
-    /// what is nested too deeply.
+    /// * [`PatternError::TooLarge`] if the pattern has more than [`MAX_PATTERN_PARTS`] nodes.
+    /// * [`PatternError::TooManyVariables`] if it has more than [`MAX_PATTERN_VARIABLES`] variables.
+    /// * [`PatternError::Term`] if it contains NaN or is nested too deeply.
     pub fn new(fields: impl IntoIterator<Item = Pattern>) -> Result<Self, PatternError> {
         let fields: Vec<Pattern> = fields.into_iter().collect();
         let mut survey = Survey::default();
@@ -361,41 +380,47 @@ impl RecordPattern {
         Ok(Self { fields, variables: survey.variables.into_iter().collect() })
     }
 
-    /// The number of fields; only records of as many fit.
+    /// Returns the number of fields. Only records with exactly this many fields can match.
     pub fn arity(&self) -> usize {
         self.fields.len()
     }
 
-    /// The patterns of the fields.
+    /// Returns the pattern of each field.
     pub fn fields(&self) -> &[Pattern] {
         &self.fields
     }
 
-    /// The variables, rising: which variable each binding is of.
+    /// Returns the distinct variable numbers in ascending order, which is the order of the
+    /// [bindings](Self::bindings).
     pub fn variables(&self) -> &[u16] {
         &self.variables
     }
 
-    /// The only term that this field may hold, if the pattern leaves no choice.
+    /// Returns the only term that can match at index `field`.
+    ///
+    /// Returns `None` if there is no such field, or if its pattern contains a variable, a wildcard or a map
+    /// pattern.
     pub fn exact(&self, field: usize) -> Option<Term> {
         self.fields.get(field)?.exact()
     }
 
-    /// Whether the record fits.
+    /// Returns `true` if the record matches.
     pub fn fits(&self, record: &Record) -> bool {
         all_fit(&self.fields, record.fields(), &mut BTreeMap::new())
     }
 
-    /// The values of the variables in their numeric order, or `None` if the record does not fit.
+    /// Matches a record and returns the values of the variables, ordered by variable number. Returns `None`
+    /// if the record does not match.
     pub fn bindings(&self, record: &Record) -> Option<Vec<Term>> {
         let mut bound = BTreeMap::new();
         all_fit(&self.fields, record.fields(), &mut bound).then(|| bound.into_values().cloned().collect())
     }
 
-    /// Refuses a pattern that ends before a field that every record has.
+    /// Checks that the pattern has a field at index `field`. `option` names the option that requires the
+    /// field, for use in the error.
     ///
     /// # Errors
-    /// [`PatternError::TooShort`].
+    /// Returns [`PatternError::TooShort`] if the pattern has no such field.
     pub fn reaches(&self, field: usize, option: &str) -> Result<(), PatternError> {
         let given = self.arity();
         if field < given {
@@ -405,20 +430,24 @@ impl RecordPattern {
         }
     }
 
-    /// The encoding: that of terms, and five more kinds. It goes over the wire.
+    /// Encodes the pattern in its wire format: the [term encoding](super::term#encoding), with five
+    /// additional tags for wildcards, variables, and list, tuple and map patterns.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
         write_all(TUPLE, &self.fields, &mut out);
         out
     }
 
-    /// Reads an encoding, all of `bytes`; never panics, and holds no more than a small multiple of their length.
+    /// Decodes a pattern that occupies all of `bytes`.
+    ///
+    /// Never panics. Memory use is linear in the length of the input.
     ///
     /// # Errors
-    /// Those of [`RecordPattern::new`], and [`PatternError::Term`] for malformed bytes.
+    /// Returns [`PatternError::Term`] if the encoding is malformed, and otherwise the errors of
+    /// [`RecordPattern::new`].
     pub fn decode(bytes: &[u8]) -> Result<Self, PatternError> {
         let mut reader = Reader::new(bytes);
-        // the record itself is one part
+        // The enclosing tuple does not count towards the limit.
         let mut left = MAX_PATTERN_PARTS + 1;
         let mut pattern = Pattern::read(&mut reader, MAX_TERM_DEPTH, &mut left)?;
         let Pattern::Tuple(fields) = &mut pattern else {
@@ -448,6 +477,7 @@ impl fmt::Debug for RecordPattern {
     }
 }
 
+/// The serde newtype name under which a pattern is serialized as its encoding.
 const NAME: &str = "$muster_router::RecordPattern";
 
 impl Serialize for RecordPattern {

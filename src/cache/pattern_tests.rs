@@ -1,3 +1,5 @@
+//! Tests of pattern matching, the limits on patterns, and their encoding.
+
 use proptest::prelude::*;
 
 use super::super::term::tests::any_term;
@@ -16,7 +18,7 @@ fn map<K: Into<Term>, V: Into<Pattern>>(pairs: impl IntoIterator<Item = (K, V)>)
     Pattern::Map(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect())
 }
 
-// caught by: bindings in the order of their places; in the order of the text of the numbers (10 before 2)
+// Catches: bindings ordered by position, or by the text of the variable number (10 before 2).
 #[test]
 fn bindings_come_in_the_numeric_order_of_variables() {
     let pattern = compiled(pattern![var(10), var(2), _, var(1)]);
@@ -24,7 +26,7 @@ fn bindings_come_in_the_numeric_order_of_variables() {
     assert_eq!(pattern.bindings(&record![100, 20, 0, 3]), ints(&[3, 20, 100]));
 }
 
-// caught by: a variable that takes its last value; one that is bound twice
+// Catches: a repeated variable that takes its last value, or that produces two bindings.
 #[test]
 fn a_repeated_variable_fits_equal_values_only_and_is_bound_once() {
     let pattern = compiled(pattern![var(1), ("x", var(1)), [var(1), var(0)]]);
@@ -42,11 +44,11 @@ fn variables_and_wildcards_stand_inside_tuples_lists_and_maps() {
     assert_eq!(pattern.bindings(&record(5)), ints(&[5, 7]));
     assert_eq!(pattern.bindings(&record!["k", (7, [map_term(5), Term::Nil])]), None);
     assert_eq!(pattern.bindings(&record!["k", [Term::from(7), vec![Term::Nil, map_term(5)].into()]]), None);
-    // a map fits with more keys than are named, an exact map does not
+    // A map pattern allows extra keys; an exact map does not.
     assert!(compiled(pattern![map([("x", 5)])]).fits(&record![map_term(5)]));
     assert!(!compiled(pattern![map([("z", Pattern::Any)])]).fits(&record![map_term(5)]));
     assert!(!compiled(pattern![Term::from(BTreeMap::from([("x", 5)]))]).fits(&record![map_term(5)]));
-    // lists and tuples fit whole
+    // Lists and tuples must match in kind and length.
     assert!(!compiled(pattern![[var(1)]]).fits(&record![[1, 2]]));
     assert!(!compiled(pattern![(var(1),)]).fits(&record![[1]]));
 }
@@ -89,7 +91,7 @@ fn size_and_depth_are_bounded_when_made_and_when_read() {
         RecordPattern::new(pattern![("x", f64::NAN)]).unwrap_err(),
         PatternError::Term(TermError::NotANumber)
     );
-    // an exact term below a pattern has only the levels that are left
+    // An exact term shares the depth limit with the patterns that enclose it.
     let mixed =
         Pattern::List(vec![(0..MAX_TERM_DEPTH - 1).fold(Term::Nil, |t, _| Term::List(vec![t])).into()]);
     assert_eq!(refused(vec![mixed]), deep);
@@ -119,7 +121,7 @@ fn a_field_without_choice_is_known() {
     assert_eq!([1, 2, 3, 4].map(|field| pattern.exact(field)), [None, None, None, None]);
 }
 
-/// A change here is a change of the wire.
+/// These bytes are part of the wire format and must never change.
 #[test]
 fn golden_encoding() {
     let pattern = compiled(pattern![_, var(300), "a", (1, [var(0)]), map([(Term::Nil, Pattern::Any)])]);
@@ -139,7 +141,7 @@ fn any_pattern() -> impl Strategy<Value = Pattern> {
     })
 }
 
-/// A pattern that fits the term by construction: parts of it become wildcards or a variable of their own.
+/// Derives a matching pattern from a term by replacing some of its parts with wildcards or fresh variables.
 fn blur(term: &Term, choices: &mut impl Iterator<Item = u8>, next: &mut u16) -> Pattern {
     match (choices.next().unwrap_or(3), term) {
         (0, _) => Pattern::Any,
@@ -157,7 +159,7 @@ fn blur(term: &Term, choices: &mut impl Iterator<Item = u8>, next: &mut u16) -> 
     }
 }
 
-/// Puts the bindings into the pattern: what comes out fits the record as an exact term, but for wildcards and maps.
+/// Substitutes the bound values for the pattern's variables. The result must still match the record.
 fn filled(pattern: &Pattern, values: &BTreeMap<u16, Term>) -> Pattern {
     let all = |inner: &[Pattern]| inner.iter().map(|p| filled(p, values)).collect();
     match pattern {
@@ -196,7 +198,7 @@ proptest! {
     }
 }
 
-// caught by: a drop that calls itself for what is inside (the process ends)
+// Catches: a recursive drop, which overflows the stack and aborts the process.
 #[test]
 fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
     let deep = (0..1 << 20).fold(Pattern::Any, |pattern, level| match level % 3 {

@@ -1,33 +1,41 @@
-//! The versioned store of one partition: what a primary and its replicas hold. Sans-IO: the time comes in, nothing
-//! goes out, and equal inputs give equal stores.
+//! The versioned store of one partition, as held by the primary and by each backup.
 //!
-//! # What decides
-//! Every write has a [`Version`]. The store keeps, for each key, what the highest versions say, deletes included (as
-//! tombstones); a write that comes late changes nothing that a later one decided. So any order of the same writes,
-//! each any number of times, gives the same contents. That is what lets a snapshot be taken in pieces while writes go
-//! on ([`Store::chunk`]), and two sides of a split be merged ([`Store::plan_merge`]).
+//! The store is sans-IO and deterministic: the caller passes in the time, and equal inputs produce equal
+//! stores.
 //!
-//! On top of this the stream from primary to replica is guarded: [`Store::apply`] takes only the next write of the
-//! epoch that is open, says which write is missing otherwise, and takes one twice without harm. Numbers go on from
-//! epoch to epoch, and an epoch opens ([`Store::open_epoch`]) only on a store that holds just its base.
+//! # Convergence
+//! Every write has a [`Version`], and conflicts are resolved by last-writer-wins on versions. Deletes are
+//! kept as tombstones, so a late entry never overrides a newer one. Absorbing [`Entry`] values is therefore
+//! commutative and idempotent, as in a state-based CRDT. This lets a snapshot be taken in chunks while writes
+//! continue ([`Store::chunk`]), and lets the two sides of a network split be merged ([`Store::plan_merge`]).
+//!
+//! # The replication log
+//! The log from the primary is nevertheless applied strictly in order. [`Store::apply`] accepts only the next
+//! write of the open epoch, reports a gap, and ignores a duplicate. Sequence numbers continue across epochs,
+//! and [`Store::open_epoch`] succeeds only if the last applied write is exactly the base of the new epoch.
 //!
 //! ```text
 //!            open_epoch(e, base = applied)            apply(w, e:applied + 1)
 //!  epoch d ───────────────────────────────▶ epoch e ──────────────────────────▶ epoch e, applied + 1
 //!     │ applied < base: Behind, fetch the rest   │ e:lower = Duplicate, e:higher = Gap
-//!     │ applied > base: Ahead, discard this copy │ older epoch = StaleEpoch, newer = UnknownEpoch
+//!     │ applied > base: Ahead, discard the store │ older epoch = StaleEpoch, newer = UnknownEpoch
 //! ```
 //!
 //! # Deletes
-//! A delete leaves a tombstone until all owners have it and `tombstone_ttl` is over ([`Store::purge`]). From then on
-//! [`Store::purged_through`] tells: whoever was last in sync before it may still hold what was deleted, and is
-//! discarded, never merged. A delete of everything is one version, the floor: what is at or below it dies on arrival.
+//! A tombstone is kept until all owners have it and `tombstone_ttl` has elapsed ([`Store::purge`]).
+//! [`Store::purged_through`] records how far tombstones have been purged. A replica that was last in sync
+//! before that version may still hold deleted records, so it is discarded instead of merged.
 //!
-//! # The four kinds of tables
-//! * `Set`, `OrderedSet`: one record a key; the higher version stays. (Both give records in the order of keys; only
-//!   the latter promises it.)
-//! * `Bag`: different records a key; putting an identical one again raises its version.
-//! * `DuplicateBag`: each put is a record of its own, named by its version.
+//! Deleting everything leaves no per-key tombstones. It sets a low watermark, [`Store::floor`], and entries
+//! at or below that version are ignored.
+//!
+//! # Table kinds
+//! * `Set` and `OrderedSet` hold one record per key, the one with the highest version. The store treats them
+//!   alike.
+//! * `Bag` holds distinct records per key. Putting an identical record again raises its version.
+//! * `DuplicateBag` holds one instance per put, identified by its version.
+//!
+//! Iteration is in key order. The records of one key in a bag are in value order (the order of [`Record`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -51,39 +59,40 @@ pub use ledger::Digest;
 use ledger::{Ledger, OVERHEAD};
 use slot::{Change, Slot};
 
-/// One statement about the contents of a partition. A store is the sum of such statements, in any order.
+/// A versioned fact about a partition. A store's contents depend only on the set of entries that it has
+/// absorbed, not on their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// This record was put.
+    /// A stored record.
     Put {
-        /// The record.
+        /// The record that was put.
         record: Record,
-        /// By which write.
+        /// The version of the put.
         version: Version,
     },
-    /// All records of this key up to this version are gone.
+    /// A tombstone for all records of a key, up to and including a version.
     DeletedKey {
-        /// The key.
+        /// The deleted key.
         key: Term,
-        /// By which write.
+        /// The version of the delete.
         version: Version,
     },
-    /// All copies of this record up to this version are gone (bags only).
+    /// A tombstone for all instances of one record in a bag, up to and including a version.
     DeletedRecord {
-        /// The record.
+        /// The deleted record.
         record: Record,
-        /// By which write.
+        /// The version of the delete.
         version: Version,
     },
-    /// Everything up to this version is gone.
+    /// A tombstone for the whole partition, up to and including a version.
     DeletedAll {
-        /// By which write.
+        /// The version of the delete.
         version: Version,
     },
 }
 
 impl Entry {
-    /// The write that it comes from.
+    /// Returns the version of the write that produced the entry.
     pub fn version(&self) -> &Version {
         match self {
             Entry::Put { version, .. }
@@ -94,120 +103,127 @@ impl Entry {
     }
 }
 
-/// What the stream of a partition carries: effects, never conditions or patterns, so that every owner does the same.
+/// An entry of a partition's replication log. It describes an effect, never a condition or a pattern, so
+/// every owner applies it identically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Write {
-    /// Puts one record. A batch is one write for each of its records.
+    /// Stores one record. A batch produces one write per record.
     Put(Record),
-    /// Removes all records of these keys.
+    /// Removes all records with these keys.
     DeleteKeys(Vec<Term>),
-    /// Removes all copies of these records (bags); in a set, the keys of these records.
+    /// Removes all instances of these records from a bag. In a set, removes the records' keys.
     DeleteRecords(Vec<Record>),
-    /// Removes everything.
+    /// Removes all records.
     DeleteAll,
-    /// Takes over what another side of a split held; the entries keep their versions.
+    /// Adopts entries from the other side of a network split. The entries keep their original versions.
     Merge(Vec<Entry>),
-    /// Changes nothing; it has a version all the same, and proves that an epoch can write.
+    /// A no-op. It still takes a version, so its confirmation proves that the epoch can commit writes.
     Nothing,
 }
 
-/// What a write did.
+/// The result of a successful [`Store::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// It was the next one and is applied.
+    /// The write was the next in sequence and has been applied.
     Applied {
-        /// How many records went.
+        /// The number of records removed, not counting replaced ones.
         removed: u64,
     },
-    /// It was applied before.
+    /// The write had already been applied and was ignored.
     Duplicate,
 }
 
-/// Why a write was not applied. Nothing has changed.
+/// The reason why [`Store::apply`] rejected a write. The store is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// Writes between the last one and this one are missing.
+    /// At least one earlier write is missing.
     #[error("write {expected} is missing before write {given}")]
     Gap {
-        /// The number that has to come next.
+        /// The next sequence number that the store accepts.
         expected: u64,
-        /// The number that came.
+        /// The sequence number of the write.
         given: u64,
     },
-    /// The write is of an epoch that is over.
+    /// The write belongs to an epoch before the open one.
     #[error("the write is of epoch {given}, and {current} is open")]
     StaleEpoch {
         /// The epoch of the write.
         given: Epoch,
-        /// The epoch that is open.
+        /// The open epoch.
         current: Epoch,
     },
-    /// The write is of an epoch that has not been opened here.
+    /// The write belongs to an epoch that this store has not opened yet.
     #[error("the write is of epoch {given}, which is not open here")]
     UnknownEpoch {
         /// The epoch of the write.
         given: Epoch,
     },
-    /// A record in it does not fit the table.
+    /// A record in the write has no key field.
     #[error(transparent)]
     Malformed(#[from] CacheError),
 }
 
-/// Why an epoch was not opened. Nothing has changed.
+/// The reason why [`Store::open_epoch`] failed. The store is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EpochError {
-    /// The same or a later epoch is open, or the base is not before the epoch.
+    /// A later epoch is already open, or the same epoch with a different base.
     #[error("epoch {current} is open already")]
     Stale {
-        /// The epoch that is open.
+        /// The open epoch.
         current: Epoch,
     },
-    /// The base is a write of the epoch itself or of a later one.
+    /// The base belongs to the new epoch itself or to a later one.
     #[error("an epoch cannot begin from {base}")]
     Unsound {
-        /// The base that was given.
+        /// The invalid base.
         base: Version,
     },
-    /// The store lacks writes up to the base: fetch them first.
+    /// The store has not reached the base. The caller must fetch the missing writes first.
     #[error("writes are missing up to the base of the epoch")]
     Behind,
-    /// The store holds writes that the epoch does not begin from: discard it and take a snapshot.
+    /// The store has writes beyond the base. The caller must discard it and install a snapshot.
     #[error("the store holds writes that are lost in this epoch")]
     Ahead,
 }
 
-/// All records of a key, as one owner knows them.
+/// The records of a key on one replica, with their version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Read {
-    /// The records; none if there are none.
+    /// The records in value order, possibly none.
     pub records: Vec<Record>,
-    /// The last write that decided this; what is absent has a version too, where it is known. Between two owners
-    /// the higher one is right.
+    /// The last write that affected the key. For an absent key, this is the version of its tombstone or an
+    /// upper bound on it, if known. Of two replicas, the one with the higher version is more recent.
     pub version: Option<Version>,
 }
 
-/// What a match would delete.
+/// The planned effect of a delete by pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Removal {
-    /// The write that does it, here and on every replica.
+    /// The log entry that performs the delete on every owner.
     pub write: Write,
-    /// The keys of the records that fit, each with the version that its record has now.
+    /// The key and the current version of each matching record.
     pub removed: Vec<(Term, Version)>,
 }
 
-/// A tombstone in the order of arrival.
+/// An entry of the purge queue. It becomes stale if its tombstone is overwritten.
 #[derive(Clone, Debug)]
 struct Grave {
+    /// The time at which this store received the tombstone.
     since: Duration,
-    /// The write of the stream with which it came: owners that have applied it have the tombstone.
+    /// The log position at which the tombstone arrived. Every owner that has applied it has the tombstone. It
+    /// differs from `version` for tombstones from a merge or a snapshot.
     arrived: Version,
+    /// The version of the delete.
     version: Version,
     key: Term,
+    /// The deleted record of a bag, or `None` if the whole key was deleted.
     record: Option<Record>,
 }
 
-/// One partition's records; see the [module](self). Methods are grouped: reads, writes, then the exchange with other
-/// copies.
+/// The records and tombstones of one partition. See the [module documentation](self).
+///
+/// The methods are grouped into reads, writes, and the exchange with other replicas (snapshots, merges and
+/// purging).
 #[derive(Clone, Debug)]
 pub struct Store {
     table: Table,
@@ -216,13 +232,15 @@ pub struct Store {
     ledger: Ledger,
     lineage: Lineage,
     applied: Option<Version>,
+    /// The version of the latest delete of everything. No slot holds a version at or below it.
     floor: Option<Version>,
     purged_through: Option<Version>,
+    /// The tombstones in arrival order, for purging.
     graves: VecDeque<Grave>,
 }
 
 impl Store {
-    /// An empty store that has never been in an epoch.
+    /// Creates an empty store with no open epoch.
     pub fn new(config: &CacheConfig) -> Self {
         Self {
             table: config.table,
@@ -237,50 +255,52 @@ impl Store {
         }
     }
 
-    // ---- reads
+    // Reads.
 
-    /// The last write that was applied.
+    /// Returns the version of the last applied write.
     pub fn applied(&self) -> Option<&Version> {
         self.applied.as_ref()
     }
 
-    /// The epoch that is open.
+    /// Returns the open epoch, if any.
     pub fn epoch(&self) -> Option<&Epoch> {
         self.lineage.epoch()
     }
 
-    /// The epochs that made this store.
+    /// Returns the store's epoch history.
     pub fn lineage(&self) -> &Lineage {
         &self.lineage
     }
 
-    /// Everything at or below this version was deleted by a delete of everything.
+    /// Returns the low watermark: the version of the latest delete of everything, if any.
     pub fn floor(&self) -> Option<&Version> {
         self.floor.as_ref()
     }
 
-    /// Deletes up to here may be forgotten: a copy that was last in sync before this is discarded, never merged.
+    /// Returns the version up to which tombstones may have been purged. A replica that was last in sync
+    /// before this version must be discarded instead of merged.
     pub fn purged_through(&self) -> Option<&Version> {
         self.purged_through.as_ref()
     }
 
-    /// The number of records.
+    /// Returns the number of records, not counting tombstones.
     pub fn len(&self) -> u64 {
         self.ledger.records
     }
 
-    /// Whether there is no record.
+    /// Returns `true` if the store has no records. It may still have tombstones.
     pub fn is_empty(&self) -> bool {
         self.ledger.records == 0
     }
 
-    /// The bytes of all records and tombstones: their encodings and a fixed overhead for each.
+    /// Returns the accounted size in bytes: the encoding of each record and tombstone, plus a fixed overhead
+    /// for each.
     pub fn bytes(&self) -> u64 {
         self.ledger.bytes + self.ledger.tombstone_bytes
     }
 
-    /// How many bytes there are once these records are put. What they replace is looked for only if it matters: if without
-    /// that there would be more than `max`.
+    /// Estimates [`Self::bytes`] after putting `records`. Replaced records are looked up and subtracted only
+    /// if the total would otherwise exceed `max`.
     pub(crate) fn bytes_with(&self, records: &[Record], max: u64) -> u64 {
         let each = |record: &Record| record.encoded_len() as u64 + OVERHEAD;
         let all = self.bytes() + records.iter().map(each).sum::<u64>();
@@ -296,7 +316,8 @@ impl Store {
         all.saturating_sub(freed)
     }
 
-    /// How many bytes there are once deletes of these keys are remembered, if none of them removes anything.
+    /// Returns [`Self::bytes`] after adding tombstones for `keys`, or `None` if any of the keys already has a
+    /// record or a tombstone.
     pub(crate) fn bytes_with_deletes(&self, keys: &[Term]) -> Option<u64> {
         let each = |key: &Term| key.encoded_len() as u64 + OVERHEAD;
         let absent = |key: &Term| self.slots.get(key).is_none_or(Slot::is_empty);
@@ -304,35 +325,35 @@ impl Store {
         keys.iter().all(absent).then_some(all)
     }
 
-    /// The number of tombstones.
+    /// Returns the number of key and record tombstones.
     pub fn tombstones(&self) -> u64 {
         self.ledger.tombstones
     }
 
-    /// The digest of all records with their versions: equal on copies with equal records, whatever their tombstones
-    /// and the order of their writes. All records are gone through.
+    /// Computes a digest of all records and their versions, in linear time. It does not depend on tombstones
+    /// or on the order in which entries arrived.
     pub fn digest(&self) -> Digest {
         let mut digest = Digest::default();
         self.records().for_each(|(record, version)| digest.add(record, version));
         digest
     }
 
-    /// The records of a key with their versions.
+    /// Returns the records of a key with their versions, in value order.
     pub fn get(&self, key: &Term) -> impl Iterator<Item = (&Record, &Version)> {
         self.slots.get(key).into_iter().flat_map(Slot::live)
     }
 
-    /// The records of a key.
+    /// Returns clones of the records of a key, in value order.
     pub(crate) fn records_of(&self, key: &Term) -> Vec<Record> {
         self.slots.get(key).map(Slot::records).unwrap_or_default()
     }
 
-    /// The records of a key and the version of this answer: for quorums and sessions.
+    /// Returns the records of a key, with a version by which the results of two replicas can be compared.
     pub fn read(&self, key: &Term) -> Read {
         let slot = self.slots.get(key);
         let records = slot.map(Slot::records).unwrap_or_default();
         let decided = slot.and_then(Slot::version);
-        // what has left no trace was deleted at or before these, or has never been
+        // A key without a slot either never existed, or was deleted at or before one of the two watermarks.
         let version = decided.max(self.floor.as_ref()).max(match decided {
             Some(_) => None,
             None => self.purged_through.as_ref(),
@@ -340,33 +361,36 @@ impl Store {
         Read { records, version: version.cloned() }
     }
 
-    /// All records with their versions, in the order of keys.
+    /// Returns all records with their versions, in key order and then in value order.
     pub fn records(&self) -> impl Iterator<Item = (&Record, &Version)> {
         self.slots.values().flat_map(Slot::live)
     }
 
-    /// Folds all records, in the order of keys.
+    /// Folds over all records, in the order of [`Store::records`].
     pub fn fold<A>(&self, start: A, mut f: impl FnMut(A, &Record) -> A) -> A {
         self.records().fold(start, |folded, (record, _)| f(folded, record))
     }
 
-    /// The bindings of a pattern's variables, one list for each record that fits, in the order of keys.
+    /// Returns the values of the pattern's variables for each matching record, in the order of
+    /// [`Store::records`].
     ///
     /// # Errors
-    /// [`PatternError::Arity`] if there are records and none has as many fields; [`PatternError::TooShort`].
+    /// * [`PatternError::TooShort`] if the pattern lacks the key field.
+    /// * [`PatternError::Arity`] if the store has records, but none with the pattern's number of fields.
     pub fn get_by_match(&self, pattern: &RecordPattern) -> Result<Vec<Vec<Term>>, PatternError> {
         Ok(self.candidates(pattern)?.filter_map(|(record, _)| pattern.bindings(record)).collect())
     }
 
-    /// The records that fit a pattern, in the order of keys.
+    /// Returns the matching records, in the order of [`Store::records`].
     ///
     /// # Errors
-    /// As [`Store::get_by_match`].
+    /// The same as for [`Store::get_by_match`].
     pub fn match_object(&self, pattern: &RecordPattern) -> Result<Vec<Record>, PatternError> {
         let fitting = self.candidates(pattern)?.filter(|(record, _)| pattern.fits(record));
         Ok(fitting.map(|(record, _)| record.clone()).collect())
     }
 
+    /// Returns the records that could match: those of one key if the pattern fixes the key, otherwise all.
     fn candidates<'a>(
         &'a self,
         pattern: &RecordPattern,
@@ -381,10 +405,11 @@ impl Store {
         Ok(one.into_iter().chain(all.into_iter().flat_map(BTreeMap::values)).flat_map(Slot::live))
     }
 
-    /// What a delete by pattern removes now: the primary applies the write, and replicas get just that.
+    /// Plans a delete by pattern without changing the store. The primary applies and replicates the resulting
+    /// write, so backups never evaluate the pattern.
     ///
     /// # Errors
-    /// As [`Store::get_by_match`].
+    /// The same as for [`Store::get_by_match`].
     pub fn plan_delete_match(&self, pattern: &RecordPattern) -> Result<Removal, PatternError> {
         let mut removed = Vec::new();
         let mut records = Vec::new();
@@ -403,12 +428,14 @@ impl Store {
         Ok(Removal { write, removed })
     }
 
-    // ---- writes
+    // Writes.
 
-    /// Opens an epoch that begins from `base`, the last write before it. The same epoch again changes nothing.
+    /// Opens an epoch that continues from `base`, the last write before it. Reopening the current epoch with
+    /// the same base is a no-op.
     ///
     /// # Errors
-    /// [`EpochError`]; nothing has changed then.
+    /// Returns an [`EpochError`], and leaves the store unchanged, unless the epoch is newer than both the
+    /// open epoch and `base`, and `base` is the last applied write.
     pub fn open_epoch(&mut self, epoch: &Epoch, base: Option<&Version>) -> Result<(), EpochError> {
         if let Some(current) = self.epoch() {
             if current == epoch && self.lineage.base() == base {
@@ -431,7 +458,7 @@ impl Store {
         }
     }
 
-    /// The version of the next write of the open epoch.
+    /// Returns the version that the next write must have, or `None` if no epoch is open.
     pub fn next_version(&self) -> Option<Version> {
         let epoch = self.epoch()?.clone();
         Some(Version { epoch, seq: self.next_seq() })
@@ -441,10 +468,11 @@ impl Store {
         self.applied.as_ref().map_or(0, |applied| applied.seq).saturating_add(1)
     }
 
-    /// Applies the next write of the open epoch. `now` is when its tombstones begin to age.
+    /// Applies the next write of the open epoch. The age of its tombstones is measured from `now`.
     ///
     /// # Errors
-    /// [`ApplyError`]; nothing has changed then.
+    /// Returns an [`ApplyError`], and leaves the store unchanged, if the write belongs to another epoch,
+    /// follows a gap, or contains a record without a key.
     pub fn apply(&mut self, write: &Write, version: &Version, now: Duration) -> Result<Step, ApplyError> {
         match self.epoch() {
             Some(current) if version.epoch < *current => {
@@ -467,7 +495,7 @@ impl Store {
         Ok(Step::Applied { removed })
     }
 
-    /// Refuses a write with a record that has no key, before anything changes.
+    /// Rejects a write that contains a record without a key, so that no write is applied partially.
     fn check(&self, write: &Write) -> Result<(), CacheError> {
         match write {
             Write::Put(record) => self.key_of(record).map(drop),
@@ -490,6 +518,7 @@ impl Store {
         record.get(field).ok_or_else(short)
     }
 
+    /// Executes a validated write and returns the number of records removed.
     fn carry_out(&mut self, write: &Write, version: &Version, now: Duration) -> u64 {
         match write {
             Write::Put(record) => self.put(record, version).removed,
@@ -507,7 +536,8 @@ impl Store {
         }
     }
 
-    /// Takes one statement in; whatever a higher version has decided stays.
+    /// Absorbs one entry, unless a higher version overrides it. `arrived` is the log position that delivered
+    /// it.
     fn absorb(&mut self, entry: &Entry, arrived: &Version, now: Duration) -> Change {
         match entry {
             Entry::Put { record, version } => self.put(record, version),
@@ -583,6 +613,7 @@ impl Store {
         Change { changed: true, removed }
     }
 
+    /// Adds a new tombstone to the purge queue.
     fn bury(
         &mut self,
         key: Term,
@@ -593,18 +624,19 @@ impl Store {
     ) {
         let (version, arrived) = (version.clone(), arrived.clone());
         self.graves.push_back(Grave { since: now, arrived, version, key, record });
-        // a key that is put and deleted in turn leaves graves without a tombstone
+        // A key that is repeatedly put and deleted leaves stale queue entries. Compacting at twice the number
+        // of tombstones bounds the queue at constant amortized cost.
         if self.graves.len() as u64 > 2 * self.ledger.tombstones + 1024 {
             let slots = &self.slots;
             self.graves.retain(|grave| slots.get(&grave.key).is_some_and(|slot| slot.holds(grave)));
         }
     }
 
-    /// What must always hold, in words if it does not: every count is what the records give, and every key is in its
-    /// place.
+    /// Checks that the counters match the contents, that every record is stored under its key, that no slot
+    /// is empty or holds a version at or below the low watermark, and that the lineage is well-formed.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Returns a description of the first violated invariant.
     pub fn check_invariants(&self) -> Result<(), String> {
         let mut ledger = Ledger::default();
         for (key, slot) in &self.slots {

@@ -1,43 +1,53 @@
-//! Terms: the values of the cache, with one order and one hash on every platform and in every release.
+//! Terms, the dynamically typed values that the cache stores.
 //!
-//! # The rule of order and hash
-//! * Terms of different kinds are ordered by kind: nil, bool, int, float, string, bytes, list, tuple, map. So 1 and
-//!   1.0 are different, and every int is below every float.
-//! * Within a kind: false below true; numbers by size; strings and bytes by their bytes; lists and tuples item by
-//!   item, the shorter first if it begins the longer; maps as their lists of (key, value) in the order of keys.
-//! * -0.0 is 0.0: equal, and written as 0.0. NaN is refused by [`to_term`], [`Term::check`], [`Term::encode`] and
-//!   [`Term::decode`]; a NaN that a program puts into [`Term::Float`] by hand equals itself and is above every other
-//!   float, so that the order stays total until the term is refused.
-//! * The hash is xxh3 (64 bits, no seed) of the encoding below. Each term has exactly one encoding, so equal terms
+//! Terms have a total order, a canonical encoding and a stable hash. All three are the same on every platform
+//! and in every release.
+//!
+//! # Ordering and hashing
+//! * Terms of different kinds are ordered by kind: nil, bool, int, float, string, bytes, list, tuple, map. In
+//!   particular, 1 and 1.0 are different terms, and every integer sorts before every float.
+//! * Within a kind, `false` sorts before `true`, and numbers sort by value. Strings, bytes, lists and tuples
+//!   sort lexicographically. Maps sort as their sequences of key-value pairs in key order.
+//! * -0.0 equals 0.0 and is encoded as 0.0.
+//! * NaN is rejected by [`to_term`], [`Term::check`], [`Term::encode`] and [`Term::decode`]. A
+//!   [`Term::Float`] that is constructed with NaN equals itself and sorts after every other float, so the
+//!   order remains total.
+//! * The hash is the unseeded 64-bit XXH3 of the encoding. Each term has exactly one encoding, so equal terms
 //!   have equal hashes.
 //!
-//! # The encoding
+//! # Encoding
 //! ```text
 //! nil 00 | false 01 | true 02 | int 03 zigzag-varint | float 04 8 bytes, big-endian
 //! string 05 length bytes | bytes 06 length bytes | list 07 count items | tuple 08 count items
-//! map 09 count (key value)*, keys strictly rising
+//! map 09 count (key value)*, keys strictly ascending
 //! ```
-//! Lengths and counts are varints (LEB128, shortest form). The decoder refuses every other form, never panics, reads
-//! at most [`MAX_TERM_DEPTH`] levels and holds at most about 100 bytes for a byte of input.
+//! Lengths and counts are LEB128 varints in their shortest form. The decoder rejects every non-canonical form
+//! and never panics. It accepts at most [`MAX_TERM_DEPTH`] levels of nesting, and allocates at most about 100
+//! bytes per byte of input.
 //!
-//! # From Rust values
-//! [`to_term`] and [`from_term`] carry the whole data model of serde:
+//! # Conversion from Rust values
+//! [`to_term`] and [`from_term`] support the whole serde data model:
 //!
-//! | Rust | term |
+//! | Rust | Term |
 //! |---|---|
-//! | `bool`, integers within i64, floats | bool, int, float; an integer outside i64 and NaN are errors |
-//! | `char`, `str`, bytes | string, string, bytes (`Vec<u8>` is a sequence for serde: a list) |
+//! | `bool`, integers, floats | bool, int, float; NaN and integers outside `i64` are errors |
+//! | `char`, `str` | string |
+//! | bytes | bytes; serde treats `Vec<u8>` as a sequence, so it becomes a list |
 //! | `()`, unit struct, `None` | nil |
-//! | `Some(x)` | x itself; if x is nil, or nil in one-tuples, then x in one more one-tuple, so that `Some(None)` is not `None` |
+//! | `Some(x)` | the term of `x`, wrapped if necessary (see below) |
 //! | sequence | list |
 //! | tuple, tuple struct | tuple |
-//! | map | map; the same key twice is an error |
-//! | struct | map from the names of its fields; read from a tuple or list as well, by position |
-//! | newtype struct | what is inside |
-//! | enum | tuple of the variant's name and its fields: `("Off",)`, `("Dim", 3)`, `("Rgb", 1, 2, 3)`; named fields are one map: `("Hsv", {"h": 1})` |
+//! | map | map; a duplicate key is an error |
+//! | struct | map keyed by field name; can also be read by position from a tuple or list |
+//! | newtype struct | the term of the inner value |
+//! | unit, newtype or tuple variant | tuple of name and fields: `("Off",)`, `("Dim", 3)`, `("Rgb", 1, 2, 3)` |
+//! | struct variant | tuple of name and field map: `("Hsv", {"h": 1})` |
 //!
-//! Types that ask the format what it holds (`untagged`, internally tagged, `flatten`) can be read back as long as no
-//! enum is inside.
+//! If the term of `x` is nil, or nil inside one-element tuples, `Some(x)` wraps it in one more one-element
+//! tuple. This keeps `Some(None)` distinct from `None`.
+//!
+//! Types that rely on a self-describing format (untagged enums, internally tagged enums and
+//! `#[serde(flatten)]`) can be read back as long as they contain no further enum.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -64,25 +74,24 @@ pub(in crate::cache) use codec::{
 };
 pub(in crate::cache) use nest::{Nest, take_apart};
 
-/// How deeply lists, tuples and maps may be nested: a term that holds no other has depth 0.
+/// The maximum nesting depth of lists, tuples and maps. A scalar has depth 0, and a [`Record`] counts as one
+/// level.
 pub const MAX_TERM_DEPTH: usize = 64;
 
-/// One value of the cache. See the [module](self) for its order, its hash and its encoding.
+/// A dynamically typed value, such as a key or a field of a [`Record`].
 ///
+/// See the [module documentation](self) for ordering, hashing and encoding.
+///
+/// # Examples
 /// ```
 /// use muster_router::cache::Term;
-/// assert!(Term::from(2) < Term::from(1.0), "kinds first");
+/// assert!(Term::from(2) < Term::from(1.0), "integers sort before floats");
 /// assert_eq!(Term::from(-0.0), Term::from(0.0));
 /// assert_eq!(Term::decode(&Term::from("a").encode()?)?, Term::from("a"));
 /// # Ok::<(), muster_router::cache::TermError>(())
 /// ```
 ///
-/// # Deep nests
-/// What this library reads or makes is nested [`MAX_TERM_DEPTH`] levels at most, and its caches refuse more. A program
-/// may put deeper ones together by hand: to drop, [`check`](Term::check), encode or hash them is safe, while to clone,
-/// compare or print them takes as much stack as they are deep. If strangers say how deep, check first.
-///
-/// Since it is dropped by code of its own, a match cannot move out what is in a term. Take it:
+/// `Term` implements [`Drop`], so a `match` cannot move out of it. Use [`std::mem::take`] instead:
 ///
 /// ```
 /// # use muster_router::cache::Term;
@@ -90,70 +99,77 @@ pub const MAX_TERM_DEPTH: usize = 64;
 /// let items = if let Term::List(items) = &mut term { std::mem::take(items) } else { Vec::new() };
 /// assert_eq!(items.len(), 2);
 /// ```
+///
+/// # Deep nesting
+/// The decoder and [`to_term`] never produce more than [`MAX_TERM_DEPTH`] levels of nesting, and a cache
+/// rejects deeper terms. You can still construct a deeper term directly. Dropping, [checking](Term::check),
+/// encoding and hashing it are safe, but cloning, comparing and formatting it recurse and can overflow the
+/// stack. If untrusted input controls the depth, call [`Term::check`] first.
 #[derive(Clone, Default)]
 pub enum Term {
-    /// Nothing.
+    /// The absence of a value. This is the default.
     #[default]
     Nil,
-    /// True or false.
+    /// A boolean.
     Bool(bool),
-    /// A whole number.
+    /// A signed 64-bit integer.
     Int(i64),
-    /// A number with a fraction; not NaN, see [`Term::check`].
+    /// A 64-bit float. NaN cannot be stored; see [`Term::check`].
     Float(f64),
-    /// Text. Up to 23 bytes lie in the term itself, so that keys are compared without a look elsewhere.
+    /// A UTF-8 string. Up to 23 bytes are stored inline, so short keys compare without following a pointer.
     Str(SmolStr),
-    /// Bytes.
+    /// A byte string.
     Bytes(Bytes),
-    /// Any number of terms of one meaning.
+    /// A variable-length sequence, like a `Vec`.
     List(Vec<Term>),
-    /// A fixed number of terms, each with its own meaning.
+    /// A fixed-length sequence, like a Rust tuple. It never equals a list.
     Tuple(Vec<Term>),
-    /// Terms by key.
+    /// A map, sorted by key.
     Map(BTreeMap<Term, Term>),
 }
 
-/// Why a value is no term, or bytes are none. Nothing has changed when this is returned.
+/// The error returned when validating, converting or decoding a [`Term`] fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TermError {
-    /// Nested too deeply.
+    /// The term is nested more than [`MAX_TERM_DEPTH`] levels deep.
     #[error("the term is nested more than {max} levels deep")]
     TooDeep {
-        /// How many levels are allowed.
+        /// The maximum depth.
         max: usize,
     },
-    /// NaN has no place in an order.
+    /// The term contains NaN, which has no place in the order of numbers.
     #[error("NaN is no term; use nil for a number that is missing")]
     NotANumber,
-    /// A whole number outside i64.
+    /// An integer does not fit in an `i64`.
     #[error("the number {given} is no term; {} to {} are", i64::MIN, i64::MAX)]
     IntOutOfRange {
-        /// The number.
+        /// The integer, in decimal.
         given: String,
     },
-    /// A map named a key twice.
+    /// A serialized map contains the same key twice.
     #[error("a map has the key {key} twice")]
     DuplicateKey {
-        /// The key, as text.
+        /// The duplicate key, formatted as text.
         key: String,
     },
-    /// A record was wanted.
+    /// A term other than a tuple was used as a [`Record`].
     #[error("a record is a tuple; {given} was given")]
     NotARecord {
-        /// The kind of the term.
+        /// The [kind](Term::kind) of the term.
         given: String,
     },
-    /// What a type said about its own values.
+    /// A message from a `Serialize` or `Deserialize` implementation, or a mismatch between a term and the
+    /// requested type.
     #[error("{0}")]
     Custom(String),
-    /// The bytes end before the term does.
+    /// The input ended in the middle of a term.
     #[error("the bytes end before the term does")]
     Truncated,
-    /// Bytes that no term is written as.
+    /// The input is not a canonical encoding.
     #[error("the bytes are no term: {what}")]
     Malformed {
-        /// What is wrong with them.
+        /// A description of the defect.
         what: String,
     },
 }
@@ -165,7 +181,8 @@ impl TermError {
 }
 
 impl Term {
-    /// The name of the kind: "nil", "bool", "int", "float", "string", "bytes", "list", "tuple" or "map".
+    /// Returns the name of the term's kind: `"nil"`, `"bool"`, `"int"`, `"float"`, `"string"`, `"bytes"`,
+    /// `"list"`, `"tuple"` or `"map"`.
     pub fn kind(&self) -> &'static str {
         match self {
             Term::Nil => "nil",
@@ -180,6 +197,7 @@ impl Term {
         }
     }
 
+    /// Returns the position of the term's kind in the order of kinds.
     fn rank(&self) -> u8 {
         match self {
             Term::Nil => 0,
@@ -194,34 +212,36 @@ impl Term {
         }
     }
 
-    /// Whether it is nil.
+    /// Returns `true` if the term is [`Term::Nil`].
     pub fn is_nil(&self) -> bool {
         matches!(self, Term::Nil)
     }
 
-    /// The whole number, if it is one.
+    /// Returns the value of a [`Term::Int`], or `None` for any other kind.
     pub fn as_int(&self) -> Option<i64> {
         if let Term::Int(int) = self { Some(*int) } else { None }
     }
 
-    /// The text, if it is text.
+    /// Returns the contents of a [`Term::Str`], or `None` for any other kind.
     pub fn as_str(&self) -> Option<&str> {
         if let Term::Str(text) = self { Some(text) } else { None }
     }
 
-    /// The items of a list or a tuple.
+    /// Returns the elements of a list or tuple, or `None` for any other kind.
     pub fn items(&self) -> Option<&[Term]> {
         if let Term::List(items) | Term::Tuple(items) = self { Some(items) } else { None }
     }
 
-    /// Whether this may be kept: no NaN, not nested too deeply.
+    /// Checks that the term can be encoded and stored.
     ///
     /// # Errors
-    /// [`TermError::NotANumber`], [`TermError::TooDeep`].
+    /// * [`TermError::NotANumber`] if the term contains NaN.
+    /// * [`TermError::TooDeep`] if it is nested more than [`MAX_TERM_DEPTH`] levels deep.
     pub fn check(&self) -> Result<(), TermError> {
         self.check_within(MAX_TERM_DEPTH)
     }
 
+    /// Like [`Term::check`], for a term that may use only `levels` more levels of nesting.
     pub(in crate::cache) fn check_within(&self, levels: usize) -> Result<(), TermError> {
         let inner = || levels.checked_sub(1).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH });
         match self {
@@ -243,10 +263,10 @@ impl Term {
         }
     }
 
-    /// The one encoding of this term.
+    /// Returns the canonical [encoding](self#encoding) of the term.
     ///
     /// # Errors
-    /// Those of [`Term::check`].
+    /// Fails if [`Term::check`] fails.
     pub fn encode(&self) -> Result<Vec<u8>, TermError> {
         self.check()?;
         let mut out = Vec::with_capacity(32);
@@ -254,11 +274,14 @@ impl Term {
         Ok(out)
     }
 
-    /// Reads the encoding of one term, all of `bytes`.
+    /// Decodes a term that occupies all of `bytes`.
+    ///
+    /// Never panics. Memory use is linear in the length of the input.
     ///
     /// # Errors
-    /// [`TermError::Truncated`], [`TermError::Malformed`], [`TermError::NotANumber`], [`TermError::TooDeep`]. What
-    /// it holds meanwhile is bounded by a small multiple of the length of `bytes`.
+    /// * [`TermError::Truncated`] if the input ends early.
+    /// * [`TermError::Malformed`] if the encoding is not canonical, or is followed by more bytes.
+    /// * [`TermError::NotANumber`] or [`TermError::TooDeep`] if the term would fail [`Term::check`].
     pub fn decode(bytes: &[u8]) -> Result<Self, TermError> {
         let mut reader = Reader::new(bytes);
         let term = reader.term(MAX_TERM_DEPTH)?;
@@ -266,20 +289,20 @@ impl Term {
         Ok(term)
     }
 
-    /// The length of the encoding in bytes.
+    /// Returns the length of the encoding in bytes, without allocating.
     pub fn encoded_len(&self) -> usize {
         let mut count = codec::Count(0);
         write_term(self, &mut count);
         count.0
     }
 
-    /// The stable hash: the same on every platform and in every release.
+    /// Returns a hash that is the same on every platform and in every release.
     pub fn stable_hash(&self) -> u64 {
         codec::hash(|sink| write_term(self, sink))
     }
 }
 
-/// -0.0 is 0.0 and there is one NaN, above everything.
+/// Maps -0.0 to 0.0, and every NaN to the positive NaN, which `total_cmp` sorts after all other floats.
 fn canonical(float: f64) -> f64 {
     if float.is_nan() {
         f64::NAN.copysign(1.0)
@@ -291,7 +314,7 @@ fn canonical(float: f64) -> f64 {
 }
 
 impl Ord for Term {
-    // trees of keys are walked by it
+    // This is the hot path of every key lookup in a store.
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
@@ -357,8 +380,12 @@ impl fmt::Display for Term {
     }
 }
 
-/// What the cache keeps: a tuple of terms. Cloning copies no terms.
+/// A tuple of [`Term`]s, the unit of storage in a cache.
 ///
+/// Records are immutable and reference-counted, so cloning one is cheap. They are ordered lexicographically
+/// by their fields.
+///
+/// # Examples
 /// ```
 /// use muster_router::{cache::{Record, Term}, record};
 /// let user: Record = record!["user", 7, ("Ada", true)];
@@ -368,12 +395,13 @@ impl fmt::Display for Term {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Record {
     fields: Arc<[Term]>,
-    /// Asked for at every step of a write, and of the record that it replaces, whose fields lie far away.
+    /// Cached because every stage of a write needs it, also for the replaced record, whose fields are
+    /// unlikely to be in the CPU cache.
     encoded_len: usize,
 }
 
 impl Record {
-    /// A record of these fields.
+    /// Creates a record from its fields. See also [`record!`](crate::record).
     pub fn new(fields: impl IntoIterator<Item = Term>) -> Self {
         Self::of(fields.into_iter().collect())
     }
@@ -384,43 +412,45 @@ impl Record {
         Self { fields, encoded_len: count.0 }
     }
 
-    /// A field, from 0.
+    /// Returns the field at a zero-based index, or `None` if the index is out of range.
     pub fn get(&self, field: usize) -> Option<&Term> {
         self.fields.get(field)
     }
 
-    /// All fields.
+    /// Returns all fields in order.
     pub fn fields(&self) -> &[Term] {
         &self.fields
     }
 
-    /// The number of fields (the arity).
+    /// Returns the number of fields (the arity).
     pub fn len(&self) -> usize {
         self.fields.len()
     }
 
-    /// Whether it has no fields.
+    /// Returns `true` if the record has no fields.
     pub fn is_empty(&self) -> bool {
         self.fields.is_empty()
     }
 
-    /// The same as a tuple.
+    /// Clones the fields into a [`Term::Tuple`].
     pub fn to_term(&self) -> Term {
         Term::Tuple(self.fields.to_vec())
     }
 
-    /// Whether this may be kept, as [`Term::check`] says of its tuple.
+    /// Checks that the record can be encoded, as [`Term::check`] does for the equivalent tuple.
     ///
     /// # Errors
-    /// [`TermError::NotANumber`], [`TermError::TooDeep`].
+    /// * [`TermError::NotANumber`] if a field contains NaN.
+    /// * [`TermError::TooDeep`] if the record, which counts as one level, is nested more than
+    ///   [`MAX_TERM_DEPTH`] levels deep.
     pub fn check(&self) -> Result<(), TermError> {
         self.fields.iter().try_for_each(|field| field.check_within(MAX_TERM_DEPTH - 1))
     }
 
-    /// The encoding: that of the tuple.
+    /// Returns the canonical encoding, which is that of the equivalent tuple.
     ///
     /// # Errors
-    /// Those of [`Record::check`].
+    /// Fails if [`Record::check`] fails.
     pub fn encode(&self) -> Result<Vec<u8>, TermError> {
         self.check()?;
         let mut out = Vec::with_capacity(self.encoded_len());
@@ -428,10 +458,11 @@ impl Record {
         Ok(out)
     }
 
-    /// Reads the encoding of one tuple.
+    /// Decodes a record that occupies all of `bytes`.
     ///
     /// # Errors
-    /// Those of [`Term::decode`], and [`TermError::NotARecord`] if it is no tuple.
+    /// Returns [`TermError::NotARecord`] if the encoded term is not a tuple, and otherwise the errors of
+    /// [`Term::decode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, TermError> {
         let mut reader = Reader::new(bytes);
         let record = reader.record()?;
@@ -439,12 +470,12 @@ impl Record {
         Ok(record)
     }
 
-    /// The length of the encoding in bytes.
+    /// Returns the length of the encoding in bytes, in constant time.
     pub fn encoded_len(&self) -> usize {
         self.encoded_len
     }
 
-    /// The stable hash of the tuple.
+    /// Returns the [stable hash](Term::stable_hash) of the equivalent tuple.
     pub fn stable_hash(&self) -> u64 {
         codec::hash(|sink| write_tuple(&self.fields, sink))
     }
@@ -484,11 +515,15 @@ impl From<Record> for Term {
     }
 }
 
-/// A [`Record`](crate::cache::Record) of values that convert into [`Term`](crate::cache::Term)s: numbers, text,
-/// bytes, options, vectors (lists), tuples, maps. A `u64` does not; see [`to_term`](crate::cache::to_term). Bytes are
-/// a `&[u8]` or [`Bytes`](bytes::Bytes); a `Vec<u8>` is a list of numbers like other vectors, which takes more room and
-/// time.
+/// Builds a [`Record`](crate::cache::Record) from values that convert into [`Term`](crate::cache::Term)s.
 ///
+/// Numbers, strings, bytes, options, vectors (as lists), tuples and `BTreeMap`s all convert. A `u64` does
+/// not, because it can exceed `i64::MAX`; use [`to_term`](crate::cache::to_term) for it.
+///
+/// Pass binary data as `&[u8]` or [`Bytes`](bytes::Bytes). A `Vec<u8>` becomes a list of integers like any
+/// other vector, which is larger and slower.
+///
+/// # Examples
 /// ```
 /// use muster_router::{cache::Term, record};
 /// assert_eq!(record!["a", 1, Term::Nil].len(), 3);

@@ -1,4 +1,8 @@
-//! Epochs and versions: the one order of all writes of a partition, and the lineage that two copies compare.
+//! Epochs and versions, which totally order the writes of a partition.
+//!
+//! The cache uses primary-backup replication with epochs. Each epoch has exactly one primary, which assigns
+//! consecutive sequence numbers to the writes. Versions are compared by epoch and then by sequence number; no
+//! timestamps are compared.
 
 use std::fmt;
 
@@ -7,17 +11,20 @@ use serde::{Deserialize, Serialize};
 use super::term::Sink;
 use crate::types::Peer;
 
-/// The time of one primary of one partition. Ordered by counter, then by primary.
+/// A period in which one primary orders the writes of a partition.
+///
+/// Epochs are ordered by counter and then by primary.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch {
-    /// Higher in every later epoch.
+    /// A counter that increases with each new epoch of the partition.
     pub counter: u64,
-    /// Who orders the writes in it: two sides of a split may reach one counter, never with one primary.
+    /// The node that orders the writes. Two sides of a network split can reach the same counter, but never
+    /// with the same primary, so this field breaks the tie.
     pub primary: Peer,
 }
 
 impl Epoch {
-    /// The epoch of `primary` with this counter.
+    /// Creates an epoch from its counter and its primary.
     pub fn new(counter: u64, primary: Peer) -> Self {
         Self { counter, primary }
     }
@@ -35,25 +42,26 @@ impl fmt::Debug for Epoch {
     }
 }
 
-/// The place of one write among all of its partition. Ordered by epoch, then by number; no clock takes part.
+/// The position of a write in the history of its partition.
 ///
-/// Numbers go on from epoch to epoch: the first write of an epoch has the number after its base. So the number of
-/// a write tells at once whether one before it is missing.
+/// Versions are ordered by epoch and then by sequence number. Sequence numbers continue across epochs: the
+/// first write of an epoch follows the last write that the epoch inherited. A replica therefore detects a
+/// missing write from the sequence number alone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
-    /// Whose order.
+    /// The epoch in which the write was made.
     pub epoch: Epoch,
-    /// Which write, from 1.
+    /// The sequence number of the write, starting at 1.
     pub seq: u64,
 }
 
 impl Version {
-    /// The write of this number in an epoch.
+    /// Creates a version from its epoch and its sequence number.
     pub fn new(epoch: Epoch, seq: u64) -> Self {
         Self { epoch, seq }
     }
 
-    /// What a digest adds for this version, and one hash per record with it.
+    /// Appends the bytes that represent this version in a record's contribution to a store digest.
     pub(super) fn write(&self, out: &mut impl Sink) {
         out.put(&self.epoch.counter.to_le_bytes());
         out.put(&self.epoch.primary.incarnation.get().to_le_bytes());
@@ -74,32 +82,37 @@ impl fmt::Debug for Version {
     }
 }
 
-/// How many epochs a copy remembers; copies that parted before that have nothing in common.
+/// The number of epochs that a [`Lineage`] retains. Replicas that diverged before the oldest retained epoch
+/// are treated as having no common history.
 pub const MAX_LINEAGE: usize = 64;
 
-/// The epochs that made a copy, rising, each with its **base**: the last write before it. Two copies find in it the
-/// last write that both hold: where they parted.
+/// The epoch history of a replica: its epochs in ascending order, each with its **base**, the last write
+/// before that epoch.
+///
+/// Comparing two lineages yields the point at which the replicas diverged, like the leader epoch cache in
+/// Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage(Vec<(Epoch, Option<Version>)>);
 
 impl Lineage {
-    /// The epoch that the copy is in; `None` for a copy that has never been in one.
+    /// Returns the replica's current epoch, or `None` if it has never opened one.
     pub fn epoch(&self) -> Option<&Epoch> {
         self.0.last().map(|(epoch, _)| epoch)
     }
 
-    /// The base of the epoch that the copy is in.
+    /// Returns the base of the current epoch.
     pub fn base(&self) -> Option<&Version> {
         self.0.last().and_then(|(_, base)| base.as_ref())
     }
 
-    /// The epochs with their bases, rising.
+    /// Returns the epochs and their bases in ascending order.
     pub fn entries(&self) -> &[(Epoch, Option<Version>)] {
         &self.0
     }
 
-    /// Whether it could have grown by itself: few enough epochs, rising, no base after its epoch. What came from a
-    /// peer is checked by this.
+    /// Returns `true` if the lineage is well-formed: it has at most [`MAX_LINEAGE`] entries, the epochs
+    /// strictly increase, the bases never decrease, and each base precedes its epoch. Use it to validate a
+    /// lineage received from a peer.
     pub fn is_sound(&self) -> bool {
         let rising = self.0.iter().zip(self.0.iter().skip(1)).all(|((a, base_a), (b, base_b))| {
             a < b && base_a <= base_b && base_b.as_ref().is_none_or(|base| base.epoch <= *a)
@@ -108,6 +121,7 @@ impl Lineage {
         self.0.len() <= MAX_LINEAGE && rising && first
     }
 
+    /// Appends an epoch, dropping the oldest one if the lineage is full.
     pub(super) fn push(&mut self, epoch: Epoch, base: Option<Version>) {
         if self.0.len() == MAX_LINEAGE {
             self.0.remove(0);
@@ -115,7 +129,8 @@ impl Lineage {
         self.0.push((epoch, base));
     }
 
-    /// The last write of the epoch at `index` that a copy holds which has applied all up to `applied`.
+    /// Returns the replica's last write as of the end of the epoch at `index`: the base of the next epoch, or
+    /// `applied` for the current one.
     fn end_of<'a>(&'a self, index: usize, applied: Option<&'a Version>) -> Option<&'a Version> {
         match self.0.get(index + 1) {
             Some((_, base)) => base.as_ref(),
@@ -123,9 +138,12 @@ impl Lineage {
         }
     }
 
-    /// Whether a copy of this lineage that has applied all up to `applied` holds a write for certain. Of a time that the
-    /// lineage tells nothing of any more, only the last write before its beginning is certain, with what its epoch wrote
-    /// before it. What was taken over from another side of a split, which keeps its versions, is not of this history.
+    /// Returns `true` if `write` is certainly in the history of a replica that has this lineage and has
+    /// applied all writes up to `applied`.
+    ///
+    /// Of the writes before the oldest retained epoch, only that epoch's base and the earlier writes of the
+    /// base's own epoch are certain. Writes adopted in a merge keep their original versions and do not count
+    /// as part of this history.
     pub fn surely_contains(&self, applied: Option<&Version>, write: &Version) -> bool {
         match self.0.iter().position(|(epoch, _)| *epoch == write.epoch) {
             Some(index) => self.end_of(index, applied) >= Some(write),
@@ -136,15 +154,16 @@ impl Lineage {
         }
     }
 
-    /// The last write that both copies hold, each given by its lineage and the last write that it has applied.
-    /// `None` if they have none in common.
+    /// Returns the last write that two replicas share, or `None` if they share none. Each replica is
+    /// described by its lineage and its last applied write.
     pub fn common(
         &self,
         applied: Option<&Version>,
         other: &Lineage,
         other_applied: Option<&Version>,
     ) -> Option<Version> {
-        // from the latest epoch that both have been in; what lies before it is in both
+        // The histories are identical before the latest epoch that both contain. Within that epoch they agree
+        // up to the lower of their two ends.
         self.0.iter().enumerate().rev().find_map(|(index, entry)| {
             let there = other.0.iter().position(|theirs| theirs == entry)?;
             let ends = (self.end_of(index, applied), other.end_of(there, other_applied));
@@ -179,7 +198,7 @@ mod tests {
         assert_eq!(version(2, "a", 3).to_string(), "2@a#1:3");
     }
 
-    // caught by: a common write taken from the higher of the two ends, or from the first epoch
+    // Catches: taking the common write from the higher of the two ends, or from the first epoch.
     #[test]
     fn copies_find_where_they_parted() {
         let root = (epoch(1, "a"), None);
@@ -188,11 +207,11 @@ mod tests {
         let (l, r) = (version(2, "a", 9), version(2, "b", 7));
         assert_eq!(left.common(Some(&l), &right, Some(&r)), Some(version(1, "a", 3)));
         assert_eq!(right.common(Some(&r), &left, Some(&l)), Some(version(1, "a", 3)));
-        // one has only fallen behind
+        // One replica merely lags.
         let behind = lineage(&[root]);
         assert_eq!(left.common(Some(&l), &behind, Some(&version(1, "a", 4))), Some(version(1, "a", 4)));
         assert_eq!(left.common(Some(&l), &left, Some(&version(2, "a", 6))), Some(version(2, "a", 6)));
-        // strangers, and copies without a write
+        // Unrelated histories, and replicas without any write.
         assert_eq!(left.common(Some(&l), &lineage(&[(epoch(1, "c"), None)]), Some(&r)), None);
         assert_eq!(left.common(Some(&l), &behind, None), None);
         assert_eq!(left.common(Some(&l), &Lineage::default(), None), None);

@@ -1,4 +1,14 @@
-//! Operations of this node: whom to ask, what an answer means, and when to give up.
+//! The origin's side of an operation: routing, retries with backoff, and the final result.
+//!
+//! The origin follows redirects to the primary, and otherwise retries with jittered exponential backoff until
+//! the deadline. [`pending`](super::pending) has the state diagram.
+//!
+//! # Invariants
+//! * A write that may have been executed is never reported as [`Applied::No`].
+//! * A write in doubt is resent only to the opening of the cache that may have received it, which
+//!   deduplicates it. It goes elsewhere only if it is idempotent, the cache is not `Strong`, and that opening
+//!   is gone or has been superseded as primary.
+//! * A rejection counts only for the send attempt that it answers.
 
 use std::time::Duration;
 
@@ -19,15 +29,17 @@ use super::pending::{Doubt, Pending, State};
 use super::quorum::{self, Verdict};
 use super::{CacheEffect, CacheNode, read_copy};
 
-/// The first pause before an operation is tried again, and the longest. Mostly something changes before and ends it.
+/// The base of the exponential backoff. A state change of the partition usually ends the wait earlier.
 const PAUSE: Duration = Duration::from_millis(2);
+/// The upper bound of the backoff.
 const LONGEST_PAUSE: Duration = Duration::from_millis(250);
-/// The answer of a forwarded operation has to come before the caller gives up: the primary has this much less time.
+/// The most time that is reserved for a response to travel back before the origin's deadline. The reserve is
+/// an eighth of the remaining time, up to this limit.
 const WAY_BACK: Duration = Duration::from_millis(500);
-/// Above so many bytes a message does not go on the lane of small ones.
+/// Messages above this size, in bytes, use the bulk lane.
 const SMALL: usize = 32 << 10;
 
-/// Whether another node, or the same a moment later, may carry it out: this one has not.
+/// Returns `true` if the node did not execute the operation, but another node or a later attempt might.
 fn is_misdirected(error: &CacheError) -> bool {
     matches!(
         error,
@@ -39,12 +51,12 @@ fn is_misdirected(error: &CacheError) -> bool {
     )
 }
 
-/// The lane for a message of about so many bytes.
+/// Returns the lane for a message of the given approximate size.
 pub(super) fn lane_for(bytes: usize) -> Lane {
     if bytes > SMALL { Lane::Bulk } else { Lane::Control }
 }
 
-// Beginning and ending.
+// Starting and finishing.
 impl CacheNode {
     pub(super) fn begin(
         &mut self,
@@ -64,6 +76,7 @@ impl CacheNode {
         self.pending.wait(id);
     }
 
+    /// Checks whether a new operation may start.
     fn admit(
         &self,
         partition: PartitionId,
@@ -78,19 +91,20 @@ impl CacheNode {
             return Err(CacheError::WrongOwner { partition, primary: None, epoch: None });
         }
         operation.check(&self.config, partition)?;
-        // also where it would not be forwarded: whether a write is allowed must not depend on where it begins
+        // Check the size even for a local operation, so that its validity does not depend on where it starts.
         self.check_size("the operation in bytes", operation.wire_len())?;
         if options.deadline <= now {
             return Err(CacheError::Timeout { applied: Applied::No });
         }
-        // all may be about one key of this shard; the driver counts the operations of all shards together
+        // Each shard allows the full limit, since all operations may address one key. The driver enforces the
+        // limit across shards.
         if self.pending.len() >= self.config.max_pending {
             return Err(CacheError::Busy);
         }
         Ok(())
     }
 
-    /// Whether one message carries so much.
+    /// Checks that a payload of `bytes` fits in one message. `what` describes the payload in the error.
     pub(super) fn check_size(&self, what: &str, bytes: usize) -> Result<(), CacheError> {
         let (given, max) = (bytes as u64, self.max_message as u64);
         if given <= max {
@@ -105,6 +119,7 @@ impl CacheNode {
         self.last_id
     }
 
+    /// Removes an operation and reports `result` to the caller as it is. See also [`Self::end_with`].
     pub(super) fn finish(&mut self, id: u64, result: Result<Reply, CacheError>) {
         if let Some(pending) = self.pending.remove(id) {
             self.ready.remove(&id);
@@ -112,6 +127,7 @@ impl CacheNode {
         }
     }
 
+    /// Removes an operation without reporting a result.
     pub(super) fn give_up(&mut self, ticket: u64) {
         let Some(id) = self.pending.id_of(ticket) else { return };
         let Some(pending) = self.pending.remove(id) else { return };
@@ -122,7 +138,7 @@ impl CacheNode {
         }
     }
 
-    /// Nobody waits for this write any more; its alarm at the replica goes with it.
+    /// Tells the replica that no caller waits for this write any more, which also removes the write's timer.
     fn forget_write(&mut self, place: usize, id: u64) {
         if let Some(replica) = self.replicas.get_mut(place) {
             replica.forget(id);
@@ -130,7 +146,7 @@ impl CacheNode {
         self.set_alarm(place);
     }
 
-    /// The cache closes.
+    /// Fails all pending operations because the cache is closing.
     pub(super) fn end_all(&mut self) {
         self.ready.clear();
         self.served.clear();
@@ -145,7 +161,7 @@ impl CacheNode {
         }
     }
 
-    /// An alarm of an operation: its pause or its time is over.
+    /// Handles an operation's timer: retries it after its backoff, or fails it at its deadline.
     pub(super) fn handle_wake(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         if now < pending.options.deadline {
@@ -162,12 +178,12 @@ impl CacheNode {
 }
 
 impl Pending {
-    /// Whether somebody may have carried it out.
+    /// Returns `true` if some node may have executed the write without the origin learning the result.
     fn is_in_doubt(&self) -> bool {
         self.doubt.is_some() || self.unsure
     }
 
-    /// What to say when the deadline is over.
+    /// Returns the most specific error to report when the deadline expires.
     fn overdue(&self) -> CacheError {
         let sent = match &self.state {
             State::AtReplica | State::Sent { .. } => true,
@@ -192,16 +208,17 @@ impl Pending {
     }
 }
 
-// Trying.
+// Routing and retrying.
 impl CacheNode {
-    /// Tries an operation that waits.
+    /// Attempts an operation, if it is in the `Waiting` state.
     pub(super) fn attempt(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         if !matches!(pending.state, State::Waiting) {
             return;
         }
         pending.attempts = pending.attempts.saturating_add(1);
-        // what it has is not what the others have: "not found" would be no answer
+        // This node's options disagree with the majority's, so it does not share their data. An empty result
+        // would be misleading.
         if let Some(error) = &self.outvoted {
             let error = error.clone();
             self.end_with(id, Err(error));
@@ -210,7 +227,7 @@ impl CacheNode {
         let strong = self.config.write_mode == WriteMode::Strong;
         match &pending.operation {
             Operation::Read(_) => match pending.options.read_mode {
-                // a strong cache has one who knows everything
+                // The primary of a `Strong` cache has every committed write, so no quorum is needed.
                 ReadMode::Quorum if strong => self.attempt_primary(id, now),
                 ReadMode::Quorum => self.attempt_quorum(id, now),
                 ReadMode::Local => self.attempt_local(id, now),
@@ -220,17 +237,19 @@ impl CacheNode {
         }
     }
 
-    /// Waits for a change of the partition, or for a moment that grows from time to time.
+    /// Returns an operation to `Waiting` until its partition changes or its backoff expires. `why` is
+    /// reported if the deadline expires first.
     pub(super) fn pause(&mut self, id: u64, why: CacheError, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let longest = (PAUSE * (1 << pending.attempts.min(10))).min(LONGEST_PAUSE);
-        // from half of it to all of it, so that those who were refused together do not come back together
+        // Jitter between 50% and 100%, so that operations rejected together do not retry together.
         let spread = xxh3_64_with_seed(&id.to_le_bytes(), self.seed ^ u64::from(pending.attempts)) % 1024;
         let pause = longest / 2 + longest * u32::try_from(spread).unwrap_or(0) / 2048;
         pending.last = Some(why);
         self.pending.enter(id, State::Waiting, Some(now.saturating_add(pause)));
     }
 
+    /// Executes an operation locally if this node is the primary, and otherwise forwards it.
     pub(super) fn attempt_primary(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let partition = pending.partition;
@@ -252,7 +271,9 @@ impl CacheNode {
         self.forward(id, target, life, again, now);
     }
 
-    /// Whom to ask: first who was named last, then whom we know to serve, then the others who may know more.
+    /// Chooses the peer to forward to. In order of preference: the peer that may already have the write, the
+    /// last redirect's hint, and the known primary. Retries rotate through the primary, the ring's owners and
+    /// the known owners, any of which may know a newer primary.
     fn target(&self, pending: &Pending, replica: &Replica) -> Option<Peer> {
         let up = |peer: &&Peer| self.peers.is_up(peer);
         if let Some(doubt) = &pending.doubt
@@ -266,7 +287,7 @@ impl CacheNode {
         let known = replica.config();
         let primary = known.map(|known| &known.epoch.primary).filter(up);
         let turn = pending.attempts.saturating_sub(1) as usize;
-        // mostly that is all there is to it
+        // Fast path for the first attempt.
         if let Some(primary) = primary.filter(|_| turn == 0) {
             return Some(primary.clone());
         }
@@ -281,7 +302,7 @@ impl CacheNode {
         candidates.get(turn % candidates.len().max(1)).map(|peer| (*peer).clone())
     }
 
-    /// Why there is nobody to ask.
+    /// Returns the error for an operation that has no peer to be forwarded to.
     fn why_nobody(&self, partition: PartitionId, replica: &Replica) -> CacheError {
         match replica.config().map(|known| &known.epoch.primary) {
             Some(primary) if *primary != self.me && self.members.live.contains(primary) => {
@@ -292,8 +313,8 @@ impl CacheNode {
         }
     }
 
-    /// Whether the peer that may have had a write can tell nothing more: it is gone, or has opened the cache anew, or
-    /// somebody else serves.
+    /// Returns `true` if waiting for the doubted peer is pointless: it has left, has reopened the cache, or
+    /// has been superseded as primary.
     fn is_over(&self, doubt: &Doubt, replica: &Replica) -> bool {
         let gone = !self.peers.takes_part(&doubt.peer) || self.peers.life_of(&doubt.peer) != Some(doubt.life);
         let later = |known: &Epoch| doubt.epoch.as_ref().is_none_or(|sent| known > sent);
@@ -301,8 +322,10 @@ impl CacheNode {
         gone || replica.config().is_some_and(|known| other(&known.epoch))
     }
 
-    /// Whether an operation may be given to this peer (`None`: to this node's own copy), and if so, whether it has to be
-    /// marked as sent again. A write in doubt goes to the same life of the same peer, or to nobody, or twice.
+    /// Decides whether the operation may be sent to `target`, or to the local replica if `target` is `None`.
+    ///
+    /// Returns `None` if it may not, `Some(true)` if it is a resend that the target must deduplicate, and
+    /// `Some(false)` if the target should treat it as new.
     fn may_send(&self, pending: &Pending, target: Option<(&Peer, u32)>, replica: &Replica) -> Option<bool> {
         let Some(doubt) = &pending.doubt else { return Some(false) };
         if target == Some((&doubt.peer, doubt.life)) {
@@ -314,7 +337,8 @@ impl CacheNode {
         (twice && self.is_over(doubt, replica)).then_some(false)
     }
 
-    /// A write that nobody can be asked about: it ends if that stays so.
+    /// Handles a write in doubt that cannot be sent now: waits for the doubted peer, or fails the write if
+    /// that is pointless.
     fn wait_in_doubt(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let (Some(replica), Some(doubt)) = (self.replica(pending.partition), &pending.doubt) else { return };
@@ -328,6 +352,7 @@ impl CacheNode {
         }
     }
 
+    /// Sends an operation to a peer. `again` marks it as a resend that the peer must deduplicate.
     pub(super) fn forward(&mut self, id: u64, to: Peer, life: u32, again: bool, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let hint = pending.hint.take();
@@ -347,13 +372,13 @@ impl CacheNode {
         self.send(to, lane, message);
     }
 
-    /// The epoch in which we believe this peer to serve.
+    /// Returns the latest known epoch of the partition, if `peer` is its primary.
     fn known_epoch(&self, partition: PartitionId, peer: &Peer) -> Option<Epoch> {
         let known = self.replica(partition)?.config()?;
         (known.epoch.primary == *peer).then(|| known.epoch.clone())
     }
 
-    /// This node serves the partition.
+    /// Executes an operation on the local replica, which is the serving primary.
     fn execute(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let Some(place) = self.place(pending.partition) else { return };
@@ -373,7 +398,8 @@ impl CacheNode {
                     let (partition, version) = (pending.partition, version.clone());
                     self.finish(id, Err(CacheError::WriteLost { partition, version }));
                 }
-                // a primary that does not know of it is not the newest; if it is so to the end, the write is lost
+                // This primary lacks the session's write, so it may have been superseded. Retry, and report
+                // the write as lost if that persists until the deadline.
                 Some((Coverage::NotYet, version)) => {
                     let (partition, version) = (pending.partition, version.clone());
                     self.pause(id, CacheError::WriteLost { partition, version }, now);
@@ -402,13 +428,15 @@ impl CacheNode {
         }
     }
 
-    /// It was not carried out, by whoever was asked.
+    /// Handles an attempt that was rejected without effect: retries if it was misdirected, and otherwise
+    /// fails the operation.
     fn refused(&mut self, id: u64, error: CacheError, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let mut from = None;
         if let State::Sent { to, life, .. } = &pending.state {
             from = Some(to.clone());
-            // it remembers what it has carried out: had it had this before, it would have said so
+            // The peer deduplicates writes. Had it executed an earlier attempt, it would have returned that
+            // result, so the doubt is resolved.
             if pending.doubt.as_ref().is_some_and(|doubt| (&doubt.peer, doubt.life) == (to, *life)) {
                 pending.doubt = None;
             }
@@ -423,13 +451,14 @@ impl CacheNode {
         {
             pending.hint = Some((primary.clone(), epoch.clone()));
         }
-        // at once where somebody was named, as long as epochs rise: two who name each other lead nowhere
+        // Follow a hint without backoff only while the hinted epochs increase. Otherwise two nodes that
+        // redirect to each other would cause a busy loop.
         let named = pending.hint.as_ref().and_then(|(_, epoch)| epoch.clone());
         let follow = pending.hint.is_some() && named > pending.followed;
         pending.followed = pending.followed.take().max(named);
         let partition = pending.partition;
         let why = match (&error, pending.options.at_least.last()) {
-            // the one that serves does not know of the write: as for a primary of this node
+            // The remote primary lacks the session's write. Treat it as `execute` does for a local one.
             (CacheError::StaleEpoch { .. }, Some(version)) => {
                 CacheError::WriteLost { partition, version: version.clone() }
             }
@@ -441,14 +470,15 @@ impl CacheNode {
         }
     }
 
-    /// An end that is told; the counts of what may have been done twice are not those of once.
+    /// Finishes an operation, correcting the result for earlier attempts that may have taken effect: a
+    /// repeated delete's count becomes `Uncounted`, and an error never claims that nothing changed.
     fn end_with(&mut self, id: u64, result: Result<Reply, CacheError>) {
         let Some(pending) = self.pending.get(id) else { return };
         let result = match result {
             Ok(reply)
                 if pending.repeated && !pending.is_exact(&reply.outcome, self.config.table.is_set()) =>
             {
-                // it is done, and its version is known: a session has to remember it
+                // The delete succeeded. Keep its version, so that a session can record it.
                 let at_least = match reply.outcome {
                     Outcome::Removed(removed) => removed,
                     Outcome::Written(_) | Outcome::Records(_) | Outcome::Bindings(_) | Outcome::Nothing => 0,
@@ -469,6 +499,7 @@ impl CacheNode {
 }
 
 impl Pending {
+    /// Builds the options of a `Forward`, reserving part of the remaining time for the response.
     pub(super) fn forwarded(&self, now: Duration, again: bool) -> ForwardOptions {
         let left = self.options.deadline.saturating_sub(now);
         let left = left.saturating_sub((left / 8).min(WAY_BACK));
@@ -482,7 +513,8 @@ impl Pending {
         }
     }
 
-    /// Whether the counts of a second time are sure to be those of the first: every key was there.
+    /// Returns `true` if a repeated operation's outcome is certain to be complete. For a delete, that is
+    /// known only in a set, and only if it removed a record for every key.
     fn is_exact(&self, outcome: &Outcome, one_a_key: bool) -> bool {
         match (&self.operation, outcome) {
             (Operation::Write(WriteOp::DeleteKeys(keys)), Outcome::Removed(removed)) => {
@@ -494,7 +526,7 @@ impl Pending {
     }
 }
 
-// Answers.
+// Responses.
 impl CacheNode {
     pub(super) fn handle_answer(
         &mut self,
@@ -511,7 +543,8 @@ impl CacheNode {
             State::Sent { .. } | State::Waiting | State::AtReplica | State::Quorum(_) => return,
         }
         match result {
-            // what was sent since may be carried out yet, and is answered too
+            // This rejects an earlier attempt. The current attempt may still be executed and gets its own
+            // response.
             Err(error) if error.applied() == Applied::No && !current => {}
             Err(error) if error.applied() == Applied::No => self.refused(request, error, now),
             Err(error) if self.may_repeat(request, &error, now) => self.repeat(request, error, now),
@@ -519,20 +552,21 @@ impl CacheNode {
         }
     }
 
-    /// An operation that was to be forwarded has not been sent, for want of room.
+    /// Handles a `Forward` that the driver dropped because the send queue to `to` was full.
     pub fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
         let sent = |pending: &Pending| matches!(&pending.state, State::Sent { to: peer, .. } if peer == to);
         if self.pending.get(request).is_some_and(sent) {
-            // an earlier sending may have arrived: that doubt stays
+            // An earlier attempt may have arrived, so `end_with` must preserve any doubt.
             self.end_with(request, Err(CacheError::Busy));
         }
+        // In a quorum read, count the owner as having responded with an error.
         let (result, nobody) = (Err(CacheError::Busy), Vec::new());
         let copy = quorum::Copy { epoch: None, owners: nobody, covers: None, end: None, result };
         self.handle_copy(to, request, copy, now);
         self.settle(now);
     }
 
-    /// A replica has ended a write: one of ours, or of another node.
+    /// Handles a replica's completion of a write, whether it originated here or was forwarded.
     pub(super) fn handle_written(&mut self, id: u64, result: Result<Reply, CacheError>, now: Duration) {
         if self.pending.get(id).is_none() {
             self.handle_served(id, result, now);
@@ -545,8 +579,11 @@ impl CacheNode {
         }
     }
 
-    /// Whether a write that too few owners have confirmed is made again: its primary was replaced, there is time left, and
-    /// twice does no harm. Owners that are only slow would be slower still.
+    /// Returns `true` if a write that failed with `NotEnoughAcks` should be retried at the next primary.
+    ///
+    /// It must be idempotent, outside a `Strong` cache, and within its deadline. It must also have failed
+    /// before the primary's own deadline, which means that the primary stepped down. If the owners were
+    /// merely slow, a retry would only add to their load.
     fn may_repeat(&self, id: u64, error: &CacheError, now: Duration) -> bool {
         let Some(pending) = self.pending.get(id) else { return false };
         let strong = [pending.options.write_mode, self.config.write_mode].contains(&WriteMode::Strong);
@@ -558,7 +595,7 @@ impl CacheNode {
             && pending.operation.is_idempotent(&self.config)
     }
 
-    /// Makes it again, as another operation: whoever remembers the first answer must not give it once more.
+    /// Retries a write under a new request ID, so that deduplication does not replay the first result.
     fn repeat(&mut self, id: u64, error: CacheError, now: Duration) {
         let Some(mut pending) = self.pending.remove(id) else { return };
         self.ready.remove(&id);
@@ -571,7 +608,7 @@ impl CacheNode {
         self.pause(id, error, now);
     }
 
-    /// What this peer was asked for will not be answered.
+    /// Handles the loss of all requests in flight to `peer`. Reads are retried, and writes become in doubt.
     pub(super) fn lose_peer(&mut self, peer: &Peer, now: Duration) {
         for id in self.pending.sent_to(peer) {
             let Some(pending) = self.pending.get_mut(id) else { continue };

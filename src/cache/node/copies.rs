@@ -1,5 +1,8 @@
-//! The copy of one partition on this node, of either kind: who serves it is found out by the owners themselves, or
-//! decided by a consensus (write mode `strong`, feature `consensus`).
+//! A common interface to the two kinds of replica.
+//!
+//! In a plain cache, the owners of a partition elect its primary among themselves ([`replica`]). In a
+//! `Strong` cache, a consensus group chooses it (feature `consensus`). All replicas of a cache are of the
+//! same kind. This module only dispatches; the methods are documented on the underlying types.
 
 use std::time::Duration;
 
@@ -17,7 +20,7 @@ use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// What a copy is given at each input.
+/// The context that accompanies every input to a replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Given<'a> {
     pub(super) base: Context<'a>,
@@ -25,7 +28,7 @@ pub(super) struct Given<'a> {
     pub(super) strong: Option<&'a super::strong::Strong>,
 }
 
-/// What a copy has to say to another one.
+/// A message between replicas of either kind.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Said {
     Plain(ReplicaMessage),
@@ -33,7 +36,7 @@ pub(super) enum Said {
     Strong(CopyMessage),
 }
 
-/// As [`ReplicaEffect`], of either kind of copy.
+/// An effect of either kind of replica. See [`ReplicaEffect`].
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Wanted {
     Send {
@@ -53,7 +56,7 @@ pub(super) enum Wanted {
     Changed,
 }
 
-/// See the [module](self).
+/// The local replica of one partition.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "all copies of a cache are of one kind")]
 pub(super) enum Replica {
@@ -70,7 +73,7 @@ impl<'a> Given<'a> {
     }
 }
 
-/// The same call on either kind.
+/// Evaluates the same expression for either kind of replica.
 macro_rules! either {
     ($self:ident, $copy:ident => $call:expr) => {
         match $self {
@@ -81,7 +84,7 @@ macro_rules! either {
     };
 }
 
-/// The same input to either kind.
+/// Passes the same input to either kind of replica, with the context for that kind.
 macro_rules! input {
     ($self:ident, $given:ident, $copy:ident, $ctx:ident => $call:expr) => {
         match $self {
@@ -113,7 +116,7 @@ impl Replica {
         either!(self, copy => copy.serving())
     }
 
-    /// Whether this copy, which serves, may be read at this moment.
+    /// Returns `true` if this replica is a primary that may answer reads now.
     pub(super) fn may_read(&self, given: Given<'_>) -> bool {
         #[cfg(not(feature = "consensus"))]
         let _ = given;
@@ -124,7 +127,7 @@ impl Replica {
         }
     }
 
-    /// Whether reads of a primary need more than that it serves.
+    /// Returns `true` for a `Strong` replica, whose primary needs leases to answer reads.
     pub(super) fn is_strong(&self) -> bool {
         match self {
             Replica::Plain(_) => false,
@@ -161,7 +164,7 @@ impl Replica {
         either!(self, copy => copy.covers(at_least))
     }
 
-    /// Whether a write that this copy does not know of is lost, and not only late.
+    /// Returns `true` if `write`, which this replica lacks, is certainly lost rather than delayed.
     pub(super) fn would_know(&self, write: &Version, given: Given<'_>) -> bool {
         #[cfg(not(feature = "consensus"))]
         let _ = (write, given);
@@ -204,7 +207,7 @@ impl Replica {
                     copy.handle_message(from, message, ctx);
                 }
             }
-            // peers whose caches are of other kinds take no part in each other's
+            // Unreachable in practice: nodes that disagree on `Strong` fail the handshake.
             #[cfg(feature = "consensus")]
             (Replica::Plain(_), Said::Strong(_)) | (Replica::Strong(_), Said::Plain(_)) => {}
         }
@@ -214,17 +217,17 @@ impl Replica {
         input!(self, given, copy, ctx => copy.handle_timeout(ctx));
     }
 
-    /// A reader has seen that this owner is behind.
+    /// Handles a read repair request for a lagging owner.
     pub(super) fn handle_nudge(&mut self, owner: &Peer, given: Given<'_>) {
         match self {
             Replica::Plain(copy) => copy.handle_nudge(owner, given.base),
-            // nobody reads a strong cache by quorum
+            // A `Strong` cache has no quorum reads.
             #[cfg(feature = "consensus")]
             Replica::Strong(_) => {}
         }
     }
 
-    /// The consensus has decided something about the partition.
+    /// Handles a consensus decision about the partition.
     #[cfg(feature = "consensus")]
     pub(super) fn handle_decided(&mut self, given: Given<'_>) {
         if let (Replica::Strong(copy), Some(ctx)) = (self, given.strong()) {

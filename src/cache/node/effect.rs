@@ -1,4 +1,4 @@
-//! What a [`CacheNode`](super::CacheNode) wants done, and what it says about itself.
+//! The outputs of a [`CacheNode`](super::CacheNode): effects for the driver, and status reports.
 
 use serde::Serialize;
 
@@ -12,138 +12,147 @@ use crate::types::Peer;
 
 use super::message::CacheMessage;
 
-/// Which partitions of a cache a [`CacheNode`](super::CacheNode) has: those whose number leaves `index` when divided
-/// by `of`. All nodes must cut a cache into as many.
+/// The subset of a cache's partitions that one [`CacheNode`](super::CacheNode) manages: those whose number
+/// modulo `of` equals `index`. All nodes must use the same number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Shard {
-    /// From 0 to `of` - 1.
+    /// The number of the shard, in the range `0..of`.
     pub index: u32,
-    /// How many there are; 0 counts as 1.
+    /// The total number of shards. 0 is treated as 1.
     pub of: u32,
 }
 
 impl Shard {
-    /// The whole cache.
+    /// A single shard that contains every partition.
     pub const ALL: Self = Self { index: 0, of: 1 };
 
-    /// The shard that has this partition.
+    /// Returns the shard that contains `partition`, out of `of` shards.
     pub fn holding(partition: PartitionId, of: u32) -> Self {
         Self { index: partition.get() % of.max(1), of }
     }
 
-    /// Whether the partition is in it.
+    /// Returns `true` if the shard contains `partition`.
     pub fn holds(self, partition: PartitionId) -> bool {
         partition.get() % self.of.max(1) == self.index
     }
 
-    /// Its partitions, rising.
+    /// Returns the shard's partitions in ascending order, given the cache's partition count.
     pub(super) fn partitions(self, of_cache: u32) -> impl Iterator<Item = PartitionId> {
         (self.index..of_cache.max(1)).step_by(self.of.max(1) as usize).map(PartitionId::new)
     }
 
-    /// The place of one of its partitions among them.
+    /// Returns the index of one of the shard's partitions in [`Self::partitions`].
     pub(super) fn place(self, partition: PartitionId) -> usize {
         (partition.get() / self.of.max(1)) as usize
     }
 }
 
-/// What the driver has to do, in this order.
+/// An action for the driver. Effects must be executed in the order in which they are polled.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CacheEffect {
-    /// Hand a message to the transport. Messages to one peer on one lane stay in order; the driver puts as many into
-    /// one frame as fit (see [`codec`](super::codec)).
+    /// Send a message. The driver must preserve the order of messages to one peer on one lane, and may pack
+    /// several into a frame (see [`codec`](super::codec)).
     Send {
-        /// To whom.
+        /// The destination.
         to: Peer,
-        /// On which lane.
+        /// The transport lane to use.
         lane: Lane,
-        /// What.
+        /// The message to encode and send.
         message: CacheMessage,
     },
-    /// An operation has ended: exactly once for each [`CacheNode::operate`](super::CacheNode::operate) that was not
-    /// cancelled.
+    /// An operation has finished. Emitted exactly once for each
+    /// [`CacheNode::operate`](super::CacheNode::operate) that was not cancelled.
     Done {
-        /// Which.
+        /// The ticket that was passed to `operate`.
         ticket: u64,
-        /// How.
+        /// The result for the caller.
         result: Result<Reply, CacheError>,
     },
-    /// Something that an operator or an application may want to know.
+    /// Publish an event to the application.
     Event(CacheEvent),
-    /// Status or readiness may have changed; said once for any number of changes since it was last taken.
+    /// The status or the readiness may have changed. Consecutive notifications are coalesced.
     Changed,
 }
 
-/// One partition, as this node sees it.
+/// The state of one partition as seen by this node. Returned by
+/// [`Cache::status`](crate::cache::Cache::status).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct PartitionStatus {
-    /// Which.
+    /// The partition described.
     pub partition: PartitionId,
-    /// What this node has of it.
+    /// The state of this node's replica.
     pub state: OwnerState,
-    /// Whether this node is its primary and accepts operations.
+    /// `true` if this node is the primary and accepts operations.
     pub serving: bool,
-    /// The epoch it is in, as far as this node knows.
+    /// The latest epoch that this node knows.
     pub epoch: Option<Epoch>,
-    /// Who serves it, as far as this node knows.
+    /// The primary of that epoch.
     pub primary: Option<Peer>,
-    /// Who keeps it, the primary first, as far as this node knows.
+    /// The owners in that epoch, the primary first.
     pub owners: Vec<Peer>,
-    /// Who should keep it by the ring, the first to be primary.
+    /// The owners that the ring assigns, the preferred primary first. They differ from `owners` until
+    /// rebalancing is complete.
     pub wanted: Vec<Peer>,
-    /// How many records this node has of it.
+    /// The number of records in this node's replica.
     pub records: u64,
-    /// How many bytes of records and tombstones this node has of it.
+    /// The size of the records and tombstones in this node's replica, in bytes.
     pub bytes: u64,
-    /// How many writes the owner that is furthest behind has not confirmed; only the primary knows, and elsewhere it is
-    /// `None`. An owner that is being filled lacks all of them. What nobody waits for, an `Async` write, is confirmed
-    /// within 50 ms.
+    /// The number of writes that the slowest owner has not acknowledged, or `None` if this node is not the
+    /// primary.
+    ///
+    /// An owner that is receiving a snapshot counts as lacking all writes. Owners delay the acknowledgement
+    /// of an `Async` write by up to 50 ms.
     pub lag: Option<u64>,
-    /// The owners that have not confirmed all writes; only the primary knows, and elsewhere it is empty.
+    /// The owners that have not acknowledged all writes. Empty if this node is not the primary.
     pub behind: Vec<Peer>,
 }
 
-/// Whether every partition of a shard has its full number of active owners. Those of all shards are added up with
-/// [`Readiness::and`].
+/// A report on whether every partition of a cache is served and fully replicated, as seen by this node.
+///
+/// Returned by [`Cache::readiness`](crate::cache::Cache::readiness). Use [`is_ready`](Readiness::is_ready) as
+/// the readiness probe in a rolling restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Readiness {
-    /// How many partitions there are.
+    /// The total number of partitions.
     pub partitions: u32,
-    /// How many of them are served by a primary that can be reached.
+    /// The number of partitions that have a reachable primary.
     pub served: u32,
-    /// How many of them have all their owners.
+    /// The number of partitions that have a reachable primary and their full number of reachable owners. In a
+    /// `Strong` cache, this is 0 while the consensus group lacks a leader or voters.
     pub complete: u32,
-    /// The partitions that have not, rising; at most [`Readiness::NAMED`] of them.
+    /// The incomplete partitions in ascending order, truncated to [`Readiness::NAMED`] entries.
     pub missing: Vec<PartitionId>,
-    /// Nodes of the view that have not said whether they take part.
+    /// The members of the view that have not yet announced whether they have the cache open.
     pub unknown: Vec<Peer>,
-    /// Nodes of the view whose options are others than this node's ([`CacheEvent::Disagrees`] says which): they share nothing
-    /// with it.
+    /// The members of the view whose cache options conflict with this node's. They share no data with this
+    /// node. [`CacheEvent::Disagrees`] names the option.
     ///
     /// [`CacheEvent::Disagrees`]: crate::cache::CacheEvent::Disagrees
     pub differs: Vec<Peer>,
-    /// Nodes from which nothing has come for a while, or whose connection is broken: their copies do not count until they
-    /// are back or others have taken their place.
+    /// The participating nodes that have gone silent or whose connection is broken. Their replicas do not
+    /// count until they return or are replaced.
     pub suspect: Vec<Peer>,
-    /// How many nodes take part, this one among them.
+    /// The number of nodes that have the cache open with matching options, including this one.
     pub nodes: u32,
 }
 
 impl Readiness {
-    /// How many partitions are named at most.
+    /// The maximum length of [`missing`](Readiness::missing).
     pub const NAMED: usize = 64;
 
-    /// Whether nothing is missing. A node that is not in the majority of those that have the cache open is never ready: its
-    /// options are others than those of the rest, and what it has is not what they have. So one that was started with
-    /// another option than the others stops a rolling restart, and not the others.
+    /// Returns `true` if all partitions are complete, no member is [`unknown`](Readiness::unknown), and this
+    /// node's options are those of a strict majority of the nodes that have the cache open.
+    ///
+    /// The last condition stops a rolling restart at the first node that starts with conflicting options,
+    /// while the majority stays ready.
     pub fn is_ready(&self) -> bool {
         let outnumbered = !self.differs.is_empty() && self.differs.len() >= self.nodes as usize;
         self.complete == self.partitions && self.unknown.is_empty() && !outnumbered
     }
 
-    /// Both shards together.
+    /// Combines the reports for two disjoint sets of partitions of the same cache.
     #[must_use]
     pub fn and(mut self, other: Self) -> Self {
         self.partitions += other.partitions;

@@ -1,9 +1,12 @@
-//! What a primary remembers of the operations that others have sent it: so that one that is sent again, because its
-//! answer was lost with a link, is answered as before and not carried out a second time.
+//! Deduplication of forwarded writes, for at-most-once execution at a primary.
 //!
-//! Nobody sends an operation again after its deadline, so nothing is remembered longer. Beyond that the number is
-//! bounded; what had to be forgotten early is known by one number, and an operation below it that is sent again ends as
-//! "may have been applied or not".
+//! When a link fails, the origin resends the writes whose responses it has not received. The primary keeps a
+//! reply cache per origin, so that a resent write gets its original result and is not executed again.
+//!
+//! # Invariants
+//! * A result expires only after the origin's deadline, beyond which the write is never resent.
+//! * The cache is bounded. Evicting a result early raises a low watermark of request IDs. An unknown resend
+//!   at or below the watermark is never executed; it fails with `Applied::Unknown`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,19 +14,19 @@ use std::time::Duration;
 use crate::cache::error::CacheError;
 use crate::cache::operation::Reply;
 
-/// How many answers are remembered for one peer.
+/// The maximum number of results that a shard retains per origin.
 const ANSWERS: usize = 1024;
 
-/// What is known of an operation that has come.
+/// The state of an incoming write.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Remembered {
-    /// Nothing: it is new.
+    /// The write has not taken effect here and may be executed.
     New,
-    /// It is being carried out.
+    /// The write is being executed.
     UnderWay,
-    /// It ended like this.
+    /// The write has finished with this result.
     Answered(Result<Reply, CacheError>),
-    /// It may have been answered; that is forgotten.
+    /// The write may have been executed, but its result would have been evicted.
     Forgotten,
 }
 
@@ -34,13 +37,15 @@ struct Answered {
     result: Result<Reply, CacheError>,
 }
 
-/// One peer's operations.
+/// The deduplication state for one origin.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// The last sending of each, and until when it matters.
+    /// The latest send attempt of each executing write, and the expiry time for its result.
     under_way: BTreeMap<u64, (u32, Duration)>,
+    /// The results, in order of completion.
     answered: VecDeque<Answered>,
-    /// All at or below it may be forgotten, and until when that matters.
+    /// The low watermark: the highest evicted request ID, and the time at which all evicted results would
+    /// have expired.
     forgotten: Option<(u64, Duration)>,
 }
 
@@ -53,18 +58,19 @@ impl Memory {
         self.under_way.len()
     }
 
-    /// Whether it can be dropped.
+    /// Returns `true` if there is no state left, not even a watermark.
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0 && self.forgotten.is_none()
     }
 
-    /// What is known of an operation, of which this sending has come.
+    /// Looks up an incoming write. If it is still executing, notes `attempt` so that the response answers the
+    /// latest attempt.
     pub(super) fn look(&mut self, request: u64, again: bool, attempt: u32) -> Remembered {
         if let Some((last, _)) = self.under_way.get_mut(&request) {
             *last = attempt.max(*last);
             return Remembered::UnderWay;
         }
-        // only what was sent again can be here, and it is rare
+        // Only a resend can have a stored result. Resends are rare, so a linear search is sufficient.
         if !again {
             return Remembered::New;
         }
@@ -81,7 +87,8 @@ impl Memory {
         self.under_way.insert(request, (attempt, until));
     }
 
-    /// How it ended; to which sending of it that is to be said, if it was known at all.
+    /// Stores the result of an executing write. Returns the send attempt to answer, or `None` if the write is
+    /// unknown.
     pub(super) fn end(
         &mut self,
         request: u64,
@@ -93,7 +100,7 @@ impl Memory {
         Some(attempt)
     }
 
-    /// Remembers how it ended, as long as it matters.
+    /// Stores a result until the time `until`, evicting the oldest result if the cache is full.
     pub(super) fn keep(
         &mut self,
         request: u64,
@@ -102,7 +109,8 @@ impl Memory {
         now: Duration,
     ) {
         self.expire(now);
-        // what has changed nothing may be tried again, and what found nobody to serve must be
+        // A rejection without effect is not stored. Executing the retry is safe, and necessary if the
+        // partition only lacked a primary.
         if matches!(result, Err(error) if error.applied() == crate::cache::error::Applied::No) {
             return;
         }
@@ -115,7 +123,7 @@ impl Memory {
         self.answered.push_back(Answered { request, until, result: result.clone() });
     }
 
-    /// Forgets what nobody can ask for any more.
+    /// Drops the expired results at the front of the queue, and the watermark if it has expired.
     pub(super) fn expire(&mut self, now: Duration) {
         while self.answered.front().is_some_and(|answer| answer.until < now) {
             self.answered.pop_front();
@@ -137,7 +145,7 @@ mod tests {
         Ok(Reply { outcome: Outcome::Written(n), version: None })
     }
 
-    // caught by: no floor, so that what was forgotten is taken for new
+    // Catches: a missing watermark, so that an evicted write is executed again.
     #[test]
     fn what_was_forgotten_is_not_taken_for_new() {
         let mut memory = Memory::default();
@@ -166,7 +174,7 @@ mod tests {
         assert!(matches!(memory.look(2, true, 1), Remembered::Answered(Err(_))));
     }
 
-    // caught by: an answer to the sending that came first
+    // Catches: answering the first send attempt instead of the latest.
     #[test]
     fn the_last_sending_is_the_one_that_is_answered() {
         let mut memory = Memory::default();

@@ -1,4 +1,7 @@
-//! What the nodes of a cache say to one another.
+//! The messages that the nodes of a cache exchange.
+//!
+//! These types define the wire format. Variants and fields are encoded by position, so they must not be
+//! reordered or extended.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,95 +13,100 @@ use crate::cache::replica::ReplicaMessage;
 use crate::cache::version::{Epoch, Version};
 use crate::types::Peer;
 
-/// One message between the shards of one number on two nodes. It is understood on any lane.
+/// A message between the corresponding shards of two nodes. Any message may arrive on any lane.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum CacheMessage {
-    /// The sender has this cache open.
+    /// Announces that the sender has the cache open.
     Hello {
-        /// The options that have to be equal.
+        /// The options that must match on all nodes.
         terms: CacheTerms,
-        /// Into how many shards it cuts the cache: has to be equal as well.
+        /// The sender's number of shards, which must match too.
         shards: u32,
-        /// Which opening of the cache this is in this life of the node: never the same twice.
+        /// The opening number, which distinguishes successive openings of the cache within one incarnation of
+        /// the sender.
         life: u32,
-        /// It hands its partitions over.
+        /// `true` if the sender is handing over its partitions.
         draining: bool,
-        /// It has heard the receiver's Hello on this link.
+        /// `true` if the sender has received the receiver's `Hello` on this link.
         heard: bool,
     },
-    /// The sender has no cache of this name open. The driver answers a Hello with it where there is no
-    /// [`CacheNode`](super::CacheNode) to ask, and nothing else.
+    /// Announces that the sender has no cache of this name open. The driver sends it, only in response to a
+    /// `Hello`, when there is no [`CacheNode`](super::CacheNode) to handle that message.
     NotOpen,
-    /// The sender closes the cache; it serves nothing from here on.
+    /// Announces that the sender has closed the cache and serves nothing from now on.
     Bye,
-    /// Between the copies of a partition.
+    /// A replication message between two replicas of a partition.
     Replica {
-        /// Which.
+        /// The partition being replicated.
         partition: PartitionId,
-        /// The lives of the cache on both sides, added: what was said to or by another life is not heard.
+        /// The wrapping sum of both nodes' opening numbers. It fences off messages from or to another
+        /// opening.
         session: u32,
-        /// What.
+        /// The payload for the receiving replica.
         message: ReplicaMessage,
     },
-    /// An operation for the receiver to carry out itself: it is never forwarded a second time.
+    /// An operation that the receiver must execute or reject. It is never forwarded a second time.
     Forward {
-        /// The sender's number of the operation: a second Forward with it is the same operation.
+        /// The sender's request ID. A resend of the operation carries the same ID.
         request: u64,
-        /// The partition.
+        /// The partition that the operation addresses.
         partition: PartitionId,
-        /// What to do.
+        /// The operation to execute.
         operation: Operation,
-        /// How.
+        /// The modes, timeout and resend information.
         options: ForwardOptions,
-        /// The epoch in which the sender believes the receiver to serve.
+        /// The epoch in which the sender believes the receiver to be primary, if known.
         epoch: Option<Epoch>,
     },
-    /// The end of a forwarded operation.
+    /// The response to a `Forward`.
     Answer {
-        /// The number.
+        /// The request ID of the `Forward`.
         request: u64,
-        /// To which sending of it.
+        /// The send attempt being answered; see [`ForwardOptions::attempt`].
         attempt: u32,
-        /// How it ended.
+        /// The result of the operation.
         #[serde(with = "super::codec::answered")]
         result: Result<Reply, CacheError>,
     },
-    /// What an owner's copy says, for a quorum.
+    /// One owner's response to the `Forward` of a quorum read.
     Copy {
-        /// The number.
+        /// The request ID of the `Forward`.
         request: u64,
-        /// The epoch that the owner is in.
+        /// The latest epoch that the owner knows.
         epoch: Option<Epoch>,
-        /// The owners of that epoch, as it knows them.
+        /// The owners of that epoch.
         owners: Vec<Peer>,
-        /// Whether it knows of the write that was asked for: yes, no because it was lost (false), or not yet (none).
+        /// Whether the replica has the session's writes: `Some(true)` if so, `Some(false)` if one was lost,
+        /// and `None` if one has not arrived yet.
         covers: Option<bool>,
-        /// How far its copy is.
+        /// The last write that the replica has applied.
         end: Option<Version>,
-        /// What it says; an error if its copy is not active, or what it holds does not go with the question.
+        /// The result of the read. It is an error if the replica is not active or the query is invalid for
+        /// its records.
         #[serde(with = "super::codec::answered")]
         result: Result<Reply, CacheError>,
     },
-    /// A reader has seen that this owner's copy is behind: the primary brings it forward.
+    /// A read repair request: asks the primary to catch up an owner that a quorum read found to be behind.
     Nudge {
-        /// The partition.
+        /// The partition that was read.
         partition: PartitionId,
-        /// Whose copy.
+        /// The lagging owner.
         owner: Peer,
     },
-    /// Between the shards of a `strong` cache. It stays last: only nodes with the feature know it.
+    /// A message between the shards of a `Strong` cache. This variant must stay last, because it exists only
+    /// with the `consensus` feature.
     #[cfg(feature = "consensus")]
     Strong {
-        /// Between which lives of the cache on both nodes.
+        /// The wrapping sum of both nodes' opening numbers, as in [`CacheMessage::Replica`].
         session: u32,
-        /// What.
+        /// The consensus, lease or replication payload.
         message: super::strong::StrongMessage,
     },
 }
 
 impl CacheMessage {
-    /// About how many bytes of records it carries between a caller and an owner. What copies send one another counts
-    /// nothing: their windows bound it.
+    /// Returns the approximate bytes of operation or result data, for the driver's send queue limit.
+    /// Replication messages count as zero, because their own flow control windows bound them.
     pub(crate) fn weight(&self) -> usize {
         match self {
             CacheMessage::Forward { operation, .. } => operation.wire_len(),
@@ -109,8 +117,8 @@ impl CacheMessage {
         }
     }
 
-    /// For a peer that takes nothing just now: a read is refused as busy. A write has been carried out, so its answer,
-    /// which is short, is given all the same.
+    /// Sheds load for a congested peer by replacing a read result with [`CacheError::Busy`]. The response to
+    /// a write is kept: it is small, and the write has already been executed.
     pub(crate) fn shorten(&mut self) {
         if let CacheMessage::Answer { result, .. } | CacheMessage::Copy { result, .. } = self
             && let Ok(Reply { outcome: Outcome::Records(_) | Outcome::Bindings(_), .. }) = result
@@ -120,20 +128,20 @@ impl CacheMessage {
     }
 }
 
-/// How a forwarded operation is carried out.
+/// The options that accompany a forwarded operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardOptions {
-    /// When a write is answered.
+    /// When a write is acknowledged.
     pub write_mode: WriteMode,
-    /// Who may answer a read.
+    /// Which replicas may answer a read.
     pub read_mode: ReadMode,
-    /// What the copy that is read has to know of.
+    /// The session's writes, which a read must reflect.
     pub at_least: Vec<Version>,
-    /// How long the caller still waits, in milliseconds.
+    /// The receiver's timeout in milliseconds: the origin's remaining time, minus a reserve for the response.
     pub patience_ms: u32,
-    /// It was sent before, and whether it arrived is not known.
+    /// `true` if an earlier attempt may have reached the receiver, which must then deduplicate the write.
     pub again: bool,
-    /// Which sending of the operation this is. A refusal of an earlier one says nothing of a later one, which may have
-    /// arrived after it.
+    /// The number of this send attempt. The response echoes it, because the rejection of an earlier attempt
+    /// does not imply that a later one was rejected.
     pub attempt: u32,
 }

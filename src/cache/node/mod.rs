@@ -1,30 +1,44 @@
-//! One shard of a cache on one node: the copies of its partitions, who takes part, and operations in flight. Sans-IO.
+//! The sans-IO state machine of one cache shard on one node: its replicas, its peers and its operations in
+//! flight.
 //!
-//! A [`CacheNode`] takes inputs (the view changed, a peer came, a message arrived, time went by, somebody asks) with
-//! the time since the node's start, and says through [`CacheNode::poll_effect`] what is to be done. It reads no clock,
-//! draws no random number, opens no socket and starts no task.
+//! A [`CacheNode`] receives inputs (view changes, link events, messages, timeouts and operations), each with
+//! the time since the node's start, and emits effects through [`CacheNode::poll_effect`]. It never reads a
+//! clock, draws a random number, opens a socket or starts a task. Replication within a partition is delegated
+//! to [`replica`](super::replica), or to `consensus` in a `Strong` cache; this module routes requests to the
+//! primaries.
 //!
 //! ```text
-//!   operate ─▶ serves it here? ─▶ the copy ─▶ Done
-//!                    │ no
-//!                    ▼ forwarded once, with the epoch
-//!                 the primary ─▶ Answer ─▶ Done          not the primary: WrongOwner, with who is; the caller follows
+//!   operate ─▶ primary here? ─▶ local replica ─▶ Done
+//!                   │ no
+//!                   ▼ Forward, with the known epoch
+//!                primary ─▶ Answer ─▶ Done
+//!                any other node ─▶ WrongOwner, with a hint ─▶ the origin retries
 //! ```
-//! * **Who takes part** is told by Hello, NotOpen and Bye; the partitions are placed on a ring of those who do.
-//! * **A forwarded operation is never forwarded again.** It is carried out only by the primary that serves, in the epoch
-//!   that the caller knows or a newer one; everybody else says whom they know.
-//! * **While nobody serves** a partition its operations wait, and are tried again as soon as somebody does, within their
-//!   deadlines.
-//! * **A lost answer** leaves a write in doubt. It is sent again to the same life of the same primary, which remembers
-//!   what it has answered. If another node serves by then, writes that may be done twice are done again, and the others
-//!   end as [`Applied::Unknown`](crate::cache::Applied). A delete that was done again may not know how many records
-//!   went: it ends as [`Uncounted`](crate::cache::CacheError::Uncounted), with its version.
-//! * **A primary that steps down** leaves the writes open that too few owners have confirmed. Those that may be made
-//!   twice are made again by whoever serves next; the others end as `NotEnoughAcks`.
 //!
-//! Nothing here reaches over partitions except who takes part. So the driver cuts a cache into shards with a lock each.
-//! A message costs work for its own partition only; a change of the view, a link or a Hello visits all of the shard
-//! once.
+//! # Invariants
+//! * **Only participants own partitions.** A participant is a member of the view that has the cache open with
+//!   matching options, as announced by `Hello`, `NotOpen` and `Bye`. Partitions are placed on a
+//!   consistent-hash ring of the participants.
+//! * **A forwarded operation is never forwarded again**, so it cannot loop. A write or a primary read is
+//!   executed only by a serving primary whose epoch is at least the one that the origin knows. Other nodes
+//!   respond with a redirect.
+//! * **Every operation ends exactly once**, by its deadline, unless it is cancelled. While a partition has no
+//!   primary, its operations wait, and are retried with backoff and whenever the partition's state changes.
+//! * **A write that is not idempotent is executed at most once.** A lost response leaves a write in doubt.
+//!   The origin resends it to the same opening of the cache on the same primary, which deduplicates it by
+//!   request ID. If another node has taken over, an idempotent write is executed again there, and any other
+//!   write fails with [`Applied::Unknown`](crate::cache::Applied::Unknown). A repeated delete may not know
+//!   how many records it removed; it then ends with [`Uncounted`](crate::cache::CacheError::Uncounted) and
+//!   its version.
+//! * **A primary that steps down** fails its unconfirmed writes with `NotEnoughAcks`. The origin retries the
+//!   idempotent ones at the next primary, and reports the error for the others.
+//!
+//! A `Strong` cache never repeats a write at another primary, because that would break linearizability.
+//!
+//! # Sharding
+//! Partitions are independent of each other, so the driver splits a cache into shards with one lock each. A
+//! message about a partition costs work for that partition only. A change of the view, of a link or of a
+//! peer's `Hello` visits every partition of the shard.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -69,7 +83,9 @@ use peers::{Consequences, Hello, Peers};
 use pending::PendingTable;
 use serve::Served;
 
-/// One shard of a cache on one node; see the [module](self). Methods are grouped: getters, inputs, commands, outputs.
+/// One shard of a cache on one node. See the [module documentation](self).
+///
+/// The methods are grouped into getters, inputs (`handle_*`), commands and outputs (`poll_*`).
 #[derive(Debug)]
 pub struct CacheNode {
     me: Peer,
@@ -77,45 +93,56 @@ pub struct CacheNode {
     shard: Shard,
     rules: Rules,
     budget: Budget,
-    /// How many bytes one message may have.
+    /// The size limit of a forwarded operation or of its response, in bytes.
     max_message: usize,
     seed: u64,
     closed: bool,
     draining: bool,
     peers: Peers,
     members: Members,
-    /// Who is on the ring now.
+    /// The nodes from which `wanted` was last computed.
     ring: Vec<NodeId>,
-    /// By their place in the shard.
+    /// One replica per partition of the shard, in ascending order. `wanted` and `alarm_of` use the same
+    /// indices.
     replicas: Vec<Replica>,
+    /// The owners that the ring assigns to each partition, the preferred primary first.
     wanted: Vec<Vec<Peer>>,
-    /// Write mode `strong` only.
+    /// The consensus and lease state. Present only in a `Strong` cache.
     #[cfg(feature = "consensus")]
     strong: Option<Box<strong::Strong>>,
+    /// The replicas' timers, as deadline and replica index.
     alarms: BTreeSet<(Duration, usize)>,
+    /// The deadline under which each replica is listed in `alarms`.
     alarm_of: Vec<Option<Duration>>,
-    /// Replicas that may have effects, some of them more than once.
+    /// The indices of the replicas that may have effects to poll. May contain duplicates.
     touched: VecDeque<usize>,
     pending: PendingTable,
-    /// Operations to be tried now.
+    /// The pending operations to attempt before the current input returns.
     ready: BTreeSet<u64>,
-    /// Operations of others that are with a replica, by the number under which it knows them.
+    /// Other nodes' writes that a local replica is executing, by the local ID that the replica knows.
     served: BTreeMap<u64, Served>,
+    /// The deduplication state for forwarded writes, per origin.
     memories: BTreeMap<Peer, Memory>,
+    /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
     effects: VecDeque<CacheEffect>,
+    /// Set when a [`CacheEffect::Changed`] is due at the end of the current input.
     changed: bool,
-    /// See [`Peers::outvoted`]; looked at for every operation.
+    /// The cached result of [`Peers::outvoted`], which every operation checks.
     outvoted: Option<CacheError>,
 }
 
 // Getters.
 impl CacheNode {
-    /// A shard that knows nobody: give it the view and the peers that are up. `config` is valid. `seed` spreads the
-    /// pauses of several nodes in time, and equal seeds give equal runs. A cache that was closed and is opened again in
-    /// one life of the node is a new one at a later `now`.
+    /// Creates a shard without any peers. Follow up with [`handle_view`](Self::handle_view), and with
+    /// [`handle_peer_up`](Self::handle_peer_up) for each link that is already up.
+    ///
+    /// `config` must be valid. `seed` determines the retry jitter; equal seeds and inputs produce equal runs.
+    /// If the cache is reopened within one incarnation of the node, `now` must be later than at the previous
+    /// opening, because it distinguishes the two.
     pub fn new(me: Peer, config: Arc<CacheConfig>, shard: Shard, seed: u64, now: Duration) -> Self {
-        // later than every number of a former opening: operations come more slowly than this counts
+        // IDs start at 16 times the opening time in microseconds. That counter grows faster than operations
+        // arrive, so IDs never collide with those of an earlier opening.
         let opened = u64::try_from(now.as_micros()).unwrap_or(u64::MAX >> 4);
         let shard = Shard { index: shard.index, of: shard.of.max(1) };
         let members = Members::default();
@@ -160,15 +187,15 @@ impl CacheNode {
         }
     }
 
-    /// The same with what it shares with the other shards of its cache on this node (what may be spent on filling
-    /// copies), and with how many bytes one message may have: operations and answers beyond that are refused.
+    /// Sets the state transfer budget, which all shards of the cache on this node share, and the message size
+    /// limit in bytes. Operations and responses above the limit fail with [`CacheError::TooLarge`].
     #[must_use]
     pub fn within(mut self, budget: Budget, max_message: usize) -> Self {
         (self.budget, self.max_message) = (budget, max_message);
         self
     }
 
-    /// The same with a rule broken, to see whether it is noticed.
+    /// Sets the protocol rules, so that a mutation test can break one of them.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn with_rules(mut self, rules: Rules) -> Self {
@@ -180,35 +207,38 @@ impl CacheNode {
         self
     }
 
-    /// What a [`CacheMessage::Replica`] of this peer has to name to be heard.
+    /// Returns the session number that a [`CacheMessage::Replica`] from `peer` must carry to be accepted.
     #[cfg(feature = "testing")]
     pub fn session(&self, peer: &Peer) -> Option<u32> {
         self.peers.session(peer)
     }
 
-    /// Who this node is.
+    /// Returns the identity of this node.
     pub fn me(&self) -> &Peer {
         &self.me
     }
 
-    /// The options of the cache.
+    /// Returns the configuration of the cache.
     pub fn config(&self) -> &Arc<CacheConfig> {
         &self.config
     }
 
-    /// Which partitions it has.
+    /// Returns the set of partitions that this state machine manages.
     pub fn shard(&self) -> Shard {
         self.shard
     }
 
-    /// What this node holds of a partition, and whether its copy is active; `None` if it holds nothing.
+    /// Returns the local store of a partition and whether the replica is active, or `None` if this node holds
+    /// no replica of it.
     pub fn store(&self, partition: PartitionId) -> Option<(&Store, bool)> {
         let replica = self.replica(partition)?;
         (replica.state() != OwnerState::Absent).then(|| (replica.store(), replica.is_active()))
     }
 
-    /// The answer of a read, if this node may give it at once: it serves the partition, or holds an active copy and the
-    /// read allows it. It allocates nothing but the answer. `None`: ask with [`CacheNode::operate`].
+    /// Answers a read immediately, if the read mode and the session allow the local replica to do so.
+    /// Allocates only the result.
+    ///
+    /// Returns `None` if the read has to go through [`CacheNode::operate`].
     pub fn try_read(
         &self,
         partition: PartitionId,
@@ -219,7 +249,7 @@ impl CacheNode {
         Some(read_copy(replica, read))
     }
 
-    /// The same for the records of a key, which most reads ask for: without what else an answer says.
+    /// Like [`CacheNode::try_read`] for a lookup by key, the most common read. Returns only the records.
     pub fn try_get(
         &self,
         partition: PartitionId,
@@ -230,7 +260,7 @@ impl CacheNode {
         Some(self.readable(partition, read_mode, at_least)?.store().records_of(key))
     }
 
-    /// This node's copy of the partition, if it may answer such a read at once.
+    /// Returns the local replica if it may answer such a read immediately.
     fn readable(
         &self,
         partition: PartitionId,
@@ -239,7 +269,7 @@ impl CacheNode {
     ) -> Option<&Replica> {
         let replica = self.replica(partition)?;
         let may = match read_mode {
-            // a lease has an end, and no time comes in here
+            // A `Strong` primary also needs unexpired leases, which cannot be checked without the time.
             ReadMode::Primary => replica.serving().is_some() && !replica.is_strong(),
             ReadMode::Local => replica.serving().is_some() || replica.is_active(),
             ReadMode::Quorum => false,
@@ -248,7 +278,8 @@ impl CacheNode {
         (may && covered && !self.closed && self.outvoted.is_none()).then_some(replica)
     }
 
-    /// Whether a copy of this node knows of all of these writes, and of which not. `None` if nothing is asked for.
+    /// Returns the worst coverage of `writes` by `replica`, with the write concerned. Returns `None` if
+    /// `writes` is empty.
     fn covers<'a>(&self, replica: &Replica, writes: &'a [Version]) -> Option<(Coverage, &'a Version)> {
         let ignored = self.rules.breaks(Mutation::TokenIgnored);
         let of = |write: &'a Version| match ignored {
@@ -263,12 +294,14 @@ impl CacheNode {
         writes.iter().map(of).min_by_key(|(coverage, _)| rank(coverage))
     }
 
+    /// Returns the index of a partition in `replicas`, or `None` if it is not in this shard.
     fn place(&self, partition: PartitionId) -> Option<usize> {
         let place = self.shard.place(partition);
         (self.shard.holds(partition) && place < self.replicas.len()).then_some(place)
     }
 
-    /// Whether what decides about the partitions is as complete as they have to be.
+    /// Returns `true` unless this is a `Strong` cache whose consensus group lacks a leader or its full set of
+    /// voters.
     fn bears_a_crash(&self) -> bool {
         #[cfg(feature = "consensus")]
         return self.strong.as_ref().is_none_or(|strong| strong.consensus().is_whole());
@@ -280,7 +313,8 @@ impl CacheNode {
         self.config.write_mode == super::config::WriteMode::Strong
     }
 
-    /// As [`Self::covers`]; a primary that has all that anybody was told of says of the rest at once that it is lost.
+    /// Like [`Self::covers`], but reports a missing write as lost if the replica is a `Strong` primary that
+    /// is certain to have every acknowledged write.
     fn covers_now<'a>(
         &self,
         replica: &Replica,
@@ -295,7 +329,8 @@ impl CacheNode {
         }
     }
 
-    /// Whether this node's copy, which serves, may be read now.
+    /// Returns `true` if the local primary may answer reads now. In a `Strong` cache, this requires valid
+    /// leases.
     fn may_read(&self, replica: &Replica, now: Duration) -> bool {
         replica.may_read(self.given(now))
     }
@@ -314,7 +349,7 @@ impl CacheNode {
     }
 }
 
-/// What a copy says.
+/// Executes a read on a replica, and stamps the result with the replica's last write.
 fn read_copy(replica: &Replica, read: &ReadOp) -> Result<Reply, CacheError> {
     let outcome = read.read(replica.store())?;
     Ok(Reply { outcome, version: replica.end().cloned() })
@@ -322,8 +357,10 @@ fn read_copy(replica: &Replica, read: &ReadOp) -> Result<Reply, CacheError> {
 
 // Inputs.
 impl CacheNode {
-    /// The scope's committed view, this node included, and whether the scope has found out who is there (a node that
-    /// has just started has not, and begins nothing from nothing).
+    /// Handles a change of the scope's committed view. `members` includes this node.
+    ///
+    /// `settled` is `false` while a newly started node is still discovering its peers. Until then, the node
+    /// does not start any partition empty.
     pub fn handle_view(&mut self, members: &[Peer], settled: bool, now: Duration) {
         if self.closed || !self.peers.handle_view(members, settled) {
             return;
@@ -332,8 +369,8 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// A link to this peer is up: messages can be sent and come. Also said for every link that is up when the cache is
-    /// opened.
+    /// Handles a link to `peer` coming up. The driver also calls this for every link that is already up when
+    /// the cache is opened.
     pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
         if self.closed || *peer == self.me {
             return;
@@ -344,7 +381,7 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// The link is down: everything that was under way in either direction is lost.
+    /// Handles the link to `peer` going down. All messages in flight in either direction count as lost.
     pub fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
         if self.closed {
             return;
@@ -356,7 +393,7 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// A peer whose link is up has sent this.
+    /// Handles a message from a peer whose link is up.
     pub fn handle_message(&mut self, from: &Peer, message: CacheMessage, now: Duration) {
         if self.closed || *from == self.me {
             return;
@@ -409,7 +446,7 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// [`CacheNode::poll_timeout`] is reached.
+    /// Handles the expiry of the deadline that [`CacheNode::poll_timeout`] returned.
     pub fn handle_timeout(&mut self, now: Duration) {
         if self.closed {
             return;
@@ -423,7 +460,8 @@ impl CacheNode {
         for place in due {
             self.with(place, now, |replica, given| replica.handle_timeout(given));
         }
-        // replicas first: they say how many owners have confirmed, and this only that the time is over
+        // Process the replicas' results first: their `NotEnoughAcks` is more informative than the plain
+        // timeout with which the operation would end below.
         self.settle(now);
         for id in self.pending.due(now) {
             self.handle_wake(id, now);
@@ -431,6 +469,7 @@ impl CacheNode {
         self.settle(now);
     }
 
+    /// Acts on a change of a peer's handshake state.
     fn follow_peer(&mut self, peer: &Peer, outcome: Consequences, now: Duration) {
         if let Some(reply) = outcome.reply {
             self.send(peer.clone(), Lane::Control, reply);
@@ -449,7 +488,7 @@ impl CacheNode {
         }
     }
 
-    /// It can be talked to.
+    /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
     fn came_up(&mut self, peer: &Peer, now: Duration) {
         self.members.up.insert(peer.clone());
         #[cfg(feature = "consensus")]
@@ -461,7 +500,8 @@ impl CacheNode {
         self.changed = true;
     }
 
-    /// What was under way to it or from it is lost.
+    /// Notifies the replicas and the pending operations that all messages in flight to or from `peer` are
+    /// lost.
     fn went_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
         #[cfg(feature = "consensus")]
@@ -473,7 +513,7 @@ impl CacheNode {
         self.changed = true;
     }
 
-    /// Works out who takes part and where everything belongs, and tells every replica.
+    /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
     fn members_changed(&mut self, now: Duration) {
         let members = Members {
             live: self.peers.participants().cloned().collect(),
@@ -513,7 +553,8 @@ impl CacheNode {
         self.changed = true;
     }
 
-    /// The ring of those who take part and stay; of all if nobody stays.
+    /// Recomputes `wanted` from a ring of the participants that are not draining, or of all participants if
+    /// all are draining.
     fn place_on_ring(&mut self) {
         let stays = |peer: &&Peer| !self.members.draining.contains(*peer);
         let mut on_ring: Vec<&Peer> = self.members.live.iter().filter(stays).collect();
@@ -535,7 +576,7 @@ impl CacheNode {
         }
     }
 
-    /// Gives an input to a replica; its effects are taken by [`Self::settle`].
+    /// Passes an input to a replica, and marks the replica so that [`Self::settle`] polls its effects.
     fn with<R>(
         &mut self,
         place: usize,
@@ -556,7 +597,8 @@ impl CacheNode {
         Some(result)
     }
 
-    /// Takes the effects of replicas and tries operations until nothing is left to do at this moment.
+    /// Runs to quiescence: processes replica effects, consensus effects and ready operations, in that order
+    /// of priority.
     fn settle(&mut self, now: Duration) {
         loop {
             if let Some(place) = self.touched.pop_front() {
@@ -574,12 +616,14 @@ impl CacheNode {
         self.debug_check();
     }
 
+    /// Executes all queued effects of one replica and updates its timer.
     fn follow_replica(&mut self, place: usize, now: Duration) {
         while let Some(effect) = self.replicas.get_mut(place).and_then(Replica::poll_effect) {
             match effect {
                 Wanted::Send { to, lane, said } => {
                     let partition = self.partition_at(place);
-                    // who is not up hears nothing, and hears all there is to hear when it comes
+                    // Messages to a peer that is not up are dropped. The replica resynchronizes with the peer
+                    // when it comes up.
                     if let Some(session) = self.peers.session_up(&to) {
                         let message = match said {
                             Said::Plain(message) => CacheMessage::Replica { partition, session, message },
@@ -607,7 +651,7 @@ impl CacheNode {
         self.set_alarm(place);
     }
 
-    /// Whether there was something to do for the consensus.
+    /// Executes one consensus effect. Returns `false` if there was none.
     fn follow_strong(&mut self, now: Duration) -> bool {
         #[cfg(feature = "consensus")]
         return self.follow_consensus(now);
@@ -633,7 +677,7 @@ impl CacheNode {
         *alarm = wanted;
     }
 
-    /// The partition at a place of the shard.
+    /// Returns the partition of the replica at an index.
     fn partition_at(&self, place: usize) -> PartitionId {
         let number = u32::try_from(place).unwrap_or(u32::MAX).saturating_mul(self.shard.of);
         PartitionId::new(number.saturating_add(self.shard.index))
@@ -646,8 +690,10 @@ impl CacheNode {
 
 // Commands.
 impl CacheNode {
-    /// Carries out an operation on one partition. Its end is said by exactly one [`CacheEffect::Done`] with this
-    /// ticket, at the deadline at the latest. The driver's tickets are unique.
+    /// Starts an operation on one partition.
+    ///
+    /// Exactly one [`CacheEffect::Done`] with `ticket` follows, by the deadline at the latest, unless the
+    /// operation is cancelled. The caller must use a unique ticket for each operation.
     pub fn operate(
         &mut self,
         ticket: u64,
@@ -664,16 +710,18 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// Whoever waited for this operation has gone: no `Done` follows. What was begun may still be applied.
+    /// Cancels an operation, so that no `Done` follows. A write that has already started may still be
+    /// applied.
     pub fn cancel(&mut self, ticket: u64) {
         self.give_up(ticket);
     }
 
-    /// The operator gives up what dead owners alone may have had of this partition: it goes on with what is there, if
-    /// need be with nothing.
+    /// Lets a stalled partition resume with the reachable replicas, or empty if there are none. The operator
+    /// thereby accepts the loss of any writes that only the unreachable owners hold.
     ///
     /// # Errors
-    /// [`CacheError::NoQuorum`] if a consensus has to decide it and cannot now: nothing will come of it.
+    /// Returns [`CacheError::NoQuorum`] if this is a `Strong` cache whose consensus group cannot currently
+    /// decide. The request then has no effect.
     pub fn accept_loss(&mut self, partition: PartitionId, now: Duration) -> Result<(), CacheError> {
         let place = self.place(partition).filter(|_| !self.closed);
         let result =
@@ -682,7 +730,7 @@ impl CacheNode {
         result.unwrap_or(Ok(()))
     }
 
-    /// Begins to hand over everything; this node keeps serving meanwhile. See [`CacheNode::is_drained`].
+    /// Starts handing over all partitions. The node keeps serving meanwhile; see [`CacheNode::is_drained`].
     pub fn drain(&mut self, now: Duration) {
         if self.closed || self.draining {
             return;
@@ -695,8 +743,10 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// Ends it: says Bye to everybody, and ends all operations. Everything later is ignored. What this node alone had is
-    /// gone; drain first to keep it.
+    /// Closes the shard: sends `Bye` to all linked peers, fails all pending operations, and ignores later
+    /// inputs.
+    ///
+    /// Data that only this node holds is lost. Call [`CacheNode::drain`] first to keep it.
     pub fn close(&mut self, now: Duration) {
         if self.closed {
             return;
@@ -714,12 +764,13 @@ impl CacheNode {
 
 // Outputs.
 impl CacheNode {
-    /// What to do next; `None` when there is nothing left. Ask after every input and command.
+    /// Returns the next effect. Call it until it returns `None` after every input and command.
     pub fn poll_effect(&mut self) -> Option<CacheEffect> {
         self.effects.pop_front()
     }
 
-    /// When [`CacheNode::handle_timeout`] wants to be called next, since the node's start; `None` if not at all.
+    /// Returns the time, measured from the node's start, at which to call [`CacheNode::handle_timeout`].
+    /// Returns `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Duration> {
         if self.closed {
             return None;

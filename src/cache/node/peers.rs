@@ -1,15 +1,21 @@
-//! Who takes part: what each peer has said about this cache, and whether it has heard us.
+//! The handshake that determines which peers participate in a cache.
 //!
 //! ```text
-//!            link up, or we open          its Hello, terms agree              Hello{heard}, or any message
-//!  Unknown ─────────────────────▶ asked ──────────────────────────▶ takes part ───────────────────────────▶ up
-//!                                   │ NotOpen, Bye                     │ Bye, NotOpen                       │ link down
-//!                                   ▼                                  ▼                                    ▼
-//!                                 no part ◀─────────────────────────── ┘          takes part, until the view drops it
+//!          link up or          its Hello,                  Hello{heard}, or any
+//!          cache opened        options match               message with our session
+//!  unknown ───────────▶ asked ──────────────▶ participant ─────────────────────────▶ up
+//!                         │ NotOpen, Bye,        │ NotOpen, Bye   ▲                   │
+//!                         ▼ options differ       │                └──── link down ────┘
+//!                  not a participant ◀───────────┘                (until the view drops it)
 //! ```
-//! Nothing but Hello is sent to a peer before it has heard ours: lanes overtake one another, and what arrives before the
-//! Hello would be lost on a link that is taken to lose nothing. Each opening of a cache has a number, its *life*: two
-//! lives of a cache in one life of a node are told apart by it, and what was said to the former one is not heard.
+//!
+//! # Invariants
+//! * Requests and replication messages go only to a peer that is *up*, that is, known to have received our
+//!   `Hello` on the current link. Lanes can overtake each other. A message that arrived before the `Hello`
+//!   would be dropped, although the replicas assume that a live link loses nothing.
+//! * Each opening of a cache has an *opening number* (`life` on the wire), which distinguishes successive
+//!   openings within one incarnation of a node. Replication messages carry a session number derived from both
+//!   sides' opening numbers, so messages from or to an earlier opening are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,20 +26,26 @@ use crate::types::Peer;
 
 use super::message::CacheMessage;
 
-/// How long a node that was about to join, and whose link broke before the view had it, is waited for: as long as a link may
-/// make no progress before it is suspect. It may be back in a moment; if it is dead, no view will ever say so. One that is
-/// back later was cut off from this node, which is a split.
+/// How long to wait for a joining node whose link failed before it entered the view. This is also how long a
+/// link may stall before it becomes suspect.
+///
+/// The node may reconnect shortly, but if it has died, no view change will ever report that. If it reconnects
+/// later than this, the interval counts as a network split.
 const LINGER: Duration = Duration::from_millis(500);
 
+/// What a peer last announced about the cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Said {
+    /// No announcement yet.
     #[default]
     Nothing,
+    /// The cache is open with matching options.
     Open {
         life: u32,
         draining: bool,
     },
     NotOpen,
+    /// The cache is open with conflicting options.
     Differs {
         life: u32,
     },
@@ -48,15 +60,16 @@ impl Said {
     }
 }
 
+/// The handshake state of one peer.
 #[derive(Clone, Debug, Default)]
 struct Known {
     link: bool,
     said: Said,
-    /// It has our Hello of this link.
+    /// The peer has received our `Hello` on the current link.
     heard_us: bool,
-    /// We have told it that we have its Hello.
+    /// We have acknowledged the peer's `Hello` on the current link.
     told: bool,
-    /// Which option differs, if one does.
+    /// The conflicting option, if any.
     mismatch: Option<CacheError>,
 }
 
@@ -66,22 +79,22 @@ impl Known {
     }
 }
 
-/// What a peer's words changed.
+/// The changes that a handshake message caused, for the shard to act on.
 #[derive(Debug, Default)]
 pub(super) struct Consequences {
-    /// To be said to it.
+    /// A message to send back.
     pub(super) reply: Option<CacheMessage>,
-    /// It was up and is not, or not with that life of its cache.
+    /// The peer is no longer up, or has reopened the cache. In the latter case `up` can be set too.
     pub(super) down: bool,
-    /// It can be talked to from now on.
+    /// The peer has come up.
     pub(super) up: bool,
-    /// Who takes part, or who drains, is not what it was.
+    /// The peer's announcement changed, which can affect the set of participants or of draining nodes.
     pub(super) changed: bool,
-    /// It has other options than we.
+    /// A newly detected conflict of options, to report as an event.
     pub(super) mismatch: Option<CacheError>,
 }
 
-/// See the [module](self).
+/// The view and the handshake state of all peers. See the [module documentation](self).
 #[derive(Debug)]
 pub(super) struct Peers {
     me: Peer,
@@ -91,7 +104,7 @@ pub(super) struct Peers {
     settled: bool,
     view: BTreeSet<Peer>,
     known: BTreeMap<Peer, Known>,
-    /// Nodes that were about to join when their link broke, and until when they are waited for.
+    /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
     strayed: BTreeMap<Peer, Duration>,
 }
 
@@ -102,12 +115,13 @@ impl Peers {
         Self { me, life, shards, draining: false, settled: false, view, known, strayed }
     }
 
-    /// Whether messages to it arrive.
+    /// Returns `true` if the link is up and the handshake is complete.
     pub(super) fn is_up(&self, peer: &Peer) -> bool {
         self.known.get(peer).is_some_and(Known::is_up)
     }
 
-    /// Whether what it has asked can be answered: it has the cache open, and asks only those whom it has heard.
+    /// Returns `true` if a response can be sent to `peer`. The peer sends requests only after it has received
+    /// our `Hello`, so its acknowledgement is not required.
     pub(super) fn can_answer(&self, peer: &Peer) -> bool {
         self.known.get(peer).is_some_and(|known| known.link && matches!(known.said, Said::Open { .. }))
     }
@@ -116,7 +130,7 @@ impl Peers {
         self.known.iter().filter(|(_, known)| known.is_up()).map(|(peer, _)| peer)
     }
 
-    /// Who keeps and serves partitions: the members of the view that have the cache open, this node among them.
+    /// Returns the members of the view that have the cache open with matching options, including this node.
     pub(super) fn participants(&self) -> impl Iterator<Item = &Peer> {
         self.view.iter().filter(|peer| self.takes_part(peer))
     }
@@ -132,13 +146,13 @@ impl Peers {
         matches!(self.known.get(peer).map(|known| known.said), Some(Said::Open { draining: true, .. }))
     }
 
-    /// Which opening of the cache this one is.
+    /// Returns this node's opening number.
     #[cfg(feature = "consensus")]
     pub(super) fn own_life(&self) -> u32 {
         self.life
     }
 
-    /// Which opening of its cache we have to do with, if it is open.
+    /// Returns the peer's opening number, if it has the cache open with matching options.
     pub(super) fn life_of(&self, peer: &Peer) -> Option<u32> {
         match self.known.get(peer)?.said {
             Said::Open { life, .. } => Some(life),
@@ -146,14 +160,14 @@ impl Peers {
         }
     }
 
-    /// The members of the view that have not said whether they take part.
+    /// Returns the members of the view that have not announced whether they have the cache open.
     pub(super) fn unknown(&self) -> impl Iterator<Item = &Peer> {
         self.view.iter().filter(|peer| {
             **peer != self.me && self.known.get(*peer).is_none_or(|known| known.said == Said::Nothing)
         })
     }
 
-    /// The members of the view that have it open with other options.
+    /// Returns the members of the view that have the cache open with conflicting options.
     pub(super) fn differing(&self) -> impl Iterator<Item = &Peer> {
         let differs = |peer: &&Peer| {
             self.known.get(*peer).is_some_and(|known| matches!(known.said, Said::Differs { .. }))
@@ -161,8 +175,10 @@ impl Peers {
         self.view.iter().filter(differs)
     }
 
-    /// Why this node serves nobody: more nodes have the cache open with options that are equal among them and others than
-    /// its own; of two sides of one size, the one that has the node with the longest life goes on.
+    /// Returns the error with which this node must fail its operations, if its options are in the minority.
+    ///
+    /// That is the case if the nodes with conflicting options, whether or not they agree with each other,
+    /// outnumber the participants. In a tie, the side that has the lowest incarnation keeps serving.
     pub(super) fn outvoted(&self) -> Option<CacheError> {
         let (theirs, ours) = (self.differing().count(), self.participants().count());
         let since = |peer: &&Peer| (peer.incarnation, peer.node.clone());
@@ -172,30 +188,35 @@ impl Peers {
         self.known.get(oldest).filter(|_| outvoted)?.mismatch.clone()
     }
 
-    /// Whether nobody of the view is unknown, the scope has found out who is there, and all who can be reached and take
-    /// part, or have not said so yet, are in the view. Without the last a node could begin what one of those, who has it
-    /// in its own view already, has just begun. The same goes for one whose link has just broken.
+    /// Returns `true` if the set of participants is fully known: the view is settled, every member has
+    /// announced its status, and no potential participant is about to join.
+    ///
+    /// Without the last condition, this node could start a partition that a joining node, which already has
+    /// this node in its own view, has just started. The same applies to a joining node whose link has just
+    /// failed.
     pub(super) fn is_complete(&self) -> bool {
         let joins = |(peer, known): (&Peer, &Known)| self.joins(peer, known);
         let nobody_joins = self.strayed.is_empty() && !self.known.iter().any(joins);
         self.settled && self.unknown().next().is_none() && nobody_joins
     }
 
+    /// Returns `true` if the peer is connected and may participate, but is not in the view yet.
     fn joins(&self, peer: &Peer, known: &Known) -> bool {
         known.link && matches!(known.said, Said::Open { .. } | Said::Nothing) && !self.view.contains(peer)
     }
 
-    /// When [`Peers::handle_timeout`] has something to do.
+    /// Returns the time at which to call [`Peers::handle_timeout`].
     pub(super) fn next_wake(&self) -> Option<Duration> {
         self.strayed.values().min().copied()
     }
 
-    /// What both lives that talk have in common: equal on both sides, and another with a later life of either.
+    /// Returns the session number for `peer`. Both sides compute the same value, and it changes when either
+    /// side reopens the cache.
     pub(super) fn session(&self, peer: &Peer) -> Option<u32> {
         self.life_of(peer).map(|theirs| self.life.wrapping_add(theirs))
     }
 
-    /// The same if messages to it arrive.
+    /// Like [`Peers::session`], but returns `None` unless the peer is up.
     pub(super) fn session_up(&self, peer: &Peer) -> Option<u32> {
         let known = self.known.get(peer).filter(|known| known.is_up())?;
         known.said.life().map(|theirs| self.life.wrapping_add(theirs))
@@ -208,7 +229,7 @@ impl Peers {
 
 // Inputs.
 impl Peers {
-    /// Whether who takes part may have changed.
+    /// Records a new view. Returns `true` if the view or its `settled` flag changed.
     pub(super) fn handle_view(&mut self, members: &[Peer], settled: bool) -> bool {
         let view: BTreeSet<Peer> = members.iter().cloned().collect();
         if view == self.view && settled == self.settled {
@@ -221,21 +242,23 @@ impl Peers {
         true
     }
 
+    /// Drops the state of the peers that are neither connected nor in the view.
     fn forget_strangers(&mut self) {
         let view = &self.view;
         self.known.retain(|peer, known| known.link || view.contains(peer));
     }
 
-    /// A link: the Hello to be said, if the link is a new one.
+    /// Records that a link is up. Returns the `Hello` to send if the link is new.
     pub(super) fn handle_up(&mut self, peer: &Peer, config: &CacheConfig) -> Option<CacheMessage> {
-        // it is back, or one of its later lives is there
+        // The node has reconnected, possibly in a later incarnation, so stop waiting for it.
         self.strayed.retain(|strayed, _| strayed.node != peer.node);
         let known = self.known.entry(peer.clone()).or_default();
         let new = !std::mem::replace(&mut known.link, true);
         new.then(|| self.hello(config.terms(), false))
     }
 
-    /// Whether it was up. What it has said stays true until the view drops it: it may be back in a moment.
+    /// Records that a link is down, and returns `true` if the peer was up. Its announcement remains valid
+    /// until the view drops it, because it may reconnect shortly.
     pub(super) fn handle_down(&mut self, peer: &Peer, now: Duration) -> bool {
         let later = |other: &Peer| other.node == peer.node && other.incarnation > peer.incarnation;
         let died = self.known.keys().any(later);
@@ -249,7 +272,8 @@ impl Peers {
         was_up
     }
 
-    /// Whether somebody has been waited for to the end.
+    /// Stops waiting for the joining nodes whose [`LINGER`] period has ended. Returns `true` if there were
+    /// any.
     pub(super) fn handle_timeout(&mut self, now: Duration) -> bool {
         let before = self.strayed.len();
         self.strayed.retain(|_, until| *until > now);
@@ -302,7 +326,7 @@ impl Peers {
         config.agrees_with(&hello.terms, from).err()
     }
 
-    /// It has no such cache open, or none any more.
+    /// Handles `NotOpen` or `Bye`.
     pub(super) fn handle_not_open(&mut self, from: &Peer) -> Consequences {
         let Some(known) = self.known.get_mut(from) else { return Consequences::default() };
         let (down, changed) = (known.is_up(), known.said != Said::NotOpen);
@@ -311,7 +335,8 @@ impl Peers {
         Consequences { down, changed, ..Consequences::default() }
     }
 
-    /// It has named a session that only who has our Hello can know. Whether that makes it up.
+    /// Handles a message with the correct session number, which proves that the peer has received our
+    /// `Hello`. Returns `true` if the peer thereby came up.
     pub(super) fn handle_session(&mut self, from: &Peer) -> bool {
         let Some(known) = self.known.get_mut(from) else { return false };
         let was_up = known.is_up();
@@ -322,7 +347,8 @@ impl Peers {
 
 // Commands.
 impl Peers {
-    /// This node hands over from now on: what to tell everybody who knows us.
+    /// Marks this node as draining. Returns an updated `Hello` for each peer whose `Hello` we have
+    /// acknowledged.
     pub(super) fn drain(&mut self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         self.draining = true;
         let hello = self.hello(config.terms(), true);
@@ -330,7 +356,7 @@ impl Peers {
         told.map(|(peer, _)| (peer.clone(), hello.clone())).collect()
     }
 
-    /// Everybody whom a Bye reaches.
+    /// Returns all peers with a link, whatever their handshake state.
     pub(super) fn linked(&self) -> impl Iterator<Item = &Peer> {
         self.known.iter().filter(|(_, known)| known.link).map(|(peer, _)| peer)
     }
@@ -354,7 +380,7 @@ mod tests {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::new(life).unwrap())
     }
 
-    // caught by: a node forgotten at once because its link broke before the view had it
+    // Catches: immediately forgetting a node whose link failed before it entered the view.
     #[test]
     fn who_was_about_to_join_is_waited_for_when_its_link_breaks() {
         let (me, joins) = (peer("a", 1), peer("b", 1));

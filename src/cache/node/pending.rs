@@ -1,19 +1,24 @@
-//! Operations of this node that have not ended.
+//! The table of this node's operations in flight, with their states and timers.
 //!
 //! ```text
-//!             ┌────────────── refused (wrong owner, not active): after a pause ──────────────┐
-//!             ▼                                                                              │
-//!  start ─▶ Waiting ──▶ AtReplica   (this node serves the partition)  ──▶ Done               │
-//!             │  ▲ ──▶ Sent{to}     (forwarded, once)  ───────────────▶ Done or refused ─────┤
-//!             │  │ ──▶ Quorum       (a copy of each owner)  ──────────▶ Done or refused ─────┘
-//!             │  └──── the peer is gone: a write is in doubt from here on
-//!             └─ deadline: Done
+//!             ┌────────── rejected (wrong owner, not active): retry after a backoff ──────────┐
+//!             ▼                                                                               │
+//!  start ─▶ Waiting ──▶ AtReplica  (this node is the primary)  ────────▶ Done or rejected ────┤
+//!             │  ▲  ──▶ Sent{to}   (forwarded to one peer)  ───────────▶ Done or rejected ────┤
+//!             │  │  ──▶ Quorum     (sent to each owner)  ──────────────▶ Done or rejected ────┘
+//!             │  └───── from Sent, when the peer is lost: a write is now in doubt
+//!             └─ deadline, in any state: Done
 //! ```
-//! A write whose primary stepped down before enough owners had it goes back to Waiting too, under a new number, if it
-//! may be made twice: whoever serves next is asked, and the caller hears of it only at its deadline.
 //!
-//! In doubt, a write is sent to the same life of the same peer again, which knows whether it has had it. To anybody else
-//! it is sent only if a second time does no harm (and never where the mode is strong).
+//! An idempotent write whose primary stepped down before enough owners confirmed it also returns to
+//! `Waiting`, under a new request ID. The caller sees that failure only if no retry succeeds.
+//!
+//! A write in doubt is resent to the same opening of the cache on the same peer, which deduplicates it. It
+//! goes to another node only if it is idempotent and the cache is not `Strong`.
+//!
+//! # Invariants
+//! * Every operation has exactly one timer, which is never later than its deadline.
+//! * Between inputs, an operation is in the per-partition waiting index exactly if its state is `Waiting`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,29 +31,29 @@ use crate::types::Peer;
 
 use super::quorum::Quorum;
 
-/// Where an operation is.
+/// The state of an operation. See the [module documentation](self) for the transitions.
 #[derive(Debug)]
 pub(super) enum State {
-    /// Nowhere: it is tried again when its partition changes or its pause is over.
+    /// Waiting for a change of the partition or for the end of a backoff.
     Waiting,
-    /// With the replica of this node.
+    /// A write that the local primary has applied or queued, waiting for confirmation.
     AtReplica,
-    /// With another node.
+    /// Forwarded to one opening of the cache on a peer, which is believed to be primary in `epoch`.
     Sent { to: Peer, life: u32, epoch: Option<Epoch> },
-    /// With the owners.
+    /// A quorum read that is collecting responses.
     Quorum(Box<Quorum>),
 }
 
-/// A write was sent, and whether it arrived is not known.
+/// The destination of a write whose response was lost, so that it may or may not have been executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Doubt {
     pub(super) peer: Peer,
     pub(super) life: u32,
-    /// The epoch in which it was believed to serve.
+    /// The epoch in which the peer was believed to be primary.
     pub(super) epoch: Option<Epoch>,
 }
 
-/// One operation.
+/// An operation in flight.
 #[derive(Debug)]
 pub(super) struct Pending {
     pub(super) ticket: u64,
@@ -56,27 +61,30 @@ pub(super) struct Pending {
     pub(super) operation: Operation,
     pub(super) options: Options,
     pub(super) state: State,
-    /// How often it was tried.
+    /// The number of attempts, including those that sent nothing. It determines the backoff.
     pub(super) attempts: u32,
-    /// How often it was sent.
+    /// The number of times that the operation was forwarded. It identifies the current send attempt.
     pub(super) sendings: u32,
-    /// Who serves, as the last node that was asked wrongly said.
+    /// The primary and epoch named by the last redirect.
     pub(super) hint: Option<(Peer, Option<Epoch>)>,
-    /// The highest epoch in which somebody was said to serve.
+    /// The highest epoch named by any redirect.
     pub(super) followed: Option<Epoch>,
     pub(super) doubt: Option<Doubt>,
-    /// Too few owners had confirmed it when its primary stepped down: it may or may not be in the next epoch.
+    /// The `NotEnoughAcks` of an earlier execution whose primary stepped down. The next epoch may or may not
+    /// contain that execution.
     pub(super) unconfirmed: Option<CacheError>,
-    /// Somebody else may have had it as well, before: nobody can take that doubt away any more.
+    /// Set if `doubt` replaced a doubt about another destination. That earlier doubt can never be resolved.
     pub(super) unsure: bool,
-    /// It may have been carried out twice: its counts are of the second time.
+    /// Set if the write may have been executed more than once. Its counts cover only the last execution.
     pub(super) repeated: bool,
-    /// Until when the node that it was sent to tries, at the latest: an answer that comes later may be of its deadline.
+    /// A lower bound on the remote primary's deadline. A failure that arrives later may be a timeout rather
+    /// than a step-down.
     pub(super) patience: Duration,
-    /// Why it waits.
+    /// The reason for the last backoff, reported if the deadline expires.
     pub(super) last: Option<CacheError>,
+    /// The time of the operation's timer.
     wake: Duration,
-    /// Whether it is listed among those that wait.
+    /// `true` while the operation is in [`PendingTable::waiting`].
     listed: bool,
 }
 
@@ -108,7 +116,7 @@ impl Pending {
         self.operation.is_write()
     }
 
-    /// Whether this peer has something of it.
+    /// Returns `true` if the current attempt has sent a request to `peer`.
     fn is_sent_to(&self, peer: &Peer) -> bool {
         match &self.state {
             State::Waiting | State::AtReplica => false,
@@ -118,14 +126,15 @@ impl Pending {
     }
 }
 
-/// All of them, by the number under which they are sent and known to replicas.
+/// The operations in flight, by request ID. Peers and local replicas know an operation by that ID.
 #[derive(Debug, Default)]
 pub(super) struct PendingTable {
-    /// Boxed, because a tree moves its entries about.
+    /// Boxed, because a B-tree moves its values on insertion and removal.
     all: BTreeMap<u64, Box<Pending>>,
     by_ticket: BTreeMap<u64, u64>,
     wakes: BTreeSet<(Duration, u64)>,
-    /// Those that wait, but for one that is being tried for the first time.
+    /// The `Waiting` operations of each partition. A new operation is added only after its first attempt,
+    /// which usually moves it to another state.
     waiting: BTreeMap<PartitionId, BTreeSet<u64>>,
 }
 
@@ -146,14 +155,15 @@ impl PendingTable {
         self.by_ticket.get(&ticket).copied()
     }
 
-    /// A new one, with its deadline as its alarm. It is tried at once, and [waits](Self::wait) if it is nowhere then.
+    /// Adds an operation and its timer. The caller must then attempt it and call [`Self::wait`], or set its
+    /// state with [`Self::enter`].
     pub(super) fn insert(&mut self, id: u64, pending: Box<Pending>) {
         self.by_ticket.insert(pending.ticket, id);
         self.wakes.insert((pending.wake, id));
         self.all.insert(id, pending);
     }
 
-    /// Lists it among those that wait, if it does.
+    /// Adds an operation to the waiting index if its state is `Waiting`.
     pub(super) fn wait(&mut self, id: u64) {
         let Some(pending) = self.all.get_mut(&id) else { return };
         if matches!(pending.state, State::Waiting) && !std::mem::replace(&mut pending.listed, true) {
@@ -181,7 +191,7 @@ impl PendingTable {
         }
     }
 
-    /// Puts it into a state; `wake` is when it is looked at again, its deadline at the latest.
+    /// Moves an operation to `state`, and sets its timer to `wake` or to its deadline, whichever is earlier.
     pub(super) fn enter(&mut self, id: u64, state: State, wake: Option<Duration>) {
         let Some(pending) = self.all.get_mut(&id) else { return };
         match &state {
@@ -203,30 +213,31 @@ impl PendingTable {
         }
     }
 
-    /// Changes whom a read by quorum has asked or heard; nothing for what is in another state.
+    /// Updates the state of a quorum read. Does nothing for an operation in another state.
     pub(super) fn change_quorum(&mut self, id: u64, change: impl FnOnce(&mut Quorum)) {
         if let Some(State::Quorum(quorum)) = self.all.get_mut(&id).map(|pending| &mut pending.state) {
             change(quorum);
         }
     }
 
-    /// Those that wait for something to change in this partition.
+    /// Returns the `Waiting` operations of one partition.
     pub(super) fn waiting_for(&self, partition: PartitionId) -> impl Iterator<Item = u64> {
         self.waiting.get(&partition).into_iter().flatten().copied()
     }
 
-    /// All that wait.
+    /// Returns all `Waiting` operations.
     pub(super) fn waiting(&self) -> impl Iterator<Item = u64> {
         self.waiting.values().flatten().copied()
     }
 
-    /// Those of which this peer has something. All are looked at: peers go seldom, and operations come often.
+    /// Returns the operations whose current attempt involves `peer`. A full scan is cheaper overall than an
+    /// index, because losing a peer is rare compared with starting an operation.
     pub(super) fn sent_to(&self, peer: &Peer) -> Vec<u64> {
         let sent = self.all.iter().filter(|(_, pending)| pending.is_sent_to(peer));
         sent.map(|(id, _)| *id).collect()
     }
 
-    /// Those of which somebody has something who does not live.
+    /// Returns the peers that have been sent a request but are not in `live`.
     pub(super) fn asked_beyond(&self, live: &BTreeSet<Peer>) -> BTreeSet<Peer> {
         let mut gone = BTreeSet::new();
         for pending in self.all.values() {
@@ -246,7 +257,7 @@ impl PendingTable {
         self.wakes.first().map(|(wake, _)| *wake)
     }
 
-    /// Those whose time has come.
+    /// Returns the operations whose timers have expired.
     pub(super) fn due(&self, now: Duration) -> Vec<u64> {
         self.wakes.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect()
     }
@@ -255,6 +266,7 @@ impl PendingTable {
         self.all.keys().copied().collect()
     }
 
+    /// Checks the invariants in the [module documentation](self).
     pub(super) fn check(&self) -> Result<(), String> {
         if self.wakes.len() != self.all.len() || self.by_ticket.len() > self.all.len() {
             return Err(format!("{} operations and {} alarms", self.all.len(), self.wakes.len()));

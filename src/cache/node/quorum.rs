@@ -1,7 +1,12 @@
-//! A read by quorum: a majority of the owners of the newest epoch that any of them knows has to answer from an active
-//! copy that follows that epoch, and the copy that is furthest is right. Copies follow one stream, so the furthest holds whatever the others
-//! hold; what is absent in it has been deleted or never was. A write that was acknowledged by a majority is in at least
-//! one of any majority.
+//! The decision logic of a quorum read.
+//!
+//! A read completes when a majority of the owners of the newest known epoch have responded from active
+//! replicas in that epoch. The response of the most up-to-date replica is the result.
+//!
+//! This is safe by quorum intersection: a write that a majority acknowledged is on at least one replica of
+//! any majority. All replicas of an epoch apply the same log, so the most up-to-date one has every write that
+//! the others have. A key that is absent from it was deleted or never existed, and responses need not be
+//! merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +15,20 @@ use crate::cache::operation::Reply;
 use crate::cache::version::{Epoch, Version};
 use crate::types::Peer;
 
-/// What one owner has said.
+/// One owner's response. The fields are those of [`CacheMessage::Copy`](super::CacheMessage::Copy).
 #[derive(Clone, Debug)]
 pub(super) struct Copy {
     pub(super) epoch: Option<Epoch>,
     pub(super) owners: Vec<Peer>,
     pub(super) covers: Option<bool>,
-    /// How far it is.
+    /// The last write that the replica has applied.
     pub(super) end: Option<Version>,
     pub(super) result: Result<Reply, CacheError>,
 }
 
 impl Copy {
-    /// Whether it is an active copy's word: an answer, or that what it holds does not go with the question.
+    /// Returns `true` if the response counts towards the quorum: it is a result, or an error that an active
+    /// replica derived from its contents.
     fn counts(&self) -> bool {
         let refusal = |error: &CacheError| {
             matches!(error, CacheError::Pattern(_) | CacheError::Term(_) | CacheError::TooLarge { .. })
@@ -31,47 +37,48 @@ impl Copy {
     }
 }
 
-/// Where a read by quorum stands.
+/// The state of a quorum read.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// It is decided.
+    /// A quorum has responded.
     Decided {
-        /// The answer.
+        /// The most up-to-date replica's result.
         reply: Reply,
-        /// Whether it knows of the write that was asked for, as [`Copy::covers`].
+        /// Whether that replica has the session's writes; see [`Copy::covers`].
         covers: Option<bool>,
-        /// The owners that were behind it.
+        /// The responding owners that are behind that replica.
         behind: Vec<Peer>,
-        /// Who can bring them forward.
+        /// The primary, which can catch them up.
         primary: Peer,
     },
-    /// What the furthest copy holds does not go with the question.
+    /// A quorum has responded, and the most up-to-date replica rejected the query.
     Refused(CacheError),
-    /// More have to answer.
+    /// More responses are needed.
     Open {
-        /// Those who have not been asked.
+        /// The owners that have not been asked yet.
         ask: Vec<Peer>,
-        /// How many active owners have answered.
+        /// The number of responses that count.
         got: usize,
-        /// How many have to.
+        /// The size of the quorum.
         need: usize,
-        /// Whether someone who was asked has yet to answer.
+        /// `true` if a request is still outstanding.
         waiting: bool,
     },
 }
 
-/// One read; see the [module](self).
+/// The requests and responses of one quorum read. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub(super) struct Quorum {
     asked: BTreeSet<Peer>,
     heard: BTreeMap<Peer, Copy>,
+    /// The newest known epoch and its owners.
     config: Option<(Epoch, Vec<Peer>)>,
-    /// One answer is enough: a broken rule.
+    /// Accepts a single response as a quorum. Set only by mutation tests.
     pub(super) hasty: bool,
 }
 
 impl Quorum {
-    /// What is known of who keeps the partition.
+    /// Adopts an epoch and its owners, if the epoch is the newest so far.
     pub(super) fn learn(&mut self, epoch: &Epoch, owners: &[Peer]) {
         if !owners.is_empty() && self.config.as_ref().is_none_or(|(known, _)| known < epoch) {
             self.config = Some((epoch.clone(), owners.to_vec()));
@@ -86,7 +93,7 @@ impl Quorum {
         self.asked.iter()
     }
 
-    /// Whether the answer is taken.
+    /// Records a response. Returns `false` if it is unsolicited or a duplicate.
     pub(super) fn hear(&mut self, owner: &Peer, copy: Copy) -> bool {
         if !self.asked.contains(owner) || self.heard.contains_key(owner) {
             return false;
@@ -98,7 +105,7 @@ impl Quorum {
         true
     }
 
-    /// It will not answer.
+    /// Abandons the request to an unreachable owner. Returns `true` if its response was outstanding.
     pub(super) fn lose(&mut self, owner: &Peer) -> bool {
         self.asked.remove(owner) && !self.heard.contains_key(owner)
     }
@@ -110,8 +117,9 @@ impl Quorum {
         let need = if self.hasty { 1 } else { owners.len() / 2 + 1 };
         let heard: Vec<(&Peer, &Copy)> =
             owners.iter().filter_map(|owner| Some((owner, self.heard.get(owner)?))).collect();
-        // a copy that does not follow this epoch yet may hold what is lost in it; one that refuses the question for what
-        // it holds is a word like any other, and one that is behind may refuse what the furthest one answers
+        // A replica that does not follow this epoch yet may hold writes that the epoch discarded, so it does
+        // not count. A rejected query counts like any result: a lagging replica may reject a query that the
+        // most up-to-date one can answer.
         let good: Vec<(&Peer, &Copy)> = heard
             .iter()
             .copied()
@@ -182,7 +190,7 @@ mod tests {
         }
     }
 
-    // caught by: one answer is enough; the first answer wins
+    // Catches: accepting a single response; letting the first response win.
     #[test]
     fn one_stale_answer_is_no_quorum_and_the_furthest_copy_wins() {
         let mut quorum = asking(&["a", "b", "c"]);
@@ -196,7 +204,7 @@ mod tests {
         assert_eq!(behind, [peer("b")]);
     }
 
-    // caught by: a majority of the owners that the caller knew, not of the newest ones
+    // Catches: counting a majority of the owners that the origin knew, instead of the newest owners.
     #[test]
     fn the_owners_of_the_newest_epoch_decide() {
         let mut quorum = asking(&["a", "b"]);
@@ -207,14 +215,14 @@ mod tests {
         };
         assert_eq!(ask, [peer("c"), peer("d")]);
         ["c", "d"].iter().for_each(|name| quorum.ask(&peer(name)));
-        // c has not heard of the epoch: what it holds may be lost in it
+        // c is still in the old epoch, so it may hold writes that the new one discarded.
         quorum.hear(&peer("c"), said(1, 9, &["a", "b"]));
         assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, .. }));
         quorum.hear(&peer("d"), said(2, 5, &["b", "c", "d"]));
         assert_eq!(seq(&quorum.verdict()), Some(5), "9 of epoch 1 is not of it");
     }
 
-    // caught by: a refusal of any copy ends the read
+    // Catches: failing the read when any replica rejects the query.
     #[test]
     fn a_copy_that_is_behind_cannot_refuse_for_the_others() {
         let refusal = CacheError::Pattern(PatternError::Arity { given: 2, held: vec![3] });
@@ -224,7 +232,7 @@ mod tests {
         assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, .. }), "it is one word of two");
         quorum.hear(&peer("b"), said(1, 4, &["a", "b", "c"]));
         assert_eq!(seq(&quorum.verdict()), Some(4));
-        // the furthest one knows
+        // A rejection by the most up-to-date replica is final.
         let mut quorum = asking(&["a", "b", "c"]);
         quorum.hear(&peer("a"), said(1, 2, &["a", "b", "c"]));
         quorum.hear(&peer("c"), refused);

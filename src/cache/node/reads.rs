@@ -1,4 +1,8 @@
-//! Reads that others than the primary may answer: by any active owner, or by a majority of them.
+//! The origin's side of `Local` and `Quorum` reads, which replicas other than the primary can answer.
+//!
+//! Both modes fall back to the primary if the replica that was read lacks one of the session's writes. A
+//! quorum read also triggers read repair. The repair always goes through the primary's log; the reader never
+//! writes to a replica.
 
 use std::time::Duration;
 
@@ -19,6 +23,7 @@ use super::quorum::{self, Quorum, Verdict};
 use super::{CacheNode, read_copy};
 
 impl CacheNode {
+    /// Attempts a `Local` read: from the local replica, else from another owner, else from the primary.
     pub(super) fn attempt_local(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let Some(replica) = self.replica(pending.partition) else { return };
@@ -32,7 +37,8 @@ impl CacheNode {
             self.finish(id, result);
             return;
         }
-        // another owner once; a session's write is surely at the primary, and after a refusal so is the answer
+        // Try another owner only on the first attempt, and only without session writes. The primary is the
+        // most likely to have those writes, and to succeed after a rejection.
         let near = match pending.attempts == 1 && pending.options.at_least.is_empty() {
             true => self.owner_to_ask(replica),
             false => None,
@@ -43,8 +49,8 @@ impl CacheNode {
         }
     }
 
-    /// The owner that this node asks for what any owner may answer: not the same for all nodes, so that they share the
-    /// work, and always the same for one.
+    /// Chooses a reachable owner by rendezvous hashing. One node always chooses the same owner, while
+    /// different nodes spread their reads over the owners.
     fn owner_to_ask(&self, replica: &Replica) -> Option<Peer> {
         let owners = replica.config()?.owners.iter();
         let near = |owner: &&Peer| {
@@ -54,6 +60,7 @@ impl CacheNode {
         owners.filter(|owner| self.peers.is_up(owner)).min_by_key(near).cloned()
     }
 
+    /// Starts a round of a quorum read.
     pub(super) fn attempt_quorum(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let Some(replica) = self.replica(pending.partition) else { return };
@@ -63,7 +70,7 @@ impl CacheNode {
         if let Some(known) = known {
             quorum.learn(&known.epoch, &known.owners);
         }
-        // who knows nobody asks those who should know
+        // Without a known epoch, ask the ring's owners. Their responses name the actual owners.
         let wanted = self.place(pending.partition).and_then(|place| self.wanted.get(place));
         let ask: Vec<Peer> = match known {
             Some(_) => Vec::new(),
@@ -74,7 +81,7 @@ impl CacheNode {
         self.advance_quorum(id, now);
     }
 
-    /// Asks whoever has to be asked, and ends the read if it is decided.
+    /// Queries the reachable owners that have not been asked yet, and finishes the read once it has a quorum.
     pub(super) fn advance_quorum(&mut self, id: u64, now: Duration) {
         loop {
             let Some(pending) = self.pending.get(id) else { return };
@@ -130,6 +137,7 @@ impl CacheNode {
         }
     }
 
+    /// Finishes a quorum read, unless the result does not reflect the session's writes.
     fn decided(&mut self, id: u64, reply: Reply, covers: Option<bool>, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let version = pending.options.at_least.last().cloned();
@@ -138,7 +146,7 @@ impl CacheNode {
                 let partition = pending.partition;
                 self.finish(id, Err(CacheError::WriteLost { partition, version }));
             }
-            // an asynchronous write that the majority has not yet; the primary has it
+            // The session's `Async` write has not reached this majority yet. Retry at the primary.
             (Some(_), None) => {
                 pending.options.read_mode = ReadMode::Primary;
                 let partition = pending.partition;
@@ -149,8 +157,8 @@ impl CacheNode {
         }
     }
 
-    /// Has the owners that were behind brought forward. The reader writes nothing itself: what one owner has outside the
-    /// stream could outlive a takeover that has lost it.
+    /// Asks the primary to catch up the lagging owners. The reader does not repair them itself, because a
+    /// write installed outside the log could survive a takeover that discards it.
     fn repair(&mut self, partition: PartitionId, primary: &Peer, behind: Vec<Peer>, now: Duration) {
         for owner in behind {
             if *primary == self.me {
@@ -161,13 +169,14 @@ impl CacheNode {
         }
     }
 
-    /// This node serves the partition, and the owner is behind.
+    /// Tells the local replica, if it is the primary, to catch up `owner`.
     pub(super) fn bring_forward(&mut self, partition: PartitionId, owner: &Peer, now: Duration) {
         if let Some(place) = self.place(partition) {
             self.with(place, now, |replica, given| replica.handle_nudge(owner, given));
         }
     }
 
+    /// Handles an owner's response to a quorum read.
     pub(super) fn handle_copy(&mut self, from: &Peer, request: u64, copy: quorum::Copy, now: Duration) {
         let Some(pending) = self.pending.get_mut(request) else { return };
         let State::Quorum(quorum) = &mut pending.state else { return };

@@ -1,4 +1,8 @@
-//! Operations that other nodes have forwarded to this one.
+//! The receiver's side of a forwarded operation.
+//!
+//! The receiver validates each operation and either executes or rejects it; it never forwards it. Epochs
+//! fence stale primaries: a node that knows only an older epoch than the origin does rejects writes and
+//! primary reads. Writes are deduplicated by origin and request ID (see [`memory`](super::memory)).
 
 use std::time::Duration;
 
@@ -16,10 +20,10 @@ use super::message::{CacheMessage, ForwardOptions};
 use super::quorum::Copy;
 use super::{CacheNode, read_copy};
 
-/// The longest that a forwarded operation may take, whatever it says: the longest that the options allow.
+/// The cap on the timeout that a peer can request. It equals the largest valid `operation_timeout`.
 const LONGEST: Duration = Duration::from_secs(600);
 
-/// Whose a write is that a replica works on.
+/// The origin of a forwarded write that a local replica is executing.
 #[derive(Debug)]
 pub(super) struct Served {
     origin: Peer,
@@ -38,7 +42,8 @@ impl CacheNode {
         epoch: Option<Epoch>,
         now: Duration,
     ) {
-        // who takes no part is told so by its own Hello
+        // Ignore a peer that has not opened the cache with matching options. The `Hello` exchange informs it
+        // of a mismatch.
         if self.peers.life_of(from).is_none() {
             return;
         }
@@ -51,7 +56,7 @@ impl CacheNode {
             return self.answer(from, request, attempt, Err(error));
         }
         match operation {
-            // a strong cache has one who knows everything
+            // The primary of a `Strong` cache has every committed write, so it answers alone.
             Operation::Read(read) if options.read_mode == ReadMode::Quorum && !self.is_strong() => {
                 self.show_copy(from, request, partition, &read, &options.at_least);
             }
@@ -68,7 +73,7 @@ impl CacheNode {
         }
     }
 
-    /// Says how it ended, if there is still a link to say it on.
+    /// Sends a response, unless the link is down or the origin has closed the cache.
     fn answer(&mut self, to: &Peer, request: u64, attempt: u32, result: Result<Reply, CacheError>) {
         if self.peers.can_answer(to) {
             let (result, bytes) = self.fitting(result);
@@ -76,7 +81,7 @@ impl CacheNode {
         }
     }
 
-    /// An answer that one message can carry, and about how many bytes it has; else that it is too large.
+    /// Returns the result and its approximate size, or `TooLarge` if it does not fit in one message.
     fn fitting(&self, result: Result<Reply, CacheError>) -> (Result<Reply, CacheError>, usize) {
         let bytes = result.as_ref().map_or(0, |reply| reply.outcome.wire_len());
         match self.check_size("the answer in bytes", bytes) {
@@ -85,7 +90,8 @@ impl CacheNode {
         }
     }
 
-    /// Whether this node serves the partition in the epoch that the caller knows or a newer one; else, whom it knows.
+    /// Checks that this node is the serving primary, in the epoch `known` or a newer one. Otherwise returns
+    /// `WrongOwner`, with a hint if another primary is known.
     fn check_serving(&self, partition: PartitionId, known: Option<&Epoch>) -> Result<(), CacheError> {
         let Some(replica) = self.replica(partition) else { return Err(CacheError::NotActive { partition }) };
         match replica.serving() {
@@ -99,6 +105,7 @@ impl CacheNode {
         }
     }
 
+    /// Executes a forwarded `Primary` or `Local` read.
     fn read_for(
         &self,
         partition: PartitionId,
@@ -129,7 +136,8 @@ impl CacheNode {
         }
     }
 
-    /// The answer, if it is there at once.
+    /// Starts a forwarded write. Returns the result if it is available immediately, or `None` if the response
+    /// will be sent on completion.
     #[allow(clippy::too_many_arguments, reason = "the fields of the message")]
     fn write_for(
         &mut self,
@@ -142,6 +150,7 @@ impl CacheNode {
         now: Duration,
     ) -> Option<Result<Reply, CacheError>> {
         let partition = self.partition_at(place);
+        // Deduplicate before checking the role: a former primary must still report a write that it executed.
         let memory = self.memories.get_mut(from).filter(|_| !self.rules.breaks(Mutation::AnswersForgotten));
         let remembered = memory.map(|memory| memory.look(request, options.again, options.attempt));
         match remembered.unwrap_or(Remembered::New) {
@@ -164,7 +173,8 @@ impl CacheNode {
         let id = self.next_id();
         let mode = options.write_mode;
         let begun = self.with(place, now, |replica, given| replica.write(id, op, mode, deadline, given))?;
-        // somewhat longer than the caller waits: its time was cut when it sent this
+        // Keep the result beyond the origin's deadline, which is later than ours by the reserve for the
+        // response.
         let until = deadline.saturating_add(patience / 4).saturating_add(Duration::from_secs(1));
         match begun {
             Err(error) => Some(Err(error)),
@@ -181,7 +191,7 @@ impl CacheNode {
         }
     }
 
-    /// A replica has ended the write of another node.
+    /// Records the result of a forwarded write, and sends it to the origin.
     pub(super) fn handle_served(&mut self, id: u64, result: Result<Reply, CacheError>, now: Duration) {
         let Some(Served { origin, request }) = self.served.remove(&id) else { return };
         let ended = self.memories.get_mut(&origin).and_then(|memory| memory.end(request, &result, now));
@@ -189,7 +199,7 @@ impl CacheNode {
         self.answer(&origin, request, attempt, result);
     }
 
-    /// Drops what nobody can ask about any more.
+    /// Drops the deduplication state of the writes that can no longer be resent.
     pub(super) fn forget_memories(&mut self, now: Duration) {
         self.memories.retain(|_, memory| {
             memory.expire(now);
@@ -197,6 +207,7 @@ impl CacheNode {
         });
     }
 
+    /// Responds to a quorum read from the local replica.
     fn show_copy(
         &mut self,
         to: &Peer,
@@ -214,7 +225,7 @@ impl CacheNode {
         }
     }
 
-    /// What this node's copy says for a quorum.
+    /// Builds this node's response to a quorum read.
     pub(super) fn own_copy(
         &self,
         partition: PartitionId,

@@ -1,4 +1,4 @@
-//! What a node says about itself: partitions, readiness, what is left to hand over, what must hold.
+//! Read-only reports of a shard: partition status, readiness, drain progress and invariant checks.
 
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::OwnerState;
@@ -11,7 +11,7 @@ use super::effect::{PartitionStatus, Readiness};
 use super::memory::Memory;
 
 impl CacheNode {
-    /// One partition, as this node sees it; all of it `Absent` for one of another shard.
+    /// Returns this node's view of a partition. A partition of another shard is reported as `Absent`.
     pub fn status(&self, partition: PartitionId) -> PartitionStatus {
         let place = self.place(partition);
         let replica = place.and_then(|place| self.replicas.get(place));
@@ -35,13 +35,17 @@ impl CacheNode {
         }
     }
 
-    /// Whether every partition has its full number of active owners. Visits all partitions of the shard.
+    /// Reports whether every partition has a primary and its full number of owners. Visits every partition of
+    /// the shard.
     pub fn readiness(&self) -> Readiness {
         self.readiness_without(&[])
     }
 
-    /// The same where these peers may be dead: their links are up yet, and nothing comes from them. Nothing else depends on
-    /// that: what they are asked waits until they are back or gone.
+    /// Like [`CacheNode::readiness`], but does not count the replicas on the `suspect` peers, whose links are
+    /// up but silent.
+    ///
+    /// Suspicion affects only this report. Requests to those peers wait until the peers respond or leave the
+    /// view.
     pub fn readiness_without(&self, suspect: &[Peer]) -> Readiness {
         let mut readiness = Readiness {
             unknown: self.peers.unknown().cloned().collect(),
@@ -75,8 +79,10 @@ impl CacheNode {
         readiness
     }
 
-    /// Whether nothing is left to hand over after [`CacheNode::drain`]. A node that holds records and has nobody to take
-    /// them is not drained: how long it waits for somebody is for the caller to say.
+    /// Returns `true` if the shard is closed, or has nothing left to hand over after [`CacheNode::drain`].
+    ///
+    /// A node that holds records but has no peer to take them is not drained. The caller decides how long to
+    /// wait for one.
     pub fn is_drained(&self) -> bool {
         let taker = self.has_taker();
         let done = |replica: &Replica| {
@@ -85,25 +91,28 @@ impl CacheNode {
         self.closed || (self.draining && self.replicas.iter().all(done))
     }
 
-    /// Whether it drains, holds records, and knows that nobody will take them: everybody in the view has said whether it
-    /// takes part, and none that does stays.
+    /// Returns `true` if this node is draining and holds records that no peer can take: every member of the
+    /// view has announced its status, and all participants are draining.
     pub fn has_no_taker(&self) -> bool {
         let keeps = |replica: &Replica| replica.state() != OwnerState::Absent && !replica.store().is_empty();
         let nobody = self.draining && self.members.complete && !self.has_taker();
         !self.closed && nobody && self.replicas.iter().any(keeps)
     }
 
+    /// Returns `true` if another participant is not draining.
     fn has_taker(&self) -> bool {
         let stays = |peer: &Peer| !self.members.draining.contains(peer) && *peer != self.me;
         self.members.live.iter().any(stays)
     }
 
-    /// How many operations of this node have not ended, and how many of others.
+    /// Returns the number of this node's operations in flight, and the number of forwarded writes being
+    /// executed.
     pub fn in_flight(&self) -> (usize, usize) {
         (self.pending.len(), self.served.len())
     }
 
-    /// How many entries all queues, maps and tables have together, copies apart: must not grow without bound.
+    /// Returns the total number of entries in the shard's queues and tables, excluding the replicas. Tests
+    /// use it to detect unbounded growth.
     pub fn footprint(&self) -> usize {
         let remembered: usize = self.memories.values().map(Memory::len).sum();
         let calls = self.pending.len() + self.served.len() + self.ready.len() + remembered;
@@ -112,10 +121,11 @@ impl CacheNode {
         calls + self.effects.len() + self.alarms.len() + self.peers.len()
     }
 
-    /// Checks all parts; meant for tests, it visits every partition.
+    /// Checks the invariants of the shard and of all its replicas. Intended for tests, as it visits every
+    /// record.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Returns a description of the first violated invariant.
     pub fn check_invariants(&self) -> Result<(), String> {
         if self.closed {
             return Ok(());
@@ -137,6 +147,7 @@ impl CacheNode {
         self.pending.check().map_err(|broken| format!("operations of {}: {broken}", self.me))
     }
 
+    /// Checks the invariants in debug builds, if the shard is small enough to do so after every input.
     #[inline]
     pub(super) fn debug_check(&self) {
         #[cfg(debug_assertions)]

@@ -1,4 +1,10 @@
-//! What a shard of a `strong` cache has beside its copies: its part in the consensus, and the leases.
+//! The parts of a shard that only a `Strong` cache has: its member of the consensus group, and its read
+//! leases.
+//!
+//! This module connects the [`consensus`](crate::cache::consensus) state machines to the shard's peers,
+//! replicas and timers. The Raft group decides each partition's primary and owners. A primary answers reads
+//! only while it holds a lease from every other owner, and a node grants no lease to a primary that it has
+//! proposed to replace.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,40 +23,41 @@ use crate::cache::replica::{Config, Mutation};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// What the shards of a `strong` cache say to one another.
+/// A message between the shards of a `Strong` cache.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum StrongMessage {
-    /// About who decides, and what is decided.
+    /// A message of the consensus group, about its membership or its log.
     Consensus(ConsensusMessage),
-    /// The sender is a primary and asks for a lease.
+    /// A lease request from a primary, or from a node that has proposed a configuration.
     Ask {
-        /// When, by its clock, in microseconds.
+        /// The time of the request on the sender's clock, in microseconds. The lease runs from this time.
         asked: u64,
     },
-    /// The sender grants it.
+    /// Grants a lease.
     Grant {
-        /// When it was asked for.
+        /// The `asked` value of the request.
         asked: u64,
-        /// How much of the consensus the sender has heard.
+        /// The index up to which the sender has applied the consensus log. The holder may use the lease only
+        /// once it has applied as much, so that it knows of any earlier takeover by the sender.
         heard: u64,
     },
-    /// Between the copies of a partition.
+    /// A replication message between two replicas of a partition.
     Copy {
-        /// Which.
+        /// The partition being replicated.
         partition: PartitionId,
-        /// What.
+        /// The payload for the receiving replica.
         message: CopyMessage,
     },
 }
 
-/// See the [module](self).
+/// The consensus and lease state of a shard.
 #[derive(Debug)]
 pub(super) struct Strong {
     consensus: Consensus,
     leases: Leases,
-    /// Something has come in that may have changed whether the group is whole.
+    /// Set by any input that may have changed [`Consensus::is_whole`].
     touched: bool,
-    /// Whether it was when that was last looked at.
+    /// The last observed value of [`Consensus::is_whole`].
     whole: bool,
 }
 
@@ -83,6 +90,7 @@ fn micros(time: Duration) -> u64 {
 }
 
 impl CacheNode {
+    /// Passes the current participants to the consensus group.
     pub(super) fn tell_consensus_members(&mut self, now: Duration) {
         let Some(strong) = &mut self.strong else { return };
         let opening = |peer: &Peer| match *peer == self.me {
@@ -121,6 +129,7 @@ impl CacheNode {
             StrongMessage::Grant { asked, heard } => {
                 let heard = if self.rules.breaks(Mutation::LeaseUnheard) { 0 } else { heard };
                 strong.leases.granted(from, Duration::from_micros(asked), heard, now);
+                // The lease may unblock waiting reads.
                 self.ready.extend(self.pending.waiting());
             }
             StrongMessage::Copy { partition, message } => {
@@ -133,7 +142,8 @@ impl CacheNode {
         }
     }
 
-    /// Grants a lease, unless this node has made, or has asked the group to make, something against it.
+    /// Grants a lease, unless the requester is not a participant or this node has an undecided proposal to
+    /// replace it as primary. A takeover that is already decided is covered by the log index in the grant.
     fn handle_ask(&mut self, from: &Peer, asked: u64, now: Duration) {
         let Some(strong) = &mut self.strong else { return };
         let against = |change: &Change| {
@@ -165,7 +175,7 @@ impl CacheNode {
         }
     }
 
-    /// Asks everybody who owns what this node serves.
+    /// Requests a lease from every other owner of the partitions that this node leads or has a proposal for.
     fn ask_for_leases(&mut self, now: Duration) {
         let leads = |copy: &&Replica| copy.config().is_some_and(|config| config.epoch.primary == self.me);
         let owners =
@@ -198,11 +208,11 @@ impl CacheNode {
         }
     }
 
-    /// Carries out one thing that the consensus wants; whether there was one.
+    /// Executes one consensus effect. Returns `false` if there was none.
     pub(super) fn follow_consensus(&mut self, now: Duration) -> bool {
         let Some(strong) = &mut self.strong else { return false };
         let Some(effect) = strong.consensus.poll_effect() else {
-            // readiness depends on it, and nothing else may say that it has changed
+            // Readiness depends on the group's health, and no effect announces a change of it.
             if std::mem::take(&mut strong.touched) {
                 let whole = strong.consensus.is_whole();
                 self.changed |= std::mem::replace(&mut strong.whole, whole) != whole;

@@ -1,4 +1,7 @@
-//! Several nodes, a pump between them that carries bytes, lanes that overtake one another, and links that break.
+//! A deterministic test network for [`CacheNode`]s, and shared helpers.
+//!
+//! Messages pass through the real codec. Each lane is FIFO, lanes overtake each other in an order that the
+//! seed determines, and tests can cut links and hold or drop individual messages.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -35,31 +38,31 @@ pub(super) fn config() -> CacheConfig {
 type Answer = Result<Reply, CacheError>;
 type Held = Box<dyn Fn(&Peer, &Peer, &CacheMessage) -> bool>;
 
-/// Nodes and what is under way between them. Time goes on only in [`Net::run_for`].
+/// The nodes and the messages in flight between them. Time advances only in [`Net::run_for`].
 pub(super) struct Net {
     pub(super) now: Duration,
     nodes: BTreeMap<Peer, CacheNode>,
-    /// Nodes that live and have no cache open.
+    /// Running nodes that do not have the cache open.
     bare: BTreeSet<Peer>,
     view: Vec<Peer>,
     links: BTreeSet<(Peer, Peer)>,
     wires: BTreeMap<(Peer, Peer, usize), VecDeque<Vec<u8>>>,
     done: BTreeMap<u64, Vec<Answer>>,
     pub(super) events: Vec<(Peer, CacheEvent)>,
-    /// What was delivered, by kind.
+    /// The sender, receiver and variant name of each delivered message.
     pub(super) delivered: Vec<(Peer, Peer, String)>,
-    /// What is not delivered for now.
+    /// Selects the messages to hold back, along with those behind them on the same lane.
     pub(super) hold: Option<Held>,
-    /// What gets lost on its way, though its link stays.
+    /// Selects the messages to drop while their link stays up.
     pub(super) lose: Option<Held>,
-    /// How far the clocks of nodes are ahead of [`Net::now`].
+    /// The offset of each node's clock from [`Net::now`].
     ahead: BTreeMap<Peer, Duration>,
-    /// All that is delivered, if it is gathered.
+    /// If `Some`, records every delivered message.
     pub(super) heard: Option<Vec<(Peer, Peer, CacheMessage)>>,
     last_ticket: u64,
     seed: u64,
     step: u64,
-    /// All that a hears, if it is gathered.
+    /// If `Some`, records the sender, encoding and kind of every message delivered to node "a".
     to_a: Option<Vec<(Peer, Vec<u8>, String)>>,
 }
 
@@ -86,7 +89,7 @@ impl Net {
         }
     }
 
-    /// These nodes, open, linked, in one view, and quiet.
+    /// Creates a connected cluster of these nodes with the cache open, and lets it settle.
     pub(super) fn of(seed: u64, names: &[&str], config: &CacheConfig) -> Self {
         let mut net = Self::new(seed);
         names.iter().for_each(|name| net.open(name, config));
@@ -116,7 +119,7 @@ impl Net {
         self.follow(&me);
     }
 
-    /// The clock of this node is ahead of the others'; before it is opened.
+    /// Sets a node's clock offset. Call it before opening the cache on that node.
     pub(super) fn ahead(&mut self, name: &str, by: Duration) {
         self.ahead.insert(peer(name), by);
     }
@@ -125,7 +128,7 @@ impl Net {
         self.now + self.ahead.get(me).copied().unwrap_or_default()
     }
 
-    /// A node that lives and does not open the cache.
+    /// Adds a running node that does not open the cache.
     pub(super) fn bare(&mut self, name: &str) {
         self.bare.insert(peer(name));
     }
@@ -137,7 +140,7 @@ impl Net {
         self.bare.insert(me);
     }
 
-    /// Links all of these and commits their view; what is gone from the view loses its links.
+    /// Fully connects these nodes and commits a view of them. Nodes that leave the view lose their links.
     pub(super) fn see(&mut self, names: &[&str]) {
         let view: Vec<Peer> = names.iter().map(|name| peer(name)).collect();
         let gone: Vec<(Peer, Peer)> = self
@@ -155,7 +158,7 @@ impl Net {
         self.commit(names);
     }
 
-    /// These commit a view of themselves; links stay as they are.
+    /// Commits a view of these nodes on each of them, without changing any link.
     pub(super) fn commit(&mut self, names: &[&str]) {
         self.view = names.iter().map(|name| peer(name)).collect();
         for peer in self.view.clone() {
@@ -191,7 +194,7 @@ impl Net {
         }
     }
 
-    /// The node is no more; the others commit a view without it.
+    /// Crashes a node. The others commit a view without it.
     pub(super) fn kill(&mut self, name: &str) {
         let dead = peer(name);
         self.nodes.remove(&dead);
@@ -237,7 +240,7 @@ impl Net {
         }
     }
 
-    /// Carries everything there is, in an order that the seed draws; time stands still.
+    /// Delivers all deliverable messages in a seeded order, without advancing time.
     pub(super) fn run(&mut self) {
         for _ in 0..200_000 {
             let ready: Vec<_> = self.wires.keys().filter(|wire| self.may_carry(wire)).cloned().collect();
@@ -294,7 +297,7 @@ impl Net {
         }
     }
 
-    /// Lets time pass, alarm by alarm.
+    /// Advances time, firing each timer when it is due.
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         self.run();
@@ -320,7 +323,7 @@ impl Net {
         panic!("it asks for time again and again at {:?}", self.now);
     }
 
-    /// Begins an operation; its answer is found under the ticket.
+    /// Starts an operation and returns its ticket for [`Net::answer`].
     pub(super) fn begin(
         &mut self,
         name: &str,
@@ -336,14 +339,14 @@ impl Net {
         ticket
     }
 
-    /// How it ended, if it has. More than one end is a failure.
+    /// Returns an operation's result, if it has finished. Panics if it finished more than once.
     pub(super) fn answer(&self, ticket: u64) -> Option<Answer> {
         let answers = self.done.get(&ticket)?;
         assert_eq!(answers.len(), 1, "one end: {answers:?}");
         answers.first().cloned()
     }
 
-    /// The whole operation, within its time.
+    /// Runs an operation to completion.
     pub(super) fn operate(
         &mut self,
         name: &str,
@@ -373,7 +376,7 @@ impl Net {
         value(answer.unwrap_or_else(|error| panic!("get of {key} on {name}: {error}")))
     }
 
-    /// Who serves this partition.
+    /// Returns the serving primary of a partition. Panics if there are several.
     pub(super) fn primary(&self, partition: PartitionId) -> Option<String> {
         let serving: Vec<_> = self
             .nodes
@@ -433,12 +436,12 @@ pub(super) fn records(answer: Answer) -> Vec<Record> {
     }
 }
 
-/// A key of this partition.
+/// Returns a key that belongs to `partition`.
 pub(super) fn key_of(config: &CacheConfig, partition: PartitionId) -> String {
     (0..).map(|n| format!("k{n}")).find(|key| config.partition_of(&key.as_str().into()) == partition).unwrap()
 }
 
-/// A key that this node serves.
+/// Returns a key whose primary is the named node.
 pub(super) fn key_at(net: &Net, name: &str) -> String {
     let config = net.node(name).config().clone();
     let partition = PartitionId::all(config.partitions)
@@ -447,7 +450,7 @@ pub(super) fn key_at(net: &Net, name: &str) -> String {
     key_of(&config, partition)
 }
 
-/// Each order in which things may arrive is another one with another seed.
+/// Runs a test with several seeds, and thus several delivery orders.
 pub(super) fn each_seed(test: impl Fn(u64)) {
     (1..=4).for_each(test);
 }

@@ -1,4 +1,11 @@
-//! What a store exchanges with other copies: snapshots in pieces, merges; and what it may forget.
+//! State transfer between replicas: chunked snapshots, merges after a network split, and tombstone purging.
+//!
+//! * A snapshot is fuzzy: its chunks are read while writes continue. The receiver also applies the log from
+//!   the header's position onwards, and converges because entries commute.
+//! * A merge is last-writer-wins per entry. It reports the writes that were made after the replicas diverged
+//!   and then overridden.
+//! * A merge is safe only if neither side has purged a tombstone that the other has not seen. Otherwise
+//!   deleted records could reappear, so one side is discarded instead.
 
 use std::time::Duration;
 
@@ -11,25 +18,26 @@ use crate::cache::error::CacheError;
 use crate::cache::term::{Record, Term, TermError};
 use crate::cache::version::{Lineage, Version};
 
-/// What a version and the framing of an entry cost in a piece, at most.
+/// An upper bound on the bytes that an entry's version and framing add to a chunk.
 const ENTRY_OVERHEAD: usize = 300;
 
-/// Where a copy is: sent before the pieces of its snapshot.
+/// The position of a replica, sent before the chunks of its snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
-    /// The epochs that made the copy.
+    /// The replica's epoch history.
     pub lineage: Lineage,
-    /// The last write in it. Pieces that are taken later may hold more; the stream from here on gives the rest.
+    /// The last applied write. Chunks that are read later may contain newer writes; the log after this
+    /// version supplies those that the chunks miss.
     pub applied: Option<Version>,
-    /// What it has forgotten deletes of.
+    /// The version up to which the replica may have purged tombstones.
     pub purged_through: Option<Version>,
-    /// How many records it has, to show progress.
+    /// The number of records, for progress reporting.
     pub records: u64,
-    /// How many bytes they have.
+    /// The accounted size of the records and tombstones, in bytes.
     pub bytes: u64,
 }
 
-/// The place after a piece of a snapshot: all up to this key, record and version has been given.
+/// A position in a snapshot: the key, record and version of the last entry already returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     key: Term,
@@ -37,56 +45,61 @@ pub struct Cursor {
     version: Option<Version>,
 }
 
-/// A piece of a snapshot.
+/// One part of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
-    /// What is in it.
+    /// The records and tombstones, in key order.
     pub entries: Vec<Entry>,
-    /// Where the next piece begins; `None` after the last.
+    /// The cursor for the next chunk, or `None` if this chunk is the last.
     pub next: Option<Cursor>,
 }
 
-/// How two copies that went their own ways come together.
+/// The way in which two diverged replicas are reconciled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MergePlan {
-    /// Each entry by its version. What lies after the last common write on both sides is in conflict.
+    /// Merges entry by entry; the higher version wins. Writes after `common` can conflict.
     Merge {
-        /// The last write that both hold, if any.
+        /// The last write that both replicas share, if any.
         common: Option<Version>,
     },
-    /// The other copy was last in sync before deletes that are forgotten here: it is discarded.
+    /// Discards the other replica, because it diverged before deletes whose tombstones this one has purged.
     KeepOurs {
-        /// The last write that both hold, if any.
+        /// The last write that both replicas share, if any.
         common: Option<Version>,
     },
-    /// This copy was last in sync before deletes that are forgotten there: it is discarded, and their snapshot taken.
+    /// Replaces this replica with the other's snapshot, because it diverged before deletes whose tombstones
+    /// the other has purged.
     KeepTheirs {
-        /// The last write that both hold, if any.
+        /// The last write that both replicas share, if any.
         common: Option<Version>,
     },
 }
 
-/// A write that was accepted on one side of a split and lost in the merge.
+/// A write that was accepted on one side of a network split and overridden when the sides merged.
+///
+/// Reported by [`CacheEvent::Conflict`](crate::cache::CacheEvent::Conflict) and
+/// [`Cache::on_conflict`](crate::cache::Cache::on_conflict).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loser {
-    /// Its key; `None` for a delete of everything.
+    /// The key of the write, or `None` if the write deleted the whole partition.
     pub key: Option<Term>,
-    /// Its record; `None` for a delete.
+    /// The record that was put, or `None` if the write was a delete.
     pub record: Option<Record>,
-    /// The write.
+    /// The version of the overridden write.
     pub version: Version,
-    /// The write that won.
+    /// The version of the winning write. If the losing replica was discarded, this can be the last write of
+    /// the surviving replica.
     pub by: Version,
 }
 
-/// What becomes of an entry.
+/// The predicted effect of merging one entry.
 #[derive(Debug, PartialEq, Eq)]
 enum Fate {
-    /// It says nothing new.
+    /// The entry is redundant.
     Same,
-    /// A later write has decided.
+    /// The entry loses to the newer write with this version.
     Beaten(Version),
-    /// It decides, and these writes lose.
+    /// The entry takes effect and overrides these local writes.
     Wins(Vec<Lost>),
 }
 
@@ -100,9 +113,9 @@ fn entry_len(entry: &Entry) -> usize {
 }
 
 impl Store {
-    // ---- snapshots
+    // Snapshots.
 
-    /// Where this copy is.
+    /// Returns the store's current position, with which a snapshot starts.
     pub fn snapshot_header(&self) -> SnapshotHeader {
         SnapshotHeader {
             lineage: self.lineage.clone(),
@@ -113,9 +126,10 @@ impl Store {
         }
     }
 
-    /// The piece of the snapshot after `after` (`None`: the first), of about `max_bytes`; a larger entry is a piece
-    /// alone. The store may change between pieces: what changes behind the cursor is in the stream after the header's
-    /// `applied`, which the receiver applies as well.
+    /// Returns the snapshot chunk that follows `after`, or the first chunk for `None`.
+    ///
+    /// A chunk holds about `max_bytes`; a larger entry forms a chunk of its own. The store may change between
+    /// calls. Changes behind the cursor reach the receiver through the log after the header's `applied`.
     pub fn chunk(&self, after: Option<&Cursor>, max_bytes: usize) -> Chunk {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -145,11 +159,14 @@ impl Store {
         Chunk { entries, next: None }
     }
 
-    /// A store that takes in a snapshot: the header, then [`Store::install`] for each piece, and [`Store::apply`] for
-    /// the stream after the header's `applied`, in any mixture. It is whole when the last piece is in.
+    /// Creates an empty store that is ready to receive a snapshot.
+    ///
+    /// Call [`Store::install`] for each chunk, and [`Store::apply`] for the log after the header's `applied`,
+    /// in any interleaving. The store is complete once it has the last chunk and the log up to the point at
+    /// which that chunk was read.
     ///
     /// # Errors
-    /// [`CacheError::Term`] if the header contradicts itself.
+    /// Returns [`CacheError::Term`] if the header's lineage is malformed or inconsistent with its `applied`.
     pub fn from_header(config: &CacheConfig, header: SnapshotHeader) -> Result<Self, CacheError> {
         let epoch = header.lineage.epoch();
         let reached = header.applied.as_ref().is_none_or(|applied| Some(&applied.epoch) <= epoch)
@@ -164,10 +181,10 @@ impl Store {
         Ok(store)
     }
 
-    /// Takes in a piece of the snapshot that this store was begun for, from its own source.
+    /// Absorbs one chunk. The chunk must come from the replica whose header created this store.
     ///
     /// # Errors
-    /// [`CacheError::RecordTooShort`]; nothing of the piece is taken then.
+    /// Returns [`CacheError::RecordTooShort`], and leaves the store unchanged, if a record has no key field.
     pub fn install(&mut self, entries: &[Entry], now: Duration) -> Result<(), CacheError> {
         self.check_entries(entries)?;
         for entry in entries {
@@ -177,9 +194,9 @@ impl Store {
         Ok(())
     }
 
-    // ---- merges
+    // Merges.
 
-    /// How this copy and another one come together.
+    /// Decides how to reconcile this replica with the one that `theirs` describes.
     pub fn merge_plan(&self, theirs: &SnapshotHeader) -> MergePlan {
         let (ours, there) = (self.applied.as_ref(), theirs.applied.as_ref());
         let common = self.lineage.common(ours, &theirs.lineage, there);
@@ -189,19 +206,22 @@ impl Store {
             (false, false) => MergePlan::Merge { common },
             (true, false) => MergePlan::KeepOurs { common },
             (false, true) => MergePlan::KeepTheirs { common },
-            // one has to go: the one whose writes would lose
+            // Each side has missed purged deletes. Keep the side with the higher version, whose writes would
+            // win a merge.
             (true, true) if ours >= there => MergePlan::KeepOurs { common },
             (true, true) => MergePlan::KeepTheirs { common },
         }
     }
 
-    /// What a piece of the other copy's snapshot changes here, as the write that does it on every owner, and who
-    /// loses. Nothing has changed yet: the primary applies the write as its next one. With
-    /// [`MergePlan::KeepOurs`] nothing is taken and all of theirs since the common write loses; with
-    /// [`MergePlan::KeepTheirs`] nothing is taken and nothing reported: ask the other side.
+    /// Plans the merge of one chunk of the other replica's snapshot, without changing the store.
+    ///
+    /// Returns the write that the primary must append to its log, and the writes of either side that lose.
+    /// With [`MergePlan::KeepOurs`], nothing is adopted, and the other side's writes since the divergence are
+    /// reported as lost. With [`MergePlan::KeepTheirs`], nothing is adopted or reported: the other side has
+    /// to run the merge.
     ///
     /// # Errors
-    /// [`CacheError::RecordTooShort`].
+    /// Returns [`CacheError::RecordTooShort`] if a record has no key field.
     pub fn plan_merge(&self, plan: &MergePlan, entries: &[Entry]) -> Result<(Write, Vec<Loser>), CacheError> {
         self.check_entries(entries)?;
         let (take, common) = match plan {
@@ -209,8 +229,9 @@ impl Store {
             MergePlan::KeepOurs { common } => (false, common.as_ref()),
             MergePlan::KeepTheirs { .. } => return Ok((Write::Merge(Vec::new()), Vec::new())),
         };
-        // What either side took over from a third one keeps its version, which may be lower than the common write, and
-        // nobody can tell any more whether it came before the sides parted: it is reported as well.
+        // Only writes that one side has not seen can conflict. An entry adopted from a third side keeps its
+        // version, which can be lower than `common`. It is unknown whether such an entry arrived before the
+        // divergence, so it is reported too.
         let news = |version: &Version| {
             Some(version) > common || !self.lineage.surely_contains(self.applied.as_ref(), version)
         };
@@ -251,9 +272,11 @@ impl Store {
         Loser { key: key.cloned(), record: record.cloned(), version: entry.version().clone(), by }
     }
 
-    /// The deletes that hold, and are outlived by puts that have not seen them: the other side's delete by a put that is
-    /// held here, or one of this side by the other's put. In a set only one of the two is kept, and this has nothing
-    /// to say but of a delete of everything.
+    /// Returns the deletes that remain as tombstones but are overridden by a newer put: `entry` itself if it
+    /// is a delete and a newer put is held here, or the older local deletes if `entry` is a put.
+    ///
+    /// A set keeps either the record or the tombstone of a key, so [`Self::fate`] covers its conflicts, and
+    /// only a delete of everything shows up here.
     fn outlived<'a>(&'a self, entry: &'a Entry) -> impl Iterator<Item = Loser> + 'a {
         let version = entry.version();
         let slot_of = |key: Option<&Term>| key.and_then(|key| self.slots.get(key));
@@ -285,7 +308,7 @@ impl Store {
         theirs.into_iter().chain(ours)
     }
 
-    /// What becomes of an entry if it is taken in, and which records lose by it.
+    /// Predicts the effect of absorbing `entry`, including the local writes that it would override.
     fn fate(&self, entry: &Entry) -> Fate {
         let version = entry.version();
         if let Some(floor) = self.floor.as_ref().filter(|floor| *floor >= version) {
@@ -322,7 +345,8 @@ impl Store {
         }
     }
 
-    /// `None` if the entry would change what is held of its key.
+    /// Returns the effect of an entry that is redundant or loses, or `None` if it would change its key's
+    /// slot.
     fn probe(&self, entry: &Entry) -> Option<Fate> {
         let key = match entry {
             Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => record.get(self.key_field)?,
@@ -337,10 +361,13 @@ impl Store {
         )
     }
 
-    // ---- forgetting
+    // Purging.
 
-    /// Forgets tombstones that are at least `ttl` old and that all owners have, who have all applied `all_have`; at
-    /// most `max` steps, so that no call takes long. How many are forgotten.
+    /// Purges the tombstones that are at least `ttl` old and that every owner has, and returns their number.
+    ///
+    /// `all_have` is the last write that all owners have applied. Tombstones are visited in arrival order, up
+    /// to the first that is not yet due. At most `max` queue entries are visited, which bounds the duration
+    /// of a call.
     pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
         let mut forgotten = 0;
         for _ in 0..max {
@@ -360,6 +387,8 @@ impl Store {
                     self.slots.remove(&grave.key);
                 }
             }
+            // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own
+            // version is lower.
             let through = grave.version.max(grave.arrived);
             self.purged_through = self.purged_through.take().max(Some(through));
             forgotten += 1;
@@ -368,20 +397,22 @@ impl Store {
     }
 }
 
+/// The key, record and version of an overridden write, as in [`Loser`].
 type Lost = (Option<Term>, Option<Record>, Version);
 
-/// The records of a slot up to a version.
+/// Returns the slot's records up to and including `version`, which a delete at that version would remove.
 fn dead<'a>(key: &'a Term, slot: &'a Slot, version: &'a Version) -> impl Iterator<Item = Lost> + 'a {
     let up_to = slot.live().filter(move |(_, held)| *held <= version);
     up_to.map(move |(record, held)| (Some(key.clone()), Some(record.clone()), held.clone()))
 }
 
-/// The last put of a slot that lives, of one record or of any.
+/// Returns the highest live version of the record `of`, or of any record in the slot for `None`.
 fn latest<'a>(slot: &'a Slot, of: Option<&Record>) -> Option<&'a Version> {
     slot.live().filter(|(record, _)| of.is_none_or(|of| of == *record)).map(|(_, version)| version).max()
 }
 
-/// What a put replaces in a set: nothing is lost if it is the same record.
+/// Returns the record or tombstone that putting `by` would replace in a set. Replacing an equal record loses
+/// nothing.
 fn replaced(key: &Term, slot: &Slot, by: &Record) -> Option<Lost> {
     match slot {
         Slot::One { record: Some(record), .. } if record == by => None,

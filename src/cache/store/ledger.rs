@@ -1,4 +1,6 @@
-//! What a store counts of its contents while they change.
+//! The size accounting of a store, and the digest of its contents.
+//!
+//! The counters are updated with every change and must always equal a recount of the slots.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +11,17 @@ use crate::cache::pattern::PatternError;
 use crate::cache::term::{Passing, Record, Term, write_tuple};
 use crate::cache::version::Version;
 
-/// What a record or a tombstone costs beside its encoding: its version, its places in the maps.
+/// The bytes charged per record or tombstone in addition to its encoding, for its version and its map
+/// entries.
 pub(super) const OVERHEAD: u64 = 128;
 
-/// How many records there are, and the sum of the hashes of each with its version. Equal digests mean equal records,
-/// but for one chance in 2^64.
+/// An order-independent checksum of a store's records and their versions. Stores with equal digests hold
+/// equal records, except with a probability of about 2^-64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Digest {
-    /// The number of records.
+    /// The number of records, not counting tombstones.
     pub records: u64,
-    /// The sum, wrapping.
+    /// The wrapping sum of the hashes of each record with its version.
     pub hash: u64,
 }
 
@@ -32,12 +35,14 @@ impl Digest {
     }
 }
 
+/// Running totals of the records and tombstones in a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ledger {
     pub(super) records: u64,
     pub(super) bytes: u64,
     pub(super) tombstones: u64,
     pub(super) tombstone_bytes: u64,
+    /// The number of records with each field count.
     arities: BTreeMap<usize, u64>,
 }
 
@@ -80,7 +85,8 @@ impl Ledger {
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(record.encoded_len() as u64 + OVERHEAD);
     }
 
-    /// A pattern of an arity that no record has is a mistake, not an empty answer.
+    /// Rejects a pattern whose arity no stored record has. Such a pattern is probably a mistake, which an
+    /// empty result would hide. An empty store accepts any arity.
     pub(super) fn check_arity(&self, given: usize) -> Result<(), PatternError> {
         if self.arities.is_empty() || self.arities.contains_key(&given) {
             return Ok(());

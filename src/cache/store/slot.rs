@@ -1,4 +1,12 @@
-//! What a store knows of one key: the records, and what is gone.
+//! The records and tombstones of one key.
+//!
+//! A set's key is a last-writer-wins register that holds a record or a tombstone. A bag's key holds the
+//! versions of each distinct record, plus optional tombstones for the whole key and for individual records.
+//!
+//! # Invariants
+//! * Every live version is higher than the tombstones that cover it.
+//! * The live versions of a record are strictly ascending. Only a `DuplicateBag` has more than one.
+//! * Every change is reported to the store's [`Ledger`].
 
 use std::collections::BTreeMap;
 
@@ -8,11 +16,11 @@ use crate::cache::config::Table;
 use crate::cache::term::{Record, Term};
 use crate::cache::version::Version;
 
-/// What an input did.
+/// The effect of absorbing one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Change {
     pub(super) changed: bool,
-    /// How many records went, not counting those that were replaced.
+    /// The number of records removed, not counting replaced ones.
     pub(super) removed: u64,
 }
 
@@ -21,33 +29,37 @@ impl Change {
     const DONE: Self = Self { changed: true, removed: 0 };
 }
 
+/// The state of one key.
 #[derive(Clone, Debug)]
 pub(super) enum Slot {
-    /// Nothing yet.
+    /// A set's key with neither a record nor a tombstone. The store never retains an empty slot.
     Empty,
-    /// A set's key: its record, or a tombstone.
+    /// A set's key: a record, or a tombstone if `record` is `None`.
     One { version: Version, record: Option<Record> },
     /// A bag's key.
     Many(Many),
 }
 
+/// The state of one key in a bag.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Many {
-    /// Everything of this key up to here is gone.
+    /// The key's tombstone. It covers all records of the key up to and including this version.
     floor: Option<Version>,
+    /// Sorted by record, which is why reads return a key's records in value order.
     records: BTreeMap<Record, Copies>,
 }
 
+/// The instances of one distinct record in a bag.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Copies {
-    /// All copies up to here are gone.
+    /// The record's tombstone. It covers all instances up to and including this version.
     floor: Option<Version>,
-    /// Rising; one at most in a bag without duplicates.
+    /// The versions of the live instances, in ascending order. A `Bag` has at most one.
     live: Vec<Version>,
 }
 
 impl Copies {
-    /// Takes away the copies up to the version.
+    /// Removes the instances up to and including `version`, and returns their number.
     fn cut(&mut self, record: &Record, version: &Version, ledger: &mut Ledger) -> u64 {
         let dead = self.live.partition_point(|copy| copy <= version);
         self.live.drain(..dead).for_each(|_| ledger.died(record));
@@ -66,6 +78,8 @@ impl Copies {
 }
 
 impl Many {
+    /// Removes the instances and record tombstones up to and including `version`. Returns the number of
+    /// instances removed.
     fn cut(&mut self, version: &Version, ledger: &mut Ledger) -> u64 {
         let mut removed = 0;
         self.records.retain(|record, copies| {
@@ -94,7 +108,8 @@ impl Many {
                 return Change::NONE;
             }
             copies.cut(record, version, ledger);
-            // the copy that lives is above the floor: it says as much
+            // The new instance is newer than the tombstone and rejects every older put, so the tombstone is
+            // redundant.
             copies.forget_floor(record, ledger);
             copies.live.push(version.clone());
         }
@@ -102,6 +117,7 @@ impl Many {
         Change::DONE
     }
 
+    /// Implements [`Slot::outcome`] for a bag.
     fn outcome(&self, entry: &Entry, table: Table) -> Option<Option<&Version>> {
         let given = entry.version();
         let floor = self.floor.as_ref().filter(|floor| *floor >= given);
@@ -120,7 +136,7 @@ impl Many {
                         Some(by) => Some(Some(by)),
                         None => live.map(|_| None),
                     },
-                    // the record lives on by a later put
+                    // A later put of the record overrides this delete.
                     _ if table != Table::DuplicateBag && live.is_some_and(|copy| copy > given) => Some(live),
                     _ => floor.or(gone).map(|_| None),
                 }
@@ -166,6 +182,7 @@ impl Slot {
         }
     }
 
+    /// Returns the live records with their versions, in value order.
     pub(super) fn live(&self) -> impl Iterator<Item = (&Record, &Version)> {
         let (one, many) = match self {
             Slot::Empty => (None, None),
@@ -176,7 +193,7 @@ impl Slot {
         one.into_iter().chain(many.flat_map(|(record, copies)| copies.live.iter().map(move |v| (record, v))))
     }
 
-    /// The records. Of a set it is one at most, and most reads ask for it: then nothing is gone through.
+    /// Clones the live records. A set, the common case, takes a fast path without an iterator.
     pub(super) fn records(&self) -> Vec<Record> {
         match self {
             Slot::One { record: Some(record), .. } => vec![record.clone()],
@@ -185,7 +202,7 @@ impl Slot {
         }
     }
 
-    /// How many bytes go when this record is put here.
+    /// Returns the number of bytes that putting `record` would free by replacing a record or a tombstone.
     pub(super) fn freed_by(&self, key: &Term, record: &Record, table: Table) -> u64 {
         let len = match self {
             Slot::Empty => return 0,
@@ -199,7 +216,7 @@ impl Slot {
         len as u64 + OVERHEAD
     }
 
-    /// The deletes that hold for a record of a bag: of its key, and of itself.
+    /// Returns the versions of the tombstones that cover a record in a bag: the key's and the record's own.
     pub(super) fn deletes_of(&self, record: &Record) -> impl Iterator<Item = &Version> {
         let many = match self {
             Slot::Empty | Slot::One { .. } => None,
@@ -209,7 +226,7 @@ impl Slot {
         many.and_then(|many| many.floor.as_ref()).into_iter().chain(copies.and_then(|c| c.floor.as_ref()))
     }
 
-    /// The highest version that decided anything here.
+    /// Returns the highest version of any record or tombstone.
     pub(super) fn version(&self) -> Option<&Version> {
         match self {
             Slot::Empty => None,
@@ -222,7 +239,7 @@ impl Slot {
         }
     }
 
-    /// The lowest version that is held.
+    /// Returns the lowest version of any record or tombstone.
     pub(super) fn lowest(&self) -> Option<&Version> {
         match self {
             Slot::Empty => None,
@@ -296,12 +313,13 @@ impl Slot {
     ) -> Change {
         match self {
             Slot::Many(many) => many.delete_record(record, version, table, ledger),
-            // sets are asked by key
+            // In a set, the store turns a record delete into a key delete.
             Slot::Empty | Slot::One { .. } => Change::NONE,
         }
     }
 
-    /// Takes away everything up to the version, tombstones included: the floor of the store says as much.
+    /// Removes all records and tombstones up to and including `version`, which the store's low watermark now
+    /// covers. Returns the number of records removed.
     pub(super) fn cut(&mut self, key: &Term, version: &Version, ledger: &mut Ledger) -> u64 {
         match self {
             Slot::Empty => 0,
@@ -330,7 +348,10 @@ impl Slot {
         }
     }
 
-    /// Whether an entry changes nothing here, and the write that beats it if it would have said something else.
+    /// Predicts the effect of absorbing `entry`:
+    /// * `None`: the entry would change the slot.
+    /// * `Some(None)`: the entry is redundant.
+    /// * `Some(Some(version))`: the entry conflicts with the newer write `version` and loses.
     pub(super) fn outcome(&self, entry: &Entry, table: Table) -> Option<Option<&Version>> {
         let given = entry.version();
         match self {
@@ -347,7 +368,7 @@ impl Slot {
         }
     }
 
-    /// Whether the tombstone of this grave is still here.
+    /// Returns `true` if the tombstone that a purge queue entry refers to is still present.
     pub(super) fn holds(&self, grave: &Grave) -> bool {
         let version = match (self, &grave.record) {
             (Slot::One { version, record: None, .. }, None) => Some(version),
@@ -360,7 +381,7 @@ impl Slot {
         version == Some(&grave.version)
     }
 
-    /// Forgets the tombstone of a grave that it [holds](Self::holds).
+    /// Purges a tombstone. The caller must have checked [`Self::holds`].
     pub(super) fn forget(&mut self, grave: &Grave, ledger: &mut Ledger) {
         match (&mut *self, &grave.record) {
             (Slot::One { .. }, _) => {
@@ -383,7 +404,10 @@ impl Slot {
         }
     }
 
-    /// What is held, as statements in a fixed order, those of records below `from` left out.
+    /// Returns the slot's contents as entries, skipping the records of a bag that sort before `from`.
+    ///
+    /// Each entry comes with its position within the key, as a record and a version. Positions strictly
+    /// ascend, so a snapshot cursor can resume in the middle of a key.
     pub(super) fn entries<'a>(
         &'a self,
         key: &'a Term,
@@ -414,7 +438,7 @@ impl Slot {
         one.into_iter().chain(floor).map(|entry| (None, None, entry)).chain(records)
     }
 
-    /// Counts what is held, from nothing.
+    /// Adds the slot's contents to `ledger`, for a recount.
     pub(super) fn count(&self, key: &Term, ledger: &mut Ledger) {
         self.live().for_each(|(record, _)| ledger.born(record));
         match self {
@@ -428,6 +452,7 @@ impl Slot {
         }
     }
 
+    /// Checks the slot's invariants, and that its records have the key `key`.
     pub(super) fn check(&self, key: &Term, key_field: usize, table: Table) -> Result<(), String> {
         if let Some((record, _)) = self.live().find(|(record, _)| record.get(key_field) != Some(key)) {
             return Err(format!("record {record} is under key {key}"));

@@ -1,18 +1,19 @@
-//! The store against a naive model, in any order, in pieces and in halves.
+//! Tests of the store against a naive model, with reordered entries, chunked snapshots and merges.
 //!
-//! Changes to the store that these tests catch, each tried:
-//! * a put that takes the later arrival, a delete without a tombstone, a floor that spares what arrives late
-//!   (`any_order_and_any_number_of_times_gives_the_same`);
-//! * a bag that keeps what is identical (`every_step_is_the_models`);
-//! * a snapshot of puts only, or without the floor, a cursor that skips the rest of a bag's key
-//!   (`a_snapshot_in_pieces_under_writes_becomes_the_source`);
-//! * a stream that jumps over gaps or takes an old epoch (`only_the_next_write_is_applied`);
-//! * an epoch opened over writes that it does not begin from (`epochs_open_only_on_their_base`);
-//! * a purge that does not wait for its time or for all owners
+//! The tests catch these faults:
+//! * a put that wins by arrival order, a delete without a tombstone, or a low watermark that ignores late
+//!   entries (`any_order_and_any_number_of_times_gives_the_same`);
+//! * a `Bag` that keeps duplicates (`every_step_is_the_models`);
+//! * a snapshot without tombstones or without the low watermark, or a cursor that skips the rest of a bag's
+//!   key (`a_snapshot_in_pieces_under_writes_becomes_the_source`);
+//! * a log that skips gaps or accepts an old epoch (`only_the_next_write_is_applied`);
+//! * an epoch opened on a store that is not at its base (`epochs_open_only_on_their_base`);
+//! * a purge that waits neither for the TTL nor for all owners
 //!   (`tombstones_wait_for_time_and_for_all_owners`);
-//! * an absence without a version (`what_is_absent_has_a_version_too`), graves that pile up, a digest without versions;
-//! * a merge across a purge (`a_copy_that_was_away_too_long_is_not_merged`), one that forgets losers on either side or
-//!   reports what was no conflict (`a_merge_is_the_same_from_both_sides`).
+//! * an absent key without a version (`what_is_absent_has_a_version_too`), an unbounded purge queue, or a
+//!   digest that ignores versions;
+//! * a merge across a purge (`a_copy_that_was_away_too_long_is_not_merged`), and a merge that omits losers on
+//!   either side or reports false conflicts (`a_merge_is_the_same_from_both_sides`).
 
 use proptest::prelude::*;
 
@@ -36,14 +37,14 @@ fn config(table: Table) -> CacheConfig {
     CacheConfig::new("t").table(table)
 }
 
-/// A store in epoch 1 of "a".
+/// Returns an empty store in epoch 1, with primary "a".
 fn opened(table: Table) -> Store {
     let mut store = Store::new(&config(table));
     store.open_epoch(&epoch(1, "a"), None).unwrap();
     store
 }
 
-/// Applies the write as the next one.
+/// Applies `write` with the next version, and returns the number of records removed.
 fn next(store: &mut Store, write: &Write) -> u64 {
     let version = store.next_version().unwrap();
     let step = store.apply(write, &version, T0).unwrap();
@@ -62,7 +63,7 @@ fn contents(store: &Store) -> Vec<Record> {
     store.records().map(|(record, _)| record.clone()).collect()
 }
 
-/// Everything that is held, tombstones included.
+/// Returns all records and tombstones.
 fn entries(store: &Store) -> Vec<Entry> {
     let chunk = store.chunk(None, usize::MAX);
     assert_eq!(chunk.next, None);
@@ -73,7 +74,7 @@ fn fields(pattern: Vec<crate::cache::Pattern>) -> RecordPattern {
     RecordPattern::new(pattern).unwrap()
 }
 
-/// What a table is, in the plainest words.
+/// The reference model: applies `write` to a plain list, and returns the number of records removed.
 fn model(table: Table, held: &mut Vec<Record>, write: &Write) -> u64 {
     let before = held.len();
     match write {
@@ -124,7 +125,7 @@ fn any_table() -> impl Strategy<Value = Table> {
     proptest::sample::select(TABLES.to_vec())
 }
 
-/// The statements that a write makes.
+/// Returns the entries that are equivalent to a write.
 fn said(write: &Write, version: &Version) -> Vec<Entry> {
     let version = || version.clone();
     match write {
@@ -141,7 +142,7 @@ fn said(write: &Write, version: &Version) -> Vec<Entry> {
     }
 }
 
-/// Takes in the whole of the other copy and says who lost.
+/// Merges all of `theirs` into `ours` chunk by chunk, and returns the losing writes.
 fn merge(ours: &mut Store, theirs: &Store, piece: usize) -> Vec<Loser> {
     let plan = ours.merge_plan(&theirs.snapshot_header());
     let counter = ours.epoch().unwrap().counter.max(theirs.epoch().unwrap().counter) + 1;
@@ -162,7 +163,7 @@ fn merge(ours: &mut Store, theirs: &Store, piece: usize) -> Vec<Loser> {
     }
 }
 
-/// Two sides of a split: so many writes together, then each its own.
+/// Returns the two sides of a network split, which share the writes `together` and then diverge.
 fn split(table: Table, together: &[Write], left: &[Write], right: &[Write]) -> [Store; 2] {
     let mut common = opened(table);
     for write in together {
@@ -213,7 +214,7 @@ proptest! {
             next(&mut store, write);
         }
         let mut shuffled = opened(table);
-        // some twice and early, then all of them from the last
+        // Deliver a random selection first, then all entries in reverse order.
         let early = order.iter().filter(|_| !statements.is_empty()).map(|index| index.get(&statements).clone());
         let all: Vec<_> = early.collect::<Vec<_>>().into_iter().chain(statements.iter().rev().cloned()).collect();
         for entry in &all {
@@ -248,7 +249,7 @@ proptest! {
                 stream.push_back((write.clone(), source.next_version().unwrap()));
                 next(&mut source, write);
             }
-            // the stream comes when it comes
+            // The log trails the chunks by `late` writes.
             if stream.len() > late {
                 let (write, version) = stream.pop_front().unwrap();
                 copy.apply(&write, &version, T0).unwrap();
@@ -264,7 +265,7 @@ proptest! {
         copy.check_invariants().unwrap();
         prop_assert_eq!(entries(&copy), entries(&source));
         prop_assert_eq!(copy.digest(), source.digest());
-        // counted, not given in pieces: a piece that leaves something out leaves it out on both
+        // Compare the counters too: `entries` uses `chunk`, so a fault there would affect both sides equally.
         prop_assert_eq!((copy.tombstones(), copy.bytes()), (source.tombstones(), source.bytes()));
         prop_assert_eq!((copy.applied(), copy.floor()), (source.applied(), source.floor()));
     }
@@ -283,7 +284,7 @@ proptest! {
         let lost_b = merge(&mut from_b, &a, piece);
         prop_assert_eq!(from_a.digest(), from_b.digest());
         prop_assert_eq!(entries(&from_a), entries(&from_b));
-        // whoever loses was accepted after the split, and is not there any more
+        // Every loser was accepted after the split and is absent from the result.
         let common = at(1, "a", together.len() as u64);
         for loser in lost_a.iter().chain(&lost_b) {
             prop_assert!(loser.version > common && loser.by > loser.version, "{:?}", loser);
@@ -292,7 +293,7 @@ proptest! {
                 prop_assert!(!still, "{:?}", loser);
             }
         }
-        // and every record that was put after the split and is gone has been reported, from either side
+        // Every record that was put after the split is either present or reported, in both merge directions.
         for side in [&a, &b] {
             for (record, version) in side.records().filter(|(_, version)| **version > common) {
                 let held = from_a.records().any(|(kept, _)| kept == record);
@@ -506,7 +507,7 @@ fn a_merge_reports_the_loser_and_only_in_a_conflict() {
     assert_eq!(losers, [lost], "j changed on one side only");
 }
 
-// caught by: a delete that holds for what is older and is outlived by the other side's put is no loser
+// Catches: not reporting a delete that remains as a tombstone but is overridden by the other side's put.
 #[test]
 fn a_delete_that_the_other_sides_later_put_outlives_is_reported_from_either_side() {
     let delete_key = Write::DeleteKeys(vec!["k".into()]);
@@ -516,7 +517,7 @@ fn a_delete_that_the_other_sides_later_put_outlives_is_reported_from_either_side
     for table in TABLES {
         for (delete, key) in deletes.clone() {
             let base = [Write::Put(record!["k", 1]), Write::Put(record!["j", 1])];
-            // b is the higher primary: its put stays
+            // Primary b sorts higher, so its put wins.
             let [a, b] = split(table, &base, std::slice::from_ref(&delete), &[Write::Put(record!["k", 1])]);
             let lost = Loser { key, record: None, version: at(2, "a", 3), by: at(2, "b", 3) };
             for (ours, theirs) in [(&a, &b), (&b, &a)] {
@@ -525,7 +526,7 @@ fn a_delete_that_the_other_sides_later_put_outlives_is_reported_from_either_side
                 assert_eq!(told.as_slice(), std::slice::from_ref(&lost), "{table} {delete:?}");
                 assert!(contents(&ours).contains(&record!["k", 1]));
             }
-            // a put that has seen the delete is in no conflict with it
+            // A put that follows the delete on the same side is no conflict.
             let [a, b] = split(table, &base, &[], &[delete.clone(), Write::Put(record!["k", 1])]);
             assert_eq!(merge(&mut b.clone(), &a, 1 << 20), [], "{table} {delete:?}");
             assert_eq!(merge(&mut a.clone(), &b, 1 << 20), [], "{table} {delete:?}");
@@ -593,7 +594,7 @@ fn cache_10_tombstone_floor() {
     let mut store = opened(Table::Set);
     put(&mut store, record!["k", 1]);
     let old = Entry::DeletedKey { key: "k".into(), version: store.next_version().unwrap() };
-    // the clock plays no part: it may fall back between the two
+    // Time does not order writes: the clock may go backwards between the delete and the put.
     store.apply(&Write::DeleteKeys(vec!["k".into()]), old.version(), Duration::from_secs(1000)).unwrap();
     let version = store.next_version().unwrap();
     assert!(version > *old.version());
@@ -611,7 +612,7 @@ fn cache_11_clock_back_write_ignored() {
     assert_eq!(contents(&store), [record!["k", 2]]);
 }
 
-// caught by: only what is later than the common write reported
+// Catches: reporting only the losers that are newer than the common write.
 #[test]
 fn what_came_from_a_third_side_and_loses_is_reported() {
     let put = |key: &str| Write::Put(record![key, 1]);
@@ -636,7 +637,7 @@ fn what_came_from_a_third_side_and_loses_is_reported() {
 
 #[test]
 fn cache_13_merge_drops_primary_only() {
-    // the removal wins the merge; it goes to the replica by the stream, so that a fail-over does not bring k back
+    // The delete wins the merge and reaches the backup through the log, so a failover cannot resurrect k.
     let base = [Write::Put(record!["k", 0])];
     let delete = [Write::Nothing, Write::DeleteKeys(vec!["k".into()])];
     let [mut primary, other] = split(Table::Set, &base, &[Write::Put(record!["k", 1])], &delete);

@@ -1,4 +1,8 @@
-//! The canonical encoding of terms: the one input of their hash, and what goes over the wire.
+//! The canonical encoding of terms, used both on the wire and as the input of the stable hash.
+//!
+//! The [parent module](super) specifies the format. Each term has exactly one encoding, and the decoder
+//! rejects all others. The decoder handles untrusted input: it limits the nesting depth, and checks every
+//! length against the remaining input before it allocates.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +24,11 @@ const LIST: u8 = 7;
 const TUPLE: u8 = 8;
 const MAP: u8 = 9;
 
-/// The name under which terms pass through serde as their encoding.
+/// The serde newtype name that marks an encoded term. `to_term` and `from_term` recognize it and pass the
+/// term through unchanged.
 pub(super) const TOKEN: &str = "$muster_router::Term";
 
-/// Where an encoding goes.
+/// A destination for encoded bytes.
 pub(crate) trait Sink {
     fn put(&mut self, bytes: &[u8]);
 }
@@ -34,11 +39,13 @@ impl Sink for Vec<u8> {
     }
 }
 
-/// An encoding that is only looked at: on the stack, as long as it is short.
+/// A buffer for a temporary encoding. It stays on the stack up to [`SHORT`] bytes and then spills to the
+/// heap.
 pub(crate) struct Passing {
     short: [u8; SHORT],
-    /// How much of it is in use.
+    /// The number of bytes used in the stack buffer.
     used: usize,
+    /// Empty until the buffer spills; holds the whole encoding afterwards.
     long: Vec<u8>,
 }
 
@@ -77,7 +84,7 @@ impl Sink for Passing {
     }
 }
 
-/// Counts only.
+/// A sink that only counts the bytes.
 pub(crate) struct Count(pub(crate) usize);
 
 impl Sink for Count {
@@ -86,7 +93,8 @@ impl Sink for Count {
     }
 }
 
-/// The hash of what is written; the one-shot hasher is several times as fast as the streaming one on short input.
+/// Hashes the bytes that `write` produces. They are buffered first, because the one-shot hasher is several
+/// times faster than the streaming one on short input.
 pub(super) fn hash(write: impl FnOnce(&mut Passing)) -> u64 {
     let mut encoding = Passing::new();
     write(&mut encoding);
@@ -103,7 +111,7 @@ pub(crate) fn write_varint(mut value: u64, out: &mut impl Sink) {
 
 fn write_slice(tag: u8, bytes: &[u8], out: &mut impl Sink) {
     match u8::try_from(bytes.len()) {
-        // as the varint, at once
+        // Fast path: the length is a one-byte varint.
         Ok(len @ 0..0x80) => out.put(&[tag, len]),
         _ => {
             out.put(&[tag]);
@@ -124,8 +132,11 @@ pub(crate) fn write_tuple(fields: &[Term], out: &mut impl Sink) {
     write_items(TUPLE, fields, MAX_TERM_DEPTH, out);
 }
 
-/// Writes any term, also one that must not be kept: who hands it on has checked it. Where it is nested too deeply it is
-/// written as empty, for its hash and its length are asked for before anybody has checked it.
+/// Encodes a term without validating it. Callers that send or store the encoding must validate the term
+/// first.
+///
+/// Containers beyond the depth limit are encoded as empty. This bounds the recursion when the hash or the
+/// length of an unvalidated term is computed.
 pub(crate) fn write_term(term: &Term, out: &mut impl Sink) {
     write_within(term, MAX_TERM_DEPTH, out);
 }
@@ -159,7 +170,7 @@ fn write_within(term: &Term, levels: usize, out: &mut impl Sink) {
     }
 }
 
-/// Reads what was written; every length is checked against what is left before anything is held.
+/// A cursor over untrusted input. Every length is checked against the remaining input before any allocation.
 pub(crate) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -167,11 +178,12 @@ impl<'a> Reader<'a> {
         Self(bytes)
     }
 
-    /// What has not been read.
+    /// Returns the unread input.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.0
     }
 
+    /// Fails if any input remains.
     pub(crate) fn end(&self) -> Result<(), TermError> {
         if self.0.is_empty() { Ok(()) } else { Err(TermError::malformed("bytes follow it")) }
     }
@@ -195,7 +207,7 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(crate) fn varint(&mut self) -> Result<u64, TermError> {
-        // most are short
+        // Fast path: most varints have one byte.
         if let Some((first @ 0..0x80, rest)) = self.0.split_first() {
             self.0 = rest;
             return Ok(u64::from(*first));
@@ -212,7 +224,7 @@ impl<'a> Reader<'a> {
             }
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                // one number, one form
+                // A trailing zero byte would be a second encoding of the same number.
                 let shortest = byte != 0 || shift == 0;
                 return if shortest { Ok(value) } else { Err(TermError::malformed("a number is padded")) };
             }
@@ -220,12 +232,14 @@ impl<'a> Reader<'a> {
         Err(TermError::malformed("a number is too long"))
     }
 
-    /// A count of items of at least so many bytes each.
+    /// Reads an element count, and checks that the remaining input can hold that many elements of at least
+    /// `bytes_each` bytes.
     pub(crate) fn count(&mut self, bytes_each: usize) -> Result<usize, TermError> {
         let count = usize::try_from(self.varint()?).map_err(|_| TermError::Truncated)?;
         if count > self.0.len() / bytes_each { Err(TermError::Truncated) } else { Ok(count) }
     }
 
+    /// Reads a term with at most `levels` levels of nesting.
     pub(crate) fn term(&mut self, levels: usize) -> Result<Term, TermError> {
         Ok(match self.byte()? {
             NIL => Term::Nil,
@@ -248,20 +262,20 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A number in eight bytes, little-endian.
+    /// Reads a little-endian `u64`.
     pub(crate) fn eight(&mut self) -> Result<u64, TermError> {
         let (bytes, rest) = self.0.split_first_chunk::<8>().ok_or(TermError::Truncated)?;
         self.0 = rest;
         Ok(u64::from_le_bytes(*bytes))
     }
 
-    /// Text with its length before it.
+    /// Reads a length-prefixed UTF-8 string.
     pub(crate) fn text(&mut self) -> Result<&'a str, TermError> {
         let length = self.varint()?;
         std::str::from_utf8(self.take(length)?).map_err(|_| TermError::malformed("a string is no UTF-8"))
     }
 
-    /// A tuple as a record, in one piece of memory.
+    /// Reads a tuple directly into a record, with a single allocation for the fields.
     pub(crate) fn record(&mut self) -> Result<Record, TermError> {
         if self.peek() != Some(TUPLE) {
             let given = self.term(MAX_TERM_DEPTH)?.kind().into();
@@ -272,7 +286,8 @@ impl<'a> Reader<'a> {
         let count = self.count(1)?;
         let mut wrong = None;
         let mut field = || {
-            // after the first error only the room is filled that has been made
+            // Collecting into an `Arc` in one allocation needs an iterator of exact length, so after an error
+            // the remaining fields are filled with nil.
             if wrong.is_some() {
                 return Term::Nil;
             }
@@ -283,7 +298,7 @@ impl<'a> Reader<'a> {
         };
         let fields = (0..count).map(|_| field()).collect();
         match wrong {
-            // a term has one encoding
+            // The encoding is canonical, so the bytes consumed equal the encoded length.
             None => Ok(Record { fields, encoded_len: before - self.0.len() }),
             Some(error) => Err(error),
         }
@@ -305,7 +320,7 @@ impl<'a> Reader<'a> {
     fn items(&mut self, levels: usize) -> Result<Vec<Term>, TermError> {
         let inner = deeper(levels)?;
         let count = self.count(1)?;
-        // not the whole count at once: each level of a nest could claim all that is left
+        // Do not preallocate `count` elements: every level of nesting could claim all of the remaining input.
         let mut items = Vec::with_capacity(count.min(8));
         for _ in 0..count {
             items.push(self.term(inner)?);
@@ -328,11 +343,12 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// Consumes one level of the depth budget.
 pub(crate) fn deeper(levels: usize) -> Result<usize, TermError> {
     levels.checked_sub(1).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })
 }
 
-/// Bytes, whatever the format makes of them.
+/// Serializes as a byte string rather than as a sequence of integers.
 pub(crate) struct Encoded(pub(crate) Vec<u8>);
 
 impl Serialize for Encoded {
@@ -341,7 +357,7 @@ impl Serialize for Encoded {
     }
 }
 
-/// Reads bytes and hands them to a decoder.
+/// A visitor that passes bytes to a decoder. The flag is set once the newtype wrapper has been entered.
 struct Decoded<T, E>(fn(&[u8]) -> Result<T, E>, bool);
 
 impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for Decoded<T, E> {
@@ -352,7 +368,7 @@ impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for Decoded<T, E> {
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<T, D::Error> {
-        // once: a format that nests without end must not lead us
+        // Unwrap only once, so that a deserializer cannot cause unbounded recursion.
         if self.1 {
             return Err(de::Error::custom("an encoding inside an encoding"));
         }
@@ -372,7 +388,7 @@ impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for Decoded<T, E> {
     }
 }
 
-/// Serialises an encoding under a name that [`super::to_term`] knows.
+/// Serializes an encoding as a newtype struct called `name` that contains the bytes.
 pub(crate) fn serialize<S: Serializer, E: std::fmt::Display>(
     encoding: Result<Vec<u8>, E>,
     name: &'static str,
@@ -382,6 +398,7 @@ pub(crate) fn serialize<S: Serializer, E: std::fmt::Display>(
     serializer.serialize_newtype_struct(name, &encoded)
 }
 
+/// Deserializes the output of [`serialize`] and decodes it with `decode`.
 pub(crate) fn deserialize<'de, D: Deserializer<'de>, T, E: std::fmt::Display>(
     decode: fn(&[u8]) -> Result<T, E>,
     name: &'static str,

@@ -1,4 +1,5 @@
-//! From a term to any value that serde can read.
+//! A serde `Deserializer` that reads from a borrowed [`Term`]. Its recursion is bounded by
+//! [`MAX_VALUE_DEPTH`].
 
 use std::collections::btree_map;
 use std::fmt::Display;
@@ -14,11 +15,15 @@ use serde::forward_to_deserialize_any;
 use super::ser::{MAX_VALUE_DEPTH, is_wrapped_nil};
 use super::{MAX_TERM_DEPTH, Term, TermError, codec};
 
-/// The value that a term stands for; see the [module](super) for the table. Text and bytes may be borrowed.
+/// Converts a [`Term`] into a deserializable value, which may borrow strings and bytes from the term.
+///
+/// The [`term` module](crate::cache::term#conversion-from-rust-values) lists how terms map to Rust types.
 ///
 /// # Errors
-/// [`TermError::Custom`] if the term is none of this type, [`TermError::TooDeep`] if the type nests without end.
+/// * [`TermError::Custom`] if the term does not have the shape that `T` expects.
+/// * [`TermError::TooDeep`] if deserialization exceeds the recursion limit.
 ///
+/// # Examples
 /// ```
 /// use muster_router::cache::{from_term, Term};
 /// let (name, age): (&str, Option<u8>) = from_term(&Term::from(("Ada", 36)))?;
@@ -34,7 +39,8 @@ impl de::Error for TermError {
     }
 }
 
-/// A term and what is left of the depth: options and newtypes of a recursive type would read one term for ever.
+/// A term and the remaining recursion budget. Options and newtypes recurse without descending into the term,
+/// so a recursive type could otherwise loop forever on a single term.
 #[derive(Clone, Copy)]
 struct Reader<'de> {
     term: &'de Term,
@@ -135,7 +141,7 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
     }
 }
 
-/// The items of a list or a tuple.
+/// Sequential access to the elements of a list or tuple.
 struct Items<'de> {
     items: slice::Iter<'de, Term>,
     left: usize,
@@ -163,7 +169,7 @@ impl<'de> SeqAccess<'de> for &mut Items<'de> {
     }
 }
 
-/// The entries of a map.
+/// Sequential access to the entries of a map.
 struct Pairs<'de> {
     pairs: btree_map::Iter<'de, Term, Term>,
     value: Option<&'de Term>,
@@ -191,7 +197,7 @@ impl<'de> MapAccess<'de> for &mut Pairs<'de> {
     }
 }
 
-/// A variant's name and its fields.
+/// An enum value: a tuple split into the variant name and the fields.
 struct Variant<'de> {
     name: &'de Term,
     fields: &'de [Term],
@@ -199,6 +205,7 @@ struct Variant<'de> {
 }
 
 impl<'de> Variant<'de> {
+    /// Returns a deserializer for the only field of a newtype or struct variant.
     fn one(&self) -> Result<Reader<'de>, TermError> {
         let [term] = self.fields else {
             return Err(TermError::Custom(format!("a variant of one field has {}", self.fields.len())));

@@ -1,14 +1,18 @@
-//! How nests are dropped: one that was made by hand may be deeper than the stack, so it is taken apart and not descended.
+//! Iterative drop for terms and patterns.
+//!
+//! A value that was constructed directly can be nested deeply enough for a recursive drop to overflow the
+//! stack. Its nested containers are therefore moved to a work list on the heap, which bounds the recursion
+//! depth by a constant.
 
 use super::Term;
 
-/// What may hold others of its kind.
+/// A recursive type that can be dropped iteratively.
 pub(in crate::cache) trait Nest: Sized {
-    /// Moves those that it holds to `out`, as far as it matters how deep they are.
+    /// Moves the children that could make a recursive drop deep to `out`. Shallow children may stay in place.
     fn take_nests(&mut self, out: &mut Vec<Self>);
 }
 
-/// For a drop: what is left inside takes a few calls within calls.
+/// Drops the deep descendants of a value iteratively. Dropping the remainder recurses only a few levels.
 #[inline(never)]
 pub(in crate::cache) fn take_apart<N: Nest>(nest: &mut N) {
     let mut nests = Vec::new();
@@ -19,7 +23,7 @@ pub(in crate::cache) fn take_apart<N: Nest>(nest: &mut N) {
 }
 
 impl Term {
-    /// Whether it holds any such term.
+    /// Returns `true` if any direct child, including a map key, satisfies the predicate.
     #[inline]
     fn has(&self, such: impl Fn(&Term) -> bool) -> bool {
         match self {
@@ -31,11 +35,13 @@ impl Term {
         }
     }
 
+    /// Returns `true` if the term is a non-empty container.
     #[inline]
     fn is_nest(&self) -> bool {
         self.has(|_| true)
     }
 
+    /// Returns `true` if a direct child is a non-empty container.
     #[inline]
     fn has_nests(&self) -> bool {
         self.has(Term::is_nest)
@@ -60,7 +66,7 @@ impl Nest for Term {
 impl Drop for Term {
     #[inline]
     fn drop(&mut self) {
-        // hardly any is so deep: the others are dropped as if this were not here
+        // Few terms are three levels deep. All others take the compiler's ordinary drop, without a work list.
         if self.has(Term::has_nests) {
             take_apart(self);
         }

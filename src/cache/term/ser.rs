@@ -1,4 +1,4 @@
-//! From any value that serde can write to a term.
+//! A serde `Serializer` that produces a [`Term`]. Its recursion is bounded by [`MAX_VALUE_DEPTH`].
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -8,15 +8,22 @@ use serde::ser::{self, Serialize};
 
 use super::{MAX_TERM_DEPTH, Term, TermError, canonical, codec};
 
-/// How many levels of a value are followed, options and newtypes included, which add no level to the term.
+/// The recursion limit for Rust values. It exceeds [`MAX_TERM_DEPTH`] because options and newtypes recurse
+/// without usually adding a level to the term.
 pub(super) const MAX_VALUE_DEPTH: usize = 2 * MAX_TERM_DEPTH;
 
-/// The term of a value; see the [module](super) for the table.
+/// Converts a serializable value into a [`Term`].
+///
+/// The [`term` module](crate::cache::term#conversion-from-rust-values) lists how Rust types map to terms.
 ///
 /// # Errors
-/// [`TermError::IntOutOfRange`], [`TermError::NotANumber`], [`TermError::TooDeep`], [`TermError::DuplicateKey`], and
-/// [`TermError::Custom`] with what the type itself says.
+/// * [`TermError::IntOutOfRange`] if an integer does not fit in an `i64`.
+/// * [`TermError::NotANumber`] if a float is NaN.
+/// * [`TermError::TooDeep`] if the value is nested too deeply.
+/// * [`TermError::DuplicateKey`] if a map contains the same key twice.
+/// * [`TermError::Custom`] if the value's `Serialize` implementation fails.
 ///
+/// # Examples
 /// ```
 /// use muster_router::cache::{Term, from_term, to_term};
 /// #[derive(serde::Serialize, serde::Deserialize, PartialEq, Debug)]
@@ -29,16 +36,18 @@ pub(super) const MAX_VALUE_DEPTH: usize = 2 * MAX_TERM_DEPTH;
 /// ```
 pub fn to_term<T: Serialize + ?Sized>(value: &T) -> Result<Term, TermError> {
     let term = value.serialize(Serializer(MAX_VALUE_DEPTH))?;
-    // options of options may have added levels
+    // The serializer's own limit is looser than `MAX_TERM_DEPTH`, and nested options can add levels.
     term.check()?;
     Ok(term)
 }
 
-/// The term of `Some`: a term that could be taken for `None`, or for such a wrapping, is wrapped once more.
+/// Returns the term of `Some(term)`. A term that could be confused with `None`, or with a wrapped `None`, is
+/// wrapped in one more one-element tuple.
 pub(super) fn some(term: Term) -> Term {
     if is_wrapped_nil(&term) { Term::Tuple(vec![term]) } else { term }
 }
 
+/// Returns `true` if the term is nil inside zero or more one-element tuples.
 pub(super) fn is_wrapped_nil(mut term: &Term) -> bool {
     while let Term::Tuple(items) = term {
         let [inner] = items.as_slice() else { return false };
@@ -53,7 +62,7 @@ impl ser::Error for TermError {
     }
 }
 
-/// What is left of the depth.
+/// Holds the remaining recursion budget.
 #[derive(Clone, Copy)]
 struct Serializer(usize);
 
@@ -155,7 +164,8 @@ impl ser::Serializer for Serializer {
     ) -> Result<Term, TermError> {
         let term = value.serialize(self.deeper()?)?;
         match &term {
-            // a term inside a value is itself
+            // An embedded `Term` or `Record` arrives as its encoding. Restore it instead of keeping the
+            // bytes.
             Term::Bytes(encoding) if name == codec::TOKEN => Term::decode(encoding),
             _ => Ok(term),
         }
@@ -213,7 +223,7 @@ impl ser::Serializer for Serializer {
     }
 }
 
-/// A list or a tuple on its way.
+/// A list or tuple under construction.
 struct Items {
     items: Vec<Term>,
     tuple: bool,
@@ -253,7 +263,7 @@ items! {
     SerializeTupleVariant: serialize_field
 }
 
-/// A map on its way.
+/// A map, struct or struct variant under construction.
 struct Fields {
     map: BTreeMap<Term, Term>,
     key: Option<Term>,

@@ -1,3 +1,5 @@
+//! Tests of the order, hash and encoding of terms, their depth limit, and their conversion through serde.
+
 use std::collections::{BTreeMap, HashSet};
 
 use proptest::prelude::*;
@@ -10,7 +12,7 @@ fn map(pairs: &[(Term, Term)]) -> Term {
     Term::Map(pairs.iter().cloned().collect())
 }
 
-/// One of each kind and each length of varint, in rising order.
+/// Terms of every kind and with varints of several lengths, in ascending order.
 fn samples() -> Vec<Term> {
     vec![
         Term::Nil,
@@ -52,7 +54,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// A change here moves keys to other partitions and breaks nodes of two releases: never change a line.
+/// The encoding and hash of each sample. These must never change: a change would move keys to other
+/// partitions and break mixed-version clusters.
 const GOLDEN: &[(&str, u64)] = &[
     ("00", 0xc44b_dff4_074e_ecdb),
     ("01", 0xe12e_f9d2_eb86_ceeb),
@@ -98,7 +101,7 @@ fn golden_encodings_and_hashes() {
     assert_eq!(record!["user", 7].stable_hash(), 0xa513_5f45_2c9b_2e77);
 }
 
-// caught by: an encoding that is hashed without what came before it grew too long for the stack
+// Catches: losing the buffered prefix when an encoding spills from the stack to the heap.
 #[test]
 fn hashes_are_those_of_the_encoding_at_every_length() {
     for length in 0..300 {
@@ -109,7 +112,7 @@ fn hashes_are_those_of_the_encoding_at_every_length() {
     }
 }
 
-// caught by: an order that compares numbers across kinds; one that takes tuples by length first
+// Catches: comparing numbers across kinds; comparing tuples by length first.
 #[test]
 fn the_samples_rise() {
     let terms = samples();
@@ -140,7 +143,7 @@ fn nan_is_refused_wherever_it_is() {
     assert_eq!(map(&[(f64::NAN.into(), 1.into())]).encode(), Err(TermError::NotANumber));
     assert_eq!(record!["k", f64::NAN].check(), Err(TermError::NotANumber));
     assert_eq!(Term::decode(&hex_bytes("047ff8000000000000")), Err(TermError::NotANumber));
-    // the order stays total all the same
+    // The order is total even with NaN.
     let nan = Term::Float(-f64::NAN);
     assert_eq!(nan, Term::Float(f64::NAN));
     assert!(nan > Term::from(f64::INFINITY) && nan < Term::from(""));
@@ -208,10 +211,10 @@ fn depth_is_bounded_everywhere() {
     assert_eq!(Term::decode(&[7, 1].repeat(1 << 20)), Err(deep));
 }
 
-/// Much deeper than the stack of a test.
+/// A depth at which recursion would overflow a test thread's stack.
 const BOTTOMLESS: usize = 1 << 20;
 
-// caught by: a drop that calls itself for what is inside (the process ends)
+// Catches: a recursive drop, which overflows the stack and aborts the process.
 #[test]
 fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
     let deep = TermError::TooDeep { max: MAX_TERM_DEPTH };
@@ -221,7 +224,7 @@ fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
     assert_eq!(to_term(&nest), Err(TermError::Custom(deep.to_string())));
     assert!(nest.encoded_len() < 1000 && nest.stable_hash() == nest.stable_hash());
     assert_eq!(Record::new([Term::Nil, nest]).encode(), Err(deep));
-    // beside others, as the key of a map, and emptied by hand
+    // Drop deep terms that have siblings, and one that was removed from its parent.
     let mut wide = Term::List((0..4).map(|more| self::nest(BOTTOMLESS / 4 + more)).collect());
     if let Term::List(items) = &mut wide {
         drop(items.pop());
@@ -236,7 +239,7 @@ fn a_type_without_end_ends() {
     let long = (0..1000).fold(Chain(None), |chain, _| Chain(Some(Box::new(chain))));
     let deep = TermError::TooDeep { max: MAX_TERM_DEPTH };
     assert_eq!(to_term(&long), Err(deep.clone()));
-    // what is no nil is `Some` of the same type, again and again
+    // A non-nil term reads as `Some` of the same type at every level.
     assert_eq!(from_term::<Chain>(&Term::from(1)), Err(deep));
     let short = Chain(Some(Box::new(Chain(None))));
     assert_eq!(from_term::<Chain>(&to_term(&short).unwrap()), Ok(short));
@@ -304,7 +307,7 @@ fn the_data_model_of_serde_goes_there_and_back() {
     assert_eq!(field("term"), Term::from((1, 2)), "a term is itself");
     assert_eq!(field("record"), Term::from((1, vec!["a"])));
     assert_eq!(from_term::<Everything>(&term), Ok(value));
-    // and so do terms through other formats
+    // Terms also round-trip through other serde formats.
     let bytes = postcard::to_stdvec(&term).unwrap();
     assert_eq!(postcard::from_bytes::<Term>(&bytes).unwrap(), term);
     let text = serde_json::to_string(&everything().record).unwrap();
@@ -335,7 +338,7 @@ fn what_does_not_fit_is_an_error_that_says_so() {
         big.to_string(),
         "the number 9223372036854775808 is no term; -9223372036854775808 to 9223372036854775807 are"
     );
-    // reading
+    // Deserialization errors.
     assert!(from_term::<u8>(&Term::from(256)).is_err());
     assert!(from_term::<u64>(&Term::from(-1)).is_err());
     assert!(from_term::<(u8, u8)>(&Term::from((1, 2, 3))).is_err(), "an item more");
@@ -392,7 +395,7 @@ pub(in crate::cache) fn any_term() -> impl Strategy<Value = Term> {
 }
 
 proptest! {
-    // caught by: an encoding that leaves the sign of zero in; a hash over the Debug text
+    // Catches: an encoding that keeps the sign of zero; a hash of the `Debug` text.
     #[test]
     fn equal_exactly_if_encoded_equally(a in any_term(), b in any_term()) {
         let (code_a, code_b) = (a.encode().unwrap(), b.encode().unwrap());
@@ -410,7 +413,7 @@ proptest! {
         prop_assert!(terms[0] <= terms[1] && terms[1] <= terms[2] && terms[0] <= terms[2]);
     }
 
-    // caught by: a length that is counted from behind the first byte
+    // Catches: a decoded length that omits the tag byte.
     #[test]
     fn a_record_knows_its_length_however_it_was_made(fields in proptest::collection::vec(any_term(), 0..4)) {
         let record = Record::new(fields);

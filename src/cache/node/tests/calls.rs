@@ -1,17 +1,18 @@
-//! Operations in flight.
+//! Tests of forwarding, retries, deduplication and deadlines.
 
 use super::*;
 use crate::cache::version::{Epoch, Version};
 use crate::cache::{RecordPattern, var};
 use crate::pattern;
 
+/// Returns a filter for the messages of one kind from one sender.
 fn held(kind: &'static str, from: &'static str) -> Option<Held> {
     Some(Box::new(move |sender, _, message| {
         sender.node.as_str() == from && format!("{message:?}").starts_with(kind)
     }))
 }
 
-// caught by: a forwarded operation is carried out by whoever gets it, or forwarded again
+// Catches: a forwarded operation that a non-primary executes or forwards again.
 #[test]
 fn a_forwarded_operation_is_carried_out_by_the_primary_or_by_nobody() {
     each_seed(|seed| {
@@ -19,7 +20,7 @@ fn a_forwarded_operation_is_carried_out_by_the_primary_or_by_nobody() {
         let key = key_at(&net, "b");
         let (partition, operation) = put_of(&config(), &key, 1);
         let epoch = net.node("b").status(partition).epoch.unwrap();
-        // c is asked wrongly
+        // c is not the primary.
         let before = net.delivered("Forward");
         let options = ForwardOptions {
             write_mode: WriteMode::Sync,
@@ -50,7 +51,7 @@ fn a_forwarded_operation_is_carried_out_by_the_primary_or_by_nobody() {
         let wrong = answer(&mut net, "c", message(operation.clone(), epoch.clone()));
         let primary = Some(peer("b"));
         assert_eq!(wrong, Some(Err(CacheError::WrongOwner { partition, primary, epoch: epoch.clone() })));
-        // b is not primary in the epoch that the caller knows
+        // b's epoch is older than the one that the origin knows.
         let later = Epoch::new(epoch.as_ref().unwrap().counter + 99, peer("b"));
         let wrong = answer(&mut net, "b", message(operation.clone(), Some(later)));
         assert!(matches!(wrong, Some(Err(CacheError::WrongOwner { .. }))), "{wrong:?}");
@@ -93,7 +94,7 @@ fn operations_wait_while_nobody_serves_and_end_in_time() {
     });
 }
 
-// caught by: no memory of what was answered
+// Catches: missing deduplication.
 #[test]
 fn a_write_whose_answer_was_lost_is_not_applied_twice() {
     each_seed(|seed| {
@@ -119,7 +120,7 @@ fn a_write_whose_answer_was_lost_is_not_applied_twice() {
     });
 }
 
-/// Under which number a has sent this, and how often.
+/// Returns the request ID and the send count of an operation that "a" has forwarded.
 fn sending(net: &Net, ticket: u64) -> (u64, u32) {
     let node = net.node("a");
     let request = node.pending.id_of(ticket).unwrap();
@@ -128,7 +129,7 @@ fn sending(net: &Net, ticket: u64) -> (u64, u32) {
     (request, pending.sendings)
 }
 
-// caught by: a refusal that is taken for one of the sending after it (simulation seed 10007453)
+// Catches: attributing the rejection of one send attempt to the next (simulation seed 10007453).
 #[test]
 fn a_refusal_of_one_sending_says_nothing_of_the_next() {
     each_seed(|seed| {
@@ -139,7 +140,7 @@ fn a_refusal_of_one_sending_says_nothing_of_the_next() {
         net.hold = held("Forward", "a");
         let ticket = net.begin("a", partition, put, |_| {});
         let (request, first) = sending(&net, ticket);
-        // a takes b for gone, and sends it again; then the refusal of the first comes, which nobody else heard of
+        // a considers b lost and resends. Only then does the rejection of the first attempt arrive.
         net.with("a", |node, now| {
             node.lose_peer(&peer("b"), now);
             node.handle_timeout(now + SECOND / 10);
@@ -154,7 +155,7 @@ fn a_refusal_of_one_sending_says_nothing_of_the_next() {
     });
 }
 
-// caught by: what was not sent for want of room takes the doubt about an earlier sending away
+// Catches: a full send queue that clears the doubt about an earlier attempt.
 #[test]
 fn what_was_not_sent_leaves_a_doubt_as_it_was() {
     each_seed(|seed| {
@@ -178,14 +179,14 @@ fn what_was_not_sent_leaves_a_doubt_as_it_was() {
     });
 }
 
-// caught by: a write in doubt is sent to a new primary though a second time would show
+// Catches: resending a non-idempotent write in doubt to a new primary.
 #[test]
 fn a_write_in_doubt_is_done_again_only_where_that_does_no_harm() {
     each_seed(|seed| {
         let lost = |table, operation: &dyn Fn(&str) -> Operation, mode| {
             let cache = config().table(table).replicas(2);
             let mut net = Net::of(seed, &["a", "b", "c"], &cache);
-            // c asks, b serves and dies, a takes over
+            // c is the origin, b is the primary and crashes, and a takes over.
             let key = (0..)
                 .map(|n| format!("k{n}"))
                 .find(|key| {
@@ -210,7 +211,7 @@ fn a_write_in_doubt_is_done_again_only_where_that_does_no_harm() {
         let (answer, held) = lost(Table::DuplicateBag, &put, WriteMode::Sync);
         assert_eq!(answer.unwrap_err().applied(), Applied::Unknown);
         assert_eq!(held, 2, "b's owner had it");
-        // it is gone, and how many records went is not known any more
+        // The repeated delete succeeds, but its count is unknown.
         let (answer, held) = lost(Table::Set, &delete_of, WriteMode::Sync);
         match answer.unwrap_err() {
             CacheError::Uncounted { at_least: 0, version: Some(version) } => {
@@ -228,7 +229,7 @@ fn what_cannot_be_reached_is_an_error_and_never_an_empty_answer() {
     let key = key_at(&net, "b");
     let partition = config().partition_of(&key.as_str().into());
     assert!(net.put("a", &key, 1).is_ok());
-    // the link is cut, and the view is not yet another one
+    // The link is down, but the view has not changed yet.
     net.cut("a", "b");
     let read = net.operate("a", partition, get_of(&key), |_| {});
     let (node, applied) = (NodeId::new("b").unwrap(), Applied::No);
@@ -343,7 +344,7 @@ fn reads_that_this_node_may_answer_take_no_way() {
     assert_eq!(read.outcome, Outcome::Bindings(vec![vec![key.as_str().into(), 1.into()]]));
 }
 
-// caught by: a read by quorum that is still listed at a peer when it has ended
+// Catches: a finished quorum read that is still listed as outstanding at a peer.
 #[test]
 fn a_read_by_quorum_goes_on_when_an_owner_is_lost() {
     let mut net = Net::of(1, &["a", "b", "c"], &config().replicas(3));

@@ -1,8 +1,8 @@
-//! Clocks that do not agree, messages that come late, and a copy that has missed one.
+//! Tests with skewed clocks, replayed messages, and a replica that has missed a write.
 
 use super::*;
 
-/// What this node's own copy says.
+/// Reads a key directly from the named node's store.
 fn own(net: &mut Net, name: &str, key: &str) -> Option<i64> {
     let partition = net.node(name).config().partition_of(&key.into());
     let (store, active) = net.node(name).store(partition).unwrap();
@@ -10,7 +10,7 @@ fn own(net: &mut Net, name: &str, key: &str) -> Option<i64> {
     store.get(&key.into()).next().and_then(|(record, _)| record.get(1)).and_then(Term::as_int)
 }
 
-/// Three nodes that keep everything; a's clock is ahead.
+/// Creates three nodes that each replicate every partition. The clock of "a" is ahead.
 fn three(seed: u64, ahead: Duration) -> (CacheConfig, Net) {
     let cache = config().replicas(3);
     let mut net = Net::new(seed);
@@ -31,7 +31,7 @@ fn put(net: &mut Net, name: &str, key: &str, value: i64) -> Version {
     write(net, name, key, operation)
 }
 
-/// Delivers these once more.
+/// Redelivers the messages whose receivers are still running.
 fn again(net: &mut Net, messages: &[(Peer, Peer, CacheMessage)]) {
     let names = net.names();
     let living = |to: &Peer| names.contains(&to.node.to_string());
@@ -41,13 +41,13 @@ fn again(net: &mut Net, messages: &[(Peer, Peer, CacheMessage)]) {
     }
 }
 
-// caught by: versions from the clock of whoever writes; epochs that begin from the clock of the new primary alone
+// Catches: versions taken from the writer's clock; epoch counters taken only from the new primary's clock.
 #[test]
 fn cache_11_clock_back_write_ignored() {
     for ahead in [SECOND * 10, SECOND * 1000] {
         each_seed(|seed| {
             let (_, mut net) = three(seed, ahead);
-            // both ways round, whoever is the primary
+            // Test with the primary on the fast clock, and on a normal one.
             for primary in ["a", "b"] {
                 let key = key_at(&net, primary);
                 let first = put(&mut net, "a", &key, 1);
@@ -62,7 +62,7 @@ fn cache_11_clock_back_write_ignored() {
                     );
                 }
             }
-            // and when the clock that is ahead has ordered the first, and another one orders the second
+            // The node with the fast clock orders the first write, and its successor orders the second.
             let key = key_at(&net, "a");
             let first = put(&mut net, "a", &key, 3);
             net.kill("a");
@@ -79,7 +79,7 @@ fn cache_11_clock_back_write_ignored() {
     }
 }
 
-// caught by: a put below its own tombstone; a write of the stream that is applied a second time
+// Catches: a put ordered before the tombstone that it follows; a log entry applied twice.
 #[test]
 fn cache_10_tombstone_floor() {
     each_seed(|seed| {
@@ -96,7 +96,7 @@ fn cache_10_tombstone_floor() {
             .filter(|(from, _, message)| *from == peer("a") && is_tombstone(message))
             .collect();
         assert_eq!(tombstones.len(), 2, "to both of the others");
-        // put by the same primary, and the tombstone comes again
+        // Put the key at the same primary, then replay the delete.
         let second = put(&mut net, "b", &key, 2);
         assert!(second > deleted, "{second} after {deleted}");
         again(&mut net, &tombstones);
@@ -104,7 +104,7 @@ fn cache_10_tombstone_floor() {
         for name in ["a", "b", "c"] {
             assert_eq!((net.get(name, &key), own(&mut net, name, &key)), (Some(2), Some(2)), "{name}");
         }
-        // deleted again, and put by another primary, whose clock is far behind
+        // Delete it again, and put it at a new primary whose clock is far behind.
         net.heard = Some(Vec::new());
         let deleted = write(&mut net, "c", &key, delete_of(&key));
         net.run();
@@ -122,7 +122,7 @@ fn cache_10_tombstone_floor() {
     });
 }
 
-// caught by: a reader that sees an owner behind and leaves it there
+// Catches: a quorum read that finds a lagging owner but does not trigger read repair.
 #[test]
 fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
     each_seed(|seed| {
@@ -138,7 +138,7 @@ fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
             put(&mut net, &stranger, &key, 1);
             net.run_for(SECOND);
             assert_eq!(net.node(&first).status(partition).lag, Some(0));
-            // one frame is lost though the link stays, and nothing comes after it that would tell
+            // Drop one append while the link stays up. No later append reveals the gap.
             let lagging = peer(&third);
             net.lose = Some(Box::new(move |_, to, message| {
                 *to == lagging && format!("{message:?}").contains("Append")
@@ -150,7 +150,7 @@ fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
             assert_eq!((own(&mut net, &second, &key), own(&mut net, &third, &key)), (Some(2), Some(1)));
             assert_eq!(net.node(&first).status(partition).lag, Some(1));
             assert_eq!(net.node(&third).status(partition).lag, None, "it cannot know");
-            // the answer is of the primary and of the one that is behind
+            // Force the quorum to consist of the primary and the lagging owner.
             let silent = peer(&second);
             net.hold = Some(Box::new(move |from, _, message| {
                 *from == silent && matches!(message, CacheMessage::Copy { .. })
@@ -158,7 +158,7 @@ fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
             let quorum = |options: &mut Options| options.read_mode = ReadMode::Quorum;
             let read = net.operate(reader, partition, get_of(&key), quorum);
             assert_eq!(value(read.unwrap()), Some(2));
-            // no time passes, and nobody writes
+            // The repair needs neither a timer nor another write.
             net.run();
             assert_eq!(own(&mut net, &third, &key), Some(2), "read at {reader}");
             assert_eq!(net.node(&first).status(partition).lag, Some(0));

@@ -1,8 +1,10 @@
-//! The kept inputs of the fuzz targets `cache_message` and `cache_node`: what nodes really say.
+//! Generates the seed corpora of the fuzz targets `cache_message`, `cache_node` and `cache_strong` from real
+//! traffic.
 
 use super::*;
 
-/// After a change of the messages: `cargo test --lib --features cache write_the_corpora -- --ignored`.
+/// Run this after changing a message:
+/// `cargo test --lib --features cache,consensus write_the_corpora -- --ignored`.
 #[test]
 #[ignore = "writes the kept inputs of the fuzz targets anew"]
 fn write_the_corpora() {
@@ -76,13 +78,14 @@ fn write_the_corpora() {
     }
 }
 
-/// Each kind of what a node of a `Strong` cache hears, after the greetings and what was said before it to found the group.
+/// Writes one input for each kind of message that a node of a `Strong` cache receives, each after a fixed
+/// setup prefix.
 #[cfg(feature = "consensus")]
 fn write_the_strong_corpus(folder: &std::path::Path) {
     let cache = CacheConfig::new("fuzz").partitions(2).replicas(2).expected_nodes(Some(3));
     let cache = cache.write_mode(crate::cache::WriteMode::Strong);
     let mut heard = Vec::new();
-    // it founds the group, and it comes into one that is there, whose leader dies
+    // In the first run, a founds the group. In the second, it joins an existing group. Both end with a crash.
     for first in [["a", "b", "c"], ["b", "c", "d"]] {
         let mut net = Net::new(7);
         net.to_a = Some(Vec::new());
@@ -112,7 +115,7 @@ fn write_the_strong_corpus(folder: &std::path::Path) {
         if bytes.len() > 120 {
             continue;
         }
-        // as it was said, and with the highest number in each place
+        // The original message, then one variant per byte position with an extreme number there.
         input.extend([4 | who, bytes.len() as u8]);
         input.extend(&bytes);
         for at in 0..bytes.len() {

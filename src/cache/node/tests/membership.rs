@@ -1,4 +1,4 @@
-//! Who takes part.
+//! Tests of the handshake, conflicting options, and opening, closing and draining a cache.
 
 use super::*;
 
@@ -7,12 +7,12 @@ fn owners(net: &Net, name: &str) -> BTreeSet<String> {
     all.map(|peer| peer.node.to_string()).collect()
 }
 
-// caught by: messages before the Hello, a Hello that is not answered
+// Catches: messages sent before the `Hello`; an unanswered `Hello`.
 #[test]
 fn cache_02_join_without_sync() {
     each_seed(|seed| {
         let cache = config();
-        // opened while alone and linked then; linked and opened then; opened in the middle of a Hello
+        // b opens the cache before linking, after the handshake, during it, or before the view changes.
         for order in 0..4 {
             let mut net = Net::of(seed, &["a"], &cache);
             (0..30).for_each(|n| assert!(net.put("a", &format!("key{n}"), n).is_ok()));
@@ -39,7 +39,7 @@ fn cache_02_join_without_sync() {
                     net.see(&["a", "b"]);
                 }
             }
-            // from the first moment: right or forwarded
+            // Reads are correct from the start, whether answered locally or forwarded.
             for n in 0..30 {
                 assert_eq!(net.get("b", &format!("key{n}")), Some(n), "order {order}");
             }
@@ -58,12 +58,12 @@ fn cache_02_join_without_sync() {
     });
 }
 
-// caught by: a node that never answers is left out; a node without the cache is on the ring
+// Catches: ignoring a member that has not announced its status; placing a node without the cache on the ring.
 #[test]
 fn nothing_begins_before_everybody_has_said_whether_it_takes_part() {
     let mut net = Net::new(1);
     net.open("a", &config());
-    // b lives and says nothing at all
+    // b is in the view but sends nothing.
     net.see(&["a", "b"]);
     net.run_for(SECOND);
     assert_eq!(net.node("a").readiness().unknown, [peer("b")]);
@@ -72,7 +72,7 @@ fn nothing_begins_before_everybody_has_said_whether_it_takes_part() {
     let partition = config().partition_of(&key.into());
     let answer = net.operate("a", partition, get_of(key), |_| {});
     assert_eq!(answer, Err(CacheError::NotActive { partition }));
-    // and now that it has no such cache
+    // Now b announces that it does not have the cache open.
     net.with("a", |node, now| node.handle_message(&peer("b"), CacheMessage::NotOpen, now));
     net.run_for(SECOND);
     assert_eq!(net.put("a", key, 1).map(|reply| reply.outcome), Ok(Outcome::Written(1)));
@@ -135,7 +135,7 @@ fn another_number_of_shards_takes_no_part() {
     assert!(error.to_string().contains("shards"), "{error}");
 }
 
-// caught by: an Ack of the former life counts for the new one, a remembered answer of it answers the new one
+// Catches: applying an acknowledgement or a stored result of an earlier opening to the new one.
 #[test]
 fn a_cache_that_is_opened_again_is_another_one() {
     each_seed(|seed| {
@@ -157,7 +157,7 @@ fn cache_17_stopping_node_breaks_puts() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b", "c"], &config());
         (0..40).for_each(|n| assert!(net.put("a", &format!("key{n}"), n).is_ok()));
-        // b stops its cache; it lives, and its links stay up; writes are under way meanwhile
+        // b closes its cache while writes are in flight. The node and its links stay up.
         let begun: Vec<u64> = (0..40)
             .map(|n| {
                 let (partition, put) = put_of(&config(), &format!("key{n}"), n + 100);
@@ -214,14 +214,14 @@ fn a_node_alone_is_not_drained_while_it_holds_records() {
     net.run_for(SECOND);
     assert!(!net.node("a").is_drained(), "it holds what nobody else has");
     assert_eq!(net.get("a", "key"), Some(1), "it serves until it is closed");
-    // somebody comes after all
+    // A node that can take the data joins later.
     net.open("b", &config());
     net.see(&["a", "b"]);
     net.run_for(SECOND * 10);
     assert!(net.node("a").is_drained());
     assert_eq!(net.get("b", "key"), Some(1));
     net.kill("a");
-    // and with nothing in it there is nothing to wait for
+    // An empty node is drained immediately.
     let gone = net.operate("b", config().partition_of(&"key".into()), delete_of("key"), |_| {});
     assert_eq!(gone.unwrap().outcome, Outcome::Removed(1));
     net.with("b", |node, now| node.drain(now));

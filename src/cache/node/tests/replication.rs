@@ -1,4 +1,5 @@
-//! What several copies make of it: the public cases, and the faults of a comparable system.
+//! Tests of replication across several nodes: joins, crashes, quorums, sessions and splits. The `cache_NN`
+//! tests cover faults known from comparable systems.
 
 use super::*;
 use crate::cache::replica::ReplicaMessage;
@@ -22,7 +23,7 @@ fn found_everywhere(net: &mut Net, keys: &[String]) {
     }
 }
 
-/// How many nodes hold an active copy with this key.
+/// Returns the number of active replicas that hold `key`.
 fn copies(net: &Net, key: &str) -> usize {
     let partition = config().partition_of(&key.into());
     let holds = |name: &String| {
@@ -33,7 +34,7 @@ fn copies(net: &Net, key: &str) -> usize {
     net.names().iter().filter(|name| holds(name)).count()
 }
 
-/// Who keeps a partition with three owners in a cluster of four.
+/// The roles of four nodes for a partition with three owners.
 struct Owners {
     primary: String,
     others: [String; 2],
@@ -81,7 +82,7 @@ fn cache_04_no_active_repair() {
         net.kill("b");
         assert!(!is_ready(&net), "it shows that copies are missing");
         net.run_for(SECOND * 5);
-        // nobody has read a key
+        // No key has been read, so the repair did not depend on reads.
         keys.iter().for_each(|key| assert_eq!(copies(&net, key), 2, "{key}"));
         assert!(is_ready(&net), "and when they are there again");
     });
@@ -99,7 +100,7 @@ fn cache_06_quorum_not_met_says_ok() {
             let Owners { primary, others, stranger } = owners(&net, partition);
             let key = key_of(&cache, partition);
             assert!(net.put("b", &key, 1).is_ok());
-            // both replicas are cut from the primary, and the view does not know yet
+            // Cut both backups off from the primary without changing the view.
             others.iter().for_each(|other| net.cut(&primary, other));
             let asker = if stranger_asks { &stranger } else { &primary };
             let error = net.operate(asker, partition, operation(&key), |_| {}).unwrap_err();
@@ -112,7 +113,7 @@ fn cache_06_quorum_not_met_says_ok() {
     }
 }
 
-// caught by: a forwarded write made again because its time at the primary was over: under load, five times
+// Catches: retrying a forwarded write that timed out at the primary, which multiplies the load.
 #[test]
 fn cache_06_a_write_that_slow_owners_do_not_confirm_in_time_is_made_once() {
     for stranger_asks in [false, true] {
@@ -138,7 +139,7 @@ fn cache_06_a_write_that_slow_owners_do_not_confirm_in_time_is_made_once() {
     }
 }
 
-// one of two replicas is enough, whichever it is; the other is brought forward when it comes back
+// Either one of the two backups completes the majority. The other catches up when it reconnects.
 #[test]
 fn cache_15_last_error_wins() {
     let cache = config().replicas(3);
@@ -172,7 +173,7 @@ fn after_one_of_three_died_with_two_copies_everything_is_found() {
         put_all(&mut net, "a", &keys);
         net.kill("b");
         found_everywhere(&mut net, &keys);
-        // whoever wrote first has gone, and what is written now has its copies all the same
+        // New writes are still replicated, and survive the loss of the node that wrote first.
         put_all(&mut net, "c", &keys);
         net.run_for(SECOND * 10);
         net.kill("a");
@@ -234,7 +235,7 @@ fn a_read_on_a_node_that_owns_nothing_finds_what_is_there() {
     });
 }
 
-// caught by: a quorum of whoever answers first
+// Catches: treating the first response as a quorum.
 #[test]
 fn a_read_by_quorum_is_not_answered_by_one_stale_copy() {
     each_seed(|seed| {
@@ -245,7 +246,7 @@ fn a_read_by_quorum_is_not_answered_by_one_stale_copy() {
         let Owners { primary: first, others: [second, third], stranger } = owners(&net, partition);
         assert!(net.put(&stranger, &key, 1).is_ok());
         net.run_for(SECOND);
-        // the third copy stays behind
+        // The third replica misses the next write.
         net.cut(&first, &third);
         assert!(net.put(&stranger, &key, 2).is_ok());
         let quorum = |net: &mut Net| {
@@ -253,13 +254,13 @@ fn a_read_by_quorum_is_not_answered_by_one_stale_copy() {
             net.operate(&stranger, partition, get_of(&key), options)
         };
         assert_eq!(value(quorum(&mut net).unwrap()), Some(2));
-        // only the stale one and the primary are left: two of three
+        // The stale replica and the primary still form a majority.
         net.cut(&stranger, &second);
         assert_eq!(value(quorum(&mut net).unwrap()), Some(2));
-        // the stale one alone is none
+        // The stale replica alone does not.
         net.cut(&stranger, &first);
         assert_eq!(quorum(&mut net), Err(CacheError::NoQuorum { got: 1, need: 2 }));
-        // and it is brought forward
+        // It catches up once it is reconnected to the primary.
         net.link(&first, &third);
         net.run_for(SECOND * 5);
         let (store, _) = net.node(&third).store(partition).unwrap();
@@ -296,7 +297,7 @@ fn a_session_reads_its_own_writes_wherever_it_asks() {
     });
 }
 
-// caught by: silence instead of WriteLost
+// Catches: returning an old value instead of `WriteLost`.
 #[test]
 fn a_session_whose_write_was_lost_is_told_so() {
     each_seed(|seed| {
@@ -306,7 +307,7 @@ fn a_session_whose_write_was_lost_is_told_so() {
         let partition = cache.partition_of(&key.as_str().into());
         assert!(net.put("b", &key, 1).is_ok());
         net.run_for(SECOND);
-        // the primary answers, and dies before anybody else has it
+        // The primary acknowledges the write and crashes before replicating it.
         net.cut("b", "a");
         net.cut("b", "c");
         let lost = net.put("b", &key, 2).unwrap().version;
@@ -326,7 +327,7 @@ fn a_session_whose_write_was_lost_is_told_so() {
     });
 }
 
-// a deleted key came back after a split
+// Catches: a deleted key that reappears when a split heals.
 #[test]
 fn what_was_deleted_during_a_split_stays_deleted() {
     each_seed(|seed| {
@@ -352,7 +353,7 @@ fn what_was_deleted_during_a_split_stays_deleted() {
     });
 }
 
-// caught by: a wait without an end, and an error that says that nobody serves
+// Catches: waiting forever, or reporting `NotActive` instead of `WriteLost`.
 #[test]
 fn a_session_from_before_everything_was_lost_is_told_so() {
     let mut net = Net::of(1, &["a"], &config());
