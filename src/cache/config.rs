@@ -348,7 +348,11 @@ impl CacheConfig {
         within("partitions", self.partitions, PARTITIONS)?;
         within("replicas", self.replicas, REPLICAS)?;
         if self.write_mode == WriteMode::Strong && !cfg!(feature = "consensus") {
-            return Err(one_of("write_mode", "strong", "async, sync; strong needs the feature `consensus`"));
+            return Err(one_of(
+                "write_mode",
+                "strong",
+                "async, sync (strong requires the `consensus` feature)",
+            ));
         }
         within("min_copies", self.min_copies, REPLICAS)?;
         self.expected_nodes.map_or(Ok(()), |nodes| within("expected_nodes", nodes, NODES))?;
@@ -390,11 +394,15 @@ impl CacheConfig {
         if let Some(arity) = self.arity {
             // Field indices are zero-based.
             let last = ("arity - 1", arity.saturating_sub(1));
-            at_most(("key_field", self.key_field), last, "every record has a key")?;
-            at_most(("partition_field", self.partition_field), last, "every record has a partition")?;
+            at_most(("key_field", self.key_field), last, "records must contain the key field")?;
+            at_most(
+                ("partition_field", self.partition_field),
+                last,
+                "records must contain the partition field",
+            )?;
         }
         let replicas = ("replicas", self.replicas);
-        at_most(("min_copies", self.min_copies), replicas, "no write could ever begin")?;
+        at_most(("min_copies", self.min_copies), replicas, "otherwise no write could ever start")?;
         if self.write_mode == WriteMode::Strong {
             // The consensus group must tolerate as many crashes as the data does. Nothing is stored on disk,
             // so a node can distinguish a new cluster from one side of a split only if it knows the cluster
@@ -408,13 +416,13 @@ impl CacheConfig {
             at_most(
                 voters,
                 ("expected_nodes", nodes),
-                "strong writes need a majority after replicas - 1 crashes",
+                "strong writes require a majority of voters after replicas - 1 crashes",
             )?;
         }
         if let Some(nodes) = self.expected_nodes {
-            at_most(replicas, ("expected_nodes", nodes), "each copy needs a node of its own")?;
+            at_most(replicas, ("expected_nodes", nodes), "each replica requires a separate node")?;
         }
-        let fits = "a record of the allowed size would never fit";
+        let fits = "otherwise a record of the maximum size would not fit";
         at_most(("max_record_len", self.max_record_len), ("max_log_bytes", self.max_log_bytes), fits)?;
         let record = ("max_record_len", self.max_record_len as u64);
         at_most(record, ("max_partition_bytes", self.max_partition_bytes), fits)

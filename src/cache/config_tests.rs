@@ -7,7 +7,7 @@ use crate::types::{Incarnation, NodeId};
 use crate::{pattern, record};
 
 fn refused(config: &CacheConfig) -> String {
-    config.validate().expect_err("it should be refused").to_string()
+    config.validate().expect_err("the configuration should be invalid").to_string()
 }
 
 /// Generates a test per option: both bounds are accepted, and values outside them are rejected.
@@ -21,7 +21,7 @@ macro_rules! bounds {
                     assert_eq!(base.clone().$field(allowed).validate(), Ok(()));
                 }
                 for not_allowed in [$below, $above] {
-                    let error = base.clone().$field(not_allowed).validate().expect_err("refused");
+                    let error = base.clone().$field(not_allowed).validate().expect_err("out of range");
                     assert_eq!(error.option(), stringify!($field));
                     let text = error.to_string();
                     assert!(text.contains(&format!("{not_allowed:?}")), "{text}");
@@ -147,14 +147,18 @@ fn a_record_is_checked_before_it_is_kept() {
     let config = CacheConfig::default().key_field(1).partition_field(2).max_record_len(16);
     assert_eq!(config.check_record(&record![1, 2, 3]), Ok(()));
     let text = |record: Record| config.check_record(&record).unwrap_err().to_string();
-    assert!(text(record![1, 2]).ends_with("has 2 fields, and field 2 is its partition_field"));
+    assert!(text(record![1, 2]).contains("has 2 fields, but partition_field requires a field at index 2"));
     let swapped = config.clone().key_field(2).partition_field(1);
     assert!(
-        swapped.check_record(&record![1, 2]).unwrap_err().to_string().ends_with("field 2 is its key_field")
+        swapped
+            .check_record(&record![1, 2])
+            .unwrap_err()
+            .to_string()
+            .contains("key_field requires a field at index 2")
     );
     assert_eq!(
         text(record![1, 2, 3, "0123456789"]),
-        "nothing has changed: the record in bytes is 20; at most 16 is allowed (max_record_len)"
+        "limit exceeded for the record in bytes: got 20, maximum is 16 (max_record_len); nothing was changed"
     );
     assert!(text(record![1, 2, f64::NAN]).contains("NaN"));
     let fixed = config.arity(Some(3));
@@ -185,7 +189,7 @@ fn peers_that_differ_are_told_both_values() {
     let text = |theirs: CacheConfig| ours.agrees_with(&theirs.terms(), &peer).unwrap_err().to_string();
     assert_eq!(
         text(ours.clone().partitions(64)),
-        "cache \"cache\": option partitions is 256 on this node and 64 on b#1; make them equal"
+        "cache \"cache\": option partitions is 256 on this node and 64 on b#1; it must match on all nodes"
     );
     assert!(text(ours.clone().table(Table::Bag)).contains("table is set on this node and bag"));
     assert!(text(ours.clone().arity(Some(2))).contains("arity is none on this node and 2"));

@@ -31,9 +31,9 @@ pub enum Applied {
 impl fmt::Display for Applied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Applied::No => "nothing has changed",
-            Applied::Yes => "it was applied",
-            Applied::Unknown => "it may have been applied or not",
+            Applied::No => "nothing was changed",
+            Applied::Yes => "the operation was applied",
+            Applied::Unknown => "the operation may or may not have been applied",
         })
     }
 }
@@ -62,7 +62,7 @@ pub enum Found {
 pub enum CacheError {
     /// A cache with this name is already open in this scope with different options.
     #[error(
-        "cache {name:?} is open already with other options: {option} is {open}, and was given as {given}"
+        "cache {name:?} is already open with different options: {option} is {open}, but {given} was requested"
     )]
     AlreadyOpen {
         /// The name of the cache.
@@ -78,16 +78,16 @@ pub enum CacheError {
     ///
     /// A reopened cache would have lost its replication state, but its peers would mistake it for the old
     /// instance and rely on that state.
-    #[error(
-        "cache {name:?} was closed on this node; it can be opened when the scope has been started anew, for \
-             the others would take the new copy, which has forgotten what it promised, for the old one"
-    )]
+    #[error("cache {name:?} was closed on this node and cannot be reopened until the scope is restarted")]
     Closed {
         /// The name of the cache.
         name: String,
     },
     /// This node and a peer disagree on an option that must match on all nodes.
-    #[error("cache {name:?}: option {option} is {here} on this node and {there} on {peer}; make them equal")]
+    #[error(
+        "cache {name:?}: option {option} is {here} on this node and {there} on {peer}; it must match on all \
+         nodes"
+    )]
     ConfigMismatch {
         /// The name of the cache.
         name: String,
@@ -101,13 +101,13 @@ pub enum CacheError {
         peer: Peer,
     },
     /// A value is not a valid term, or a conversion to or from a term failed.
-    #[error("nothing has changed: {0}")]
+    #[error("{0}; nothing was changed")]
     Term(#[from] TermError),
     /// A pattern is invalid, or does not have the number of fields that the records have.
-    #[error("nothing was looked for: {0}")]
+    #[error("invalid pattern: {0}")]
     Pattern(#[from] PatternError),
     /// A record lacks the key field or the partition field.
-    #[error("nothing has changed: the record has {given} fields, and field {field} is its {option}")]
+    #[error("record has {given} fields, but {option} requires a field at index {field}; nothing was changed")]
     RecordTooShort {
         /// The number of fields in the record.
         given: usize,
@@ -117,7 +117,7 @@ pub enum CacheError {
         option: String,
     },
     /// A record does not have the number of fields that the `arity` option requires.
-    #[error("nothing has changed: the record has {given} fields; it must have {allowed} (arity)")]
+    #[error("record has {given} fields, but the cache's arity is {allowed}; nothing was changed")]
     Arity {
         /// The number of fields in the record.
         given: usize,
@@ -125,7 +125,7 @@ pub enum CacheError {
         allowed: usize,
     },
     /// A size or count exceeds its limit.
-    #[error("nothing has changed: {what} is {given}; at most {max} is allowed ({option})")]
+    #[error("limit exceeded for {what}: got {given}, maximum is {max} ({option}); nothing was changed")]
     TooLarge {
         /// A description of the quantity, such as `"the record in bytes"`.
         what: String,
@@ -141,8 +141,8 @@ pub enum CacheError {
     /// Use a method that also takes the partition term, such as
     /// [`get_by_key_partition`](crate::cache::Cache::get_by_key_partition).
     #[error(
-        "nothing was looked for: key_field is {key_field} and partition_field is {partition_field}; \
-         use the call that takes both"
+        "the key does not determine the partition (key_field is {key_field}, partition_field is \
+         {partition_field}); use a method that takes both the key and the partition term"
     )]
     KeyIsNotPartition {
         /// The index of the key field.
@@ -152,7 +152,10 @@ pub enum CacheError {
     },
     /// An operation reached a node that does not serve its partition. The forwarding node handles this error
     /// itself, by retrying at the indicated primary.
-    #[error("partition {partition} is served by {}", primary.as_ref().map_or("nobody known".into(), Peer::to_string))]
+    #[error(
+        "wrong owner for partition {partition}: the primary is {}",
+        primary.as_ref().map_or("unknown".into(), Peer::to_string)
+    )]
     WrongOwner {
         /// The partition of the operation.
         partition: PartitionId,
@@ -163,7 +166,9 @@ pub enum CacheError {
     },
     /// A primary does not have a write that a session's read depends on. The forwarding node handles this
     /// error itself: it retries until the timeout, and then reports [`WriteLost`](CacheError::WriteLost).
-    #[error("epoch {given} of partition {partition} is over; it is in {current}")]
+    #[error(
+        "epoch mismatch in partition {partition}: the operation requires {given}, the owner is in {current}"
+    )]
     StaleEpoch {
         /// The partition of the operation.
         partition: PartitionId,
@@ -173,13 +178,13 @@ pub enum CacheError {
         current: Epoch,
     },
     /// No owner is ready to serve the partition, for example during startup or failover.
-    #[error("no owner of partition {partition} is active yet; nothing has changed")]
+    #[error("partition {partition} has no active owner; nothing was changed")]
     NotActive {
         /// The partition without an active owner.
         partition: PartitionId,
     },
     /// The node that has to handle the operation is unreachable, and no other node can take its place.
-    #[error("node {node} could not be reached for partition {partition}; {applied}")]
+    #[error("node {node} is unreachable for partition {partition}; {applied}")]
     Unreachable {
         /// The partition of the operation.
         partition: PartitionId,
@@ -189,7 +194,7 @@ pub enum CacheError {
         applied: Applied,
     },
     /// The operation did not complete within its timeout.
-    #[error("the deadline was over; {applied}")]
+    #[error("operation timed out; {applied}")]
     Timeout {
         /// Whether the operation took effect.
         applied: Applied,
@@ -198,7 +203,9 @@ pub enum CacheError {
     ///
     /// This error is also returned if enough owners acknowledged the write, but the cluster lost its majority
     /// of `expected_nodes` in the meantime. The counts then refer to nodes instead of owners.
-    #[error("{got} of {need} nodes confirmed the write; it may have been applied or not")]
+    #[error(
+        "only {got} of {need} required nodes acknowledged the write; it may or may not have been applied"
+    )]
     NotEnoughAcks {
         /// The number of owners that acknowledged the write, or the number of nodes present.
         got: usize,
@@ -206,7 +213,7 @@ pub enum CacheError {
         need: usize,
     },
     /// The operation did not start, because too few owners or too few of the `expected_nodes` are reachable.
-    #[error("{got} nodes can be reached and {need} are needed; nothing has changed")]
+    #[error("no quorum: only {got} of {need} required nodes are reachable; nothing was changed")]
     NoQuorum {
         /// The number of reachable owners or nodes.
         got: usize,
@@ -219,7 +226,8 @@ pub enum CacheError {
     /// split, in which case the merge has adopted it or reported it as a conflict. Check whether the data is
     /// present, then call [`Session::forget`](crate::cache::Session::forget) to resume reading the partition.
     #[error(
-        "partition {partition} went on without the session's write {version}: it is lost, or a merge has taken it over or reported it"
+        "session write {version} is missing from the history of partition {partition}: it was lost, or a \
+         merge adopted it or reported it as a conflict"
     )]
     WriteLost {
         /// The partition of the write.
@@ -228,7 +236,7 @@ pub enum CacheError {
         version: Version,
     },
     /// An operation on all partitions succeeded in only some of them.
-    #[error("{} partitions did not answer: {}", missing.len(), silent(missing))]
+    #[error("operation failed in {} partitions: {}", missing.len(), silent(missing))]
     Partial {
         /// The combined result of the partitions that succeeded.
         found: Found,
@@ -237,7 +245,7 @@ pub enum CacheError {
         missing: Vec<(PartitionId, CacheError)>,
     },
     /// Part of a batch failed. The remaining records were applied.
-    #[error("{applied} records of the batch were applied; {}", failures(refused, failed))]
+    #[error("batch failed after applying {applied} records; {}", failures(refused, failed))]
     Batch {
         /// The number of records applied.
         applied: u64,
@@ -249,16 +257,16 @@ pub enum CacheError {
         failed: Vec<(PartitionId, CacheError)>,
     },
     /// A session token is malformed or belongs to another cache.
-    #[error("the session's token cannot be used: {reason}")]
+    #[error("invalid session token: {reason}")]
     Token {
         /// The reason why the token was rejected.
         reason: String,
     },
     /// Too many operations or bytes are queued. Retry after some operations have completed.
-    #[error("nothing has changed: too many operations wait; try again when some are done")]
+    #[error("too many pending operations; nothing was changed")]
     Busy,
     /// A peer sent an invalid response.
-    #[error("node {node} sent what cannot be understood: {reason}")]
+    #[error("malformed response from node {node}: {reason}")]
     Malformed {
         /// The node that sent the response.
         node: NodeId,
@@ -266,20 +274,22 @@ pub enum CacheError {
         reason: String,
     },
     /// The cache cannot be opened, because the node is draining.
-    #[error("nothing has changed: the node is draining")]
+    #[error("the node is draining; nothing was changed")]
     Draining,
     /// The scope is stopped or the cache is closed.
-    #[error("nothing has changed: the scope is stopped or the cache closed")]
+    #[error("the scope is stopped or the cache is closed; nothing was changed")]
     Stopped,
     /// The scope was stopped or the cache was closed while a write was in flight.
-    #[error("the scope was stopped or the cache closed meanwhile; {}", Applied::Unknown)]
+    #[error("the scope was stopped or the cache was closed during the write; {}", Applied::Unknown)]
     Interrupted,
     /// A delete succeeded, but the number of records that it removed is unknown.
     ///
     /// The delete was retried after a lost response or a change of primary, and the first attempt may already
     /// have removed records. The records are gone, a session tracks the write as usual, and there is nothing
     /// to retry. If you do not need the count, treat this error as success ([`Applied::Yes`]).
-    #[error("it was applied: {at_least} records went at least, and how many by a first try is not known")]
+    #[error(
+        "the delete was applied, but a retry made its count unknown; at least {at_least} records were removed"
+    )]
     Uncounted {
         /// The number of records that the last attempt removed.
         at_least: u64,
@@ -289,7 +299,7 @@ pub enum CacheError {
     /// An option of the cache or of a single call is invalid. The cache was not opened, or the call was not
     /// executed.
     // Never serialized. Variants are encoded by position, so a skipped variant has to stay last.
-    #[error("nothing has changed: {0}")]
+    #[error("{0}; nothing was changed")]
     #[serde(skip)]
     Config(#[from] ConfigError),
 }
@@ -298,7 +308,7 @@ pub enum CacheError {
 fn silent(missing: &[(PartitionId, CacheError)]) -> String {
     let mut text = ids(&missing.iter().map(|(partition, _)| *partition).collect::<Vec<_>>());
     if let Some((_, error)) = missing.first() {
-        text.push_str(&format!(" (the first: {error})"));
+        text.push_str(&format!(" (first error: {error})"));
     }
     text
 }
@@ -307,7 +317,7 @@ fn silent(missing: &[(PartitionId, CacheError)]) -> String {
 fn ids(partitions: &[PartitionId]) -> String {
     let mut text = partitions.iter().take(8).map(PartitionId::to_string).collect::<Vec<_>>().join(", ");
     if partitions.len() > 8 {
-        text.push_str(", ..");
+        text.push_str(", ...");
     }
     text
 }
@@ -316,11 +326,11 @@ fn ids(partitions: &[PartitionId]) -> String {
 fn failures(refused: &[(u64, CacheError)], failed: &[(PartitionId, CacheError)]) -> String {
     let mut text = Vec::new();
     if let Some((index, error)) = refused.first() {
-        text.push(format!("{} were refused (the first, at {index}: {error})", refused.len()));
+        text.push(format!("{} rejected (first error, at index {index}: {error})", refused.len()));
     }
     if let Some((_, error)) = failed.first() {
         let ids: Vec<_> = failed.iter().map(|(partition, _)| *partition).collect();
-        text.push(format!("it failed in partitions {} (the first: {error})", self::ids(&ids)));
+        text.push(format!("failed partitions: {} (first error: {error})", self::ids(&ids)));
     }
     text.join("; ")
 }
@@ -430,23 +440,23 @@ mod tests {
         for (error, text) in [
             (
                 CacheError::NotEnoughAcks { got: 1, need: 2 },
-                "1 of 2 nodes confirmed the write; it may have been applied or not",
+                "only 1 of 2 required nodes acknowledged the write; it may or may not have been applied",
             ),
             (
                 CacheError::WrongOwner { partition: partition(3), primary: None, epoch: None },
-                "partition 3 is served by nobody known",
+                "wrong owner for partition 3: the primary is unknown",
             ),
             (
                 CacheError::StaleEpoch { partition: partition(3), given: epoch(1), current: epoch(2) },
-                "epoch 1@n1#1 of partition 3 is over; it is in 2@n1#1",
+                "epoch mismatch in partition 3: the operation requires 1@n1#1, the owner is in 2@n1#1",
             ),
             (
                 CacheError::Partial {
                     found: Found::Records(vec![]),
                     missing: (0..10).map(|id| (partition(id), CacheError::Busy)).collect(),
                 },
-                "10 partitions did not answer: 0, 1, 2, 3, 4, 5, 6, 7, .. (the first: nothing has changed: too many \
-                 operations wait; try again when some are done)",
+                "operation failed in 10 partitions: 0, 1, 2, 3, 4, 5, 6, 7, ... (first error: too many \
+                 pending operations; nothing was changed)",
             ),
             (
                 CacheError::Batch {
@@ -454,8 +464,9 @@ mod tests {
                     refused: vec![(2, CacheError::Arity { given: 1, allowed: 2 })],
                     failed: vec![(partition(7), CacheError::Busy)],
                 },
-                "4 records of the batch were applied; 1 were refused (the first, at 2: nothing has changed: the \
-                 record has 1 fields; it must have 2 (arity)); it failed in partitions 7 (the first: nothing has changed: too many operations wait; try again when some are done)",
+                "batch failed after applying 4 records; 1 rejected (first error, at index 2: record has 1 \
+                 fields, but the cache's arity is 2; nothing was changed); failed partitions: 7 (first \
+                 error: too many pending operations; nothing was changed)",
             ),
         ] {
             assert_eq!(error.to_string(), text);
@@ -498,7 +509,7 @@ mod tests {
             missing: vec![(partition(1), CacheError::Busy), (partition(2), error)],
         };
         assert!(partial(CacheError::Timeout { applied: Applied::No }).is_retryable());
-        assert!(!partial(lost).is_retryable(), "it says so until the session forgets the write");
+        assert!(!partial(lost).is_retryable(), "persists until the session forgets the write");
     }
 
     #[test]

@@ -46,7 +46,7 @@ fn a_delete_of_many_keys_is_cut() {
     let store = store_of(&CacheConfig::new("c"), &[]);
     let keys: Vec<Term> = (0..40).map(|n| Term::from(format!("{n:0>20000}"))).collect();
     let plan = WriteOp::DeleteKeys(keys.clone()).plan(&store).unwrap();
-    assert_eq!(plan.len(), 4, "12 fit each");
+    assert_eq!(plan.len(), 4, "about a dozen keys fit in an entry");
     let together: Vec<Term> = plan
         .into_iter()
         .flat_map(|write| match write {

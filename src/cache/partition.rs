@@ -113,9 +113,9 @@ mod tests {
         let short = PartitionId::of_record(&record, 2, 64).unwrap_err();
         assert_eq!(
             short.to_string(),
-            "nothing has changed: the record has 2 fields, and field 2 is its partition_field"
+            "record has 2 fields, but partition_field requires a field at index 2; nothing was changed"
         );
-        assert_eq!(PartitionId::of(&"p".into(), 0), PartitionId::new(0), "no partitions are one");
+        assert_eq!(PartitionId::of(&"p".into(), 0), PartitionId::new(0), "a count of 0 is treated as 1");
     }
 
     #[test]

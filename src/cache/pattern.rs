@@ -120,7 +120,7 @@ macro_rules! pattern {
 pub enum PatternError {
     /// The number of fields in the pattern differs from the cache's `arity`, or from that of every stored
     /// record.
-    #[error("the pattern has {given} fields; the records have {}", numbers(.held))]
+    #[error("pattern has {given} fields, but the records have {}", numbers(.held))]
     Arity {
         /// The number of fields in the pattern.
         given: usize,
@@ -128,7 +128,7 @@ pub enum PatternError {
         held: Vec<usize>,
     },
     /// The pattern lacks the key field or the partition field.
-    #[error("the pattern has {given} fields; it must reach field {field}, the {option}, counted from 0")]
+    #[error("pattern has {given} fields, but {option} requires a field at index {field}")]
     TooShort {
         /// The number of fields in the pattern.
         given: usize,
@@ -138,13 +138,13 @@ pub enum PatternError {
         option: String,
     },
     /// The pattern has more than [`MAX_PATTERN_PARTS`] nodes.
-    #[error("the pattern has more than {max} parts")]
+    #[error("pattern exceeds the limit of {max} parts")]
     TooLarge {
         /// The maximum number of nodes.
         max: usize,
     },
     /// The pattern has more than [`MAX_PATTERN_VARIABLES`] distinct variables.
-    #[error("the pattern has {given} variables; at most {max} are allowed")]
+    #[error("pattern has {given} variables, but the limit is {max}")]
     TooManyVariables {
         /// The number of distinct variables in the pattern.
         given: usize,
@@ -152,7 +152,7 @@ pub enum PatternError {
         max: usize,
     },
     /// The pattern contains NaN, is nested too deeply, or has a malformed encoding.
-    #[error("the pattern is not allowed: {0}")]
+    #[error("pattern contains an invalid term: {0}")]
     Term(#[from] TermError),
 }
 
@@ -249,7 +249,7 @@ impl Pattern {
             ANY => Pattern::Any,
             VAR => {
                 let number = u16::try_from(reader.varint()?);
-                Pattern::Var(number.map_err(|_| TermError::malformed("a variable above 65535"))?)
+                Pattern::Var(number.map_err(|_| TermError::malformed("variable number exceeds 65535"))?)
             }
             LIST => Pattern::List(read_all(reader, deeper(levels)?, left)?),
             TUPLE => Pattern::Tuple(read_all(reader, deeper(levels)?, left)?),
@@ -259,13 +259,13 @@ impl Pattern {
                 for _ in 0..reader.count(2)? {
                     let key = reader.term(levels)?;
                     if inner.last_key_value().is_some_and(|(last, _)| *last >= key) {
-                        return Err(TermError::malformed("the keys of a map do not rise").into());
+                        return Err(TermError::malformed("map keys are not strictly ascending").into());
                     }
                     inner.insert(key, Pattern::read(reader, levels, left)?);
                 }
                 Pattern::Map(inner)
             }
-            _ => return Err(TermError::malformed("unknown kind of pattern").into()),
+            _ => return Err(TermError::malformed("unknown pattern tag").into()),
         })
     }
 }
@@ -451,7 +451,7 @@ impl RecordPattern {
         let mut left = MAX_PATTERN_PARTS + 1;
         let mut pattern = Pattern::read(&mut reader, MAX_TERM_DEPTH, &mut left)?;
         let Pattern::Tuple(fields) = &mut pattern else {
-            return Err(TermError::malformed("a pattern is a tuple of patterns").into());
+            return Err(TermError::malformed("record pattern is not a tuple pattern").into());
         };
         reader.end()?;
         Self::new(std::mem::take(fields))

@@ -59,12 +59,9 @@ fn records_of_another_arity_do_not_fit() {
     assert!(pattern.fits(&record![1, 2]));
     assert!(!pattern.fits(&record![1]) && !pattern.fits(&record![1, 2, 3]));
     let short = pattern.reaches(2, "partition_field").unwrap_err();
-    assert_eq!(
-        short.to_string(),
-        "the pattern has 2 fields; it must reach field 2, the partition_field, counted from 0"
-    );
+    assert_eq!(short.to_string(), "pattern has 2 fields, but partition_field requires a field at index 2");
     let other = PatternError::Arity { given: 2, held: vec![3, 4] };
-    assert_eq!(other.to_string(), "the pattern has 2 fields; the records have 3 or 4");
+    assert_eq!(other.to_string(), "pattern has 2 fields, but the records have 3 or 4");
 }
 
 #[test]

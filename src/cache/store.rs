@@ -137,7 +137,7 @@ pub enum Step {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// At least one earlier write is missing.
-    #[error("write {expected} is missing before write {given}")]
+    #[error("gap in the log: expected write {expected}, got {given}")]
     Gap {
         /// The next sequence number that the store accepts.
         expected: u64,
@@ -145,7 +145,7 @@ pub enum ApplyError {
         given: u64,
     },
     /// The write belongs to an epoch before the open one.
-    #[error("the write is of epoch {given}, and {current} is open")]
+    #[error("write belongs to stale epoch {given}; the current epoch is {current}")]
     StaleEpoch {
         /// The epoch of the write.
         given: Epoch,
@@ -153,7 +153,7 @@ pub enum ApplyError {
         current: Epoch,
     },
     /// The write belongs to an epoch that this store has not opened yet.
-    #[error("the write is of epoch {given}, which is not open here")]
+    #[error("write belongs to epoch {given}, which this store has not opened")]
     UnknownEpoch {
         /// The epoch of the write.
         given: Epoch,
@@ -167,22 +167,22 @@ pub enum ApplyError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EpochError {
     /// A later epoch is already open, or the same epoch with a different base.
-    #[error("epoch {current} is open already")]
+    #[error("epoch {current} is already open")]
     Stale {
         /// The open epoch.
         current: Epoch,
     },
     /// The base belongs to the new epoch itself or to a later one.
-    #[error("an epoch cannot begin from {base}")]
+    #[error("base {base} does not precede the new epoch")]
     Unsound {
         /// The invalid base.
         base: Version,
     },
     /// The store has not reached the base. The caller must fetch the missing writes first.
-    #[error("writes are missing up to the base of the epoch")]
+    #[error("store has not reached the base of the new epoch")]
     Behind,
     /// The store has writes beyond the base. The caller must discard it and install a snapshot.
-    #[error("the store holds writes that are lost in this epoch")]
+    #[error("store has writes beyond the base of the new epoch")]
     Ahead,
 }
 
@@ -643,17 +643,17 @@ impl Store {
             slot.count(key, &mut ledger);
             slot.check(key, self.key_field, self.table)?;
             if slot.is_empty() {
-                return Err(format!("nothing is left of key {key}, and it has a slot"));
+                return Err(format!("key {key} has an empty slot"));
             }
             if self.floor.is_some() && slot.lowest() <= self.floor.as_ref() {
-                return Err(format!("key {key} holds what is below the floor"));
+                return Err(format!("key {key} has a version at or below the low watermark"));
             }
         }
         if ledger != self.ledger {
-            return Err(format!("counted {ledger:?}, kept {:?}", self.ledger));
+            return Err(format!("recount {ledger:?} differs from the running totals {:?}", self.ledger));
         }
         if !self.lineage.is_sound() {
-            return Err(format!("the lineage does not rise: {:?}", self.lineage));
+            return Err(format!("malformed lineage: {:?}", self.lineage));
         }
         Ok(())
     }

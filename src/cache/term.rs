@@ -133,28 +133,28 @@ pub enum Term {
 #[non_exhaustive]
 pub enum TermError {
     /// The term is nested more than [`MAX_TERM_DEPTH`] levels deep.
-    #[error("the term is nested more than {max} levels deep")]
+    #[error("term is nested more than {max} levels deep")]
     TooDeep {
         /// The maximum depth.
         max: usize,
     },
     /// The term contains NaN, which has no place in the order of numbers.
-    #[error("NaN is no term; use nil for a number that is missing")]
+    #[error("NaN is not a valid term (use nil for a missing number)")]
     NotANumber,
     /// An integer does not fit in an `i64`.
-    #[error("the number {given} is no term; {} to {} are", i64::MIN, i64::MAX)]
+    #[error("integer {given} is out of range for i64 ({} to {})", i64::MIN, i64::MAX)]
     IntOutOfRange {
         /// The integer, in decimal.
         given: String,
     },
     /// A serialized map contains the same key twice.
-    #[error("a map has the key {key} twice")]
+    #[error("duplicate map key {key}")]
     DuplicateKey {
         /// The duplicate key, formatted as text.
         key: String,
     },
     /// A term other than a tuple was used as a [`Record`].
-    #[error("a record is a tuple; {given} was given")]
+    #[error("a record must be a tuple, found {given}")]
     NotARecord {
         /// The [kind](Term::kind) of the term.
         given: String,
@@ -164,10 +164,10 @@ pub enum TermError {
     #[error("{0}")]
     Custom(String),
     /// The input ended in the middle of a term.
-    #[error("the bytes end before the term does")]
+    #[error("unexpected end of input")]
     Truncated,
     /// The input is not a canonical encoding.
-    #[error("the bytes are no term: {what}")]
+    #[error("malformed encoding: {what}")]
     Malformed {
         /// A description of the defect.
         what: String,

@@ -223,8 +223,11 @@ mod tests {
         (1..200).for_each(|n| long.push(epoch(n, "a"), (n > 1).then(|| version(n - 1, "a", n))));
         assert_eq!(long.entries().len(), MAX_LINEAGE);
         assert!(long.is_sound());
-        assert!(!lineage(&[(epoch(2, "a"), None), (epoch(1, "a"), None)]).is_sound(), "not rising");
-        assert!(!lineage(&[(epoch(1, "a"), Some(version(1, "a", 1)))]).is_sound(), "its base is in itself");
+        assert!(!lineage(&[(epoch(2, "a"), None), (epoch(1, "a"), None)]).is_sound(), "descending epochs");
+        assert!(
+            !lineage(&[(epoch(1, "a"), Some(version(1, "a", 1)))]).is_sound(),
+            "a base within its own epoch"
+        );
         let later = (epoch(2, "a"), Some(version(3, "a", 1)));
         assert!(!lineage(&[(epoch(1, "a"), None), later]).is_sound(), "a base after its epoch");
     }

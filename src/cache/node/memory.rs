@@ -155,7 +155,7 @@ mod tests {
             memory.end(request, &done(request), at(1));
         }
         assert_eq!(memory.look(1, true, 1), Remembered::Forgotten);
-        assert_eq!(memory.look(1, false, 1), Remembered::New, "it is sent for the first time");
+        assert_eq!(memory.look(1, false, 1), Remembered::New, "not a resend");
         assert_eq!(memory.look(2, true, 1), Remembered::Answered(done(2)));
         assert_eq!(memory.look(9999, true, 1), Remembered::New);
         assert_eq!(memory.len(), ANSWERS);

@@ -389,26 +389,26 @@ mod tests {
         let begun = || {
             let mut peers = Peers::new(me.clone(), 1, 1);
             peers.handle_view(std::slice::from_ref(&me), true);
-            assert!(peers.is_complete(), "nobody joins");
+            assert!(peers.is_complete(), "no node is joining");
             peers.handle_up(&joins, &config);
             peers.handle_down(&joins, second);
-            assert!(!peers.is_complete(), "it may be back in a moment");
+            assert!(!peers.is_complete(), "the joining node may reconnect");
             peers
         };
         let mut peers = begun();
         assert!(!peers.handle_timeout(second) && !peers.is_complete());
         assert_eq!(peers.next_wake(), Some(second + LINGER));
-        assert!(peers.handle_timeout(second + LINGER) && peers.is_complete(), "not for ever");
+        assert!(peers.handle_timeout(second + LINGER) && peers.is_complete(), "the wait is bounded");
         let mut peers = begun();
         peers.handle_view(&[me.clone(), joins.clone()], true);
-        assert_eq!(peers.next_wake(), None, "the view has it, and will say so when it goes");
+        assert_eq!(peers.next_wake(), None, "the view now tracks the node");
         let mut peers = begun();
         peers.handle_up(&peer("b", 2), &config);
-        assert_eq!(peers.next_wake(), None, "a later life of it is there");
+        assert_eq!(peers.next_wake(), None, "a later incarnation has connected");
         let mut peers = begun();
         peers.handle_up(&joins, &config);
         peers.handle_up(&peer("b", 2), &config);
         peers.handle_down(&joins, second);
-        assert_eq!(peers.next_wake(), None, "and was there before the end of the former one was told");
+        assert_eq!(peers.next_wake(), None, "a later incarnation connected before the old link failed");
     }
 }

@@ -269,13 +269,17 @@ impl PendingTable {
     /// Checks the invariants in the [module documentation](self).
     pub(super) fn check(&self) -> Result<(), String> {
         if self.wakes.len() != self.all.len() || self.by_ticket.len() > self.all.len() {
-            return Err(format!("{} operations and {} alarms", self.all.len(), self.wakes.len()));
+            return Err(format!("{} operations but {} timers", self.all.len(), self.wakes.len()));
         }
         let waits = self.all.values().filter(|pending| matches!(pending.state, State::Waiting)).count();
         let listed: usize = self.waiting.values().map(BTreeSet::len).sum();
         if let Some(id) = self.waiting.values().flatten().find(|id| !self.all.contains_key(id)) {
-            return Err(format!("operation {id} has ended and is still listed"));
+            return Err(format!("finished operation {id} is still in the waiting index"));
         }
-        if waits == listed { Ok(()) } else { Err(format!("{waits} operations wait and {listed} are listed")) }
+        if waits == listed {
+            Ok(())
+        } else {
+            Err(format!("{waits} operations are waiting but {listed} are indexed"))
+        }
     }
 }

@@ -195,7 +195,7 @@ mod tests {
     fn one_stale_answer_is_no_quorum_and_the_furthest_copy_wins() {
         let mut quorum = asking(&["a", "b", "c"]);
         assert!(quorum.hear(&peer("b"), said(1, 3, &["a", "b", "c"])));
-        assert!(!quorum.hear(&peer("b"), said(1, 9, &["a", "b", "c"])), "each is heard once");
+        assert!(!quorum.hear(&peer("b"), said(1, 9, &["a", "b", "c"])), "a duplicate is ignored");
         assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, waiting: true, .. }));
         assert!(quorum.hear(&peer("c"), said(1, 5, &["a", "b", "c"])));
         let verdict = quorum.verdict();
@@ -219,7 +219,7 @@ mod tests {
         quorum.hear(&peer("c"), said(1, 9, &["a", "b"]));
         assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, .. }));
         quorum.hear(&peer("d"), said(2, 5, &["b", "c", "d"]));
-        assert_eq!(seq(&quorum.verdict()), Some(5), "9 of epoch 1 is not of it");
+        assert_eq!(seq(&quorum.verdict()), Some(5), "write 9 of epoch 1 does not count");
     }
 
     // Catches: failing the read when any replica rejects the query.
@@ -229,7 +229,7 @@ mod tests {
         let mut quorum = asking(&["a", "b", "c"]);
         let refused = Copy { result: Err(refusal.clone()), ..said(1, 3, &["a", "b", "c"]) };
         quorum.hear(&peer("c"), refused.clone());
-        assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, .. }), "it is one word of two");
+        assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, .. }), "one response of two");
         quorum.hear(&peer("b"), said(1, 4, &["a", "b", "c"]));
         assert_eq!(seq(&quorum.verdict()), Some(4));
         // A rejection by the most up-to-date replica is final.
@@ -245,8 +245,8 @@ mod tests {
         let syncing = Copy { result: Err(CacheError::Busy), ..said(1, 0, &["a", "b", "c"]) };
         quorum.hear(&peer("a"), syncing);
         quorum.hear(&peer("b"), said(1, 3, &["a", "b", "c"]));
-        assert!(quorum.lose(&peer("c")), "it was waited for");
-        assert!(!quorum.hear(&peer("c"), said(1, 4, &["a", "b", "c"])), "it was given up");
+        assert!(quorum.lose(&peer("c")), "the response was outstanding");
+        assert!(!quorum.hear(&peer("c"), said(1, 4, &["a", "b", "c"])), "the request was abandoned");
         let Verdict::Open { ask, waiting: false, .. } = quorum.verdict() else {
             panic!("{:?}", quorum.verdict())
         };

@@ -132,17 +132,20 @@ impl CacheNode {
         }
         for (place, partition) in self.shard.partitions(self.config.partitions).enumerate() {
             let Some(replica) = self.replicas.get(place) else {
-                return Err(format!("{partition} has no replica"));
+                return Err(format!("partition {partition} has no replica"));
             };
             let sound = replica.check_invariants();
             sound.map_err(|broken| format!("partition {partition} of {}: {broken}", self.me))?;
             if replica.poll_timeout() != self.alarm_of.get(place).copied().flatten() {
-                return Err(format!("the alarm of partition {partition} of {} is not set", self.me));
+                return Err(format!("stale timer for partition {partition} on {}", self.me));
             }
         }
         let under_way: usize = self.memories.values().map(Memory::under_way).sum();
         if under_way != self.served.len() {
-            return Err(format!("{} operations of others, {under_way} remembered", self.served.len()));
+            return Err(format!(
+                "{} forwarded writes but {under_way} deduplication entries",
+                self.served.len()
+            ));
         }
         self.pending.check().map_err(|broken| format!("operations of {}: {broken}", self.me))
     }

@@ -251,7 +251,7 @@ impl Net {
             let draw = xxh3_64_with_seed(&self.step.to_le_bytes(), self.seed) as usize;
             self.carry(&ready[draw % ready.len()]);
         }
-        panic!("it does not come to rest");
+        panic!("the network does not quiesce");
     }
 
     fn may_carry(&self, wire: &(Peer, Peer, usize)) -> bool {
@@ -320,7 +320,7 @@ impl Net {
             }
             self.run();
         }
-        panic!("it asks for time again and again at {:?}", self.now);
+        panic!("timers keep firing at {:?}", self.now);
     }
 
     /// Starts an operation and returns its ticket for [`Net::answer`].
@@ -342,7 +342,7 @@ impl Net {
     /// Returns an operation's result, if it has finished. Panics if it finished more than once.
     pub(super) fn answer(&self, ticket: u64) -> Option<Answer> {
         let answers = self.done.get(&ticket)?;
-        assert_eq!(answers.len(), 1, "one end: {answers:?}");
+        assert_eq!(answers.len(), 1, "expected one result: {answers:?}");
         answers.first().cloned()
     }
 
@@ -362,7 +362,7 @@ impl Net {
             }
             self.run_for(SECOND / 10);
         }
-        panic!("operation {ticket} of {name} has no end");
+        panic!("operation {ticket} of {name} never finished");
     }
 
     pub(super) fn put(&mut self, name: &str, key: &str, value: i64) -> Answer {

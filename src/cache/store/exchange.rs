@@ -172,7 +172,7 @@ impl Store {
         let reached = header.applied.as_ref().is_none_or(|applied| Some(&applied.epoch) <= epoch)
             && header.lineage.base() <= header.applied.as_ref();
         if !header.lineage.is_sound() || !reached {
-            return Err(TermError::malformed("the header of a snapshot contradicts itself").into());
+            return Err(TermError::malformed("inconsistent snapshot header").into());
         }
         let mut store = Self::new(config);
         store.lineage = header.lineage;

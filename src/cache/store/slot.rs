@@ -455,19 +455,19 @@ impl Slot {
     /// Checks the slot's invariants, and that its records have the key `key`.
     pub(super) fn check(&self, key: &Term, key_field: usize, table: Table) -> Result<(), String> {
         if let Some((record, _)) = self.live().find(|(record, _)| record.get(key_field) != Some(key)) {
-            return Err(format!("record {record} is under key {key}"));
+            return Err(format!("record {record} is stored under the wrong key {key}"));
         }
         let Slot::Many(many) = self else { return Ok(()) };
         for (record, copies) in &many.records {
             if copies.live.iter().zip(copies.live.iter().skip(1)).any(|(a, b)| a >= b) {
-                return Err(format!("the copies of {record} do not rise"));
+                return Err(format!("versions of {record} are not strictly ascending"));
             }
             if table == Table::Bag && copies.live.len() > 1 {
-                return Err(format!("{record} is twice in a bag"));
+                return Err(format!("bag contains {record} more than once"));
             }
             let floor = copies.floor.as_ref().max(many.floor.as_ref());
             if floor.is_some() && copies.live.first().is_some_and(|version| Some(version) <= floor) {
-                return Err(format!("a copy of {record} is below its floor"));
+                return Err(format!("an instance of {record} is covered by a tombstone"));
             }
         }
         Ok(())

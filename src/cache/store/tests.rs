@@ -51,7 +51,7 @@ fn next(store: &mut Store, write: &Write) -> u64 {
     store.check_invariants().unwrap();
     match step {
         Step::Applied { removed } => removed,
-        Step::Duplicate => panic!("it is the next one"),
+        Step::Duplicate => panic!("the next write was reported as a duplicate"),
     }
 }
 
@@ -155,7 +155,11 @@ fn merge(ours: &mut Store, theirs: &Store, piece: usize) -> Vec<Loser> {
         losers.extend(lost);
         let before = entries(ours);
         next(ours, &write);
-        assert_eq!(before == entries(ours), write == Write::Merge(vec![]), "what is planned is what changes");
+        assert_eq!(
+            before == entries(ours),
+            write == Write::Merge(vec![]),
+            "only a non-empty merge changes the store"
+        );
         cursor = chunk.next;
         if cursor.is_none() {
             return losers;
@@ -299,7 +303,7 @@ proptest! {
                 let held = from_a.records().any(|(kept, _)| kept == record);
                 for lost in [&lost_a, &lost_b] {
                     let told = lost.iter().any(|l| l.record.as_ref() == Some(record) && l.version == *version);
-                    prop_assert!(held || told, "{} of {:?} is gone: {:?}", record, version, lost);
+                    prop_assert!(held || told, "{} at {:?} was lost but not reported: {:?}", record, version, lost);
                 }
             }
         }
@@ -380,7 +384,7 @@ fn a_delete_by_match_takes_single_records_of_a_bags_key() {
     assert_eq!((removal.removed.len(), &removal.write), (2, &Write::DeleteRecords(vec![record!["k", 1]])));
     assert_eq!(next(&mut store, &removal.write), 2);
     put(&mut store, record!["k", 1]);
-    assert_eq!(contents(&store), [record!["k", 1], record!["k", 2]], "a later put lives");
+    assert_eq!(contents(&store), [record!["k", 1], record!["k", 2]], "a later put survives");
 }
 
 #[test]
@@ -397,10 +401,10 @@ fn only_the_next_write_is_applied() {
     store.open_epoch(&epoch(2, "b"), Some(&at(1, "a", 2))).unwrap();
     let stale = store.apply(&write(3), &at(1, "a", 3), T0).unwrap_err();
     assert_eq!(stale, ApplyError::StaleEpoch { given: epoch(1, "a"), current: epoch(2, "b") });
-    assert_eq!(store.next_version(), Some(at(2, "b", 3)), "numbers go on");
+    assert_eq!(store.next_version(), Some(at(2, "b", 3)), "sequence numbers continue across epochs");
     let short = store.apply(&Write::Put(record![]), &at(2, "b", 3), T0).unwrap_err();
     assert!(matches!(short, ApplyError::Malformed(CacheError::RecordTooShort { field: 0, .. })));
-    assert_eq!(store.applied(), Some(&at(1, "a", 2)), "nothing has changed");
+    assert_eq!(store.applied(), Some(&at(1, "a", 2)), "the store is unchanged");
 }
 
 #[test]
@@ -414,7 +418,7 @@ fn epochs_open_only_on_their_base() {
     assert_eq!(open(2, None), Err(EpochError::Ahead));
     assert_eq!(open(2, Some(at(2, "b", 2))), Err(EpochError::Unsound { base: at(2, "b", 2) }));
     assert_eq!(open(2, Some(at(1, "a", 2))), Ok(()));
-    assert_eq!(open(2, Some(at(1, "a", 2))), Ok(()), "again is no harm");
+    assert_eq!(open(2, Some(at(1, "a", 2))), Ok(()), "reopening is idempotent");
     assert_eq!(open(1, Some(at(1, "a", 2))), Err(EpochError::Stale { current: epoch(2, "b") }));
 }
 
@@ -422,13 +426,13 @@ fn epochs_open_only_on_their_base() {
 fn what_is_absent_has_a_version_too() {
     let mut store = opened(Table::Set);
     let version = |store: &Store, key: &str| store.read(&key.into()).version;
-    assert_eq!(version(&store, "k"), None, "never heard of");
+    assert_eq!(version(&store, "k"), None, "the key was never written");
     put(&mut store, record!["k", 1]);
     assert_eq!(version(&store, "k"), Some(at(1, "a", 1)));
     next(&mut store, &Write::DeleteKeys(vec!["k".into()]));
     assert_eq!(version(&store, "k"), Some(at(1, "a", 2)));
     assert_eq!(store.purge(T0, T0, &at(1, "a", 2), 9), 1);
-    assert_eq!(version(&store, "k"), Some(at(1, "a", 2)), "forgotten, and still known to be gone");
+    assert_eq!(version(&store, "k"), Some(at(1, "a", 2)), "the purge watermark bounds the delete");
     put(&mut store, record!["k", 2]);
     next(&mut store, &Write::DeleteAll);
     assert_eq!(version(&store, "k"), Some(at(1, "a", 4)));
@@ -444,12 +448,12 @@ fn tombstones_wait_for_time_and_for_all_owners() {
     store.apply(&delete("k"), &at(1, "a", 2), second * 10).unwrap();
     store.apply(&delete("j"), &at(1, "a", 3), second * 11).unwrap();
     let all = at(1, "a", 9);
-    assert_eq!(store.purge(second * 19, second * 10, &all, 9), 0, "too young");
-    assert_eq!(store.purge(second * 99, second * 10, &at(1, "a", 1), 9), 0, "an owner lacks it");
+    assert_eq!(store.purge(second * 19, second * 10, &all, 9), 0, "the TTL has not elapsed");
+    assert_eq!(store.purge(second * 99, second * 10, &at(1, "a", 1), 9), 0, "an owner lacks the tombstone");
     assert_eq!((store.tombstones(), store.purged_through()), (2, None));
-    assert_eq!(store.purge(second * 20, second * 10, &all, 9), 1, "the other one is younger");
+    assert_eq!(store.purge(second * 20, second * 10, &all, 9), 1, "only the older tombstone is due");
     assert_eq!(store.purged_through(), Some(&at(1, "a", 2)));
-    assert_eq!(store.purge(second * 99, second * 10, &all, 0), 0, "no step, no work");
+    assert_eq!(store.purge(second * 99, second * 10, &all, 0), 0, "the work budget is zero");
     assert_eq!(store.purge(second * 99, second * 10, &all, 9), 1);
     assert_eq!((store.tombstones(), store.bytes()), (0, 0));
     store.check_invariants().unwrap();
@@ -480,14 +484,14 @@ fn a_copy_that_was_away_too_long_is_not_merged() {
     assert_eq!(plan, MergePlan::KeepOurs { common: common.clone() });
     assert_eq!(b.merge_plan(&a.snapshot_header()), MergePlan::KeepTheirs { common });
     let (write, losers) = a.plan_merge(&plan, &entries(&b)).unwrap();
-    assert_eq!(write, Write::Merge(vec![]), "k does not come back");
+    assert_eq!(write, Write::Merge(vec![]), "k is not resurrected");
     let lost = Loser {
         key: Some("j".into()),
         record: Some(record!["j", 1]),
         version: at(2, "b", 2),
         by: at(2, "a", 2),
     };
-    assert_eq!(losers, [lost], "what the other side accepted is reported");
+    assert_eq!(losers, [lost], "the discarded side's write is reported");
 }
 
 #[test]
@@ -566,7 +570,7 @@ fn a_large_bag_under_one_key_is_given_in_pieces() {
         }
     }
     assert!(pieces > 30);
-    assert_eq!(all, entries(&store), "each once");
+    assert_eq!(all, entries(&store), "each entry appears once");
 }
 
 #[test]
@@ -627,9 +631,9 @@ fn what_came_from_a_third_side_and_loses_is_reported() {
         version: at(2, "b", 1),
         by: at(7, "c", 3),
     };
-    assert_eq!(merge(&mut a, &b, 0), [], "nothing loses yet");
+    assert_eq!(merge(&mut a, &b, 0), [], "no conflict yet");
     let common = c.applied().cloned();
-    assert!(Some(&k.version) < common.as_ref(), "it is older than where a and c part");
+    assert!(Some(&k.version) < common.as_ref(), "the write predates the divergence of a and c");
     c.open_epoch(&epoch(7, "c"), common.as_ref()).unwrap();
     next(&mut c, &Write::DeleteAll);
     assert_eq!(merge(&mut c, &a, 0), [k]);

@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
 
     /// Fails if any input remains.
     pub(crate) fn end(&self) -> Result<(), TermError> {
-        if self.0.is_empty() { Ok(()) } else { Err(TermError::malformed("bytes follow it")) }
+        if self.0.is_empty() { Ok(()) } else { Err(TermError::malformed("trailing bytes")) }
     }
 
     pub(crate) fn peek(&self) -> Option<u8> {
@@ -220,16 +220,20 @@ impl<'a> Reader<'a> {
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
             if shift == 63 && byte > 1 {
-                return Err(TermError::malformed("a number is too long"));
+                return Err(TermError::malformed("varint overflows 64 bits"));
             }
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 // A trailing zero byte would be a second encoding of the same number.
                 let shortest = byte != 0 || shift == 0;
-                return if shortest { Ok(value) } else { Err(TermError::malformed("a number is padded")) };
+                return if shortest {
+                    Ok(value)
+                } else {
+                    Err(TermError::malformed("varint is not in its shortest form"))
+                };
             }
         }
-        Err(TermError::malformed("a number is too long"))
+        Err(TermError::malformed("varint overflows 64 bits"))
     }
 
     /// Reads an element count, and checks that the remaining input can hold that many elements of at least
@@ -258,7 +262,7 @@ impl<'a> Reader<'a> {
             LIST => Term::List(self.items(levels)?),
             TUPLE => Term::Tuple(self.items(levels)?),
             MAP => Term::Map(self.map(levels)?),
-            _ => return Err(TermError::malformed("unknown kind")),
+            _ => return Err(TermError::malformed("unknown term tag")),
         })
     }
 
@@ -272,7 +276,7 @@ impl<'a> Reader<'a> {
     /// Reads a length-prefixed UTF-8 string.
     pub(crate) fn text(&mut self) -> Result<&'a str, TermError> {
         let length = self.varint()?;
-        std::str::from_utf8(self.take(length)?).map_err(|_| TermError::malformed("a string is no UTF-8"))
+        std::str::from_utf8(self.take(length)?).map_err(|_| TermError::malformed("string is not valid UTF-8"))
     }
 
     /// Reads a tuple directly into a record, with a single allocation for the fields.
@@ -311,7 +315,7 @@ impl<'a> Reader<'a> {
         if float.is_nan() {
             Err(TermError::NotANumber)
         } else if float == 0.0 && float.is_sign_negative() {
-            Err(TermError::malformed("-0.0 is written as 0.0"))
+            Err(TermError::malformed("-0.0 must be encoded as 0.0"))
         } else {
             Ok(float)
         }
@@ -334,7 +338,7 @@ impl<'a> Reader<'a> {
         for _ in 0..self.count(2)? {
             let key = self.term(inner)?;
             if map.last_key_value().is_some_and(|(last, _)| *last >= key) {
-                return Err(TermError::malformed("the keys of a map do not rise"));
+                return Err(TermError::malformed("map keys are not strictly ascending"));
             }
             let value = self.term(inner)?;
             map.insert(key, value);
@@ -364,13 +368,13 @@ impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for Decoded<T, E> {
     type Value = T;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the bytes of an encoding")
+        f.write_str("an encoded term or pattern as bytes")
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<T, D::Error> {
         // Unwrap only once, so that a deserializer cannot cause unbounded recursion.
         if self.1 {
-            return Err(de::Error::custom("an encoding inside an encoding"));
+            return Err(de::Error::custom("expected bytes, found a nested newtype struct"));
         }
         deserializer.deserialize_bytes(Decoded(self.0, true))
     }

@@ -58,7 +58,7 @@ impl<'de> Reader<'de> {
     }
 
     fn mismatch<T>(self, wanted: &str) -> Result<T, TermError> {
-        Err(TermError::Custom(format!("a {} was found where {wanted} was wanted", self.term.kind())))
+        Err(TermError::Custom(format!("expected {wanted}, found {}", self.term.kind())))
     }
 }
 
@@ -83,7 +83,7 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
                 let value = visitor.visit_map(&mut pairs)?;
                 match pairs.pairs.len() {
                     0 => Ok(value),
-                    more => Err(TermError::Custom(format!("{more} entries of a map were not read"))),
+                    more => Err(TermError::Custom(format!("map has {more} more entries than expected"))),
                 }
             }
         }
@@ -125,7 +125,7 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, TermError> {
-        let wanted = "a tuple of a variant's name and its fields";
+        let wanted = "a tuple of a variant name and its fields";
         let Term::Tuple(items) = self.term else { return self.mismatch(wanted) };
         let Some((name, fields)) = items.split_first() else { return self.mismatch(wanted) };
         visitor.visit_enum(Variant { name, fields, whole: self })
@@ -151,7 +151,7 @@ impl Items<'_> {
     fn end(&self) -> Result<(), TermError> {
         match self.items.len() {
             0 => Ok(()),
-            more => Err(TermError::Custom(format!("{more} items more than wanted"))),
+            more => Err(TermError::Custom(format!("sequence has {more} more elements than expected"))),
         }
     }
 }
@@ -187,7 +187,7 @@ impl<'de> MapAccess<'de> for &mut Pairs<'de> {
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, TermError> {
         let Some(term) = self.value.take() else {
-            return Err(TermError::Custom("a value was wanted before its key".into()));
+            return Err(TermError::Custom("map value was requested before its key".into()));
         };
         seed.deserialize(Reader { term, left: self.left })
     }
@@ -208,7 +208,7 @@ impl<'de> Variant<'de> {
     /// Returns a deserializer for the only field of a newtype or struct variant.
     fn one(&self) -> Result<Reader<'de>, TermError> {
         let [term] = self.fields else {
-            return Err(TermError::Custom(format!("a variant of one field has {}", self.fields.len())));
+            return Err(TermError::Custom(format!("expected 1 variant field, found {}", self.fields.len())));
         };
         Ok(Reader { term, ..self.whole.deeper()? })
     }
@@ -230,7 +230,7 @@ impl<'de> VariantAccess<'de> for Variant<'de> {
     fn unit_variant(self) -> Result<(), TermError> {
         match self.fields.len() {
             0 => Ok(()),
-            given => Err(TermError::Custom(format!("a variant without fields has {given}"))),
+            given => Err(TermError::Custom(format!("expected a unit variant, found {given} fields"))),
         }
     }
 

@@ -300,7 +300,7 @@ impl ser::SerializeMap for Fields {
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
         let Some(key) = self.key.take() else {
-            return Err(TermError::Custom("a map gave a value without a key".into()));
+            return Err(TermError::Custom("map value was serialized before its key".into()));
         };
         let value = value.serialize(self.inner)?;
         self.insert(key, value)

@@ -168,22 +168,22 @@ fn only_the_one_encoding_is_read() {
         ("0701", Truncated),
         ("07ffffffffffffffffff01", Truncated),
         ("0902010202", Truncated),
-        ("038000", TermError::malformed("a number is padded")),
-        ("03ffffffffffffffffff02", TermError::malformed("a number is too long")),
-        ("03ffffffffffffffffffff", TermError::malformed("a number is too long")),
-        ("0000", TermError::malformed("bytes follow it")),
-        ("0a", TermError::malformed("unknown kind")),
-        ("0501ff", TermError::malformed("a string is no UTF-8")),
-        ("048000000000000000", TermError::malformed("-0.0 is written as 0.0")),
-        ("090201000100", TermError::malformed("the keys of a map do not rise")),
-        ("090202000100", TermError::malformed("the keys of a map do not rise")),
+        ("038000", TermError::malformed("varint is not in its shortest form")),
+        ("03ffffffffffffffffff02", TermError::malformed("varint overflows 64 bits")),
+        ("03ffffffffffffffffffff", TermError::malformed("varint overflows 64 bits")),
+        ("0000", TermError::malformed("trailing bytes")),
+        ("0a", TermError::malformed("unknown term tag")),
+        ("0501ff", TermError::malformed("string is not valid UTF-8")),
+        ("048000000000000000", TermError::malformed("-0.0 must be encoded as 0.0")),
+        ("090201000100", TermError::malformed("map keys are not strictly ascending")),
+        ("090202000100", TermError::malformed("map keys are not strictly ascending")),
     ] {
         assert_eq!(Term::decode(&hex_bytes(text)), Err(error), "{text}");
     }
     assert_eq!(
         Record::decode(&hex_bytes("0700")),
         Err(TermError::NotARecord { given: "list".into() }),
-        "a list is no record"
+        "a list is not a record"
     );
 }
 
@@ -203,7 +203,7 @@ fn depth_is_bounded_everywhere() {
     let too_deep = nest(MAX_TERM_DEPTH + 1);
     assert_eq!(too_deep.check(), Err(deep.clone()));
     assert_eq!(too_deep.encode(), Err(deep.clone()));
-    assert_eq!(Record::new([allowed]).check(), Err(deep.clone()), "a record is a level");
+    assert_eq!(Record::new([allowed]).check(), Err(deep.clone()), "a record counts as one level");
     assert_eq!(Record::new([nest(MAX_TERM_DEPTH - 1)]).check(), Ok(()));
     let mut bytes = Vec::new();
     write_term(&too_deep, &mut bytes);
@@ -304,7 +304,7 @@ fn the_data_model_of_serde_goes_there_and_back() {
         field("list").to_string(),
         r#"[("Off",), ("Dim", 3), ("Rgb", 1, -2, 0.5), ("Hsv", {"h": 1, "s": (nil,)})]"#
     );
-    assert_eq!(field("term"), Term::from((1, 2)), "a term is itself");
+    assert_eq!(field("term"), Term::from((1, 2)), "an embedded term is unchanged");
     assert_eq!(field("record"), Term::from((1, vec!["a"])));
     assert_eq!(from_term::<Everything>(&term), Ok(value));
     // Terms also round-trip through other serde formats.
@@ -336,13 +336,13 @@ fn what_does_not_fit_is_an_error_that_says_so() {
     assert!(to_term(&(i128::from(i64::MIN) - 1)).is_err());
     assert_eq!(
         big.to_string(),
-        "the number 9223372036854775808 is no term; -9223372036854775808 to 9223372036854775807 are"
+        "integer 9223372036854775808 is out of range for i64 (-9223372036854775808 to 9223372036854775807)"
     );
     // Deserialization errors.
     assert!(from_term::<u8>(&Term::from(256)).is_err());
     assert!(from_term::<u64>(&Term::from(-1)).is_err());
-    assert!(from_term::<(u8, u8)>(&Term::from((1, 2, 3))).is_err(), "an item more");
-    assert!(from_term::<(u8, u8)>(&Term::from((1,))).is_err(), "an item less");
+    assert!(from_term::<(u8, u8)>(&Term::from((1, 2, 3))).is_err(), "one element too many");
+    assert!(from_term::<(u8, u8)>(&Term::from((1,))).is_err(), "one element too few");
     assert!(from_term::<Light>(&Term::from("Off")).is_err());
     assert!(from_term::<Light>(&Term::from(("Dim",))).is_err());
     assert!(from_term::<Light>(&Term::from(("Off", 1))).is_err());

@@ -56,7 +56,7 @@ fn a_forwarded_operation_is_carried_out_by_the_primary_or_by_nobody() {
         let wrong = answer(&mut net, "b", message(operation.clone(), Some(later)));
         assert!(matches!(wrong, Some(Err(CacheError::WrongOwner { .. }))), "{wrong:?}");
         net.run();
-        assert_eq!(net.delivered("Forward"), before, "nothing goes on to anybody");
+        assert_eq!(net.delivered("Forward"), before, "the operation is not forwarded again");
         assert_eq!(net.get("a", &key), None);
     });
 }
@@ -149,7 +149,7 @@ fn a_refusal_of_one_sending_says_nothing_of_the_next() {
         assert_eq!((same, second), (request, first + 1));
         let refused = |attempt| CacheMessage::Answer { request, attempt, result: Err(CacheError::Busy) };
         net.with("a", |node, now| node.handle_message(&peer("b"), refused(first), now));
-        assert_eq!(net.answer(ticket), None, "the second may be carried out yet");
+        assert_eq!(net.answer(ticket), None, "the second attempt may still be executed");
         net.with("a", |node, now| node.handle_message(&peer("b"), refused(second), now));
         assert_eq!(net.answer(ticket), Some(Err(CacheError::Busy)));
     });
@@ -210,12 +210,12 @@ fn a_write_in_doubt_is_done_again_only_where_that_does_no_harm() {
         assert_eq!((answer.unwrap().outcome, held), (Outcome::Written(1), 1));
         let (answer, held) = lost(Table::DuplicateBag, &put, WriteMode::Sync);
         assert_eq!(answer.unwrap_err().applied(), Applied::Unknown);
-        assert_eq!(held, 2, "b's owner had it");
+        assert_eq!(held, 2, "the backup had applied the put");
         // The repeated delete succeeds, but its count is unknown.
         let (answer, held) = lost(Table::Set, &delete_of, WriteMode::Sync);
         match answer.unwrap_err() {
             CacheError::Uncounted { at_least: 0, version: Some(version) } => {
-                assert_eq!(version.epoch.primary, peer("a"), "the write of the second time")
+                assert_eq!(version.epoch.primary, peer("a"), "the version of the retry")
             }
             other => panic!("{other}"),
         }
@@ -332,7 +332,7 @@ fn reads_that_this_node_may_answer_take_no_way() {
     assert_eq!(at("b", ReadMode::Quorum, None), None);
     let mut later = version.unwrap();
     later.seq += 1;
-    assert_eq!(at(second, ReadMode::Local, Some(later)), None, "the session knows more");
+    assert_eq!(at(second, ReadMode::Local, Some(later)), None, "the replica lacks the session's write");
     for mode in [ReadMode::Local, ReadMode::Primary, ReadMode::Quorum] {
         for name in ["a", "b", "c"] {
             let read = net.operate(name, partition, get_of(&key), |options| options.read_mode = mode);
@@ -355,7 +355,7 @@ fn a_read_by_quorum_goes_on_when_an_owner_is_lost() {
     let read = net.begin("a", partition, get_of(&key), |options| options.read_mode = ReadMode::Quorum);
     net.cut("a", "c");
     net.run();
-    assert_eq!(net.answer(read), None, "b is waited for");
+    assert_eq!(net.answer(read), None, "b's response is outstanding");
     net.hold = None;
     net.run_for(SECOND);
     assert_eq!(value(net.answer(read).unwrap().unwrap()), Some(1));

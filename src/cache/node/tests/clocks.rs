@@ -6,7 +6,7 @@ use super::*;
 fn own(net: &mut Net, name: &str, key: &str) -> Option<i64> {
     let partition = net.node(name).config().partition_of(&key.into());
     let (store, active) = net.node(name).store(partition).unwrap();
-    assert!(active, "{name} keeps it");
+    assert!(active, "{name} should have an active replica");
     store.get(&key.into()).next().and_then(|(record, _)| record.get(1)).and_then(Term::as_int)
 }
 
@@ -95,7 +95,7 @@ fn cache_10_tombstone_floor() {
             .into_iter()
             .filter(|(from, _, message)| *from == peer("a") && is_tombstone(message))
             .collect();
-        assert_eq!(tombstones.len(), 2, "to both of the others");
+        assert_eq!(tombstones.len(), 2, "one delete per backup");
         // Put the key at the same primary, then replay the delete.
         let second = put(&mut net, "b", &key, 2);
         assert!(second > deleted, "{second} after {deleted}");
@@ -149,7 +149,7 @@ fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
             net.run_for(SECOND);
             assert_eq!((own(&mut net, &second, &key), own(&mut net, &third, &key)), (Some(2), Some(1)));
             assert_eq!(net.node(&first).status(partition).lag, Some(1));
-            assert_eq!(net.node(&third).status(partition).lag, None, "it cannot know");
+            assert_eq!(net.node(&third).status(partition).lag, None, "only the primary knows the lag");
             // Force the quorum to consist of the primary and the lagging owner.
             let silent = peer(&second);
             net.hold = Some(Box::new(move |from, _, message| {

@@ -6,7 +6,7 @@ use super::*;
 /// Run this after changing a message:
 /// `cargo test --lib --features cache,consensus write_the_corpora -- --ignored`.
 #[test]
-#[ignore = "writes the kept inputs of the fuzz targets anew"]
+#[ignore = "regenerates the fuzz corpora"]
 fn write_the_corpora() {
     let cache = CacheConfig::new("fuzz").partitions(2).replicas(2).table(Table::DuplicateBag);
     let mut kinds: BTreeMap<String, Vec<u8>> = BTreeMap::new();

@@ -111,7 +111,7 @@ fn other_options_take_no_part_and_both_sides_say_so() {
             line("c", "a", "16", "8"),
             line("c", "b", "16", "8"),
         ];
-        assert_eq!(told, BTreeSet::from(expected), "each once");
+        assert_eq!(told, BTreeSet::from(expected), "both sides report each mismatch");
         assert!(net.put("a", "key", 1).is_ok());
         assert_eq!(net.get("b", "key"), Some(1));
         assert_eq!(owners(&net, "a"), BTreeSet::from(["a".into(), "b".into()]));
@@ -194,7 +194,7 @@ fn a_drained_node_has_handed_over_everything() {
         net.with("b", |node, now| node.drain(now));
         assert!(!net.node("b").is_drained());
         for n in 0..40 {
-            assert_eq!(net.get("b", &format!("key{n}")), Some(n), "it serves and forwards meanwhile");
+            assert_eq!(net.get("b", &format!("key{n}")), Some(n), "a draining node keeps serving");
         }
         net.run_for(SECOND * 20);
         assert!(net.node("b").is_drained());
@@ -212,8 +212,8 @@ fn a_node_alone_is_not_drained_while_it_holds_records() {
     assert!(!net.node("a").is_drained());
     net.with("a", |node, now| node.drain(now));
     net.run_for(SECOND);
-    assert!(!net.node("a").is_drained(), "it holds what nobody else has");
-    assert_eq!(net.get("a", "key"), Some(1), "it serves until it is closed");
+    assert!(!net.node("a").is_drained(), "a holds the only replica");
+    assert_eq!(net.get("a", "key"), Some(1), "a serves until it is closed");
     // A node that can take the data joins later.
     net.open("b", &config());
     net.see(&["a", "b"]);

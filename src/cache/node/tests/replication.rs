@@ -80,11 +80,11 @@ fn cache_04_no_active_repair() {
         let mut net = Net::of(seed, &["a", "b", "c"], &config());
         put_all(&mut net, "a", &keys);
         net.kill("b");
-        assert!(!is_ready(&net), "it shows that copies are missing");
+        assert!(!is_ready(&net), "not ready while replicas are missing");
         net.run_for(SECOND * 5);
         // No key has been read, so the repair did not depend on reads.
         keys.iter().for_each(|key| assert_eq!(copies(&net, key), 2, "{key}"));
-        assert!(is_ready(&net), "and when they are there again");
+        assert!(is_ready(&net), "ready once the replicas are restored");
     });
 }
 
@@ -150,7 +150,7 @@ fn cache_15_last_error_wins() {
             let partition = cache.partition_of(&key.as_str().into());
             net.cut("b", lost);
             assert_eq!(net.put("b", &key, 5).unwrap().outcome, Outcome::Written(1), "without {lost}");
-            assert_eq!(net.node("b").status(partition).behind, [peer(lost)], "the one that failed is named");
+            assert_eq!(net.node("b").status(partition).behind, [peer(lost)], "the lagging owner is listed");
             net.link("b", lost);
             net.run_for(SECOND * 5);
             for name in ["a", "b", "c"] {
