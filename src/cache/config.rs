@@ -510,6 +510,7 @@ impl CacheConfig {
     }
 
     /// Returns the options that must match on all nodes, in the form that peers exchange in their handshake.
+    #[doc(hidden)]
     pub fn terms(&self) -> CacheTerms {
         let text = |value: &dyn fmt::Display| value.to_string();
         let number = |value: Option<usize>| value.map_or("none".into(), |value| value.to_string());
@@ -581,6 +582,7 @@ impl CacheConfig {
     ///
     /// # Errors
     /// Returns [`CacheError::ConfigMismatch`], with both values, for the first option that differs.
+    #[doc(hidden)]
     pub fn agrees_with(&self, theirs: &CacheTerms, peer: &Peer) -> Result<(), CacheError> {
         let ours = self.terms();
         let missing = (String::new(), "unknown".to_string());
@@ -606,6 +608,7 @@ impl CacheConfig {
 ///
 /// The list is compared by position, so its length and order are part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct CacheTerms(Vec<(String, String)>);
 
 #[cfg(test)]

@@ -20,13 +20,18 @@
 
 pub mod config;
 #[cfg(feature = "consensus")]
+#[doc(hidden)]
 pub mod consensus;
 pub mod error;
+#[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
 pub mod operation;
 pub mod partition;
 pub mod pattern;
+#[doc(hidden)]
 pub mod replica;
+#[doc(hidden)]
 pub mod store;
 pub mod term;
 pub mod version;
@@ -35,13 +40,24 @@ pub use crate::driver::cache::{CacheEvents, CacheStats};
 pub use crate::muster::cache::{
     Cache, CacheNotReady, CallOptions, KeyValue, LocalScan, Partition, Session, SessionToken,
 };
-pub use config::{CacheConfig, CacheTerms, ReadMode, Table, WriteMode};
+pub use config::{CacheConfig, ReadMode, Table, WriteMode};
 pub use error::{Applied, CacheError, Found};
+#[doc(inline)]
 pub use node::{PartitionStatus, Readiness};
-pub use operation::{Operation, Options, Outcome, ReadOp, Reply, WriteOp};
 pub use partition::PartitionId;
 pub use pattern::{Pattern, PatternError, RecordPattern, var};
+#[doc(inline)]
 pub use replica::{CacheEvent, OwnerState};
-pub use store::{Entry, Loser, Store, Write};
+#[doc(inline)]
+pub use store::Loser;
 pub use term::{MAX_TERM_DEPTH, Record, Term, TermError, from_term, to_term};
-pub use version::{Epoch, Lineage, MAX_LINEAGE, Version};
+pub use version::{Epoch, Version};
+
+// Only the hidden modules use these in their signatures. They remain public for compatibility.
+#[doc(hidden)]
+pub use self::{
+    config::CacheTerms,
+    operation::{Operation, Options, Outcome, ReadOp, Reply, WriteOp},
+    store::{Entry, Store, Write},
+    version::{Lineage, MAX_LINEAGE},
+};

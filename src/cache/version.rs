@@ -84,6 +84,7 @@ impl fmt::Debug for Version {
 
 /// The number of epochs that a [`Lineage`] retains. Replicas that diverged before the oldest retained epoch
 /// are treated as having no common history.
+#[doc(hidden)]
 pub const MAX_LINEAGE: usize = 64;
 
 /// The epoch history of a replica: its epochs in ascending order, each with its **base**, the last write
@@ -92,6 +93,7 @@ pub const MAX_LINEAGE: usize = 64;
 /// Comparing two lineages yields the point at which the replicas diverged, like the leader epoch cache in
 /// Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct Lineage(Vec<(Epoch, Option<Version>)>);
 
 impl Lineage {
