@@ -285,7 +285,7 @@ const REPLICAS: RangeInclusive<usize> = 1..=16;
 const NODES: RangeInclusive<usize> = 1..=1024;
 const RECORD_LEN: RangeInclusive<usize> = 16..=64 << 20;
 const LOG_BYTES: RangeInclusive<usize> = 16..=1 << 30;
-const MANY: RangeInclusive<usize> = 1..=1 << 20;
+const COUNT_LIMIT: RangeInclusive<usize> = 1..=1 << 20;
 const TEBIBYTE: u64 = 1 << 40;
 
 macro_rules! setters {
@@ -368,11 +368,11 @@ impl CacheConfig {
             Duration::from_millis(1)..=Duration::from_secs(600),
         )?;
         within("max_record_len", self.max_record_len, RECORD_LEN)?;
-        within("max_batch_records", self.max_batch_records, MANY)?;
+        within("max_batch_records", self.max_batch_records, COUNT_LIMIT)?;
         within("max_partition_bytes", self.max_partition_bytes, 16..=TEBIBYTE)?;
         within("max_log_bytes", self.max_log_bytes, LOG_BYTES)?;
         within("chunk_bytes", self.chunk_bytes, 1 << 10..=16 << 20)?;
-        within("max_pending", self.max_pending, MANY)?;
+        within("max_pending", self.max_pending, COUNT_LIMIT)?;
         self.validate_pairs()
     }
 

@@ -236,7 +236,7 @@ pub enum CacheError {
         version: Version,
     },
     /// An operation on all partitions succeeded in only some of them.
-    #[error("operation failed in {} partitions: {}", missing.len(), silent(missing))]
+    #[error("operation failed in {} partitions: {}", missing.len(), describe_missing(missing))]
     Partial {
         /// The combined result of the partitions that succeeded.
         found: Found,
@@ -245,7 +245,7 @@ pub enum CacheError {
         missing: Vec<(PartitionId, CacheError)>,
     },
     /// Part of a batch failed. The remaining records were applied.
-    #[error("batch failed after applying {applied} records; {}", failures(refused, failed))]
+    #[error("batch failed after applying {applied} records; {}", describe_batch(refused, failed))]
     Batch {
         /// The number of records applied.
         applied: u64,
@@ -305,8 +305,8 @@ pub enum CacheError {
 }
 
 /// Formats the failed partitions of a [`CacheError::Partial`] and the first of their errors.
-fn silent(missing: &[(PartitionId, CacheError)]) -> String {
-    let mut text = ids(&missing.iter().map(|(partition, _)| *partition).collect::<Vec<_>>());
+fn describe_missing(missing: &[(PartitionId, CacheError)]) -> String {
+    let mut text = list_partitions(&missing.iter().map(|(partition, _)| *partition).collect::<Vec<_>>());
     if let Some((_, error)) = missing.first() {
         text.push_str(&format!(" (first error: {error})"));
     }
@@ -314,7 +314,7 @@ fn silent(missing: &[(PartitionId, CacheError)]) -> String {
 }
 
 /// Formats at most eight partition numbers.
-fn ids(partitions: &[PartitionId]) -> String {
+fn list_partitions(partitions: &[PartitionId]) -> String {
     let mut text = partitions.iter().take(8).map(PartitionId::to_string).collect::<Vec<_>>().join(", ");
     if partitions.len() > 8 {
         text.push_str(", ...");
@@ -323,14 +323,14 @@ fn ids(partitions: &[PartitionId]) -> String {
 }
 
 /// Formats the rejected records and the failed partitions of a [`CacheError::Batch`].
-fn failures(refused: &[(u64, CacheError)], failed: &[(PartitionId, CacheError)]) -> String {
+fn describe_batch(refused: &[(u64, CacheError)], failed: &[(PartitionId, CacheError)]) -> String {
     let mut text = Vec::new();
     if let Some((index, error)) = refused.first() {
         text.push(format!("{} rejected (first error, at index {index}: {error})", refused.len()));
     }
     if let Some((_, error)) = failed.first() {
         let ids: Vec<_> = failed.iter().map(|(partition, _)| *partition).collect();
-        text.push(format!("failed partitions: {} (first error: {error})", self::ids(&ids)));
+        text.push(format!("failed partitions: {} (first error: {error})", list_partitions(&ids)));
     }
     text.join("; ")
 }

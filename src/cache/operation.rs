@@ -22,7 +22,7 @@ use super::version::Version;
 /// The approximate size limit of a log entry, in bytes. A larger delete is split into several entries.
 const ENTRY_BYTES: usize = 256 << 10;
 /// The estimated wire overhead of one result row (its length prefix), in bytes.
-const ROW: usize = 4;
+const ROW_OVERHEAD: usize = 4;
 
 /// A write to one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,10 +121,12 @@ impl WriteOp {
     pub(crate) fn plan(&self, store: &Store) -> Result<SmallVec<[Write; 1]>, CacheError> {
         let mut writes: SmallVec<[Write; 1]> = match self {
             WriteOp::Put(records) => records.iter().cloned().map(Write::Put).collect(),
-            WriteOp::DeleteKeys(keys) => pieces(keys, Term::encoded_len, Write::DeleteKeys),
+            WriteOp::DeleteKeys(keys) => split_into_entries(keys, Term::encoded_len, Write::DeleteKeys),
             WriteOp::DeleteMatch(pattern) => match store.plan_delete_match(pattern)?.write {
-                Write::DeleteKeys(keys) => pieces(&keys, Term::encoded_len, Write::DeleteKeys),
-                Write::DeleteRecords(records) => pieces(&records, Record::encoded_len, Write::DeleteRecords),
+                Write::DeleteKeys(keys) => split_into_entries(&keys, Term::encoded_len, Write::DeleteKeys),
+                Write::DeleteRecords(records) => {
+                    split_into_entries(&records, Record::encoded_len, Write::DeleteRecords)
+                }
                 other => smallvec![other],
             },
             WriteOp::DeleteAll => smallvec![Write::DeleteAll],
@@ -170,23 +172,23 @@ impl WriteOp {
 }
 
 /// Splits `items` into log entries of at most [`ENTRY_BYTES`]. A larger item gets an entry of its own.
-fn pieces<T: Clone>(
+fn split_into_entries<T: Clone>(
     items: &[T],
     len: impl Fn(&T) -> usize,
     write: impl Fn(Vec<T>) -> Write,
 ) -> SmallVec<[Write; 1]> {
-    let (mut writes, mut piece, mut bytes) = (SmallVec::new(), Vec::new(), 0);
+    let (mut writes, mut batch, mut bytes) = (SmallVec::new(), Vec::new(), 0);
     for item in items {
         let length = len(item);
-        if bytes + length > ENTRY_BYTES && !piece.is_empty() {
-            writes.push(write(std::mem::take(&mut piece)));
+        if bytes + length > ENTRY_BYTES && !batch.is_empty() {
+            writes.push(write(std::mem::take(&mut batch)));
             bytes = 0;
         }
         bytes += length;
-        piece.push(item.clone());
+        batch.push(item.clone());
     }
-    if !piece.is_empty() {
-        writes.push(write(piece));
+    if !batch.is_empty() {
+        writes.push(write(batch));
     }
     writes
 }
@@ -218,12 +220,12 @@ impl Operation {
     /// * [`CacheError::WrongOwner`], without a hint, if a record, key or pattern belongs to another
     ///   partition.
     pub(crate) fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
-        let belongs = |place: PartitionId| {
-            let there = CacheError::WrongOwner { partition: place, primary: None, epoch: None };
-            if place == partition { Ok(()) } else { Err(there) }
+        let belongs = |actual: PartitionId| {
+            let wrong_owner = CacheError::WrongOwner { partition: actual, primary: None, epoch: None };
+            if actual == partition { Ok(()) } else { Err(wrong_owner) }
         };
         let key_belongs = |key: &Term| match config.partition_of_key(key) {
-            Ok(place) => belongs(place),
+            Ok(actual) => belongs(actual),
             // The cache is partitioned by another field, so the key cannot be checked.
             Err(_) => Ok(()),
         };
@@ -239,11 +241,11 @@ impl Operation {
             Operation::Read(ReadOp::Match(pattern) | ReadOp::MatchObject(pattern))
             | Operation::Write(WriteOp::DeleteMatch(pattern)) => pattern_fits(pattern),
             Operation::Write(WriteOp::Put(records)) => {
-                few_enough(records.len(), config)?;
+                check_batch_len(records.len(), config)?;
                 records.iter().try_for_each(|record| belongs(config.place_record(record)?))
             }
             Operation::Write(WriteOp::DeleteKeys(keys)) => {
-                few_enough(keys.len(), config)?;
+                check_batch_len(keys.len(), config)?;
                 keys.iter().try_for_each(|key| {
                     key.check()?;
                     key_belongs(key)
@@ -289,8 +291,10 @@ impl Outcome {
     pub(crate) fn wire_len(&self) -> usize {
         match self {
             Outcome::Written(_) | Outcome::Removed(_) | Outcome::Nothing => 8,
-            Outcome::Records(records) => records.iter().map(|record| ROW + record.encoded_len()).sum(),
-            Outcome::Bindings(rows) => rows.iter().map(|row| ROW + terms_len(row)).sum(),
+            Outcome::Records(records) => {
+                records.iter().map(|record| ROW_OVERHEAD + record.encoded_len()).sum()
+            }
+            Outcome::Bindings(rows) => rows.iter().map(|row| ROW_OVERHEAD + terms_len(row)).sum(),
         }
     }
 }
@@ -299,7 +303,7 @@ fn terms_len(row: &[Term]) -> usize {
     row.iter().map(Term::encoded_len).sum()
 }
 
-fn few_enough(count: usize, config: &CacheConfig) -> Result<(), CacheError> {
+fn check_batch_len(count: usize, config: &CacheConfig) -> Result<(), CacheError> {
     let (given, max) = (count as u64, config.max_batch_records as u64);
     if given <= max {
         return Ok(());

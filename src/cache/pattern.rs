@@ -28,8 +28,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::term::{
-    self, MAX_TERM_DEPTH, Nest, Reader, Record, Sink, Term, TermError, deeper, take_apart, write_term,
-    write_varint,
+    self, MAX_TERM_DEPTH, Nested, Reader, Record, Sink, Term, TermError, deeper, drop_iteratively,
+    write_term, write_varint,
 };
 
 /// The maximum number of [`Pattern`] nodes in a [`RecordPattern`], including nested ones. An exact term
@@ -62,11 +62,11 @@ pub enum Pattern {
     Map(BTreeMap<Term, Pattern>),
 }
 
-impl Nest for Pattern {
-    fn take_nests(&mut self, out: &mut Vec<Self>) {
-        let is_nest = |inner: &Self| matches!(inner, Self::List(_) | Self::Tuple(_) | Self::Map(_));
+impl Nested for Pattern {
+    fn take_nested(&mut self, out: &mut Vec<Self>) {
+        let is_container = |inner: &Self| matches!(inner, Self::List(_) | Self::Tuple(_) | Self::Map(_));
         let mut take = |inner: &mut Self| {
-            if is_nest(inner) {
+            if is_container(inner) {
                 out.push(std::mem::replace(inner, Self::Any));
             }
         };
@@ -80,7 +80,7 @@ impl Nest for Pattern {
 
 impl Drop for Pattern {
     fn drop(&mut self) {
-        take_apart(self);
+        drop_iteratively(self);
     }
 }
 
@@ -120,7 +120,7 @@ macro_rules! pattern {
 pub enum PatternError {
     /// The number of fields in the pattern differs from the cache's `arity`, or from that of every stored
     /// record.
-    #[error("pattern has {given} fields, but the records have {}", numbers(.held))]
+    #[error("pattern has {given} fields, but the records have {}", join_arities(.held))]
     Arity {
         /// The number of fields in the pattern.
         given: usize,
@@ -156,8 +156,8 @@ pub enum PatternError {
     Term(#[from] TermError),
 }
 
-fn numbers(numbers: &[usize]) -> String {
-    numbers.iter().map(usize::to_string).collect::<Vec<_>>().join(" or ")
+fn join_arities(arities: &[usize]) -> String {
+    arities.iter().map(usize::to_string).collect::<Vec<_>>().join(" or ")
 }
 
 impl Pattern {
@@ -179,26 +179,26 @@ impl Pattern {
 
     /// Validates the pattern within `levels` levels of nesting, counting its nodes and collecting its
     /// variables.
-    fn survey(&self, levels: usize, survey: &mut Survey) -> Result<(), PatternError> {
-        survey.parts += 1;
-        if survey.parts > MAX_PATTERN_PARTS {
+    fn measure(&self, levels: usize, size: &mut PatternSize) -> Result<(), PatternError> {
+        size.parts += 1;
+        if size.parts > MAX_PATTERN_PARTS {
             return Err(PatternError::TooLarge { max: MAX_PATTERN_PARTS });
         }
         match self {
             Pattern::Any => {}
             Pattern::Var(number) => {
-                survey.variables.insert(*number);
+                size.variables.insert(*number);
             }
             Pattern::Exact(term) => term.check_within(levels)?,
             Pattern::List(inner) | Pattern::Tuple(inner) => {
                 let levels = deeper(levels)?;
-                inner.iter().try_for_each(|pattern| pattern.survey(levels, survey))?;
+                inner.iter().try_for_each(|pattern| pattern.measure(levels, size))?;
             }
             Pattern::Map(inner) => {
                 let levels = deeper(levels)?;
                 for (key, pattern) in inner {
                     key.check_within(levels)?;
-                    pattern.survey(levels, survey)?;
+                    pattern.measure(levels, size)?;
                 }
             }
         }
@@ -237,9 +237,9 @@ impl Pattern {
         }
     }
 
-    /// Decodes a pattern within `levels` levels of nesting. `left` is the remaining budget of nodes.
-    fn read(reader: &mut Reader<'_>, levels: usize, left: &mut usize) -> Result<Self, PatternError> {
-        *left = left.checked_sub(1).ok_or(PatternError::TooLarge { max: MAX_PATTERN_PARTS })?;
+    /// Decodes a pattern within `levels` levels of nesting. `parts_left` is the remaining budget of nodes.
+    fn read(reader: &mut Reader<'_>, levels: usize, parts_left: &mut usize) -> Result<Self, PatternError> {
+        *parts_left = parts_left.checked_sub(1).ok_or(PatternError::TooLarge { max: MAX_PATTERN_PARTS })?;
         let Some(tag) = reader.peek() else { return Err(TermError::Truncated.into()) };
         if tag < ANY {
             return Ok(Pattern::Exact(reader.term(levels)?));
@@ -251,8 +251,8 @@ impl Pattern {
                 let number = u16::try_from(reader.varint()?);
                 Pattern::Var(number.map_err(|_| TermError::malformed("variable number exceeds 65535"))?)
             }
-            LIST => Pattern::List(read_all(reader, deeper(levels)?, left)?),
-            TUPLE => Pattern::Tuple(read_all(reader, deeper(levels)?, left)?),
+            LIST => Pattern::List(read_all(reader, deeper(levels)?, parts_left)?),
+            TUPLE => Pattern::Tuple(read_all(reader, deeper(levels)?, parts_left)?),
             MAP => {
                 let levels = deeper(levels)?;
                 let mut inner = BTreeMap::new();
@@ -261,7 +261,7 @@ impl Pattern {
                     if inner.last_key_value().is_some_and(|(last, _)| *last >= key) {
                         return Err(TermError::malformed("map keys are not strictly ascending").into());
                     }
-                    inner.insert(key, Pattern::read(reader, levels, left)?);
+                    inner.insert(key, Pattern::read(reader, levels, parts_left)?);
                 }
                 Pattern::Map(inner)
             }
@@ -283,11 +283,15 @@ fn write_all(tag: u8, patterns: &[Pattern], out: &mut impl Sink) {
     patterns.iter().for_each(|pattern| pattern.write(out));
 }
 
-fn read_all(reader: &mut Reader<'_>, levels: usize, left: &mut usize) -> Result<Vec<Pattern>, PatternError> {
+fn read_all(
+    reader: &mut Reader<'_>,
+    levels: usize,
+    parts_left: &mut usize,
+) -> Result<Vec<Pattern>, PatternError> {
     let count = reader.count(1)?;
     let mut patterns = Vec::with_capacity(count.min(8));
     for _ in 0..count {
-        patterns.push(Pattern::read(reader, levels, left)?);
+        patterns.push(Pattern::read(reader, levels, parts_left)?);
     }
     Ok(patterns)
 }
@@ -343,7 +347,7 @@ from_tuple! { A B C D E F }
 
 /// The node count and the variables collected while validating a pattern.
 #[derive(Default)]
-struct Survey {
+struct PatternSize {
     parts: usize,
     variables: BTreeSet<u16>,
 }
@@ -371,13 +375,13 @@ impl RecordPattern {
     /// * [`PatternError::Term`] if it contains NaN or is nested too deeply.
     pub fn new(fields: impl IntoIterator<Item = Pattern>) -> Result<Self, PatternError> {
         let fields: Vec<Pattern> = fields.into_iter().collect();
-        let mut survey = Survey::default();
-        fields.iter().try_for_each(|field| field.survey(MAX_TERM_DEPTH - 1, &mut survey))?;
-        let given = survey.variables.len();
+        let mut size = PatternSize::default();
+        fields.iter().try_for_each(|field| field.measure(MAX_TERM_DEPTH - 1, &mut size))?;
+        let given = size.variables.len();
         if given > MAX_PATTERN_VARIABLES {
             return Err(PatternError::TooManyVariables { given, max: MAX_PATTERN_VARIABLES });
         }
-        Ok(Self { fields, variables: survey.variables.into_iter().collect() })
+        Ok(Self { fields, variables: size.variables.into_iter().collect() })
     }
 
     /// Returns the number of fields. Only records with exactly this many fields can match.
@@ -448,8 +452,8 @@ impl RecordPattern {
     pub fn decode(bytes: &[u8]) -> Result<Self, PatternError> {
         let mut reader = Reader::new(bytes);
         // The enclosing tuple does not count towards the limit.
-        let mut left = MAX_PATTERN_PARTS + 1;
-        let mut pattern = Pattern::read(&mut reader, MAX_TERM_DEPTH, &mut left)?;
+        let mut parts_left = MAX_PATTERN_PARTS + 1;
+        let mut pattern = Pattern::read(&mut reader, MAX_TERM_DEPTH, &mut parts_left)?;
         let Pattern::Tuple(fields) = &mut pattern else {
             return Err(TermError::malformed("record pattern is not a tuple pattern").into());
         };
@@ -478,17 +482,17 @@ impl fmt::Debug for RecordPattern {
 }
 
 /// The serde newtype name under which a pattern is serialized as its encoding.
-const NAME: &str = "$muster_router::RecordPattern";
+const NEWTYPE_NAME: &str = "$muster_router::RecordPattern";
 
 impl Serialize for RecordPattern {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        term::serialize(Ok::<_, PatternError>(self.encode()), NAME, serializer)
+        term::serialize(Ok::<_, PatternError>(self.encode()), NEWTYPE_NAME, serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for RecordPattern {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        term::deserialize(RecordPattern::decode, NAME, deserializer)
+        term::deserialize(RecordPattern::decode, NEWTYPE_NAME, deserializer)
     }
 }
 

@@ -139,7 +139,7 @@ fn any_pattern() -> impl Strategy<Value = Pattern> {
 }
 
 /// Derives a matching pattern from a term by replacing some of its parts with wildcards or fresh variables.
-fn blur(term: &Term, choices: &mut impl Iterator<Item = u8>, next: &mut u16) -> Pattern {
+fn generalize(term: &Term, choices: &mut impl Iterator<Item = u8>, next: &mut u16) -> Pattern {
     match (choices.next().unwrap_or(3), term) {
         (0, _) => Pattern::Any,
         (1, _) => {
@@ -147,24 +147,26 @@ fn blur(term: &Term, choices: &mut impl Iterator<Item = u8>, next: &mut u16) -> 
             var(*next)
         }
         (2, _) => Pattern::Exact(term.clone()),
-        (_, Term::List(items)) => Pattern::List(items.iter().map(|t| blur(t, choices, next)).collect()),
-        (_, Term::Tuple(items)) => Pattern::Tuple(items.iter().map(|t| blur(t, choices, next)).collect()),
+        (_, Term::List(items)) => Pattern::List(items.iter().map(|t| generalize(t, choices, next)).collect()),
+        (_, Term::Tuple(items)) => {
+            Pattern::Tuple(items.iter().map(|t| generalize(t, choices, next)).collect())
+        }
         (_, Term::Map(map)) => {
-            Pattern::Map(map.iter().map(|(k, v)| (k.clone(), blur(v, choices, next))).collect())
+            Pattern::Map(map.iter().map(|(k, v)| (k.clone(), generalize(v, choices, next))).collect())
         }
         _ => Pattern::Exact(term.clone()),
     }
 }
 
 /// Substitutes the bound values for the pattern's variables. The result must still match the record.
-fn filled(pattern: &Pattern, values: &BTreeMap<u16, Term>) -> Pattern {
-    let all = |inner: &[Pattern]| inner.iter().map(|p| filled(p, values)).collect();
+fn substitute(pattern: &Pattern, values: &BTreeMap<u16, Term>) -> Pattern {
+    let all = |inner: &[Pattern]| inner.iter().map(|p| substitute(p, values)).collect();
     match pattern {
         Pattern::Var(number) => Pattern::Exact(values[number].clone()),
         Pattern::List(inner) => Pattern::List(all(inner)),
         Pattern::Tuple(inner) => Pattern::Tuple(all(inner)),
         Pattern::Map(inner) => {
-            Pattern::Map(inner.iter().map(|(k, p)| (k.clone(), filled(p, values))).collect())
+            Pattern::Map(inner.iter().map(|(k, p)| (k.clone(), substitute(p, values))).collect())
         }
         Pattern::Any | Pattern::Exact(_) => pattern.clone(),
     }
@@ -186,11 +188,12 @@ proptest! {
     ) {
         let record = Record::new(fields);
         let (mut choices, mut next) = (choices.into_iter(), 0);
-        let pattern = compiled(record.fields().iter().map(|t| blur(t, &mut choices, &mut next)).collect());
+        let fields = record.fields().iter().map(|t| generalize(t, &mut choices, &mut next));
+        let pattern = compiled(fields.collect());
         let bindings = pattern.bindings(&record).unwrap();
         prop_assert_eq!(bindings.len(), usize::from(next));
         let values = pattern.variables().iter().copied().zip(bindings).collect();
-        let exact = compiled(pattern.fields().iter().map(|p| filled(p, &values)).collect());
+        let exact = compiled(pattern.fields().iter().map(|p| substitute(p, &values)).collect());
         prop_assert!(exact.fits(&record));
     }
 }

@@ -207,7 +207,7 @@ pub struct Removal {
 
 /// An entry of the purge queue. It becomes stale if its tombstone is overwritten.
 #[derive(Clone, Debug)]
-struct Grave {
+struct QueuedTombstone {
     /// The time at which this store received the tombstone.
     since: Duration,
     /// The log position at which the tombstone arrived. Every owner that has applied it has the tombstone. It
@@ -236,7 +236,7 @@ pub struct Store {
     floor: Option<Version>,
     purged_through: Option<Version>,
     /// The tombstones in arrival order, for purging.
-    graves: VecDeque<Grave>,
+    purge_queue: VecDeque<QueuedTombstone>,
 }
 
 impl Store {
@@ -251,7 +251,7 @@ impl Store {
             applied: None,
             floor: None,
             purged_through: None,
-            graves: VecDeque::new(),
+            purge_queue: VecDeque::new(),
         }
     }
 
@@ -491,7 +491,7 @@ impl Store {
         }
         self.check(write)?;
         self.applied = Some(version.clone());
-        let removed = self.carry_out(write, version, now);
+        let removed = self.execute(write, version, now);
         Ok(Step::Applied { removed })
     }
 
@@ -519,7 +519,7 @@ impl Store {
     }
 
     /// Executes a validated write and returns the number of records removed.
-    fn carry_out(&mut self, write: &Write, version: &Version, now: Duration) -> u64 {
+    fn execute(&mut self, write: &Write, version: &Version, now: Duration) -> u64 {
         match write {
             Write::Put(record) => self.put(record, version).removed,
             Write::DeleteKeys(keys) => {
@@ -572,7 +572,7 @@ impl Store {
         let slot = self.slots.entry(key.clone()).or_insert_with(|| Slot::empty(self.table));
         let change = slot.delete_key(key, version, &mut self.ledger);
         if change.changed {
-            self.bury(key.clone(), None, version, arrived, now);
+            self.queue_tombstone(key.clone(), None, version, arrived, now);
         }
         change
     }
@@ -594,7 +594,7 @@ impl Store {
         let slot = self.slots.entry(key.clone()).or_insert_with(|| Slot::empty(self.table));
         let change = slot.delete_record(record, version, self.table, &mut self.ledger);
         if change.changed {
-            self.bury(key.clone(), Some(record.clone()), version, arrived, now);
+            self.queue_tombstone(key.clone(), Some(record.clone()), version, arrived, now);
         }
         change
     }
@@ -607,14 +607,14 @@ impl Store {
         let mut removed = 0;
         let ledger = &mut self.ledger;
         self.slots.retain(|key, slot| {
-            removed += slot.cut(key, version, ledger);
+            removed += slot.remove_through(key, version, ledger);
             !slot.is_empty()
         });
         Change { changed: true, removed }
     }
 
     /// Adds a new tombstone to the purge queue.
-    fn bury(
+    fn queue_tombstone(
         &mut self,
         key: Term,
         record: Option<Record>,
@@ -623,12 +623,12 @@ impl Store {
         now: Duration,
     ) {
         let (version, arrived) = (version.clone(), arrived.clone());
-        self.graves.push_back(Grave { since: now, arrived, version, key, record });
+        self.purge_queue.push_back(QueuedTombstone { since: now, arrived, version, key, record });
         // A key that is repeatedly put and deleted leaves stale queue entries. Compacting at twice the number
         // of tombstones bounds the queue at constant amortized cost.
-        if self.graves.len() as u64 > 2 * self.ledger.tombstones + 1024 {
+        if self.purge_queue.len() as u64 > 2 * self.ledger.tombstones + 1024 {
             let slots = &self.slots;
-            self.graves.retain(|grave| slots.get(&grave.key).is_some_and(|slot| slot.holds(grave)));
+            self.purge_queue.retain(|queued| slots.get(&queued.key).is_some_and(|slot| slot.holds(queued)));
         }
     }
 

@@ -40,7 +40,7 @@
 //! | map | map; a duplicate key is an error |
 //! | struct | map keyed by field name; can also be read by position from a tuple or list |
 //! | newtype struct | the term of the inner value |
-//! | unit, newtype or tuple variant | tuple of name and fields: `("Off",)`, `("Dim", 3)`, `("Rgb", 1, 2, 3)` |
+//! | unit, newtype, tuple variant | tuple of name and fields: `("Off",)`, `("Dim", 3)`, `("Rgb", 1, 2, 3)` |
 //! | struct variant | tuple of name and field map: `("Hsv", {"h": 1})` |
 //!
 //! If the term of `x` is nil, or nil inside one-element tuples, `Some(x)` wraps it in one more one-element
@@ -61,7 +61,7 @@ use smol_str::SmolStr;
 
 mod codec;
 mod de;
-mod nest;
+mod iterative_drop;
 mod ser;
 #[cfg(test)]
 pub(in crate::cache) mod tests;
@@ -70,9 +70,9 @@ pub use de::from_term;
 pub use ser::to_term;
 
 pub(in crate::cache) use codec::{
-    Passing, Reader, Sink, deeper, deserialize, serialize, write_term, write_tuple, write_varint,
+    Reader, ScratchBuffer, Sink, deeper, deserialize, serialize, write_term, write_tuple, write_varint,
 };
-pub(in crate::cache) use nest::{Nest, take_apart};
+pub(in crate::cache) use iterative_drop::{Nested, drop_iteratively};
 
 /// The maximum nesting depth of lists, tuples and maps. A scalar has depth 0, and a [`Record`] counts as one
 /// level.
@@ -291,7 +291,7 @@ impl Term {
 
     /// Returns the length of the encoding in bytes, without allocating.
     pub fn encoded_len(&self) -> usize {
-        let mut count = codec::Count(0);
+        let mut count = codec::ByteCounter(0);
         write_term(self, &mut count);
         count.0
     }
@@ -407,7 +407,7 @@ impl Record {
     }
 
     fn of(fields: Arc<[Term]>) -> Self {
-        let mut count = codec::Count(0);
+        let mut count = codec::ByteCounter(0);
         write_tuple(&fields, &mut count);
         Self { fields, encoded_len: count.0 }
     }
@@ -569,7 +569,7 @@ from! {
 
 impl<T: Into<Term>> From<Option<T>> for Term {
     fn from(option: Option<T>) -> Self {
-        option.map_or(Term::Nil, |value| ser::some(value.into()))
+        option.map_or(Term::Nil, |value| ser::wrap_some(value.into()))
     }
 }
 

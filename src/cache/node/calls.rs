@@ -23,21 +23,21 @@ use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Peer;
 
-use super::copies::Replica;
+use super::any_replica::Replica;
 use super::message::{CacheMessage, ForwardOptions};
 use super::pending::{Doubt, Pending, State};
 use super::quorum::{self, Verdict};
-use super::{CacheEffect, CacheNode, read_copy};
+use super::{CacheEffect, CacheNode, read_replica};
 
 /// The base of the exponential backoff. A state change of the partition usually ends the wait earlier.
-const PAUSE: Duration = Duration::from_millis(2);
+const BASE_BACKOFF: Duration = Duration::from_millis(2);
 /// The upper bound of the backoff.
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// The most time that is reserved for a response to travel back before the origin's deadline. The reserve is
 /// an eighth of the remaining time, up to this limit.
-const WAY_BACK: Duration = Duration::from_millis(500);
+const RESPONSE_RESERVE: Duration = Duration::from_millis(500);
 /// Messages above this size, in bytes, use the bulk lane.
-const SMALL: usize = 32 << 10;
+const BULK_THRESHOLD: usize = 32 << 10;
 
 /// Returns `true` if the node did not execute the operation, but another node or a later attempt might.
 fn is_misdirected(error: &CacheError) -> bool {
@@ -53,7 +53,7 @@ fn is_misdirected(error: &CacheError) -> bool {
 
 /// Returns the lane for a message of the given approximate size.
 pub(super) fn lane_for(bytes: usize) -> Lane {
-    if bytes > SMALL { Lane::Bulk } else { Lane::Control }
+    if bytes > BULK_THRESHOLD { Lane::Bulk } else { Lane::Control }
 }
 
 // Starting and finishing.
@@ -87,7 +87,7 @@ impl CacheNode {
         if self.closed {
             return Err(CacheError::Stopped);
         }
-        if self.place(partition).is_none() {
+        if self.index_of(partition).is_none() {
             return Err(CacheError::WrongOwner { partition, primary: None, epoch: None });
         }
         operation.check(&self.config, partition)?;
@@ -119,7 +119,7 @@ impl CacheNode {
         self.last_id
     }
 
-    /// Removes an operation and reports `result` to the caller as it is. See also [`Self::end_with`].
+    /// Removes an operation and reports `result` to the caller unchanged. See [`Self::finish_reconciled`].
     pub(super) fn finish(&mut self, id: u64, result: Result<Reply, CacheError>) {
         if let Some(pending) = self.pending.remove(id) {
             self.ready.remove(&id);
@@ -128,29 +128,29 @@ impl CacheNode {
     }
 
     /// Removes an operation without reporting a result.
-    pub(super) fn give_up(&mut self, ticket: u64) {
+    pub(super) fn abandon(&mut self, ticket: u64) {
         let Some(id) = self.pending.id_of(ticket) else { return };
         let Some(pending) = self.pending.remove(id) else { return };
         self.ready.remove(&id);
         let at_replica = matches!(pending.state, State::AtReplica);
-        if let Some(place) = self.place(pending.partition).filter(|_| at_replica) {
-            self.forget_write(place, id);
+        if let Some(index) = self.index_of(pending.partition).filter(|_| at_replica) {
+            self.forget_write(index, id);
         }
     }
 
     /// Tells the replica that no caller waits for this write any more, which also removes the write's timer.
-    fn forget_write(&mut self, place: usize, id: u64) {
-        if let Some(replica) = self.replicas.get_mut(place) {
+    fn forget_write(&mut self, index: usize, id: u64) {
+        if let Some(replica) = self.replicas.get_mut(index) {
             replica.forget(id);
         }
-        self.set_alarm(place);
+        self.set_alarm(index);
     }
 
     /// Fails all pending operations because the cache is closing.
-    pub(super) fn end_all(&mut self) {
+    pub(super) fn fail_all(&mut self) {
         self.ready.clear();
-        self.served.clear();
-        self.memories.clear();
+        self.forwarded_writes.clear();
+        self.reply_caches.clear();
         for id in self.pending.ids() {
             let unknown = self.pending.get(id).is_some_and(|pending| {
                 let begun = pending.is_in_doubt() || pending.unconfirmed.is_some();
@@ -168,10 +168,10 @@ impl CacheNode {
             self.ready.insert(id);
             return;
         }
-        let error = pending.overdue();
+        let error = pending.deadline_error();
         let at_replica = matches!(pending.state, State::AtReplica);
-        if let Some(place) = self.place(pending.partition).filter(|_| at_replica) {
-            self.forget_write(place, id);
+        if let Some(index) = self.index_of(pending.partition).filter(|_| at_replica) {
+            self.forget_write(index, id);
         }
         self.finish(id, Err(error));
     }
@@ -180,11 +180,11 @@ impl CacheNode {
 impl Pending {
     /// Returns `true` if some node may have executed the write without the origin learning the result.
     fn is_in_doubt(&self) -> bool {
-        self.doubt.is_some() || self.unsure
+        self.doubt.is_some() || self.earlier_doubt
     }
 
     /// Returns the most specific error to report when the deadline expires.
-    fn overdue(&self) -> CacheError {
+    fn deadline_error(&self) -> CacheError {
         let sent = match &self.state {
             State::AtReplica | State::Sent { .. } => true,
             State::Waiting | State::Quorum(_) => false,
@@ -200,7 +200,7 @@ impl Pending {
         {
             return CacheError::NoQuorum { got, need };
         }
-        match (&self.last, sent) {
+        match (&self.last_error, sent) {
             (Some(why), false) => why.clone(),
             (None, false) => CacheError::NotActive { partition: self.partition },
             (_, true) => CacheError::Timeout { applied: Applied::No },
@@ -221,7 +221,7 @@ impl CacheNode {
         // would be misleading.
         if let Some(error) = &self.outvoted {
             let error = error.clone();
-            self.end_with(id, Err(error));
+            self.finish_reconciled(id, Err(error));
             return;
         }
         let strong = self.config.write_mode == WriteMode::Strong;
@@ -239,14 +239,14 @@ impl CacheNode {
 
     /// Returns an operation to `Waiting` until its partition changes or its backoff expires. `why` is
     /// reported if the deadline expires first.
-    pub(super) fn pause(&mut self, id: u64, why: CacheError, now: Duration) {
+    pub(super) fn back_off(&mut self, id: u64, why: CacheError, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
-        let longest = (PAUSE * (1 << pending.attempts.min(10))).min(LONGEST_PAUSE);
+        let longest = (BASE_BACKOFF * (1 << pending.attempts.min(10))).min(MAX_BACKOFF);
         // Jitter between 50% and 100%, so that operations rejected together do not retry together.
-        let spread = xxh3_64_with_seed(&id.to_le_bytes(), self.seed ^ u64::from(pending.attempts)) % 1024;
-        let pause = longest / 2 + longest * u32::try_from(spread).unwrap_or(0) / 2048;
-        pending.last = Some(why);
-        self.pending.enter(id, State::Waiting, Some(now.saturating_add(pause)));
+        let jitter = xxh3_64_with_seed(&id.to_le_bytes(), self.seed ^ u64::from(pending.attempts)) % 1024;
+        let delay = longest / 2 + longest * u32::try_from(jitter).unwrap_or(0) / 2048;
+        pending.last_error = Some(why);
+        self.pending.enter(id, State::Waiting, Some(now.saturating_add(delay)));
     }
 
     /// Executes an operation locally if this node is the primary, and otherwise forwards it.
@@ -259,16 +259,16 @@ impl CacheNode {
             return;
         }
         let Some(target) = self.target(pending, replica) else {
-            let why = self.why_nobody(partition, replica);
-            self.pause(id, why, now);
+            let why = self.no_target_error(partition, replica);
+            self.back_off(id, why, now);
             return;
         };
-        let Some(life) = self.peers.life_of(&target) else { return };
-        let Some(again) = self.may_send(pending, Some((&target, life)), replica) else {
+        let Some(opening) = self.peers.opening_of(&target) else { return };
+        let Some(again) = self.may_send(pending, Some((&target, opening)), replica) else {
             self.wait_in_doubt(id, now);
             return;
         };
-        self.forward(id, target, life, again, now);
+        self.forward(id, target, opening, again, now);
     }
 
     /// Chooses the peer to forward to. In order of preference: the peer that may already have the write, the
@@ -277,7 +277,7 @@ impl CacheNode {
     fn target(&self, pending: &Pending, replica: &Replica) -> Option<Peer> {
         let up = |peer: &&Peer| self.peers.is_up(peer);
         if let Some(doubt) = &pending.doubt
-            && !self.is_over(doubt, replica)
+            && !self.is_doubt_unresolvable(doubt, replica)
         {
             return Some(doubt.peer.clone()).filter(|peer| self.peers.is_up(peer));
         }
@@ -291,7 +291,7 @@ impl CacheNode {
         if let Some(primary) = primary.filter(|_| turn == 0) {
             return Some(primary.clone());
         }
-        let wanted = self.place(pending.partition).and_then(|place| self.wanted.get(place));
+        let wanted = self.index_of(pending.partition).and_then(|index| self.wanted.get(index));
         let mut candidates: Vec<&Peer> = Vec::new();
         let owners = known.iter().flat_map(|known| &known.owners);
         for peer in primary.into_iter().chain(wanted.into_iter().flatten()).chain(owners).filter(up) {
@@ -303,7 +303,7 @@ impl CacheNode {
     }
 
     /// Returns the error for an operation that has no peer to be forwarded to.
-    fn why_nobody(&self, partition: PartitionId, replica: &Replica) -> CacheError {
+    fn no_target_error(&self, partition: PartitionId, replica: &Replica) -> CacheError {
         match replica.config().map(|known| &known.epoch.primary) {
             Some(primary) if *primary != self.me && self.members.live.contains(primary) => {
                 let node = primary.node.clone();
@@ -315,8 +315,9 @@ impl CacheNode {
 
     /// Returns `true` if waiting for the doubted peer is pointless: it has left, has reopened the cache, or
     /// has been superseded as primary.
-    fn is_over(&self, doubt: &Doubt, replica: &Replica) -> bool {
-        let gone = !self.peers.takes_part(&doubt.peer) || self.peers.life_of(&doubt.peer) != Some(doubt.life);
+    fn is_doubt_unresolvable(&self, doubt: &Doubt, replica: &Replica) -> bool {
+        let gone =
+            !self.peers.takes_part(&doubt.peer) || self.peers.opening_of(&doubt.peer) != Some(doubt.opening);
         let later = |known: &Epoch| doubt.epoch.as_ref().is_none_or(|sent| known > sent);
         let other = |known: &Epoch| known.primary != doubt.peer && later(known);
         gone || replica.config().is_some_and(|known| other(&known.epoch))
@@ -328,13 +329,13 @@ impl CacheNode {
     /// `Some(false)` if the target should treat it as new.
     fn may_send(&self, pending: &Pending, target: Option<(&Peer, u32)>, replica: &Replica) -> Option<bool> {
         let Some(doubt) = &pending.doubt else { return Some(false) };
-        if target == Some((&doubt.peer, doubt.life)) {
+        if target == Some((&doubt.peer, doubt.opening)) {
             return Some(true);
         }
         let twice = pending.options.write_mode != WriteMode::Strong
             && self.config.write_mode != WriteMode::Strong
             && pending.operation.is_idempotent(&self.config);
-        (twice && self.is_over(doubt, replica)).then_some(false)
+        (twice && self.is_doubt_unresolvable(doubt, replica)).then_some(false)
     }
 
     /// Handles a write in doubt that cannot be sent now: waits for the doubted peer, or fails the write if
@@ -345,29 +346,29 @@ impl CacheNode {
         let partition = pending.partition;
         let node = doubt.peer.node.clone();
         let error = CacheError::Unreachable { partition, node, applied: Applied::Unknown };
-        if self.is_over(doubt, replica) {
+        if self.is_doubt_unresolvable(doubt, replica) {
             self.finish(id, Err(error));
         } else {
-            self.pause(id, error, now);
+            self.back_off(id, error, now);
         }
     }
 
     /// Sends an operation to a peer. `again` marks it as a resend that the peer must deduplicate.
-    pub(super) fn forward(&mut self, id: u64, to: Peer, life: u32, again: bool, now: Duration) {
+    pub(super) fn forward(&mut self, id: u64, to: Peer, opening: u32, again: bool, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let hint = pending.hint.take();
-        pending.repeated |= pending.unsure || (pending.doubt.is_some() && !again);
+        pending.repeated |= pending.earlier_doubt || (pending.doubt.is_some() && !again);
         let partition = pending.partition;
         let operation = pending.operation.clone();
-        pending.sendings = pending.sendings.saturating_add(1);
-        let options = pending.forwarded(now, again);
-        pending.patience = now.saturating_add(Duration::from_millis(options.patience_ms.into()));
+        pending.send_count = pending.send_count.saturating_add(1);
+        let options = pending.forward_options(now, again);
+        pending.remote_deadline = now.saturating_add(Duration::from_millis(options.patience_ms.into()));
         let epoch = match hint {
             Some((peer, epoch)) if peer == to => epoch,
             _ => self.known_epoch(partition, &to),
         };
         let lane = lane_for(operation.wire_len());
-        self.pending.enter(id, State::Sent { to: to.clone(), life, epoch: epoch.clone() }, None);
+        self.pending.enter(id, State::Sent { to: to.clone(), opening, epoch: epoch.clone() }, None);
         let message = CacheMessage::Forward { request: id, partition, operation, options, epoch };
         self.send(to, lane, message);
     }
@@ -381,17 +382,17 @@ impl CacheNode {
     /// Executes an operation on the local replica, which is the serving primary.
     fn execute(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
-        let Some(place) = self.place(pending.partition) else { return };
-        let Some(replica) = self.replicas.get(place) else { return };
+        let Some(index) = self.index_of(pending.partition) else { return };
+        let Some(replica) = self.replicas.get(index) else { return };
         if let Operation::Read(read) = &pending.operation {
             if !self.may_read(replica, now) {
                 let partition = pending.partition;
-                self.pause(id, CacheError::NotActive { partition }, now);
+                self.back_off(id, CacheError::NotActive { partition }, now);
                 return;
             }
             match self.covers_now(replica, &pending.options.at_least, now) {
                 None | Some((Coverage::Yes, _)) => {
-                    let result = read_copy(replica, read);
+                    let result = read_replica(replica, read);
                     self.finish(id, result);
                 }
                 Some((Coverage::Lost, version)) => {
@@ -402,7 +403,7 @@ impl CacheNode {
                 // the write as lost if that persists until the deadline.
                 Some((Coverage::NotYet, version)) => {
                     let (partition, version) = (pending.partition, version.clone());
-                    self.pause(id, CacheError::WriteLost { partition, version }, now);
+                    self.back_off(id, CacheError::WriteLost { partition, version }, now);
                 }
             }
             return;
@@ -411,18 +412,19 @@ impl CacheNode {
             self.wait_in_doubt(id, now);
             return;
         }
-        self.write_here(id, place, now);
+        self.write_locally(id, index, now);
     }
 
-    fn write_here(&mut self, id: u64, place: usize, now: Duration) {
+    fn write_locally(&mut self, id: u64, index: usize, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         pending.repeated |= pending.is_in_doubt();
         let Operation::Write(op) = pending.operation.clone() else { return };
         let (mode, deadline) = (pending.options.write_mode, pending.options.deadline);
-        let begun = self.with(place, now, |replica, given| replica.write(id, &op, mode, deadline, given));
+        let begun =
+            self.with_replica(index, now, |replica, context| replica.write(id, &op, mode, deadline, context));
         let Some(begun) = begun else { return };
         match begun {
-            Ok(Some(reply)) => self.end_with(id, Ok(reply)),
+            Ok(Some(reply)) => self.finish_reconciled(id, Ok(reply)),
             Ok(None) => self.pending.enter(id, State::AtReplica, None),
             Err(error) => self.refused(id, error, now),
         }
@@ -433,16 +435,16 @@ impl CacheNode {
     fn refused(&mut self, id: u64, error: CacheError, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let mut from = None;
-        if let State::Sent { to, life, .. } = &pending.state {
+        if let State::Sent { to, opening, .. } = &pending.state {
             from = Some(to.clone());
             // The peer deduplicates writes. Had it executed an earlier attempt, it would have returned that
             // result, so the doubt is resolved.
-            if pending.doubt.as_ref().is_some_and(|doubt| (&doubt.peer, doubt.life) == (to, *life)) {
+            if pending.doubt.as_ref().is_some_and(|doubt| (&doubt.peer, doubt.opening) == (to, *opening)) {
                 pending.doubt = None;
             }
         }
         if !is_misdirected(&error) {
-            self.end_with(id, Err(error));
+            self.finish_reconciled(id, Err(error));
             return;
         }
         if let CacheError::WrongOwner { primary: Some(primary), epoch, .. } = &error
@@ -454,8 +456,8 @@ impl CacheNode {
         // Follow a hint without backoff only while the hinted epochs increase. Otherwise two nodes that
         // redirect to each other would cause a busy loop.
         let named = pending.hint.as_ref().and_then(|(_, epoch)| epoch.clone());
-        let follow = pending.hint.is_some() && named > pending.followed;
-        pending.followed = pending.followed.take().max(named);
+        let follow = pending.hint.is_some() && named > pending.highest_hint;
+        pending.highest_hint = pending.highest_hint.take().max(named);
         let partition = pending.partition;
         let why = match (&error, pending.options.at_least.last()) {
             // The remote primary lacks the session's write. Treat it as `execute` does for a local one.
@@ -464,7 +466,7 @@ impl CacheNode {
             }
             _ => CacheError::NotActive { partition },
         };
-        self.pause(id, why, now);
+        self.back_off(id, why, now);
         if follow {
             self.ready.insert(id);
         }
@@ -472,7 +474,7 @@ impl CacheNode {
 
     /// Finishes an operation, correcting the result for earlier attempts that may have taken effect: a
     /// repeated delete's count becomes `Uncounted`, and an error never claims that nothing changed.
-    fn end_with(&mut self, id: u64, result: Result<Reply, CacheError>) {
+    fn finish_reconciled(&mut self, id: u64, result: Result<Reply, CacheError>) {
         let Some(pending) = self.pending.get(id) else { return };
         let result = match result {
             Ok(reply)
@@ -500,25 +502,25 @@ impl CacheNode {
 
 impl Pending {
     /// Builds the options of a `Forward`, reserving part of the remaining time for the response.
-    pub(super) fn forwarded(&self, now: Duration, again: bool) -> ForwardOptions {
+    pub(super) fn forward_options(&self, now: Duration, again: bool) -> ForwardOptions {
         let left = self.options.deadline.saturating_sub(now);
-        let left = left.saturating_sub((left / 8).min(WAY_BACK));
+        let left = left.saturating_sub((left / 8).min(RESPONSE_RESERVE));
         ForwardOptions {
             write_mode: self.options.write_mode,
             read_mode: self.options.read_mode,
             at_least: self.options.at_least.clone(),
             patience_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
             again,
-            attempt: self.sendings,
+            attempt: self.send_count,
         }
     }
 
     /// Returns `true` if a repeated operation's outcome is certain to be complete. For a delete, that is
     /// known only in a set, and only if it removed a record for every key.
-    fn is_exact(&self, outcome: &Outcome, one_a_key: bool) -> bool {
+    fn is_exact(&self, outcome: &Outcome, is_set: bool) -> bool {
         match (&self.operation, outcome) {
             (Operation::Write(WriteOp::DeleteKeys(keys)), Outcome::Removed(removed)) => {
-                one_a_key && *removed == keys.len() as u64
+                is_set && *removed == keys.len() as u64
             }
             (_, Outcome::Removed(_)) => false,
             (_, Outcome::Written(_) | Outcome::Records(_) | Outcome::Bindings(_) | Outcome::Nothing) => true,
@@ -537,7 +539,7 @@ impl CacheNode {
         now: Duration,
     ) {
         let Some(pending) = self.pending.get(request) else { return };
-        let current = attempt == pending.sendings;
+        let current = attempt == pending.send_count;
         match &pending.state {
             State::Sent { to, .. } if to == from => {}
             State::Sent { .. } | State::Waiting | State::AtReplica | State::Quorum(_) => return,
@@ -548,7 +550,7 @@ impl CacheNode {
             Err(error) if error.applied() == Applied::No && !current => {}
             Err(error) if error.applied() == Applied::No => self.refused(request, error, now),
             Err(error) if self.may_repeat(request, &error, now) => self.repeat(request, error, now),
-            other => self.end_with(request, other),
+            other => self.finish_reconciled(request, other),
         }
     }
 
@@ -556,26 +558,27 @@ impl CacheNode {
     pub fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
         let sent = |pending: &Pending| matches!(&pending.state, State::Sent { to: peer, .. } if peer == to);
         if self.pending.get(request).is_some_and(sent) {
-            // An earlier attempt may have arrived, so `end_with` must preserve any doubt.
-            self.end_with(request, Err(CacheError::Busy));
+            // An earlier attempt may have arrived, so `finish_reconciled` must preserve any doubt.
+            self.finish_reconciled(request, Err(CacheError::Busy));
         }
         // In a quorum read, count the owner as having responded with an error.
-        let (result, nobody) = (Err(CacheError::Busy), Vec::new());
-        let copy = quorum::Copy { epoch: None, owners: nobody, covers: None, end: None, result };
-        self.handle_copy(to, request, copy, now);
+        let (result, no_peers) = (Err(CacheError::Busy), Vec::new());
+        let response =
+            quorum::ReadResponse { epoch: None, owners: no_peers, covers: None, end: None, result };
+        self.handle_read_response(to, request, response, now);
         self.settle(now);
     }
 
     /// Handles a replica's completion of a write, whether it originated here or was forwarded.
     pub(super) fn handle_written(&mut self, id: u64, result: Result<Reply, CacheError>, now: Duration) {
         if self.pending.get(id).is_none() {
-            self.handle_served(id, result, now);
+            self.finish_forwarded_write(id, result, now);
             return;
         }
         match result {
             Err(error) if error.applied() == Applied::No => self.refused(id, error, now),
             Err(error) if self.may_repeat(id, &error, now) => self.repeat(id, error, now),
-            other => self.end_with(id, other),
+            other => self.finish_reconciled(id, other),
         }
     }
 
@@ -587,7 +590,7 @@ impl CacheNode {
     fn may_repeat(&self, id: u64, error: &CacheError, now: Duration) -> bool {
         let Some(pending) = self.pending.get(id) else { return false };
         let strong = [pending.options.write_mode, self.config.write_mode].contains(&WriteMode::Strong);
-        let expired = matches!(pending.state, State::Sent { .. }) && pending.patience <= now;
+        let expired = matches!(pending.state, State::Sent { .. }) && pending.remote_deadline <= now;
         matches!(error, CacheError::NotEnoughAcks { .. })
             && !strong
             && !expired
@@ -605,7 +608,7 @@ impl CacheNode {
         pending.unconfirmed = Some(error.clone());
         let id = self.next_id();
         self.pending.insert(id, pending);
-        self.pause(id, error, now);
+        self.back_off(id, error, now);
     }
 
     /// Handles the loss of all requests in flight to `peer`. Reads are retried, and writes become in doubt.
@@ -613,18 +616,19 @@ impl CacheNode {
         for id in self.pending.sent_to(peer) {
             let Some(pending) = self.pending.get_mut(id) else { continue };
             match &mut pending.state {
-                State::Sent { to, life, epoch } => {
-                    let doubt = Doubt { peer: to.clone(), life: *life, epoch: epoch.clone() };
+                State::Sent { to, opening, epoch } => {
+                    let doubt = Doubt { peer: to.clone(), opening: *opening, epoch: epoch.clone() };
                     let partition = pending.partition;
                     let node = doubt.peer.node.clone();
                     let mut applied = Applied::No;
                     if pending.is_write() {
-                        let same = |before: &Doubt| (&before.peer, before.life) == (&doubt.peer, doubt.life);
-                        pending.unsure |= pending.doubt.as_ref().is_some_and(|before| !same(before));
+                        let same =
+                            |before: &Doubt| (&before.peer, before.opening) == (&doubt.peer, doubt.opening);
+                        pending.earlier_doubt |= pending.doubt.as_ref().is_some_and(|before| !same(before));
                         pending.doubt = Some(doubt);
                         applied = Applied::Unknown;
                     }
-                    self.pause(id, CacheError::Unreachable { partition, node, applied }, now);
+                    self.back_off(id, CacheError::Unreachable { partition, node, applied }, now);
                 }
                 State::Quorum(_) => {
                     self.pending.change_quorum(id, |quorum| {

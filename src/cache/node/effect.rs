@@ -42,7 +42,7 @@ impl Shard {
     }
 
     /// Returns the index of one of the shard's partitions in [`Self::partitions`].
-    pub(super) fn place(self, partition: PartitionId) -> usize {
+    pub(super) fn index_of(self, partition: PartitionId) -> usize {
         (partition.get() / self.of.max(1)) as usize
     }
 }

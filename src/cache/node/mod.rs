@@ -56,16 +56,16 @@ use crate::ring::{Ring, RingConfig};
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
 
+mod any_replica;
 mod calls;
 pub mod codec;
-mod copies;
 mod effect;
-mod memory;
 pub mod message;
 mod peers;
 mod pending;
 mod quorum;
 mod reads;
+mod reply_cache;
 mod serve;
 mod status;
 #[cfg(feature = "consensus")]
@@ -77,11 +77,11 @@ pub use codec::CodecError;
 pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
 pub use message::{CacheMessage, ForwardOptions};
 
-use copies::{Given, Replica, Said, Wanted};
-use memory::Memory;
-use peers::{Consequences, Hello, Peers};
+use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};
+use peers::{Hello, PeerUpdate, Peers};
 use pending::PendingTable;
-use serve::Served;
+use reply_cache::ReplyCache;
+use serve::ForwardedWrite;
 
 /// One shard of a cache on one node. See the [module documentation](self).
 ///
@@ -120,9 +120,9 @@ pub struct CacheNode {
     /// The pending operations to attempt before the current input returns.
     ready: BTreeSet<u64>,
     /// Other nodes' writes that a local replica is executing, by the local ID that the replica knows.
-    served: BTreeMap<u64, Served>,
+    forwarded_writes: BTreeMap<u64, ForwardedWrite>,
     /// The deduplication state for forwarded writes, per origin.
-    memories: BTreeMap<Peer, Memory>,
+    reply_caches: BTreeMap<Peer, ReplyCache>,
     /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
     effects: VecDeque<CacheEffect>,
@@ -169,8 +169,8 @@ impl CacheNode {
             touched: VecDeque::new(),
             pending: PendingTable::default(),
             ready: BTreeSet::new(),
-            served: BTreeMap::new(),
-            memories: BTreeMap::new(),
+            forwarded_writes: BTreeMap::new(),
+            reply_caches: BTreeMap::new(),
             last_id: opened << 4,
             effects: VecDeque::new(),
             changed: false,
@@ -246,7 +246,7 @@ impl CacheNode {
         options: &Options,
     ) -> Option<Result<Reply, CacheError>> {
         let replica = self.readable(partition, options.read_mode, &options.at_least)?;
-        Some(read_copy(replica, read))
+        Some(read_replica(replica, read))
     }
 
     /// Like [`CacheNode::try_read`] for a lookup by key, the most common read. Returns only the records.
@@ -295,14 +295,14 @@ impl CacheNode {
     }
 
     /// Returns the index of a partition in `replicas`, or `None` if it is not in this shard.
-    fn place(&self, partition: PartitionId) -> Option<usize> {
-        let place = self.shard.place(partition);
-        (self.shard.holds(partition) && place < self.replicas.len()).then_some(place)
+    fn index_of(&self, partition: PartitionId) -> Option<usize> {
+        let index = self.shard.index_of(partition);
+        (self.shard.holds(partition) && index < self.replicas.len()).then_some(index)
     }
 
     /// Returns `true` unless this is a `Strong` cache whose consensus group lacks a leader or its full set of
     /// voters.
-    fn bears_a_crash(&self) -> bool {
+    fn is_consensus_healthy(&self) -> bool {
         #[cfg(feature = "consensus")]
         return self.strong.as_ref().is_none_or(|strong| strong.consensus().is_whole());
         #[cfg(not(feature = "consensus"))]
@@ -322,7 +322,7 @@ impl CacheNode {
         now: Duration,
     ) -> Option<(Coverage, &'a Version)> {
         match self.covers(replica, writes)? {
-            (Coverage::NotYet, write) if replica.would_know(write, self.given(now)) => {
+            (Coverage::NotYet, write) if replica.would_know(write, self.context(now)) => {
                 Some((Coverage::Lost, write))
             }
             known => Some(known),
@@ -332,25 +332,25 @@ impl CacheNode {
     /// Returns `true` if the local primary may answer reads now. In a `Strong` cache, this requires valid
     /// leases.
     fn may_read(&self, replica: &Replica, now: Duration) -> bool {
-        replica.may_read(self.given(now))
+        replica.may_read(self.context(now))
     }
 
-    fn given(&self, now: Duration) -> Given<'_> {
+    fn context(&self, now: Duration) -> InputContext<'_> {
         let (me, config, members, rules) = (&self.me, &*self.config, &self.members, self.rules);
         let base = Context { me, config, now, members, rules, budget: &self.budget };
         #[cfg(feature = "consensus")]
-        return Given { base, strong: self.strong.as_deref() };
+        return InputContext { base, strong: self.strong.as_deref() };
         #[cfg(not(feature = "consensus"))]
-        Given { base }
+        InputContext { base }
     }
 
     fn replica(&self, partition: PartitionId) -> Option<&Replica> {
-        self.replicas.get(self.place(partition)?)
+        self.replicas.get(self.index_of(partition)?)
     }
 }
 
 /// Executes a read on a replica, and stamps the result with the replica's last write.
-fn read_copy(replica: &Replica, read: &ReadOp) -> Result<Reply, CacheError> {
+fn read_replica(replica: &Replica, read: &ReadOp) -> Result<Reply, CacheError> {
     let outcome = read.read(replica.store())?;
     Ok(Reply { outcome, version: replica.end().cloned() })
 }
@@ -387,7 +387,7 @@ impl CacheNode {
             return;
         }
         if self.peers.handle_down(peer, now) {
-            self.went_down(peer, now);
+            self.on_peer_down(peer, now);
         }
         self.members_changed(now);
         self.settle(now);
@@ -399,23 +399,25 @@ impl CacheNode {
             return;
         }
         match message {
-            CacheMessage::Hello { terms, shards, life, draining, heard } => {
-                let hello = Hello { terms, shards, life, draining, heard };
+            CacheMessage::Hello { terms, shards, life: opening, draining, heard } => {
+                let hello = Hello { terms, shards, opening, draining, heard };
                 let outcome = self.peers.handle_hello(from, hello, &self.config);
-                self.follow_peer(from, outcome, now);
+                self.apply_peer_update(from, outcome, now);
             }
             CacheMessage::NotOpen | CacheMessage::Bye => {
                 let outcome = self.peers.handle_not_open(from);
-                self.follow_peer(from, outcome, now);
+                self.apply_peer_update(from, outcome, now);
             }
             CacheMessage::Replica { partition, session, message } => {
                 if self.peers.session(from) == Some(session) {
                     if self.peers.handle_session(from) {
-                        self.came_up(from, now);
+                        self.on_peer_up(from, now);
                     }
-                    if let Some(place) = self.place(partition) {
-                        let said = Said::Plain(message);
-                        self.with(place, now, |replica, given| replica.handle_message(from, said, given));
+                    if let Some(index) = self.index_of(partition) {
+                        let message = AnyMessage::Plain(message);
+                        self.with_replica(index, now, |replica, context| {
+                            replica.handle_message(from, message, context)
+                        });
                     }
                 }
             }
@@ -423,7 +425,7 @@ impl CacheNode {
             CacheMessage::Strong { session, message } => {
                 if self.peers.session(from) == Some(session) {
                     if self.peers.handle_session(from) {
-                        self.came_up(from, now);
+                        self.on_peer_up(from, now);
                     }
                     self.handle_strong(from, message, now);
                 }
@@ -435,11 +437,16 @@ impl CacheNode {
                 self.handle_answer(from, request, attempt, result, now);
             }
             CacheMessage::Copy { request, epoch, owners, covers, end, result } => {
-                self.handle_copy(from, request, quorum::Copy { epoch, owners, covers, end, result }, now);
+                self.handle_read_response(
+                    from,
+                    request,
+                    quorum::ReadResponse { epoch, owners, covers, end, result },
+                    now,
+                );
             }
             CacheMessage::Nudge { partition, owner } => {
                 if self.peers.takes_part(from) {
-                    self.bring_forward(partition, &owner, now);
+                    self.catch_up(partition, &owner, now);
                 }
             }
         }
@@ -456,9 +463,9 @@ impl CacheNode {
         if self.peers.handle_timeout(now) {
             self.members_changed(now);
         }
-        let due: Vec<usize> = self.alarms.range(..=(now, usize::MAX)).map(|(_, place)| *place).collect();
-        for place in due {
-            self.with(place, now, |replica, given| replica.handle_timeout(given));
+        let due: Vec<usize> = self.alarms.range(..=(now, usize::MAX)).map(|(_, index)| *index).collect();
+        for index in due {
+            self.with_replica(index, now, |replica, context| replica.handle_timeout(context));
         }
         // Process the replicas' results first: their `NotEnoughAcks` is more informative than the plain
         // timeout with which the operation would end below.
@@ -470,7 +477,7 @@ impl CacheNode {
     }
 
     /// Acts on a change of a peer's handshake state.
-    fn follow_peer(&mut self, peer: &Peer, outcome: Consequences, now: Duration) {
+    fn apply_peer_update(&mut self, peer: &Peer, outcome: PeerUpdate, now: Duration) {
         if let Some(reply) = outcome.reply {
             self.send(peer.clone(), Lane::Control, reply);
         }
@@ -478,23 +485,23 @@ impl CacheNode {
             self.effects.push_back(CacheEffect::Event(CacheEvent::Disagrees { error }));
         }
         if outcome.down {
-            self.went_down(peer, now);
+            self.on_peer_down(peer, now);
         }
         if outcome.changed || outcome.down || outcome.up {
             self.members_changed(now);
         }
         if outcome.up {
-            self.came_up(peer, now);
+            self.on_peer_up(peer, now);
         }
     }
 
     /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
-    fn came_up(&mut self, peer: &Peer, now: Duration) {
+    fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.members.up.insert(peer.clone());
         #[cfg(feature = "consensus")]
         self.strong_peer_up(peer, now);
-        for place in 0..self.replicas.len() {
-            self.with(place, now, |replica, given| replica.handle_peer_up(peer, given));
+        for index in 0..self.replicas.len() {
+            self.with_replica(index, now, |replica, context| replica.handle_peer_up(peer, context));
         }
         self.ready.extend(self.pending.waiting());
         self.changed = true;
@@ -502,12 +509,12 @@ impl CacheNode {
 
     /// Notifies the replicas and the pending operations that all messages in flight to or from `peer` are
     /// lost.
-    fn went_down(&mut self, peer: &Peer, now: Duration) {
+    fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
         #[cfg(feature = "consensus")]
         self.strong_peer_down(peer, now);
-        for place in 0..self.replicas.len() {
-            self.with(place, now, |replica, given| replica.handle_peer_down(peer, given));
+        for index in 0..self.replicas.len() {
+            self.with_replica(index, now, |replica, context| replica.handle_peer_down(peer, context));
         }
         self.lose_peer(peer, now);
         self.changed = true;
@@ -536,19 +543,19 @@ impl CacheNode {
             == (&self.members.live, &self.members.draining, self.members.complete);
         self.members = members;
         #[cfg(feature = "consensus")]
-        self.tell_consensus_members(now);
+        self.update_consensus_members(now);
         if same {
             return;
         }
         self.place_on_ring();
-        for place in 0..self.replicas.len() {
-            let Some(wanted) = self.wanted.get(place).cloned() else { continue };
-            self.with(place, now, |replica, given| replica.handle_members(&wanted, given));
+        for index in 0..self.replicas.len() {
+            let Some(wanted) = self.wanted.get(index).cloned() else { continue };
+            self.with_replica(index, now, |replica, context| replica.handle_members(&wanted, context));
         }
-        for peer in self.pending.asked_beyond(&self.members.live) {
+        for peer in self.pending.departed_targets(&self.members.live) {
             self.lose_peer(&peer, now);
         }
-        self.forget_memories(now);
+        self.expire_reply_caches(now);
         self.ready.extend(self.pending.waiting());
         self.changed = true;
     }
@@ -577,22 +584,22 @@ impl CacheNode {
     }
 
     /// Passes an input to a replica, and marks the replica so that [`Self::settle`] polls its effects.
-    fn with<R>(
+    fn with_replica<R>(
         &mut self,
-        place: usize,
+        index: usize,
         now: Duration,
-        input: impl FnOnce(&mut Replica, Given<'_>) -> R,
+        input: impl FnOnce(&mut Replica, InputContext<'_>) -> R,
     ) -> Option<R> {
-        let replica = self.replicas.get_mut(place)?;
+        let replica = self.replicas.get_mut(index)?;
         let (me, config, members, rules) = (&self.me, &*self.config, &self.members, self.rules);
         let base = Context { me, config, now, members, rules, budget: &self.budget };
         #[cfg(feature = "consensus")]
-        let given = Given { base, strong: self.strong.as_deref() };
+        let context = InputContext { base, strong: self.strong.as_deref() };
         #[cfg(not(feature = "consensus"))]
-        let given = Given { base };
-        let result = input(replica, given);
-        if self.touched.back() != Some(&place) {
-            self.touched.push_back(place);
+        let context = InputContext { base };
+        let result = input(replica, context);
+        if self.touched.back() != Some(&index) {
+            self.touched.push_back(index);
         }
         Some(result)
     }
@@ -601,9 +608,9 @@ impl CacheNode {
     /// of priority.
     fn settle(&mut self, now: Duration) {
         loop {
-            if let Some(place) = self.touched.pop_front() {
-                self.follow_replica(place, now);
-            } else if self.follow_strong(now) {
+            if let Some(index) = self.touched.pop_front() {
+                self.process_replica_effects(index, now);
+            } else if self.process_strong_effect(now) {
             } else if let Some(id) = self.ready.pop_first() {
                 self.attempt(id, now);
             } else {
@@ -617,18 +624,20 @@ impl CacheNode {
     }
 
     /// Executes all queued effects of one replica and updates its timer.
-    fn follow_replica(&mut self, place: usize, now: Duration) {
-        while let Some(effect) = self.replicas.get_mut(place).and_then(Replica::poll_effect) {
+    fn process_replica_effects(&mut self, index: usize, now: Duration) {
+        while let Some(effect) = self.replicas.get_mut(index).and_then(Replica::poll_effect) {
             match effect {
-                Wanted::Send { to, lane, said } => {
-                    let partition = self.partition_at(place);
+                AnyEffect::Send { to, lane, message } => {
+                    let partition = self.partition_at(index);
                     // Messages to a peer that is not up are dropped. The replica resynchronizes with the peer
                     // when it comes up.
                     if let Some(session) = self.peers.session_up(&to) {
-                        let message = match said {
-                            Said::Plain(message) => CacheMessage::Replica { partition, session, message },
+                        let message = match message {
+                            AnyMessage::Plain(message) => {
+                                CacheMessage::Replica { partition, session, message }
+                            }
                             #[cfg(feature = "consensus")]
-                            Said::Strong(message) => {
+                            AnyMessage::Strong(message) => {
                                 let message = strong::StrongMessage::Copy { partition, message };
                                 CacheMessage::Strong { session, message }
                             }
@@ -637,24 +646,24 @@ impl CacheNode {
                     }
                 }
                 #[cfg(feature = "consensus")]
-                Wanted::Propose(change) => self.propose(change, now),
+                AnyEffect::Propose(change) => self.propose(change, now),
                 #[cfg(feature = "consensus")]
-                Wanted::Withdraw(change) => self.withdraw(&change),
-                Wanted::Written { ticket, result } => self.handle_written(ticket, result, now),
-                Wanted::Event(event) => self.effects.push_back(CacheEffect::Event(event)),
-                Wanted::Changed => {
+                AnyEffect::Withdraw(change) => self.withdraw(&change),
+                AnyEffect::Written { ticket, result } => self.handle_written(ticket, result, now),
+                AnyEffect::Event(event) => self.effects.push_back(CacheEffect::Event(event)),
+                AnyEffect::Changed => {
                     self.changed = true;
-                    self.ready.extend(self.pending.waiting_for(self.partition_at(place)));
+                    self.ready.extend(self.pending.waiting_for(self.partition_at(index)));
                 }
             }
         }
-        self.set_alarm(place);
+        self.set_alarm(index);
     }
 
     /// Executes one consensus effect. Returns `false` if there was none.
-    fn follow_strong(&mut self, now: Duration) -> bool {
+    fn process_strong_effect(&mut self, now: Duration) -> bool {
         #[cfg(feature = "consensus")]
-        return self.follow_consensus(now);
+        return self.process_consensus_effect(now);
         #[cfg(not(feature = "consensus"))]
         {
             let _ = now;
@@ -662,24 +671,24 @@ impl CacheNode {
         }
     }
 
-    fn set_alarm(&mut self, place: usize) {
-        let wanted = self.replicas.get(place).and_then(Replica::poll_timeout);
-        let Some(alarm) = self.alarm_of.get_mut(place) else { return };
+    fn set_alarm(&mut self, index: usize) {
+        let wanted = self.replicas.get(index).and_then(Replica::poll_timeout);
+        let Some(alarm) = self.alarm_of.get_mut(index) else { return };
         if *alarm == wanted {
             return;
         }
         if let Some(old) = alarm.take() {
-            self.alarms.remove(&(old, place));
+            self.alarms.remove(&(old, index));
         }
         if let Some(at) = wanted {
-            self.alarms.insert((at, place));
+            self.alarms.insert((at, index));
         }
         *alarm = wanted;
     }
 
     /// Returns the partition of the replica at an index.
-    fn partition_at(&self, place: usize) -> PartitionId {
-        let number = u32::try_from(place).unwrap_or(u32::MAX).saturating_mul(self.shard.of);
+    fn partition_at(&self, index: usize) -> PartitionId {
+        let number = u32::try_from(index).unwrap_or(u32::MAX).saturating_mul(self.shard.of);
         PartitionId::new(number.saturating_add(self.shard.index))
     }
 
@@ -713,7 +722,7 @@ impl CacheNode {
     /// Cancels an operation, so that no `Done` follows. A write that has already started may still be
     /// applied.
     pub fn cancel(&mut self, ticket: u64) {
-        self.give_up(ticket);
+        self.abandon(ticket);
     }
 
     /// Lets a stalled partition resume with the reachable replicas, or empty if there are none. The operator
@@ -723,9 +732,9 @@ impl CacheNode {
     /// Returns [`CacheError::NoQuorum`] if this is a `Strong` cache whose consensus group cannot currently
     /// decide. The request then has no effect.
     pub fn accept_loss(&mut self, partition: PartitionId, now: Duration) -> Result<(), CacheError> {
-        let place = self.place(partition).filter(|_| !self.closed);
-        let result =
-            place.and_then(|place| self.with(place, now, |replica, given| replica.accept_loss(given)));
+        let index = self.index_of(partition).filter(|_| !self.closed);
+        let result = index
+            .and_then(|index| self.with_replica(index, now, |replica, context| replica.accept_loss(context)));
         self.settle(now);
         result.unwrap_or(Ok(()))
     }
@@ -755,7 +764,7 @@ impl CacheNode {
         self.closed = true;
         let linked: Vec<Peer> = self.peers.linked().cloned().collect();
         linked.into_iter().for_each(|peer| self.send(peer, Lane::Control, CacheMessage::Bye));
-        self.end_all();
+        self.fail_all();
         self.alarms.clear();
         self.replicas.clear();
         self.effects.push_back(CacheEffect::Changed);

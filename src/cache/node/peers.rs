@@ -35,53 +35,53 @@ const LINGER: Duration = Duration::from_millis(500);
 
 /// What a peer last announced about the cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Said {
+enum Announcement {
     /// No announcement yet.
     #[default]
     Nothing,
     /// The cache is open with matching options.
     Open {
-        life: u32,
+        opening: u32,
         draining: bool,
     },
     NotOpen,
     /// The cache is open with conflicting options.
     Differs {
-        life: u32,
+        opening: u32,
     },
 }
 
-impl Said {
-    fn life(self) -> Option<u32> {
+impl Announcement {
+    fn opening(self) -> Option<u32> {
         match self {
-            Said::Open { life, .. } | Said::Differs { life } => Some(life),
-            Said::Nothing | Said::NotOpen => None,
+            Announcement::Open { opening, .. } | Announcement::Differs { opening } => Some(opening),
+            Announcement::Nothing | Announcement::NotOpen => None,
         }
     }
 }
 
 /// The handshake state of one peer.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct PeerState {
     link: bool,
-    said: Said,
+    announced: Announcement,
     /// The peer has received our `Hello` on the current link.
-    heard_us: bool,
+    has_our_hello: bool,
     /// We have acknowledged the peer's `Hello` on the current link.
-    told: bool,
+    hello_acked: bool,
     /// The conflicting option, if any.
     mismatch: Option<CacheError>,
 }
 
-impl Known {
+impl PeerState {
     fn is_up(&self) -> bool {
-        self.link && self.heard_us && matches!(self.said, Said::Open { .. })
+        self.link && self.has_our_hello && matches!(self.announced, Announcement::Open { .. })
     }
 }
 
 /// The changes that a handshake message caused, for the shard to act on.
 #[derive(Debug, Default)]
-pub(super) struct Consequences {
+pub(super) struct PeerUpdate {
     /// A message to send back.
     pub(super) reply: Option<CacheMessage>,
     /// The peer is no longer up, or has reopened the cache. In the latter case `up` can be set too.
@@ -98,32 +98,34 @@ pub(super) struct Consequences {
 #[derive(Debug)]
 pub(super) struct Peers {
     me: Peer,
-    life: u32,
+    opening: u32,
     shards: u32,
     draining: bool,
     settled: bool,
     view: BTreeSet<Peer>,
-    known: BTreeMap<Peer, Known>,
+    known: BTreeMap<Peer, PeerState>,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
-    strayed: BTreeMap<Peer, Duration>,
+    lingering: BTreeMap<Peer, Duration>,
 }
 
 // Getters.
 impl Peers {
-    pub(super) fn new(me: Peer, shards: u32, life: u32) -> Self {
-        let (view, known, strayed) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-        Self { me, life, shards, draining: false, settled: false, view, known, strayed }
+    pub(super) fn new(me: Peer, shards: u32, opening: u32) -> Self {
+        let (view, known, lingering) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        Self { me, opening, shards, draining: false, settled: false, view, known, lingering }
     }
 
     /// Returns `true` if the link is up and the handshake is complete.
     pub(super) fn is_up(&self, peer: &Peer) -> bool {
-        self.known.get(peer).is_some_and(Known::is_up)
+        self.known.get(peer).is_some_and(PeerState::is_up)
     }
 
     /// Returns `true` if a response can be sent to `peer`. The peer sends requests only after it has received
     /// our `Hello`, so its acknowledgement is not required.
     pub(super) fn can_answer(&self, peer: &Peer) -> bool {
-        self.known.get(peer).is_some_and(|known| known.link && matches!(known.said, Said::Open { .. }))
+        self.known
+            .get(peer)
+            .is_some_and(|known| known.link && matches!(known.announced, Announcement::Open { .. }))
     }
 
     pub(super) fn up(&self) -> impl Iterator<Item = &Peer> {
@@ -136,41 +138,45 @@ impl Peers {
     }
 
     pub(super) fn takes_part(&self, peer: &Peer) -> bool {
-        self.view.contains(peer) && (*peer == self.me || self.life_of(peer).is_some())
+        self.view.contains(peer) && (*peer == self.me || self.opening_of(peer).is_some())
     }
 
     pub(super) fn is_draining(&self, peer: &Peer) -> bool {
         if *peer == self.me {
             return self.draining;
         }
-        matches!(self.known.get(peer).map(|known| known.said), Some(Said::Open { draining: true, .. }))
+        matches!(
+            self.known.get(peer).map(|known| known.announced),
+            Some(Announcement::Open { draining: true, .. })
+        )
     }
 
     /// Returns this node's opening number.
     #[cfg(feature = "consensus")]
-    pub(super) fn own_life(&self) -> u32 {
-        self.life
+    pub(super) fn own_opening(&self) -> u32 {
+        self.opening
     }
 
     /// Returns the peer's opening number, if it has the cache open with matching options.
-    pub(super) fn life_of(&self, peer: &Peer) -> Option<u32> {
-        match self.known.get(peer)?.said {
-            Said::Open { life, .. } => Some(life),
-            Said::Nothing | Said::NotOpen | Said::Differs { .. } => None,
+    pub(super) fn opening_of(&self, peer: &Peer) -> Option<u32> {
+        match self.known.get(peer)?.announced {
+            Announcement::Open { opening, .. } => Some(opening),
+            Announcement::Nothing | Announcement::NotOpen | Announcement::Differs { .. } => None,
         }
     }
 
     /// Returns the members of the view that have not announced whether they have the cache open.
     pub(super) fn unknown(&self) -> impl Iterator<Item = &Peer> {
         self.view.iter().filter(|peer| {
-            **peer != self.me && self.known.get(*peer).is_none_or(|known| known.said == Said::Nothing)
+            **peer != self.me
+                && self.known.get(*peer).is_none_or(|known| known.announced == Announcement::Nothing)
         })
     }
 
     /// Returns the members of the view that have the cache open with conflicting options.
     pub(super) fn differing(&self) -> impl Iterator<Item = &Peer> {
         let differs = |peer: &&Peer| {
-            self.known.get(*peer).is_some_and(|known| matches!(known.said, Said::Differs { .. }))
+            self.known.get(*peer).is_some_and(|known| matches!(known.announced, Announcement::Differs { .. }))
         };
         self.view.iter().filter(differs)
     }
@@ -195,35 +201,37 @@ impl Peers {
     /// this node in its own view, has just started. The same applies to a joining node whose link has just
     /// failed.
     pub(super) fn is_complete(&self) -> bool {
-        let joins = |(peer, known): (&Peer, &Known)| self.joins(peer, known);
-        let nobody_joins = self.strayed.is_empty() && !self.known.iter().any(joins);
-        self.settled && self.unknown().next().is_none() && nobody_joins
+        let is_joining = |(peer, known): (&Peer, &PeerState)| self.is_joining(peer, known);
+        let none_joining = self.lingering.is_empty() && !self.known.iter().any(is_joining);
+        self.settled && self.unknown().next().is_none() && none_joining
     }
 
     /// Returns `true` if the peer is connected and may participate, but is not in the view yet.
-    fn joins(&self, peer: &Peer, known: &Known) -> bool {
-        known.link && matches!(known.said, Said::Open { .. } | Said::Nothing) && !self.view.contains(peer)
+    fn is_joining(&self, peer: &Peer, known: &PeerState) -> bool {
+        known.link
+            && matches!(known.announced, Announcement::Open { .. } | Announcement::Nothing)
+            && !self.view.contains(peer)
     }
 
     /// Returns the time at which to call [`Peers::handle_timeout`].
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.strayed.values().min().copied()
+        self.lingering.values().min().copied()
     }
 
     /// Returns the session number for `peer`. Both sides compute the same value, and it changes when either
     /// side reopens the cache.
     pub(super) fn session(&self, peer: &Peer) -> Option<u32> {
-        self.life_of(peer).map(|theirs| self.life.wrapping_add(theirs))
+        self.opening_of(peer).map(|theirs| self.opening.wrapping_add(theirs))
     }
 
     /// Like [`Peers::session`], but returns `None` unless the peer is up.
     pub(super) fn session_up(&self, peer: &Peer) -> Option<u32> {
         let known = self.known.get(peer).filter(|known| known.is_up())?;
-        known.said.life().map(|theirs| self.life.wrapping_add(theirs))
+        known.announced.opening().map(|theirs| self.opening.wrapping_add(theirs))
     }
 
     pub(super) fn len(&self) -> usize {
-        self.known.len() + self.view.len() + self.strayed.len()
+        self.known.len() + self.view.len() + self.lingering.len()
     }
 }
 
@@ -237,13 +245,13 @@ impl Peers {
         }
         (self.view, self.settled) = (view, settled);
         let view = &self.view;
-        self.strayed.retain(|peer, _| !view.contains(peer));
-        self.forget_strangers();
+        self.lingering.retain(|peer, _| !view.contains(peer));
+        self.prune_departed();
         true
     }
 
     /// Drops the state of the peers that are neither connected nor in the view.
-    fn forget_strangers(&mut self) {
+    fn prune_departed(&mut self) {
         let view = &self.view;
         self.known.retain(|peer, known| known.link || view.contains(peer));
     }
@@ -251,7 +259,7 @@ impl Peers {
     /// Records that a link is up. Returns the `Hello` to send if the link is new.
     pub(super) fn handle_up(&mut self, peer: &Peer, config: &CacheConfig) -> Option<CacheMessage> {
         // The node has reconnected, possibly in a later incarnation, so stop waiting for it.
-        self.strayed.retain(|strayed, _| strayed.node != peer.node);
+        self.lingering.retain(|lingering, _| lingering.node != peer.node);
         let known = self.known.entry(peer.clone()).or_default();
         let new = !std::mem::replace(&mut known.link, true);
         new.then(|| self.hello(config.terms(), false))
@@ -262,54 +270,54 @@ impl Peers {
     pub(super) fn handle_down(&mut self, peer: &Peer, now: Duration) -> bool {
         let later = |other: &Peer| other.node == peer.node && other.incarnation > peer.incarnation;
         let died = self.known.keys().any(later);
-        if !died && self.known.get(peer).is_some_and(|known| self.joins(peer, known)) {
-            self.strayed.insert(peer.clone(), now.saturating_add(LINGER));
+        if !died && self.known.get(peer).is_some_and(|known| self.is_joining(peer, known)) {
+            self.lingering.insert(peer.clone(), now.saturating_add(LINGER));
         }
         let Some(known) = self.known.get_mut(peer) else { return false };
         let was_up = known.is_up();
-        (known.link, known.heard_us, known.told) = (false, false, false);
-        self.forget_strangers();
+        (known.link, known.has_our_hello, known.hello_acked) = (false, false, false);
+        self.prune_departed();
         was_up
     }
 
     /// Stops waiting for the joining nodes whose [`LINGER`] period has ended. Returns `true` if there were
     /// any.
     pub(super) fn handle_timeout(&mut self, now: Duration) -> bool {
-        let before = self.strayed.len();
-        self.strayed.retain(|_, until| *until > now);
-        self.strayed.len() < before
+        let before = self.lingering.len();
+        self.lingering.retain(|_, until| *until > now);
+        self.lingering.len() < before
     }
 
     fn hello(&self, terms: CacheTerms, heard: bool) -> CacheMessage {
-        CacheMessage::Hello { terms, shards: self.shards, life: self.life, draining: self.draining, heard }
+        CacheMessage::Hello { terms, shards: self.shards, life: self.opening, draining: self.draining, heard }
     }
 
-    pub(super) fn handle_hello(&mut self, from: &Peer, hello: Hello, config: &CacheConfig) -> Consequences {
-        let mut outcome = Consequences::default();
+    pub(super) fn handle_hello(&mut self, from: &Peer, hello: Hello, config: &CacheConfig) -> PeerUpdate {
+        let mut outcome = PeerUpdate::default();
         let disagreement = self.disagreement(from, &hello, config);
         let reply = self.hello(config.terms(), true);
         let Some(known) = self.known.get_mut(from) else { return outcome };
-        let (was_up, before) = (known.is_up(), known.said);
-        known.said = match &disagreement {
-            Some(_) => Said::Differs { life: hello.life },
-            None => Said::Open { life: hello.life, draining: hello.draining },
+        let (was_up, before) = (known.is_up(), known.announced);
+        known.announced = match &disagreement {
+            Some(_) => Announcement::Differs { opening: hello.opening },
+            None => Announcement::Open { opening: hello.opening, draining: hello.draining },
         };
-        let reborn = before.life() != Some(hello.life);
+        let reopened = before.opening() != Some(hello.opening);
         known.mismatch.clone_from(&disagreement);
-        if reborn {
+        if reopened {
             outcome.mismatch = disagreement;
         }
-        if reborn {
-            known.told = false;
+        if reopened {
+            known.hello_acked = false;
         }
-        known.heard_us = hello.heard || (known.heard_us && !reborn);
-        if !hello.heard || !known.told {
-            known.told = true;
+        known.has_our_hello = hello.heard || (known.has_our_hello && !reopened);
+        if !hello.heard || !known.hello_acked {
+            known.hello_acked = true;
             outcome.reply = Some(reply);
         }
-        outcome.down = was_up && (reborn || !known.is_up());
+        outcome.down = was_up && (reopened || !known.is_up());
         outcome.up = known.is_up() && (!was_up || outcome.down);
-        outcome.changed = before != known.said;
+        outcome.changed = before != known.announced;
         outcome
     }
 
@@ -327,12 +335,12 @@ impl Peers {
     }
 
     /// Handles `NotOpen` or `Bye`.
-    pub(super) fn handle_not_open(&mut self, from: &Peer) -> Consequences {
-        let Some(known) = self.known.get_mut(from) else { return Consequences::default() };
-        let (down, changed) = (known.is_up(), known.said != Said::NotOpen);
-        known.said = Said::NotOpen;
-        (known.heard_us, known.told) = (false, false);
-        Consequences { down, changed, ..Consequences::default() }
+    pub(super) fn handle_not_open(&mut self, from: &Peer) -> PeerUpdate {
+        let Some(known) = self.known.get_mut(from) else { return PeerUpdate::default() };
+        let (down, changed) = (known.is_up(), known.announced != Announcement::NotOpen);
+        known.announced = Announcement::NotOpen;
+        (known.has_our_hello, known.hello_acked) = (false, false);
+        PeerUpdate { down, changed, ..PeerUpdate::default() }
     }
 
     /// Handles a message with the correct session number, which proves that the peer has received our
@@ -340,7 +348,7 @@ impl Peers {
     pub(super) fn handle_session(&mut self, from: &Peer) -> bool {
         let Some(known) = self.known.get_mut(from) else { return false };
         let was_up = known.is_up();
-        known.heard_us = true;
+        known.has_our_hello = true;
         known.is_up() && !was_up
     }
 }
@@ -352,8 +360,8 @@ impl Peers {
     pub(super) fn drain(&mut self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         self.draining = true;
         let hello = self.hello(config.terms(), true);
-        let told = self.known.iter().filter(|(_, known)| known.link && known.told);
-        told.map(|(peer, _)| (peer.clone(), hello.clone())).collect()
+        let greeted = self.known.iter().filter(|(_, known)| known.link && known.hello_acked);
+        greeted.map(|(peer, _)| (peer.clone(), hello.clone())).collect()
     }
 
     /// Returns all peers with a link, whatever their handshake state.
@@ -362,11 +370,11 @@ impl Peers {
     }
 }
 
-/// The fields of [`CacheMessage::Hello`].
+/// The fields of [`CacheMessage::Hello`], with `life` as `opening`.
 pub(super) struct Hello {
     pub(super) terms: CacheTerms,
     pub(super) shards: u32,
-    pub(super) life: u32,
+    pub(super) opening: u32,
     pub(super) draining: bool,
     pub(super) heard: bool,
 }
@@ -376,22 +384,22 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, NodeId};
 
-    fn peer(name: &str, life: u64) -> Peer {
-        Peer::new(NodeId::new(name).unwrap(), Incarnation::new(life).unwrap())
+    fn peer(name: &str, incarnation: u64) -> Peer {
+        Peer::new(NodeId::new(name).unwrap(), Incarnation::new(incarnation).unwrap())
     }
 
     // Catches: immediately forgetting a node whose link failed before it entered the view.
     #[test]
     fn who_was_about_to_join_is_waited_for_when_its_link_breaks() {
-        let (me, joins) = (peer("a", 1), peer("b", 1));
+        let (me, joiner) = (peer("a", 1), peer("b", 1));
         let config = CacheConfig::new("users");
         let second = Duration::from_secs(1);
         let begun = || {
             let mut peers = Peers::new(me.clone(), 1, 1);
             peers.handle_view(std::slice::from_ref(&me), true);
             assert!(peers.is_complete(), "no node is joining");
-            peers.handle_up(&joins, &config);
-            peers.handle_down(&joins, second);
+            peers.handle_up(&joiner, &config);
+            peers.handle_down(&joiner, second);
             assert!(!peers.is_complete(), "the joining node may reconnect");
             peers
         };
@@ -400,15 +408,15 @@ mod tests {
         assert_eq!(peers.next_wake(), Some(second + LINGER));
         assert!(peers.handle_timeout(second + LINGER) && peers.is_complete(), "the wait is bounded");
         let mut peers = begun();
-        peers.handle_view(&[me.clone(), joins.clone()], true);
+        peers.handle_view(&[me.clone(), joiner.clone()], true);
         assert_eq!(peers.next_wake(), None, "the view now tracks the node");
         let mut peers = begun();
         peers.handle_up(&peer("b", 2), &config);
         assert_eq!(peers.next_wake(), None, "a later incarnation has connected");
         let mut peers = begun();
-        peers.handle_up(&joins, &config);
+        peers.handle_up(&joiner, &config);
         peers.handle_up(&peer("b", 2), &config);
-        peers.handle_down(&joins, second);
+        peers.handle_down(&joiner, second);
         assert_eq!(peers.next_wake(), None, "a later incarnation connected before the old link failed");
     }
 }

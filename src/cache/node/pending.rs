@@ -39,7 +39,7 @@ pub(super) enum State {
     /// A write that the local primary has applied or queued, waiting for confirmation.
     AtReplica,
     /// Forwarded to one opening of the cache on a peer, which is believed to be primary in `epoch`.
-    Sent { to: Peer, life: u32, epoch: Option<Epoch> },
+    Sent { to: Peer, opening: u32, epoch: Option<Epoch> },
     /// A quorum read that is collecting responses.
     Quorum(Box<Quorum>),
 }
@@ -48,7 +48,7 @@ pub(super) enum State {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Doubt {
     pub(super) peer: Peer,
-    pub(super) life: u32,
+    pub(super) opening: u32,
     /// The epoch in which the peer was believed to be primary.
     pub(super) epoch: Option<Epoch>,
 }
@@ -64,24 +64,24 @@ pub(super) struct Pending {
     /// The number of attempts, including those that sent nothing. It determines the backoff.
     pub(super) attempts: u32,
     /// The number of times that the operation was forwarded. It identifies the current send attempt.
-    pub(super) sendings: u32,
+    pub(super) send_count: u32,
     /// The primary and epoch named by the last redirect.
     pub(super) hint: Option<(Peer, Option<Epoch>)>,
     /// The highest epoch named by any redirect.
-    pub(super) followed: Option<Epoch>,
+    pub(super) highest_hint: Option<Epoch>,
     pub(super) doubt: Option<Doubt>,
     /// The `NotEnoughAcks` of an earlier execution whose primary stepped down. The next epoch may or may not
     /// contain that execution.
     pub(super) unconfirmed: Option<CacheError>,
     /// Set if `doubt` replaced a doubt about another destination. That earlier doubt can never be resolved.
-    pub(super) unsure: bool,
+    pub(super) earlier_doubt: bool,
     /// Set if the write may have been executed more than once. Its counts cover only the last execution.
     pub(super) repeated: bool,
     /// A lower bound on the remote primary's deadline. A failure that arrives later may be a timeout rather
     /// than a step-down.
-    pub(super) patience: Duration,
+    pub(super) remote_deadline: Duration,
     /// The reason for the last backoff, reported if the deadline expires.
-    pub(super) last: Option<CacheError>,
+    pub(super) last_error: Option<CacheError>,
     /// The time of the operation's timer.
     wake: Duration,
     /// `true` while the operation is in [`PendingTable::waiting`].
@@ -98,15 +98,15 @@ impl Pending {
             options,
             state: State::Waiting,
             attempts: 0,
-            sendings: 0,
+            send_count: 0,
             hint: None,
-            followed: None,
+            highest_hint: None,
             doubt: None,
             unconfirmed: None,
-            patience: Duration::ZERO,
-            unsure: false,
+            remote_deadline: Duration::ZERO,
+            earlier_doubt: false,
             repeated: false,
-            last: None,
+            last_error: None,
             wake,
             listed: false,
         }
@@ -238,7 +238,7 @@ impl PendingTable {
     }
 
     /// Returns the peers that have been sent a request but are not in `live`.
-    pub(super) fn asked_beyond(&self, live: &BTreeSet<Peer>) -> BTreeSet<Peer> {
+    pub(super) fn departed_targets(&self, live: &BTreeSet<Peer>) -> BTreeSet<Peer> {
         let mut gone = BTreeSet::new();
         for pending in self.all.values() {
             match &pending.state {

@@ -17,7 +17,7 @@ use crate::types::Peer;
 
 /// One owner's response. The fields are those of [`CacheMessage::Copy`](super::CacheMessage::Copy).
 #[derive(Clone, Debug)]
-pub(super) struct Copy {
+pub(super) struct ReadResponse {
     pub(super) epoch: Option<Epoch>,
     pub(super) owners: Vec<Peer>,
     pub(super) covers: Option<bool>,
@@ -26,7 +26,7 @@ pub(super) struct Copy {
     pub(super) result: Result<Reply, CacheError>,
 }
 
-impl Copy {
+impl ReadResponse {
     /// Returns `true` if the response counts towards the quorum: it is a result, or an error that an active
     /// replica derived from its contents.
     fn counts(&self) -> bool {
@@ -44,7 +44,7 @@ pub(super) enum Verdict {
     Decided {
         /// The most up-to-date replica's result.
         reply: Reply,
-        /// Whether that replica has the session's writes; see [`Copy::covers`].
+        /// Whether that replica has the session's writes; see [`ReadResponse::covers`].
         covers: Option<bool>,
         /// The responding owners that are behind that replica.
         behind: Vec<Peer>,
@@ -70,11 +70,11 @@ pub(super) enum Verdict {
 #[derive(Debug, Default)]
 pub(super) struct Quorum {
     asked: BTreeSet<Peer>,
-    heard: BTreeMap<Peer, Copy>,
+    responses: BTreeMap<Peer, ReadResponse>,
     /// The newest known epoch and its owners.
     config: Option<(Epoch, Vec<Peer>)>,
     /// Accepts a single response as a quorum. Set only by mutation tests.
-    pub(super) hasty: bool,
+    pub(super) accept_single_response: bool,
 }
 
 impl Quorum {
@@ -94,46 +94,46 @@ impl Quorum {
     }
 
     /// Records a response. Returns `false` if it is unsolicited or a duplicate.
-    pub(super) fn hear(&mut self, owner: &Peer, copy: Copy) -> bool {
-        if !self.asked.contains(owner) || self.heard.contains_key(owner) {
+    pub(super) fn record_response(&mut self, owner: &Peer, response: ReadResponse) -> bool {
+        if !self.asked.contains(owner) || self.responses.contains_key(owner) {
             return false;
         }
-        if let Some(epoch) = &copy.epoch {
-            self.learn(epoch, &copy.owners);
+        if let Some(epoch) = &response.epoch {
+            self.learn(epoch, &response.owners);
         }
-        self.heard.insert(owner.clone(), copy);
+        self.responses.insert(owner.clone(), response);
         true
     }
 
     /// Abandons the request to an unreachable owner. Returns `true` if its response was outstanding.
     pub(super) fn lose(&mut self, owner: &Peer) -> bool {
-        self.asked.remove(owner) && !self.heard.contains_key(owner)
+        self.asked.remove(owner) && !self.responses.contains_key(owner)
     }
 
     pub(super) fn verdict(&self) -> Verdict {
         let Some((epoch, owners)) = &self.config else {
             return Verdict::Open { ask: Vec::new(), got: 0, need: 1, waiting: false };
         };
-        let need = if self.hasty { 1 } else { owners.len() / 2 + 1 };
-        let heard: Vec<(&Peer, &Copy)> =
-            owners.iter().filter_map(|owner| Some((owner, self.heard.get(owner)?))).collect();
+        let need = if self.accept_single_response { 1 } else { owners.len() / 2 + 1 };
+        let responses: Vec<(&Peer, &ReadResponse)> =
+            owners.iter().filter_map(|owner| Some((owner, self.responses.get(owner)?))).collect();
         // A replica that does not follow this epoch yet may hold writes that the epoch discarded, so it does
         // not count. A rejected query counts like any result: a lagging replica may reject a query that the
         // most up-to-date one can answer.
-        let good: Vec<(&Peer, &Copy)> = heard
+        let counted: Vec<(&Peer, &ReadResponse)> = responses
             .iter()
             .copied()
-            .filter(|(_, copy)| copy.epoch.as_ref() == Some(epoch) && copy.counts())
+            .filter(|(_, response)| response.epoch.as_ref() == Some(epoch) && response.counts())
             .collect();
-        let furthest = good.iter().max_by(|(_, a), (_, b)| a.end.cmp(&b.end));
+        let furthest = counted.iter().max_by(|(_, a), (_, b)| a.end.cmp(&b.end));
         match furthest {
-            Some((_, copy)) if good.len() >= need => match &copy.result {
+            Some((_, response)) if counted.len() >= need => match &response.result {
                 Err(error) => Verdict::Refused(error.clone()),
                 Ok(reply) => {
-                    let behind = good.iter().filter(|(_, other)| other.end < copy.end);
+                    let behind = counted.iter().filter(|(_, other)| other.end < response.end);
                     Verdict::Decided {
                         reply: reply.clone(),
-                        covers: copy.covers,
+                        covers: response.covers,
                         behind: behind.map(|(owner, _)| (*owner).clone()).collect(),
                         primary: epoch.primary.clone(),
                     }
@@ -141,9 +141,9 @@ impl Quorum {
             },
             _ => Verdict::Open {
                 ask: owners.iter().filter(|owner| !self.asked.contains(*owner)).cloned().collect(),
-                got: good.len(),
+                got: counted.len(),
                 need,
-                waiting: self.asked.iter().any(|owner| !self.heard.contains_key(owner)),
+                waiting: self.asked.iter().any(|owner| !self.responses.contains_key(owner)),
             },
         }
     }
@@ -164,10 +164,10 @@ mod tests {
         Epoch::new(counter, peer("a"))
     }
 
-    fn said(counter: u64, seq: u64, owners: &[&str]) -> Copy {
+    fn response_at(counter: u64, seq: u64, owners: &[&str]) -> ReadResponse {
         let epoch = epoch(counter);
         let version = Some(Version::new(epoch.clone(), seq));
-        Copy {
+        ReadResponse {
             epoch: Some(epoch),
             owners: owners.iter().map(|name| peer(name)).collect(),
             covers: Some(true),
@@ -194,10 +194,13 @@ mod tests {
     #[test]
     fn one_stale_answer_is_no_quorum_and_the_furthest_copy_wins() {
         let mut quorum = asking(&["a", "b", "c"]);
-        assert!(quorum.hear(&peer("b"), said(1, 3, &["a", "b", "c"])));
-        assert!(!quorum.hear(&peer("b"), said(1, 9, &["a", "b", "c"])), "a duplicate is ignored");
+        assert!(quorum.record_response(&peer("b"), response_at(1, 3, &["a", "b", "c"])));
+        assert!(
+            !quorum.record_response(&peer("b"), response_at(1, 9, &["a", "b", "c"])),
+            "a duplicate is ignored"
+        );
         assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, waiting: true, .. }));
-        assert!(quorum.hear(&peer("c"), said(1, 5, &["a", "b", "c"])));
+        assert!(quorum.record_response(&peer("c"), response_at(1, 5, &["a", "b", "c"])));
         let verdict = quorum.verdict();
         assert_eq!(seq(&verdict), Some(5));
         let Verdict::Decided { behind, .. } = verdict else { panic!("{verdict:?}") };
@@ -208,17 +211,17 @@ mod tests {
     #[test]
     fn the_owners_of_the_newest_epoch_decide() {
         let mut quorum = asking(&["a", "b"]);
-        quorum.hear(&peer("a"), said(1, 9, &["a", "b"]));
-        quorum.hear(&peer("b"), said(2, 4, &["b", "c", "d"]));
+        quorum.record_response(&peer("a"), response_at(1, 9, &["a", "b"]));
+        quorum.record_response(&peer("b"), response_at(2, 4, &["b", "c", "d"]));
         let Verdict::Open { ask, got: 1, need: 2, .. } = quorum.verdict() else {
             panic!("{:?}", quorum.verdict())
         };
         assert_eq!(ask, [peer("c"), peer("d")]);
         ["c", "d"].iter().for_each(|name| quorum.ask(&peer(name)));
         // c is still in the old epoch, so it may hold writes that the new one discarded.
-        quorum.hear(&peer("c"), said(1, 9, &["a", "b"]));
+        quorum.record_response(&peer("c"), response_at(1, 9, &["a", "b"]));
         assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, .. }));
-        quorum.hear(&peer("d"), said(2, 5, &["b", "c", "d"]));
+        quorum.record_response(&peer("d"), response_at(2, 5, &["b", "c", "d"]));
         assert_eq!(seq(&quorum.verdict()), Some(5), "write 9 of epoch 1 does not count");
     }
 
@@ -227,26 +230,29 @@ mod tests {
     fn a_copy_that_is_behind_cannot_refuse_for_the_others() {
         let refusal = CacheError::Pattern(PatternError::Arity { given: 2, held: vec![3] });
         let mut quorum = asking(&["a", "b", "c"]);
-        let refused = Copy { result: Err(refusal.clone()), ..said(1, 3, &["a", "b", "c"]) };
-        quorum.hear(&peer("c"), refused.clone());
+        let refused = ReadResponse { result: Err(refusal.clone()), ..response_at(1, 3, &["a", "b", "c"]) };
+        quorum.record_response(&peer("c"), refused.clone());
         assert!(matches!(quorum.verdict(), Verdict::Open { got: 1, need: 2, .. }), "one response of two");
-        quorum.hear(&peer("b"), said(1, 4, &["a", "b", "c"]));
+        quorum.record_response(&peer("b"), response_at(1, 4, &["a", "b", "c"]));
         assert_eq!(seq(&quorum.verdict()), Some(4));
         // A rejection by the most up-to-date replica is final.
         let mut quorum = asking(&["a", "b", "c"]);
-        quorum.hear(&peer("a"), said(1, 2, &["a", "b", "c"]));
-        quorum.hear(&peer("c"), refused);
+        quorum.record_response(&peer("a"), response_at(1, 2, &["a", "b", "c"]));
+        quorum.record_response(&peer("c"), refused);
         assert!(matches!(quorum.verdict(), Verdict::Refused(error) if error == refusal));
     }
 
     #[test]
     fn copies_that_are_not_active_do_not_count() {
         let mut quorum = asking(&["a", "b", "c"]);
-        let syncing = Copy { result: Err(CacheError::Busy), ..said(1, 0, &["a", "b", "c"]) };
-        quorum.hear(&peer("a"), syncing);
-        quorum.hear(&peer("b"), said(1, 3, &["a", "b", "c"]));
+        let syncing = ReadResponse { result: Err(CacheError::Busy), ..response_at(1, 0, &["a", "b", "c"]) };
+        quorum.record_response(&peer("a"), syncing);
+        quorum.record_response(&peer("b"), response_at(1, 3, &["a", "b", "c"]));
         assert!(quorum.lose(&peer("c")), "the response was outstanding");
-        assert!(!quorum.hear(&peer("c"), said(1, 4, &["a", "b", "c"])), "the request was abandoned");
+        assert!(
+            !quorum.record_response(&peer("c"), response_at(1, 4, &["a", "b", "c"])),
+            "the request was abandoned"
+        );
         let Verdict::Open { ask, waiting: false, .. } = quorum.verdict() else {
             panic!("{:?}", quorum.verdict())
         };

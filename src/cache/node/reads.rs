@@ -16,11 +16,11 @@ use crate::cache::replica::{Coverage, Mutation};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-use super::copies::Replica;
+use super::any_replica::Replica;
 use super::message::CacheMessage;
 use super::pending::State;
 use super::quorum::{self, Quorum, Verdict};
-use super::{CacheNode, read_copy};
+use super::{CacheNode, read_replica};
 
 impl CacheNode {
     /// Attempts a `Local` read: from the local replica, else from another owner, else from the primary.
@@ -33,7 +33,7 @@ impl CacheNode {
             && (replica.is_active() || replica.serving().is_some())
             && covered
         {
-            let result = read_copy(replica, read);
+            let result = read_replica(replica, read);
             self.finish(id, result);
             return;
         }
@@ -43,8 +43,8 @@ impl CacheNode {
             true => self.owner_to_ask(replica),
             false => None,
         };
-        match near.and_then(|owner| Some((self.peers.life_of(&owner)?, owner))) {
-            Some((life, owner)) => self.forward(id, owner, life, false, now),
+        match near.and_then(|owner| Some((self.peers.opening_of(&owner)?, owner))) {
+            Some((opening, owner)) => self.forward(id, owner, opening, false, now),
             None => self.attempt_primary(id, now),
         }
     }
@@ -65,13 +65,13 @@ impl CacheNode {
         let Some(pending) = self.pending.get(id) else { return };
         let Some(replica) = self.replica(pending.partition) else { return };
         let mut quorum = Quorum::default();
-        quorum.hasty = self.rules.breaks(Mutation::OneCopyIsQuorum);
+        quorum.accept_single_response = self.rules.breaks(Mutation::OneCopyIsQuorum);
         let known = replica.config();
         if let Some(known) = known {
             quorum.learn(&known.epoch, &known.owners);
         }
         // Without a known epoch, ask the ring's owners. Their responses name the actual owners.
-        let wanted = self.place(pending.partition).and_then(|place| self.wanted.get(place));
+        let wanted = self.index_of(pending.partition).and_then(|index| self.wanted.get(index));
         let ask: Vec<Peer> = match known {
             Some(_) => Vec::new(),
             None => wanted.into_iter().flatten().filter(|peer| self.peers.is_up(peer)).cloned().collect(),
@@ -102,7 +102,7 @@ impl CacheNode {
                         .filter(|owner| *owner == self.me || self.peers.is_up(owner))
                         .collect();
                     if ask.is_empty() && !waiting {
-                        self.pause(id, CacheError::NoQuorum { got, need }, now);
+                        self.back_off(id, CacheError::NoQuorum { got, need }, now);
                         return;
                     }
                     if ask.is_empty() {
@@ -117,15 +117,15 @@ impl CacheNode {
     fn ask_owners(&mut self, id: u64, owners: Vec<Peer>, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let partition = pending.partition;
-        let options = pending.forwarded(now, false);
+        let options = pending.forward_options(now, false);
         let operation = pending.operation.clone();
         for owner in owners {
             self.pending.change_quorum(id, |quorum| quorum.ask(&owner));
             if owner == self.me {
                 let Operation::Read(read) = &operation else { continue };
-                if let Some(copy) = self.own_copy(partition, read, &options.at_least) {
+                if let Some(response) = self.local_response(partition, read, &options.at_least) {
                     self.pending.change_quorum(id, |quorum| {
-                        quorum.hear(&owner, copy);
+                        quorum.record_response(&owner, response);
                     });
                 }
             } else {
@@ -150,7 +150,7 @@ impl CacheNode {
             (Some(_), None) => {
                 pending.options.read_mode = ReadMode::Primary;
                 let partition = pending.partition;
-                self.pause(id, CacheError::NotActive { partition }, now);
+                self.back_off(id, CacheError::NotActive { partition }, now);
                 self.ready.insert(id);
             }
             (None, _) | (Some(_), Some(true)) => self.finish(id, Ok(reply)),
@@ -162,7 +162,7 @@ impl CacheNode {
     fn repair(&mut self, partition: PartitionId, primary: &Peer, behind: Vec<Peer>, now: Duration) {
         for owner in behind {
             if *primary == self.me {
-                self.bring_forward(partition, &owner, now);
+                self.catch_up(partition, &owner, now);
             } else if self.peers.is_up(primary) {
                 self.send(primary.clone(), Lane::Control, CacheMessage::Nudge { partition, owner });
             }
@@ -170,17 +170,23 @@ impl CacheNode {
     }
 
     /// Tells the local replica, if it is the primary, to catch up `owner`.
-    pub(super) fn bring_forward(&mut self, partition: PartitionId, owner: &Peer, now: Duration) {
-        if let Some(place) = self.place(partition) {
-            self.with(place, now, |replica, given| replica.handle_nudge(owner, given));
+    pub(super) fn catch_up(&mut self, partition: PartitionId, owner: &Peer, now: Duration) {
+        if let Some(index) = self.index_of(partition) {
+            self.with_replica(index, now, |replica, context| replica.handle_nudge(owner, context));
         }
     }
 
     /// Handles an owner's response to a quorum read.
-    pub(super) fn handle_copy(&mut self, from: &Peer, request: u64, copy: quorum::Copy, now: Duration) {
+    pub(super) fn handle_read_response(
+        &mut self,
+        from: &Peer,
+        request: u64,
+        response: quorum::ReadResponse,
+        now: Duration,
+    ) {
         let Some(pending) = self.pending.get_mut(request) else { return };
         let State::Quorum(quorum) = &mut pending.state else { return };
-        if quorum.hear(from, copy) {
+        if quorum.record_response(from, response) {
             self.advance_quorum(request, now);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The receiver validates each operation and either executes or rejects it; it never forwards it. Epochs
 //! fence stale primaries: a node that knows only an older epoch than the origin does rejects writes and
-//! primary reads. Writes are deduplicated by origin and request ID (see [`memory`](super::memory)).
+//! primary reads. Writes are deduplicated by origin and request ID (see [`reply_cache`](super::reply_cache)).
 
 use std::time::Duration;
 
@@ -15,17 +15,17 @@ use crate::cache::version::{Epoch, Version};
 use crate::types::Peer;
 
 use super::calls::lane_for;
-use super::memory::Remembered;
 use super::message::{CacheMessage, ForwardOptions};
-use super::quorum::Copy;
-use super::{CacheNode, read_copy};
+use super::quorum::ReadResponse;
+use super::reply_cache::Lookup;
+use super::{CacheNode, read_replica};
 
 /// The cap on the timeout that a peer can request. It equals the largest valid `operation_timeout`.
-const LONGEST: Duration = Duration::from_secs(600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The origin of a forwarded write that a local replica is executing.
 #[derive(Debug)]
-pub(super) struct Served {
+pub(super) struct ForwardedWrite {
     origin: Peer,
     request: u64,
 }
@@ -44,11 +44,11 @@ impl CacheNode {
     ) {
         // Ignore a peer that has not opened the cache with matching options. The `Hello` exchange informs it
         // of a mismatch.
-        if self.peers.life_of(from).is_none() {
+        if self.peers.opening_of(from).is_none() {
             return;
         }
         let attempt = options.attempt;
-        let Some(place) = self.place(partition) else {
+        let Some(index) = self.index_of(partition) else {
             let result = Err(CacheError::WrongOwner { partition, primary: None, epoch: None });
             return self.answer(from, request, attempt, result);
         };
@@ -58,14 +58,14 @@ impl CacheNode {
         match operation {
             // The primary of a `Strong` cache has every committed write, so it answers alone.
             Operation::Read(read) if options.read_mode == ReadMode::Quorum && !self.is_strong() => {
-                self.show_copy(from, request, partition, &read, &options.at_least);
+                self.answer_quorum_read(from, request, partition, &read, &options.at_least);
             }
             Operation::Read(read) => {
-                let result = self.read_for(partition, &read, &options, epoch.as_ref(), now);
+                let result = self.serve_read(partition, &read, &options, epoch.as_ref(), now);
                 self.answer(from, request, attempt, result);
             }
             Operation::Write(op) => {
-                let result = self.write_for(from, request, place, &op, &options, epoch.as_ref(), now);
+                let result = self.serve_write(from, request, index, &op, &options, epoch.as_ref(), now);
                 if let Some(result) = result {
                     self.answer(from, request, attempt, result);
                 }
@@ -76,13 +76,13 @@ impl CacheNode {
     /// Sends a response, unless the link is down or the origin has closed the cache.
     fn answer(&mut self, to: &Peer, request: u64, attempt: u32, result: Result<Reply, CacheError>) {
         if self.peers.can_answer(to) {
-            let (result, bytes) = self.fitting(result);
+            let (result, bytes) = self.limit_size(result);
             self.send(to.clone(), lane_for(bytes), CacheMessage::Answer { request, attempt, result });
         }
     }
 
     /// Returns the result and its approximate size, or `TooLarge` if it does not fit in one message.
-    fn fitting(&self, result: Result<Reply, CacheError>) -> (Result<Reply, CacheError>, usize) {
+    fn limit_size(&self, result: Result<Reply, CacheError>) -> (Result<Reply, CacheError>, usize) {
         let bytes = result.as_ref().map_or(0, |reply| reply.outcome.wire_len());
         match self.check_size("the answer in bytes", bytes) {
             Ok(()) => (result, bytes),
@@ -106,7 +106,7 @@ impl CacheNode {
     }
 
     /// Executes a forwarded `Primary` or `Local` read.
-    fn read_for(
+    fn serve_read(
         &self,
         partition: PartitionId,
         read: &ReadOp,
@@ -124,7 +124,7 @@ impl CacheNode {
             }
         }
         match self.covers_now(replica, &options.at_least, now) {
-            None | Some((Coverage::Yes, _)) => read_copy(replica, read),
+            None | Some((Coverage::Yes, _)) => read_replica(replica, read),
             Some((Coverage::Lost, write)) if serving.is_ok() => {
                 Err(CacheError::WriteLost { partition, version: write.clone() })
             }
@@ -139,25 +139,26 @@ impl CacheNode {
     /// Starts a forwarded write. Returns the result if it is available immediately, or `None` if the response
     /// will be sent on completion.
     #[allow(clippy::too_many_arguments, reason = "the fields of the message")]
-    fn write_for(
+    fn serve_write(
         &mut self,
         from: &Peer,
         request: u64,
-        place: usize,
+        index: usize,
         op: &WriteOp,
         options: &ForwardOptions,
         known: Option<&Epoch>,
         now: Duration,
     ) -> Option<Result<Reply, CacheError>> {
-        let partition = self.partition_at(place);
+        let partition = self.partition_at(index);
         // Deduplicate before checking the role: a former primary must still report a write that it executed.
-        let memory = self.memories.get_mut(from).filter(|_| !self.rules.breaks(Mutation::AnswersForgotten));
-        let remembered = memory.map(|memory| memory.look(request, options.again, options.attempt));
-        match remembered.unwrap_or(Remembered::New) {
-            Remembered::New => {}
-            Remembered::UnderWay => return None,
-            Remembered::Answered(result) => return Some(result),
-            Remembered::Forgotten => return Some(Err(CacheError::Timeout { applied: Applied::Unknown })),
+        let reply_cache =
+            self.reply_caches.get_mut(from).filter(|_| !self.rules.breaks(Mutation::AnswersForgotten));
+        let found = reply_cache.map(|replies| replies.lookup(request, options.again, options.attempt));
+        match found.unwrap_or(Lookup::New) {
+            Lookup::New => {}
+            Lookup::InFlight => return None,
+            Lookup::Answered(result) => return Some(result),
+            Lookup::Evicted => return Some(Err(CacheError::Timeout { applied: Applied::Unknown })),
         }
         if let Err(error) = self.check_serving(partition, known) {
             if self.rules.breaks(Mutation::BlindExecution) {
@@ -165,50 +166,56 @@ impl CacheNode {
             }
             return Some(Err(error));
         }
-        if self.memories.get(from).is_some_and(|memory| memory.under_way() >= self.config.max_pending) {
+        if self.reply_caches.get(from).is_some_and(|replies| replies.executing() >= self.config.max_pending) {
             return Some(Err(CacheError::Busy));
         }
-        let patience = Duration::from_millis(options.patience_ms.into()).min(LONGEST);
-        let deadline = now.saturating_add(patience);
+        let timeout = Duration::from_millis(options.patience_ms.into()).min(MAX_TIMEOUT);
+        let deadline = now.saturating_add(timeout);
         let id = self.next_id();
         let mode = options.write_mode;
-        let begun = self.with(place, now, |replica, given| replica.write(id, op, mode, deadline, given))?;
+        let begun =
+            self.with_replica(index, now, |replica, context| replica.write(id, op, mode, deadline, context))?;
         // Keep the result beyond the origin's deadline, which is later than ours by the reserve for the
         // response.
-        let until = deadline.saturating_add(patience / 4).saturating_add(Duration::from_secs(1));
+        let until = deadline.saturating_add(timeout / 4).saturating_add(Duration::from_secs(1));
         match begun {
             Err(error) => Some(Err(error)),
             Ok(Some(reply)) => {
                 let result = Ok(reply);
-                self.memories.entry(from.clone()).or_default().keep(request, until, &result, now);
+                self.reply_caches.entry(from.clone()).or_default().store(request, until, &result, now);
                 Some(result)
             }
             Ok(None) => {
-                self.memories.entry(from.clone()).or_default().begin(request, options.attempt, until);
-                self.served.insert(id, Served { origin: from.clone(), request });
+                self.reply_caches.entry(from.clone()).or_default().begin(request, options.attempt, until);
+                self.forwarded_writes.insert(id, ForwardedWrite { origin: from.clone(), request });
                 None
             }
         }
     }
 
     /// Records the result of a forwarded write, and sends it to the origin.
-    pub(super) fn handle_served(&mut self, id: u64, result: Result<Reply, CacheError>, now: Duration) {
-        let Some(Served { origin, request }) = self.served.remove(&id) else { return };
-        let ended = self.memories.get_mut(&origin).and_then(|memory| memory.end(request, &result, now));
+    pub(super) fn finish_forwarded_write(
+        &mut self,
+        id: u64,
+        result: Result<Reply, CacheError>,
+        now: Duration,
+    ) {
+        let Some(ForwardedWrite { origin, request }) = self.forwarded_writes.remove(&id) else { return };
+        let ended = self.reply_caches.get_mut(&origin).and_then(|replies| replies.end(request, &result, now));
         let attempt = ended.unwrap_or_default();
         self.answer(&origin, request, attempt, result);
     }
 
     /// Drops the deduplication state of the writes that can no longer be resent.
-    pub(super) fn forget_memories(&mut self, now: Duration) {
-        self.memories.retain(|_, memory| {
-            memory.expire(now);
-            !memory.is_empty()
+    pub(super) fn expire_reply_caches(&mut self, now: Duration) {
+        self.reply_caches.retain(|_, reply_cache| {
+            reply_cache.expire(now);
+            !reply_cache.is_empty()
         });
     }
 
     /// Responds to a quorum read from the local replica.
-    fn show_copy(
+    fn answer_quorum_read(
         &mut self,
         to: &Peer,
         request: u64,
@@ -216,26 +223,26 @@ impl CacheNode {
         read: &ReadOp,
         at_least: &[Version],
     ) {
-        let Some(copy) = self.own_copy(partition, read, at_least) else { return };
+        let Some(response) = self.local_response(partition, read, at_least) else { return };
         if self.peers.can_answer(to) {
-            let Copy { epoch, owners, covers, end, result } = copy;
-            let (result, bytes) = self.fitting(result);
+            let ReadResponse { epoch, owners, covers, end, result } = response;
+            let (result, bytes) = self.limit_size(result);
             let message = CacheMessage::Copy { request, epoch, owners, covers, end, result };
             self.send(to.clone(), lane_for(bytes), message);
         }
     }
 
     /// Builds this node's response to a quorum read.
-    pub(super) fn own_copy(
+    pub(super) fn local_response(
         &self,
         partition: PartitionId,
         read: &ReadOp,
         at_least: &[Version],
-    ) -> Option<Copy> {
+    ) -> Option<ReadResponse> {
         let replica = self.replica(partition)?;
         let known = replica.config();
         let result = match replica.is_active() {
-            true => read_copy(replica, read),
+            true => read_replica(replica, read),
             false => Err(CacheError::NotActive { partition }),
         };
         let covers = match self.covers(replica, at_least) {
@@ -243,7 +250,7 @@ impl CacheNode {
             Some((Coverage::Lost, _)) => Some(false),
             Some((Coverage::NotYet, _)) => None,
         };
-        Some(Copy {
+        Some(ReadResponse {
             epoch: known.map(|known| known.epoch.clone()),
             owners: known.map(|known| known.owners.clone()).unwrap_or_default(),
             covers,

@@ -6,15 +6,15 @@ use crate::cache::store::Store;
 use crate::types::Peer;
 
 use super::CacheNode;
-use super::copies::Replica;
+use super::any_replica::Replica;
 use super::effect::{PartitionStatus, Readiness};
-use super::memory::Memory;
+use super::reply_cache::ReplyCache;
 
 impl CacheNode {
     /// Returns this node's view of a partition. A partition of another shard is reported as `Absent`.
     pub fn status(&self, partition: PartitionId) -> PartitionStatus {
-        let place = self.place(partition);
-        let replica = place.and_then(|place| self.replicas.get(place));
+        let index = self.index_of(partition);
+        let replica = index.and_then(|index| self.replicas.get(index));
         let known = replica.and_then(Replica::config);
         let state = replica.map_or(OwnerState::Absent, Replica::state);
         let held = replica.filter(|_| state != OwnerState::Absent).map(Replica::store);
@@ -27,7 +27,7 @@ impl CacheNode {
             epoch: known.map(|known| known.epoch.clone()),
             primary: known.map(|known| known.epoch.primary.clone()),
             owners: known.map(|known| known.owners.clone()).unwrap_or_default(),
-            wanted: place.and_then(|place| self.wanted.get(place)).cloned().unwrap_or_default(),
+            wanted: index.and_then(|index| self.wanted.get(index)).cloned().unwrap_or_default(),
             records: held.map_or(0, Store::len),
             bytes: held.map_or(0, Store::bytes),
             lag: behind.as_ref().map(|behind| behind.iter().map(|(_, writes)| *writes).max().unwrap_or(0)),
@@ -54,9 +54,9 @@ impl CacheNode {
             nodes: u32::try_from(self.peers.participants().count()).unwrap_or(u32::MAX),
             ..Readiness::default()
         };
-        for (place, partition) in self.shard.partitions(self.config.partitions).enumerate() {
+        for (index, partition) in self.shard.partitions(self.config.partitions).enumerate() {
             readiness.partitions += 1;
-            let (Some(replica), Some(wanted)) = (self.replicas.get(place), self.wanted.get(place)) else {
+            let (Some(replica), Some(wanted)) = (self.replicas.get(index), self.wanted.get(index)) else {
                 continue;
             };
             let lives =
@@ -70,7 +70,7 @@ impl CacheNode {
             let whole = known.is_some_and(|known| {
                 !wanted.is_empty() && known.owners.iter().filter(|owner| lives(owner)).count() >= wanted.len()
             });
-            if whole && self.bears_a_crash() {
+            if whole && self.is_consensus_healthy() {
                 readiness.complete += 1;
             } else if readiness.missing.len() < Readiness::NAMED {
                 readiness.missing.push(partition);
@@ -95,8 +95,8 @@ impl CacheNode {
     /// view has announced its status, and all participants are draining.
     pub fn has_no_taker(&self) -> bool {
         let keeps = |replica: &Replica| replica.state() != OwnerState::Absent && !replica.store().is_empty();
-        let nobody = self.draining && self.members.complete && !self.has_taker();
-        !self.closed && nobody && self.replicas.iter().any(keeps)
+        let no_peers = self.draining && self.members.complete && !self.has_taker();
+        !self.closed && no_peers && self.replicas.iter().any(keeps)
     }
 
     /// Returns `true` if another participant is not draining.
@@ -108,14 +108,14 @@ impl CacheNode {
     /// Returns the number of this node's operations in flight, and the number of forwarded writes being
     /// executed.
     pub fn in_flight(&self) -> (usize, usize) {
-        (self.pending.len(), self.served.len())
+        (self.pending.len(), self.forwarded_writes.len())
     }
 
     /// Returns the total number of entries in the shard's queues and tables, excluding the replicas. Tests
     /// use it to detect unbounded growth.
     pub fn footprint(&self) -> usize {
-        let remembered: usize = self.memories.values().map(Memory::len).sum();
-        let calls = self.pending.len() + self.served.len() + self.ready.len() + remembered;
+        let remembered: usize = self.reply_caches.values().map(ReplyCache::len).sum();
+        let calls = self.pending.len() + self.forwarded_writes.len() + self.ready.len() + remembered;
         #[cfg(feature = "consensus")]
         let calls = calls + self.strong.as_ref().map_or(0, |strong| strong.len());
         calls + self.effects.len() + self.alarms.len() + self.peers.len()
@@ -130,21 +130,21 @@ impl CacheNode {
         if self.closed {
             return Ok(());
         }
-        for (place, partition) in self.shard.partitions(self.config.partitions).enumerate() {
-            let Some(replica) = self.replicas.get(place) else {
+        for (index, partition) in self.shard.partitions(self.config.partitions).enumerate() {
+            let Some(replica) = self.replicas.get(index) else {
                 return Err(format!("partition {partition} has no replica"));
             };
             let sound = replica.check_invariants();
             sound.map_err(|broken| format!("partition {partition} of {}: {broken}", self.me))?;
-            if replica.poll_timeout() != self.alarm_of.get(place).copied().flatten() {
+            if replica.poll_timeout() != self.alarm_of.get(index).copied().flatten() {
                 return Err(format!("stale timer for partition {partition} on {}", self.me));
             }
         }
-        let under_way: usize = self.memories.values().map(Memory::under_way).sum();
-        if under_way != self.served.len() {
+        let executing: usize = self.reply_caches.values().map(ReplyCache::executing).sum();
+        if executing != self.forwarded_writes.len() {
             return Err(format!(
-                "{} forwarded writes but {under_way} deduplication entries",
-                self.served.len()
+                "{} forwarded writes but {executing} deduplication entries",
+                self.forwarded_writes.len()
             ));
         }
         self.pending.check().map_err(|broken| format!("operations of {}: {broken}", self.me))

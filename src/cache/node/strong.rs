@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::copies::Replica;
+use super::any_replica::Replica;
 use super::{CacheMessage, CacheNode};
 use crate::cache::consensus::{
     Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Leases, Member,
@@ -91,11 +91,11 @@ fn micros(time: Duration) -> u64 {
 
 impl CacheNode {
     /// Passes the current participants to the consensus group.
-    pub(super) fn tell_consensus_members(&mut self, now: Duration) {
+    pub(super) fn update_consensus_members(&mut self, now: Duration) {
         let Some(strong) = &mut self.strong else { return };
         let opening = |peer: &Peer| match *peer == self.me {
-            true => Some(self.peers.own_life()),
-            false => self.peers.life_of(peer),
+            true => Some(self.peers.own_opening()),
+            false => self.peers.opening_of(peer),
         };
         let member = |peer: &Peer| Some(Member { peer: peer.clone(), opening: opening(peer)? });
         let members: BTreeSet<Member> = self.peers.participants().filter_map(member).collect();
@@ -133,9 +133,9 @@ impl CacheNode {
                 self.ready.extend(self.pending.waiting());
             }
             StrongMessage::Copy { partition, message } => {
-                if let Some(place) = self.place(partition) {
-                    self.with(place, now, |copy, given| {
-                        copy.handle_message(from, super::copies::Said::Strong(message), given)
+                if let Some(index) = self.index_of(partition) {
+                    self.with_replica(index, now, |replica, context| {
+                        replica.handle_message(from, super::any_replica::AnyMessage::Strong(message), context)
                     });
                 }
             }
@@ -177,16 +177,17 @@ impl CacheNode {
 
     /// Requests a lease from every other owner of the partitions that this node leads or has a proposal for.
     fn ask_for_leases(&mut self, now: Duration) {
-        let leads = |copy: &&Replica| copy.config().is_some_and(|config| config.epoch.primary == self.me);
+        let leads =
+            |replica: &&Replica| replica.config().is_some_and(|config| config.epoch.primary == self.me);
         let owners =
             self.replicas.iter().filter(leads).filter_map(Replica::config).flat_map(|c: &Config| &c.owners);
-        let wished = self
+        let proposed = self
             .strong
             .iter()
             .flat_map(|strong| strong.consensus.wishes())
-            .flat_map(|wish| &wish.config.owners);
+            .flat_map(|proposal| &proposal.config.owners);
         let asked: BTreeSet<Peer> =
-            owners.chain(wished).filter(|owner| **owner != self.me).cloned().collect();
+            owners.chain(proposed).filter(|owner| **owner != self.me).cloned().collect();
         let Some(strong) = &mut self.strong else { return };
         strong.leases.clean(now);
         strong.leases.asked(now);
@@ -209,7 +210,7 @@ impl CacheNode {
     }
 
     /// Executes one consensus effect. Returns `false` if there was none.
-    pub(super) fn follow_consensus(&mut self, now: Duration) -> bool {
+    pub(super) fn process_consensus_effect(&mut self, now: Duration) -> bool {
         let Some(strong) = &mut self.strong else { return false };
         let Some(effect) = strong.consensus.poll_effect() else {
             // Readiness depends on the group's health, and no effect announces a change of it.
@@ -224,8 +225,8 @@ impl CacheNode {
                 self.send_strong(to, Lane::Control, StrongMessage::Consensus(message));
             }
             ConsensusEffect::Decided(partition) => {
-                if let Some(place) = self.place(partition) {
-                    self.with(place, now, |copy, given| copy.handle_decided(given));
+                if let Some(index) = self.index_of(partition) {
+                    self.with_replica(index, now, |replica, context| replica.handle_decided(context));
                 }
                 if let Some(strong) = &mut self.strong {
                     strong.leases.hurry(now);

@@ -36,7 +36,7 @@ pub(super) fn config() -> CacheConfig {
 }
 
 type Answer = Result<Reply, CacheError>;
-type Held = Box<dyn Fn(&Peer, &Peer, &CacheMessage) -> bool>;
+type MessageFilter = Box<dyn Fn(&Peer, &Peer, &CacheMessage) -> bool>;
 
 /// The nodes and the messages in flight between them. Time advances only in [`Net::run_for`].
 pub(super) struct Net {
@@ -52,13 +52,13 @@ pub(super) struct Net {
     /// The sender, receiver and variant name of each delivered message.
     pub(super) delivered: Vec<(Peer, Peer, String)>,
     /// Selects the messages to hold back, along with those behind them on the same lane.
-    pub(super) hold: Option<Held>,
+    pub(super) hold: Option<MessageFilter>,
     /// Selects the messages to drop while their link stays up.
-    pub(super) lose: Option<Held>,
+    pub(super) lose: Option<MessageFilter>,
     /// The offset of each node's clock from [`Net::now`].
     ahead: BTreeMap<Peer, Duration>,
     /// If `Some`, records every delivered message.
-    pub(super) heard: Option<Vec<(Peer, Peer, CacheMessage)>>,
+    pub(super) recorded: Option<Vec<(Peer, Peer, CacheMessage)>>,
     last_ticket: u64,
     seed: u64,
     step: u64,
@@ -81,7 +81,7 @@ impl Net {
             hold: None,
             lose: None,
             ahead: BTreeMap::new(),
-            heard: None,
+            recorded: None,
             last_ticket: 0,
             seed,
             step: 0,
@@ -271,11 +271,11 @@ impl Net {
             if self.lose.as_ref().is_some_and(|lose| lose(from, to, &message)) {
                 continue;
             }
-            if let Some(heard) = &mut self.heard {
-                heard.push((from.clone(), to.clone(), message.clone()));
+            if let Some(recorded) = &mut self.recorded {
+                recorded.push((from.clone(), to.clone(), message.clone()));
             }
             let kind = format!("{message:?}");
-            if let (Some(heard), "a") = (&mut self.to_a, to.node.as_str()) {
+            if let (Some(recorded), "a") = (&mut self.to_a, to.node.as_str()) {
                 let kind = match &message {
                     CacheMessage::Replica { message, .. } => format!("{message:?}"),
                     #[cfg(feature = "consensus")]
@@ -283,7 +283,7 @@ impl Net {
                     other => format!("{other:?}"),
                 };
                 let kind = kind.split([' ', '(', '{']).next().unwrap().to_lowercase();
-                heard.push((from.clone(), bytes.clone(), kind));
+                recorded.push((from.clone(), bytes.clone(), kind));
             }
             let kind = kind.split([' ', '(']).next().unwrap().to_string();
             self.delivered.push((from.clone(), to.clone(), kind));

@@ -94,13 +94,13 @@ pub struct Loser {
 
 /// The predicted effect of merging one entry.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
+enum MergeEffect {
     /// The entry is redundant.
-    Same,
+    Redundant,
     /// The entry loses to the newer write with this version.
-    Beaten(Version),
+    Loses(Version),
     /// The entry takes effect and overrides these local writes.
-    Wins(Vec<Lost>),
+    Wins(Vec<OverriddenWrite>),
 }
 
 fn entry_len(entry: &Entry) -> usize {
@@ -232,22 +232,23 @@ impl Store {
         // Only writes that one side has not seen can conflict. An entry adopted from a third side keeps its
         // version, which can be lower than `common`. It is unknown whether such an entry arrived before the
         // divergence, so it is reported too.
-        let news = |version: &Version| {
+        let may_conflict = |version: &Version| {
             Some(version) > common || !self.lineage.surely_contains(self.applied.as_ref(), version)
         };
         let (mut taken, mut losers) = (Vec::new(), Vec::new());
         for entry in entries {
-            match self.fate(entry) {
-                Fate::Same => {}
-                Fate::Beaten(by) if news(entry.version()) => losers.push(self.loser(entry, by)),
-                Fate::Beaten(_) => {}
-                Fate::Wins(_) if !take => {
-                    let by = self.applied.clone().filter(|_| news(entry.version()));
+            match self.merge_effect(entry) {
+                MergeEffect::Redundant => {}
+                MergeEffect::Loses(by) if may_conflict(entry.version()) => losers.push(self.loser(entry, by)),
+                MergeEffect::Loses(_) => {}
+                MergeEffect::Wins(_) if !take => {
+                    let by = self.applied.clone().filter(|_| may_conflict(entry.version()));
                     losers.extend(by.map(|by| self.loser(entry, by)));
                 }
-                Fate::Wins(lost) => {
-                    losers.extend(self.outlived(entry).filter(|loser| news(&loser.version)));
-                    let since = lost.into_iter().filter(|(_, _, version)| news(version));
+                MergeEffect::Wins(lost) => {
+                    losers
+                        .extend(self.overridden_deletes(entry).filter(|loser| may_conflict(&loser.version)));
+                    let since = lost.into_iter().filter(|(_, _, version)| may_conflict(version));
                     let by = entry.version();
                     losers.extend(since.map(|(key, record, version)| Loser {
                         key,
@@ -275,9 +276,9 @@ impl Store {
     /// Returns the deletes that remain as tombstones but are overridden by a newer put: `entry` itself if it
     /// is a delete and a newer put is held here, or the older local deletes if `entry` is a put.
     ///
-    /// A set keeps either the record or the tombstone of a key, so [`Self::fate`] covers its conflicts, and
-    /// only a delete of everything shows up here.
-    fn outlived<'a>(&'a self, entry: &'a Entry) -> impl Iterator<Item = Loser> + 'a {
+    /// A set keeps either the record or the tombstone of a key, so [`Self::merge_effect`] covers its conflicts,
+    /// and only a delete of everything shows up here.
+    fn overridden_deletes<'a>(&'a self, entry: &'a Entry) -> impl Iterator<Item = Loser> + 'a {
         let version = entry.version();
         let slot_of = |key: Option<&Term>| key.and_then(|key| self.slots.get(key));
         let by = match entry {
@@ -294,7 +295,7 @@ impl Store {
             _ => None,
         };
         let ours = put.into_iter().flat_map(move |(key, record)| {
-            let slot = self.slots.get(key).into_iter().flat_map(move |slot| slot.deletes_of(record));
+            let slot = self.slots.get(key).into_iter().flat_map(move |slot| slot.tombstones_covering(record));
             let here = slot.map(move |gone| (Some(key), gone));
             let all = self.floor.iter().map(|gone| (None, gone)).chain(here);
             let before = all.filter(move |(_, gone)| *gone < version);
@@ -309,45 +310,49 @@ impl Store {
     }
 
     /// Predicts the effect of absorbing `entry`, including the local writes that it would override.
-    fn fate(&self, entry: &Entry) -> Fate {
+    fn merge_effect(&self, entry: &Entry) -> MergeEffect {
         let version = entry.version();
         if let Some(floor) = self.floor.as_ref().filter(|floor| *floor >= version) {
             return match entry {
-                Entry::Put { .. } => Fate::Beaten(floor.clone()),
-                _ => Fate::Same,
+                Entry::Put { .. } => MergeEffect::Loses(floor.clone()),
+                _ => MergeEffect::Redundant,
             };
         }
         match entry {
-            Entry::DeletedAll { .. } => {
-                Fate::Wins(self.slots.iter().flat_map(|(k, s)| dead(k, s, version)).collect())
-            }
+            Entry::DeletedAll { .. } => MergeEffect::Wins(
+                self.slots.iter().flat_map(|(k, s)| records_through(k, s, version)).collect(),
+            ),
             Entry::DeletedRecord { record, .. } if !self.table.is_set() => {
                 let slot = record.get(self.key_field).and_then(|key| self.slots.get_key_value(key));
                 let probe = self.probe(entry);
-                let copies = slot.into_iter().flat_map(|(key, slot)| dead(key, slot, version));
+                let instances = slot.into_iter().flat_map(|(key, slot)| records_through(key, slot, version));
                 probe.unwrap_or_else(|| {
-                    Fate::Wins(copies.filter(|(_, r, _)| r.as_ref() == Some(record)).collect())
+                    MergeEffect::Wins(instances.filter(|(_, r, _)| r.as_ref() == Some(record)).collect())
                 })
             }
             Entry::DeletedRecord { record, .. } => match record.get(self.key_field) {
-                Some(key) => self.fate(&Entry::DeletedKey { key: key.clone(), version: version.clone() }),
-                None => Fate::Same,
+                Some(key) => {
+                    self.merge_effect(&Entry::DeletedKey { key: key.clone(), version: version.clone() })
+                }
+                None => MergeEffect::Redundant,
             },
             Entry::DeletedKey { key, .. } => {
                 let slot = self.slots.get_key_value(key);
-                let lost = slot.into_iter().flat_map(|(key, slot)| dead(key, slot, version));
-                self.probe(entry).unwrap_or_else(|| Fate::Wins(lost.collect()))
+                let lost = slot.into_iter().flat_map(|(key, slot)| records_through(key, slot, version));
+                self.probe(entry).unwrap_or_else(|| MergeEffect::Wins(lost.collect()))
             }
             Entry::Put { record, .. } => self.probe(entry).unwrap_or_else(|| {
                 let slot = record.get(self.key_field).and_then(|key| self.slots.get_key_value(key));
-                Fate::Wins(slot.and_then(|(key, slot)| replaced(key, slot, record)).into_iter().collect())
+                MergeEffect::Wins(
+                    slot.and_then(|(key, slot)| replaced(key, slot, record)).into_iter().collect(),
+                )
             }),
         }
     }
 
     /// Returns the effect of an entry that is redundant or loses, or `None` if it would change its key's
     /// slot.
-    fn probe(&self, entry: &Entry) -> Option<Fate> {
+    fn probe(&self, entry: &Entry) -> Option<MergeEffect> {
         let key = match entry {
             Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => record.get(self.key_field)?,
             Entry::DeletedKey { key, .. } => key,
@@ -357,7 +362,7 @@ impl Store {
             self.slots
                 .get(key)?
                 .outcome(entry, self.table)?
-                .map_or(Fate::Same, |by| Fate::Beaten(by.clone())),
+                .map_or(MergeEffect::Redundant, |by| MergeEffect::Loses(by.clone())),
         )
     }
 
@@ -369,39 +374,43 @@ impl Store {
     /// to the first that is not yet due. At most `max` queue entries are visited, which bounds the duration
     /// of a call.
     pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
-        let mut forgotten = 0;
+        let mut purged = 0;
         for _ in 0..max {
-            let Some(grave) = self.graves.front() else { break };
-            let held = self.slots.get(&grave.key).is_some_and(|slot| slot.holds(grave));
-            let due = now.saturating_sub(grave.since) >= ttl && grave.arrived <= *all_have;
+            let Some(queued) = self.purge_queue.front() else { break };
+            let held = self.slots.get(&queued.key).is_some_and(|slot| slot.holds(queued));
+            let due = now.saturating_sub(queued.since) >= ttl && queued.arrived <= *all_have;
             if held && !due {
                 break;
             }
-            let Some(grave) = self.graves.pop_front() else { break };
+            let Some(queued) = self.purge_queue.pop_front() else { break };
             if !held {
                 continue;
             }
-            if let Some(slot) = self.slots.get_mut(&grave.key) {
-                slot.forget(&grave, &mut self.ledger);
+            if let Some(slot) = self.slots.get_mut(&queued.key) {
+                slot.purge(&queued, &mut self.ledger);
                 if slot.is_empty() {
-                    self.slots.remove(&grave.key);
+                    self.slots.remove(&queued.key);
                 }
             }
             // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own
             // version is lower.
-            let through = grave.version.max(grave.arrived);
+            let through = queued.version.max(queued.arrived);
             self.purged_through = self.purged_through.take().max(Some(through));
-            forgotten += 1;
+            purged += 1;
         }
-        forgotten
+        purged
     }
 }
 
 /// The key, record and version of an overridden write, as in [`Loser`].
-type Lost = (Option<Term>, Option<Record>, Version);
+type OverriddenWrite = (Option<Term>, Option<Record>, Version);
 
 /// Returns the slot's records up to and including `version`, which a delete at that version would remove.
-fn dead<'a>(key: &'a Term, slot: &'a Slot, version: &'a Version) -> impl Iterator<Item = Lost> + 'a {
+fn records_through<'a>(
+    key: &'a Term,
+    slot: &'a Slot,
+    version: &'a Version,
+) -> impl Iterator<Item = OverriddenWrite> + 'a {
     let up_to = slot.live().filter(move |(_, held)| *held <= version);
     up_to.map(move |(record, held)| (Some(key.clone()), Some(record.clone()), held.clone()))
 }
@@ -413,10 +422,10 @@ fn latest<'a>(slot: &'a Slot, of: Option<&Record>) -> Option<&'a Version> {
 
 /// Returns the record or tombstone that putting `by` would replace in a set. Replacing an equal record loses
 /// nothing.
-fn replaced(key: &Term, slot: &Slot, by: &Record) -> Option<Lost> {
+fn replaced(key: &Term, slot: &Slot, by: &Record) -> Option<OverriddenWrite> {
     match slot {
-        Slot::One { record: Some(record), .. } if record == by => None,
-        Slot::One { version, record, .. } => Some((Some(key.clone()), record.clone(), version.clone())),
-        Slot::Empty | Slot::Many(_) => None,
+        Slot::Single { record: Some(record), .. } if record == by => None,
+        Slot::Single { version, record, .. } => Some((Some(key.clone()), record.clone(), version.clone())),
+        Slot::Empty | Slot::Bag(_) => None,
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cache::pattern::PatternError;
-use crate::cache::term::{Passing, Record, Term, write_tuple};
+use crate::cache::term::{Record, ScratchBuffer, Term, write_tuple};
 use crate::cache::version::Version;
 
 /// The bytes charged per record or tombstone in addition to its encoding, for its version and its map
@@ -27,7 +27,7 @@ pub struct Digest {
 
 impl Digest {
     pub(super) fn add(&mut self, record: &Record, version: &Version) {
-        let mut encoding = Passing::new();
+        let mut encoding = ScratchBuffer::new();
         write_tuple(record.fields(), &mut encoding);
         version.write(&mut encoding);
         self.records += 1;
@@ -47,13 +47,13 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn born(&mut self, record: &Record) {
+    pub(super) fn add_record(&mut self, record: &Record) {
         self.records += 1;
         self.bytes += record.encoded_len() as u64 + OVERHEAD;
         *self.arities.entry(record.len()).or_default() += 1;
     }
 
-    pub(super) fn died(&mut self, record: &Record) {
+    pub(super) fn remove_record(&mut self, record: &Record) {
         let bytes = record.encoded_len() as u64 + OVERHEAD;
         self.records = self.records.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -65,22 +65,22 @@ impl Ledger {
         }
     }
 
-    pub(super) fn buried_key(&mut self, key: &Term) {
+    pub(super) fn add_key_tombstone(&mut self, key: &Term) {
         self.tombstones += 1;
         self.tombstone_bytes += key.encoded_len() as u64 + OVERHEAD;
     }
 
-    pub(super) fn forgot_key(&mut self, key: &Term) {
+    pub(super) fn remove_key_tombstone(&mut self, key: &Term) {
         self.tombstones = self.tombstones.saturating_sub(1);
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(key.encoded_len() as u64 + OVERHEAD);
     }
 
-    pub(super) fn buried_record(&mut self, record: &Record) {
+    pub(super) fn add_record_tombstone(&mut self, record: &Record) {
         self.tombstones += 1;
         self.tombstone_bytes += record.encoded_len() as u64 + OVERHEAD;
     }
 
-    pub(super) fn forgot_record(&mut self, record: &Record) {
+    pub(super) fn remove_record_tombstone(&mut self, record: &Record) {
         self.tombstones = self.tombstones.saturating_sub(1);
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(record.encoded_len() as u64 + OVERHEAD);
     }

@@ -126,7 +126,7 @@ fn any_table() -> impl Strategy<Value = Table> {
 }
 
 /// Returns the entries that are equivalent to a write.
-fn said(write: &Write, version: &Version) -> Vec<Entry> {
+fn entries_of(write: &Write, version: &Version) -> Vec<Entry> {
     let version = || version.clone();
     match write {
         Write::Put(record) => vec![Entry::Put { record: record.clone(), version: version() }],
@@ -143,14 +143,14 @@ fn said(write: &Write, version: &Version) -> Vec<Entry> {
 }
 
 /// Merges all of `theirs` into `ours` chunk by chunk, and returns the losing writes.
-fn merge(ours: &mut Store, theirs: &Store, piece: usize) -> Vec<Loser> {
+fn merge(ours: &mut Store, theirs: &Store, chunk_bytes: usize) -> Vec<Loser> {
     let plan = ours.merge_plan(&theirs.snapshot_header());
     let counter = ours.epoch().unwrap().counter.max(theirs.epoch().unwrap().counter) + 1;
     let base = ours.applied().cloned();
     ours.open_epoch(&epoch(counter, "m"), base.as_ref()).unwrap();
     let (mut losers, mut cursor) = (Vec::new(), None);
     loop {
-        let chunk = theirs.chunk(cursor.as_ref(), piece);
+        let chunk = theirs.chunk(cursor.as_ref(), chunk_bytes);
         let (write, lost) = ours.plan_merge(&plan, &chunk.entries).unwrap();
         losers.extend(lost);
         let before = entries(ours);
@@ -214,7 +214,7 @@ proptest! {
         let mut store = opened(table);
         let mut statements = Vec::new();
         for write in &writes {
-            statements.extend(said(write, &store.next_version().unwrap()));
+            statements.extend(entries_of(write, &store.next_version().unwrap()));
             next(&mut store, write);
         }
         let mut shuffled = opened(table);
@@ -234,7 +234,7 @@ proptest! {
         table in any_table(),
         before in any_writes(30),
         during in any_writes(20),
-        piece in 0..1500usize,
+        chunk_bytes in 0..1500usize,
         late in 0..4usize,
     ) {
         let mut source = opened(table);
@@ -246,7 +246,7 @@ proptest! {
         let mut stream = VecDeque::new();
         let (mut during, mut cursor) = (during.iter(), None);
         loop {
-            let chunk = source.chunk(cursor.as_ref(), piece);
+            let chunk = source.chunk(cursor.as_ref(), chunk_bytes);
             copy.install(&chunk.entries, T0).unwrap();
             copy.check_invariants().unwrap();
             if let Some(write) = during.next() {
@@ -280,12 +280,12 @@ proptest! {
         together in any_writes(12),
         left in any_writes(12),
         right in any_writes(12),
-        piece in 0..1500usize,
+        chunk_bytes in 0..1500usize,
     ) {
         let [a, b] = split(table, &together, &left, &right);
         let (mut from_a, mut from_b) = (a.clone(), b.clone());
-        let lost_a = merge(&mut from_a, &b, piece);
-        let lost_b = merge(&mut from_b, &a, piece);
+        let lost_a = merge(&mut from_a, &b, chunk_bytes);
+        let lost_b = merge(&mut from_b, &a, chunk_bytes);
         prop_assert_eq!(from_a.digest(), from_b.digest());
         prop_assert_eq!(entries(&from_a), entries(&from_b));
         // Every loser was accepted after the split and is absent from the result.
@@ -302,8 +302,9 @@ proptest! {
             for (record, version) in side.records().filter(|(_, version)| **version > common) {
                 let held = from_a.records().any(|(kept, _)| kept == record);
                 for lost in [&lost_a, &lost_b] {
-                    let told = lost.iter().any(|l| l.record.as_ref() == Some(record) && l.version == *version);
-                    prop_assert!(held || told, "{} at {:?} was lost but not reported: {:?}", record, version, lost);
+                    let reported =
+                        lost.iter().any(|l| l.record.as_ref() == Some(record) && l.version == *version);
+                    prop_assert!(held || reported, "{} at {:?} not reported: {:?}", record, version, lost);
                 }
             }
         }
@@ -467,7 +468,7 @@ fn graves_do_not_pile_up() {
         let version = store.next_version().unwrap();
         store.apply(&Write::DeleteKeys(vec!["k".into()]), &version, T0).unwrap();
     }
-    assert!(store.graves.len() < 1100, "{}", store.graves.len());
+    assert!(store.purge_queue.len() < 1100, "{}", store.purge_queue.len());
     assert_eq!(store.tombstones(), 1);
     assert_eq!(store.purge(T0, T0, &at(1, "a", 99_999), 9999), 1);
 }
@@ -526,8 +527,8 @@ fn a_delete_that_the_other_sides_later_put_outlives_is_reported_from_either_side
             let lost = Loser { key, record: None, version: at(2, "a", 3), by: at(2, "b", 3) };
             for (ours, theirs) in [(&a, &b), (&b, &a)] {
                 let mut ours = ours.clone();
-                let told: Vec<_> = merge(&mut ours, theirs, 1 << 20);
-                assert_eq!(told.as_slice(), std::slice::from_ref(&lost), "{table} {delete:?}");
+                let reported: Vec<_> = merge(&mut ours, theirs, 1 << 20);
+                assert_eq!(reported.as_slice(), std::slice::from_ref(&lost), "{table} {delete:?}");
                 assert!(contents(&ours).contains(&record!["k", 1]));
             }
             // A put that follows the delete on the same side is no conflict.
@@ -558,18 +559,18 @@ fn a_header_that_contradicts_itself_is_refused() {
 fn a_large_bag_under_one_key_is_given_in_pieces() {
     let mut store = opened(Table::DuplicateBag);
     (0..100).for_each(|n: i64| put(&mut store, record!["k", n % 10]));
-    let (mut pieces, mut all, mut cursor) = (0, Vec::new(), None);
+    let (mut chunks, mut all, mut cursor) = (0, Vec::new(), None);
     loop {
         let chunk = store.chunk(cursor.as_ref(), 1000);
         assert!(chunk.entries.len() <= 3);
-        pieces += 1;
+        chunks += 1;
         all.extend(chunk.entries);
         cursor = chunk.next;
         if cursor.is_none() {
             break;
         }
     }
-    assert!(pieces > 30);
+    assert!(chunks > 30);
     assert_eq!(all, entries(&store), "each entry appears once");
 }
 

@@ -26,7 +26,7 @@ const MAP: u8 = 9;
 
 /// The serde newtype name that marks an encoded term. `to_term` and `from_term` recognize it and pass the
 /// term through unchanged.
-pub(super) const TOKEN: &str = "$muster_router::Term";
+pub(super) const NEWTYPE_NAME: &str = "$muster_router::Term";
 
 /// A destination for encoded bytes.
 pub(crate) trait Sink {
@@ -39,55 +39,55 @@ impl Sink for Vec<u8> {
     }
 }
 
-/// A buffer for a temporary encoding. It stays on the stack up to [`SHORT`] bytes and then spills to the
-/// heap.
-pub(crate) struct Passing {
-    short: [u8; SHORT],
+/// A buffer for a temporary encoding. It stays on the stack up to [`INLINE_BYTES`] bytes and then spills to
+/// the heap.
+pub(crate) struct ScratchBuffer {
+    inline: [u8; INLINE_BYTES],
     /// The number of bytes used in the stack buffer.
     used: usize,
     /// Empty until the buffer spills; holds the whole encoding afterwards.
-    long: Vec<u8>,
+    spilled: Vec<u8>,
 }
 
-const SHORT: usize = 256;
+const INLINE_BYTES: usize = 256;
 
-impl Passing {
+impl ScratchBuffer {
     pub(crate) fn new() -> Self {
-        Self { short: [0; SHORT], used: 0, long: Vec::new() }
+        Self { inline: [0; INLINE_BYTES], used: 0, spilled: Vec::new() }
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        if self.long.is_empty() { self.short.get(..self.used).unwrap_or_default() } else { &self.long }
+        if self.spilled.is_empty() { self.inline.get(..self.used).unwrap_or_default() } else { &self.spilled }
     }
 
     #[cold]
-    fn put_long(&mut self, bytes: &[u8]) {
-        if self.long.is_empty() {
-            self.long.reserve(2 * SHORT + bytes.len());
-            self.long.extend(self.short.iter().take(self.used));
+    fn spill(&mut self, bytes: &[u8]) {
+        if self.spilled.is_empty() {
+            self.spilled.reserve(2 * INLINE_BYTES + bytes.len());
+            self.spilled.extend(self.inline.iter().take(self.used));
         }
-        self.long.extend_from_slice(bytes);
+        self.spilled.extend_from_slice(bytes);
     }
 }
 
-impl Sink for Passing {
+impl Sink for ScratchBuffer {
     #[inline]
     fn put(&mut self, bytes: &[u8]) {
         let end = self.used + bytes.len();
-        match self.short.get_mut(self.used..end) {
-            Some(room) if self.long.is_empty() => {
-                room.copy_from_slice(bytes);
+        match self.inline.get_mut(self.used..end) {
+            Some(target) if self.spilled.is_empty() => {
+                target.copy_from_slice(bytes);
                 self.used = end;
             }
-            _ => self.put_long(bytes),
+            _ => self.spill(bytes),
         }
     }
 }
 
 /// A sink that only counts the bytes.
-pub(crate) struct Count(pub(crate) usize);
+pub(crate) struct ByteCounter(pub(crate) usize);
 
-impl Sink for Count {
+impl Sink for ByteCounter {
     fn put(&mut self, bytes: &[u8]) {
         self.0 = self.0.saturating_add(bytes.len());
     }
@@ -95,8 +95,8 @@ impl Sink for Count {
 
 /// Hashes the bytes that `write` produces. They are buffered first, because the one-shot hasher is several
 /// times faster than the streaming one on short input.
-pub(super) fn hash(write: impl FnOnce(&mut Passing)) -> u64 {
-    let mut encoding = Passing::new();
+pub(super) fn hash(write: impl FnOnce(&mut ScratchBuffer)) -> u64 {
+    let mut encoding = ScratchBuffer::new();
     write(&mut encoding);
     xxh3_64(encoding.bytes())
 }
@@ -288,20 +288,20 @@ impl<'a> Reader<'a> {
         let before = self.0.len();
         self.byte()?;
         let count = self.count(1)?;
-        let mut wrong = None;
+        let mut first_error = None;
         let mut field = || {
             // Collecting into an `Arc` in one allocation needs an iterator of exact length, so after an error
             // the remaining fields are filled with nil.
-            if wrong.is_some() {
+            if first_error.is_some() {
                 return Term::Nil;
             }
             self.term(MAX_TERM_DEPTH - 1).unwrap_or_else(|error| {
-                wrong = Some(error);
+                first_error = Some(error);
                 Term::Nil
             })
         };
         let fields = (0..count).map(|_| field()).collect();
-        match wrong {
+        match first_error {
             // The encoding is canonical, so the bytes consumed equal the encoded length.
             None => Ok(Record { fields, encoded_len: before - self.0.len() }),
             Some(error) => Err(error),
@@ -362,9 +362,9 @@ impl Serialize for Encoded {
 }
 
 /// A visitor that passes bytes to a decoder. The flag is set once the newtype wrapper has been entered.
-struct Decoded<T, E>(fn(&[u8]) -> Result<T, E>, bool);
+struct DecodeVisitor<T, E>(fn(&[u8]) -> Result<T, E>, bool);
 
-impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for Decoded<T, E> {
+impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for DecodeVisitor<T, E> {
     type Value = T;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -376,7 +376,7 @@ impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for Decoded<T, E> {
         if self.1 {
             return Err(de::Error::custom("expected bytes, found a nested newtype struct"));
         }
-        deserializer.deserialize_bytes(Decoded(self.0, true))
+        deserializer.deserialize_bytes(DecodeVisitor(self.0, true))
     }
 
     fn visit_bytes<X: de::Error>(self, bytes: &[u8]) -> Result<T, X> {
@@ -408,29 +408,29 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>, T, E: std::fmt::Display>(
     name: &'static str,
     deserializer: D,
 ) -> Result<T, D::Error> {
-    deserializer.deserialize_newtype_struct(name, Decoded(decode, false))
+    deserializer.deserialize_newtype_struct(name, DecodeVisitor(decode, false))
 }
 
 impl Serialize for Term {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serialize(self.encode(), TOKEN, serializer)
+        serialize(self.encode(), NEWTYPE_NAME, serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Term {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserialize(Term::decode, TOKEN, deserializer)
+        deserialize(Term::decode, NEWTYPE_NAME, deserializer)
     }
 }
 
 impl Serialize for Record {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serialize(self.encode(), TOKEN, serializer)
+        serialize(self.encode(), NEWTYPE_NAME, serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Record {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserialize(Record::decode, TOKEN, deserializer)
+        deserialize(Record::decode, NEWTYPE_NAME, deserializer)
     }
 }

@@ -30,7 +30,7 @@ use super::{MAX_TERM_DEPTH, Term, TermError, codec};
 /// # Ok::<(), muster_router::cache::TermError>(())
 /// ```
 pub fn from_term<'de, T: Deserialize<'de>>(term: &'de Term) -> Result<T, TermError> {
-    T::deserialize(Reader { term, left: MAX_VALUE_DEPTH })
+    T::deserialize(TermDeserializer { term, depth_left: MAX_VALUE_DEPTH })
 }
 
 impl de::Error for TermError {
@@ -42,27 +42,27 @@ impl de::Error for TermError {
 /// A term and the remaining recursion budget. Options and newtypes recurse without descending into the term,
 /// so a recursive type could otherwise loop forever on a single term.
 #[derive(Clone, Copy)]
-struct Reader<'de> {
+struct TermDeserializer<'de> {
     term: &'de Term,
-    left: usize,
+    depth_left: usize,
 }
 
-impl<'de> Reader<'de> {
+impl<'de> TermDeserializer<'de> {
     fn deeper(self) -> Result<Self, TermError> {
-        let left = self.left.checked_sub(1).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
-        Ok(Self { left, ..self })
+        let depth_left = self.depth_left.checked_sub(1).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
+        Ok(Self { depth_left, ..self })
     }
 
     fn items(self, items: &'de [Term]) -> Result<Items<'de>, TermError> {
-        Ok(Items { items: items.iter(), left: self.deeper()?.left })
+        Ok(Items { items: items.iter(), depth_left: self.deeper()?.depth_left })
     }
 
-    fn mismatch<T>(self, wanted: &str) -> Result<T, TermError> {
-        Err(TermError::Custom(format!("expected {wanted}, found {}", self.term.kind())))
+    fn mismatch<T>(self, expected: &str) -> Result<T, TermError> {
+        Err(TermError::Custom(format!("expected {expected}, found {}", self.term.kind())))
     }
 }
 
-impl<'de> de::Deserializer<'de> for Reader<'de> {
+impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
     type Error = TermError;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
@@ -79,7 +79,8 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
                 items.end().map(|()| value)
             }
             Term::Map(map) => {
-                let mut pairs = Pairs { pairs: map.iter(), value: None, left: self.deeper()?.left };
+                let mut pairs =
+                    Pairs { pairs: map.iter(), value: None, depth_left: self.deeper()?.depth_left };
                 let value = visitor.visit_map(&mut pairs)?;
                 match pairs.pairs.len() {
                     0 => Ok(value),
@@ -100,7 +101,7 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
         match self.term {
             Term::Nil => visitor.visit_none(),
             Term::Tuple(items) if is_wrapped_nil(self.term) => match items.first() {
-                Some(term) => visitor.visit_some(Reader { term, ..self.deeper()? }),
+                Some(term) => visitor.visit_some(TermDeserializer { term, ..self.deeper()? }),
                 None => visitor.visit_none(),
             },
             _ => visitor.visit_some(self.deeper()?),
@@ -112,7 +113,7 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value, TermError> {
-        if name == codec::TOKEN {
+        if name == codec::NEWTYPE_NAME {
             let encoding = self.term.encode()?;
             return visitor.visit_newtype_struct(encoding.as_slice().into_deserializer());
         }
@@ -125,9 +126,9 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, TermError> {
-        let wanted = "a tuple of a variant name and its fields";
-        let Term::Tuple(items) = self.term else { return self.mismatch(wanted) };
-        let Some((name, fields)) = items.split_first() else { return self.mismatch(wanted) };
+        let expected = "a tuple of a variant name and its fields";
+        let Term::Tuple(items) = self.term else { return self.mismatch(expected) };
+        let Some((name, fields)) = items.split_first() else { return self.mismatch(expected) };
         visitor.visit_enum(Variant { name, fields, whole: self })
     }
 
@@ -144,7 +145,7 @@ impl<'de> de::Deserializer<'de> for Reader<'de> {
 /// Sequential access to the elements of a list or tuple.
 struct Items<'de> {
     items: slice::Iter<'de, Term>,
-    left: usize,
+    depth_left: usize,
 }
 
 impl Items<'_> {
@@ -160,8 +161,8 @@ impl<'de> SeqAccess<'de> for &mut Items<'de> {
     type Error = TermError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, TermError> {
-        let left = self.left;
-        self.items.next().map(|term| seed.deserialize(Reader { term, left })).transpose()
+        let depth_left = self.depth_left;
+        self.items.next().map(|term| seed.deserialize(TermDeserializer { term, depth_left })).transpose()
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -173,7 +174,7 @@ impl<'de> SeqAccess<'de> for &mut Items<'de> {
 struct Pairs<'de> {
     pairs: btree_map::Iter<'de, Term, Term>,
     value: Option<&'de Term>,
-    left: usize,
+    depth_left: usize,
 }
 
 impl<'de> MapAccess<'de> for &mut Pairs<'de> {
@@ -182,14 +183,14 @@ impl<'de> MapAccess<'de> for &mut Pairs<'de> {
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, TermError> {
         let Some((key, value)) = self.pairs.next() else { return Ok(None) };
         self.value = Some(value);
-        seed.deserialize(Reader { term: key, left: self.left }).map(Some)
+        seed.deserialize(TermDeserializer { term: key, depth_left: self.depth_left }).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, TermError> {
         let Some(term) = self.value.take() else {
             return Err(TermError::Custom("map value was requested before its key".into()));
         };
-        seed.deserialize(Reader { term, left: self.left })
+        seed.deserialize(TermDeserializer { term, depth_left: self.depth_left })
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -201,16 +202,16 @@ impl<'de> MapAccess<'de> for &mut Pairs<'de> {
 struct Variant<'de> {
     name: &'de Term,
     fields: &'de [Term],
-    whole: Reader<'de>,
+    whole: TermDeserializer<'de>,
 }
 
 impl<'de> Variant<'de> {
     /// Returns a deserializer for the only field of a newtype or struct variant.
-    fn one(&self) -> Result<Reader<'de>, TermError> {
+    fn single_field(&self) -> Result<TermDeserializer<'de>, TermError> {
         let [term] = self.fields else {
             return Err(TermError::Custom(format!("expected 1 variant field, found {}", self.fields.len())));
         };
-        Ok(Reader { term, ..self.whole.deeper()? })
+        Ok(TermDeserializer { term, ..self.whole.deeper()? })
     }
 }
 
@@ -219,7 +220,7 @@ impl<'de> EnumAccess<'de> for Variant<'de> {
     type Variant = Self;
 
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), TermError> {
-        let name = seed.deserialize(Reader { term: self.name, ..self.whole.deeper()? })?;
+        let name = seed.deserialize(TermDeserializer { term: self.name, ..self.whole.deeper()? })?;
         Ok((name, self))
     }
 }
@@ -235,7 +236,7 @@ impl<'de> VariantAccess<'de> for Variant<'de> {
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, TermError> {
-        seed.deserialize(self.one()?)
+        seed.deserialize(self.single_field()?)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, TermError> {
@@ -249,6 +250,6 @@ impl<'de> VariantAccess<'de> for Variant<'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, TermError> {
-        de::Deserializer::deserialize_any(self.one()?, visitor)
+        de::Deserializer::deserialize_any(self.single_field()?, visitor)
     }
 }

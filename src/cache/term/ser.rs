@@ -43,7 +43,7 @@ pub fn to_term<T: Serialize + ?Sized>(value: &T) -> Result<Term, TermError> {
 
 /// Returns the term of `Some(term)`. A term that could be confused with `None`, or with a wrapped `None`, is
 /// wrapped in one more one-element tuple.
-pub(super) fn some(term: Term) -> Term {
+pub(super) fn wrap_some(term: Term) -> Term {
     if is_wrapped_nil(&term) { Term::Tuple(vec![term]) } else { term }
 }
 
@@ -137,7 +137,7 @@ impl ser::Serializer for Serializer {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Term, TermError> {
-        value.serialize(self.deeper()?).map(some)
+        value.serialize(self.deeper()?).map(wrap_some)
     }
 
     fn serialize_unit(self) -> Result<Term, TermError> {
@@ -166,7 +166,7 @@ impl ser::Serializer for Serializer {
         match &term {
             // An embedded `Term` or `Record` arrives as its encoding. Restore it instead of keeping the
             // bytes.
-            Term::Bytes(encoding) if name == codec::TOKEN => Term::decode(encoding),
+            Term::Bytes(encoding) if name == codec::NEWTYPE_NAME => Term::decode(encoding),
             _ => Ok(term),
         }
     }

@@ -212,20 +212,20 @@ fn depth_is_bounded_everywhere() {
 }
 
 /// A depth at which recursion would overflow a test thread's stack.
-const BOTTOMLESS: usize = 1 << 20;
+const STACK_OVERFLOW_DEPTH: usize = 1 << 20;
 
 // Catches: a recursive drop, which overflows the stack and aborts the process.
 #[test]
 fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
     let deep = TermError::TooDeep { max: MAX_TERM_DEPTH };
-    let nest = nest(BOTTOMLESS);
+    let nest = nest(STACK_OVERFLOW_DEPTH);
     assert_eq!(nest.check(), Err(deep.clone()));
     assert_eq!(nest.encode(), Err(deep.clone()));
     assert_eq!(to_term(&nest), Err(TermError::Custom(deep.to_string())));
     assert!(nest.encoded_len() < 1000 && nest.stable_hash() == nest.stable_hash());
     assert_eq!(Record::new([Term::Nil, nest]).encode(), Err(deep));
     // Drop deep terms that have siblings, and one that was removed from its parent.
-    let mut wide = Term::List((0..4).map(|more| self::nest(BOTTOMLESS / 4 + more)).collect());
+    let mut wide = Term::List((0..4).map(|more| self::nest(STACK_OVERFLOW_DEPTH / 4 + more)).collect());
     if let Term::List(items) = &mut wide {
         drop(items.pop());
     }

@@ -6,7 +6,7 @@ use crate::cache::{RecordPattern, var};
 use crate::pattern;
 
 /// Returns a filter for the messages of one kind from one sender.
-fn held(kind: &'static str, from: &'static str) -> Option<Held> {
+fn held(kind: &'static str, from: &'static str) -> Option<MessageFilter> {
     Some(Box::new(move |sender, _, message| {
         sender.node.as_str() == from && format!("{message:?}").starts_with(kind)
     }))
@@ -121,12 +121,12 @@ fn a_write_whose_answer_was_lost_is_not_applied_twice() {
 }
 
 /// Returns the request ID and the send count of an operation that "a" has forwarded.
-fn sending(net: &Net, ticket: u64) -> (u64, u32) {
+fn request_and_attempt(net: &Net, ticket: u64) -> (u64, u32) {
     let node = net.node("a");
     let request = node.pending.id_of(ticket).unwrap();
     let pending = node.pending.get(request).unwrap();
     assert!(matches!(pending.state, pending::State::Sent { .. }), "{pending:?}");
-    (request, pending.sendings)
+    (request, pending.send_count)
 }
 
 // Catches: attributing the rejection of one send attempt to the next (simulation seed 10007453).
@@ -139,13 +139,13 @@ fn a_refusal_of_one_sending_says_nothing_of_the_next() {
         let (partition, put) = put_of(&cache, &key, 1);
         net.hold = held("Forward", "a");
         let ticket = net.begin("a", partition, put, |_| {});
-        let (request, first) = sending(&net, ticket);
+        let (request, first) = request_and_attempt(&net, ticket);
         // a considers b lost and resends. Only then does the rejection of the first attempt arrive.
         net.with("a", |node, now| {
             node.lose_peer(&peer("b"), now);
             node.handle_timeout(now + SECOND / 10);
         });
-        let (same, second) = sending(&net, ticket);
+        let (same, second) = request_and_attempt(&net, ticket);
         assert_eq!((same, second), (request, first + 1));
         let refused = |attempt| CacheMessage::Answer { request, attempt, result: Err(CacheError::Busy) };
         net.with("a", |node, now| node.handle_message(&peer("b"), refused(first), now));
@@ -165,7 +165,7 @@ fn what_was_not_sent_leaves_a_doubt_as_it_was() {
             net.hold = held("Forward", "a");
             let (partition, put) = put_of(&config(), &key, 1);
             let ticket = net.begin("a", partition, put, |_| {});
-            let (request, _) = sending(&net, ticket);
+            let (request, _) = request_and_attempt(&net, ticket);
             net.with("a", |node, now| {
                 if doubt {
                     node.lose_peer(&peer("b"), now);
@@ -320,7 +320,7 @@ fn reads_that_this_node_may_answer_take_no_way() {
             .map(|answer| value(answer.unwrap()))
     };
     let owners = net.node("b").status(partition).owners;
-    let (second, stranger) = match owners[1].node.as_str() {
+    let (second, non_owner) = match owners[1].node.as_str() {
         "a" => ("a", "c"),
         _ => ("c", "a"),
     };
@@ -328,7 +328,7 @@ fn reads_that_this_node_may_answer_take_no_way() {
     assert_eq!(at("b", ReadMode::Local, version.clone()), Some(Some(1)));
     assert_eq!(at(second, ReadMode::Local, version.clone()), Some(Some(1)));
     assert_eq!(at(second, ReadMode::Primary, None), None);
-    assert_eq!(at(stranger, ReadMode::Local, None), None);
+    assert_eq!(at(non_owner, ReadMode::Local, None), None);
     assert_eq!(at("b", ReadMode::Quorum, None), None);
     let mut later = version.unwrap();
     later.seq += 1;
@@ -340,7 +340,7 @@ fn reads_that_this_node_may_answer_take_no_way() {
         }
     }
     let all = Operation::Read(ReadOp::Match(RecordPattern::new(pattern![var(1), var(2)]).unwrap()));
-    let read = net.operate(stranger, partition, all, |_| {}).unwrap();
+    let read = net.operate(non_owner, partition, all, |_| {}).unwrap();
     assert_eq!(read.outcome, Outcome::Bindings(vec![vec![key.as_str().into(), 1.into()]]));
 }
 

@@ -86,12 +86,12 @@ fn cache_10_tombstone_floor() {
         let (_, mut net) = three(seed, SECOND * 1000);
         let key = key_at(&net, "a");
         put(&mut net, "c", &key, 1);
-        net.heard = Some(Vec::new());
+        net.recorded = Some(Vec::new());
         let deleted = write(&mut net, "c", &key, delete_of(&key));
         net.run();
-        let heard = net.heard.take().unwrap();
+        let recorded = net.recorded.take().unwrap();
         let is_tombstone = |message: &CacheMessage| format!("{message:?}").contains("DeleteKeys");
-        let tombstones: Vec<_> = heard
+        let tombstones: Vec<_> = recorded
             .into_iter()
             .filter(|(from, _, message)| *from == peer("a") && is_tombstone(message))
             .collect();
@@ -105,11 +105,11 @@ fn cache_10_tombstone_floor() {
             assert_eq!((net.get(name, &key), own(&mut net, name, &key)), (Some(2), Some(2)), "{name}");
         }
         // Delete it again, and put it at a new primary whose clock is far behind.
-        net.heard = Some(Vec::new());
+        net.recorded = Some(Vec::new());
         let deleted = write(&mut net, "c", &key, delete_of(&key));
         net.run();
-        let heard = net.heard.take().unwrap();
-        let late: Vec<_> = heard.into_iter().filter(|(_, _, message)| is_tombstone(message)).collect();
+        let recorded = net.recorded.take().unwrap();
+        let late: Vec<_> = recorded.into_iter().filter(|(_, _, message)| is_tombstone(message)).collect();
         net.kill("a");
         net.run_for(SECOND * 5);
         let third = put(&mut net, "b", &key, 3);
@@ -133,9 +133,9 @@ fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
             let key = key_of(&cache, partition);
             let owners = net.node("a").status(partition).owners;
             let [first, second, third] = [0, 1, 2].map(|n| owners[n].node.to_string());
-            let stranger = net.names().into_iter().find(|name| !owners.contains(&peer(name))).unwrap();
-            let reader = if reads_at_primary { &first } else { &stranger };
-            put(&mut net, &stranger, &key, 1);
+            let non_owner = net.names().into_iter().find(|name| !owners.contains(&peer(name))).unwrap();
+            let reader = if reads_at_primary { &first } else { &non_owner };
+            put(&mut net, &non_owner, &key, 1);
             net.run_for(SECOND);
             assert_eq!(net.node(&first).status(partition).lag, Some(0));
             // Drop one append while the link stays up. No later append reveals the gap.
@@ -143,7 +143,7 @@ fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
             net.lose = Some(Box::new(move |_, to, message| {
                 *to == lagging && format!("{message:?}").contains("Append")
             }));
-            put(&mut net, &stranger, &key, 2);
+            put(&mut net, &non_owner, &key, 2);
             net.run();
             net.lose = None;
             net.run_for(SECOND);

@@ -84,7 +84,7 @@ fn write_the_corpora() {
 fn write_the_strong_corpus(folder: &std::path::Path) {
     let cache = CacheConfig::new("fuzz").partitions(2).replicas(2).expected_nodes(Some(3));
     let cache = cache.write_mode(crate::cache::WriteMode::Strong);
-    let mut heard = Vec::new();
+    let mut recorded = Vec::new();
     // In the first run, a founds the group. In the second, it joins an existing group. Both end with a crash.
     for first in [["a", "b", "c"], ["b", "c", "d"]] {
         let mut net = Net::new(7);
@@ -104,12 +104,12 @@ fn write_the_strong_corpus(folder: &std::path::Path) {
         }
         net.kill("b");
         net.run_for(SECOND * 5);
-        heard.extend(net.to_a.take().unwrap());
+        recorded.extend(net.to_a.take().unwrap());
     }
     let folder = folder.join("cache_strong");
     std::fs::create_dir_all(&folder).unwrap();
     let mut kinds: BTreeMap<String, Vec<u8>> = BTreeMap::new();
-    for (from, bytes, kind) in heard {
+    for (from, bytes, kind) in recorded {
         let mut input = vec![2, 3, 0, 0x10, 3, 1, 0x13, 1, 10, 6];
         let who: u8 = if from == peer("b") { 0 } else { 0x10 };
         if bytes.len() > 120 {

@@ -38,15 +38,15 @@ fn copies(net: &Net, key: &str) -> usize {
 struct Owners {
     primary: String,
     others: [String; 2],
-    stranger: String,
+    non_owner: String,
 }
 
 fn owners(net: &Net, partition: PartitionId) -> Owners {
     let owners = net.node("a").status(partition).owners;
     let [primary, b, c] = [0, 1, 2].map(|n| owners[n].node.to_string());
     assert_eq!(net.primary(partition), Some(primary.clone()));
-    let stranger = net.names().into_iter().find(|name| !owners.contains(&peer(name))).unwrap();
-    Owners { primary, others: [b, c], stranger }
+    let non_owner = net.names().into_iter().find(|name| !owners.contains(&peer(name))).unwrap();
+    Owners { primary, others: [b, c], non_owner }
 }
 
 fn is_ready(net: &Net) -> bool {
@@ -93,16 +93,16 @@ fn cache_06_quorum_not_met_says_ok() {
     let operations: [fn(&str) -> Operation; 3] =
         [|key| put_of(&config(), key, 2).1, delete_of, |_| Operation::Write(WriteOp::DeleteAll)];
     for operation in operations {
-        for stranger_asks in [false, true] {
+        for non_owner_asks in [false, true] {
             let cache = config().replicas(3);
             let mut net = Net::of(1, &["a", "b", "c", "d"], &cache);
             let partition = PartitionId::new(0);
-            let Owners { primary, others, stranger } = owners(&net, partition);
+            let Owners { primary, others, non_owner } = owners(&net, partition);
             let key = key_of(&cache, partition);
             assert!(net.put("b", &key, 1).is_ok());
             // Cut both backups off from the primary without changing the view.
             others.iter().for_each(|other| net.cut(&primary, other));
-            let asker = if stranger_asks { &stranger } else { &primary };
+            let asker = if non_owner_asks { &non_owner } else { &primary };
             let error = net.operate(asker, partition, operation(&key), |_| {}).unwrap_err();
             assert!(
                 matches!(error, CacheError::NotEnoughAcks { got: 1, need: 2 }),
@@ -116,11 +116,11 @@ fn cache_06_quorum_not_met_says_ok() {
 // Catches: retrying a forwarded write that timed out at the primary, which multiplies the load.
 #[test]
 fn cache_06_a_write_that_slow_owners_do_not_confirm_in_time_is_made_once() {
-    for stranger_asks in [false, true] {
+    for non_owner_asks in [false, true] {
         let cache = config().replicas(3);
         let mut net = Net::of(1, &["a", "b", "c", "d"], &cache);
         let partition = PartitionId::new(0);
-        let Owners { primary, stranger, .. } = owners(&net, partition);
+        let Owners { primary, non_owner, .. } = owners(&net, partition);
         let key = key_of(&cache, partition);
         assert!(net.put("b", &key, 1).is_ok());
         let end = |net: &Net| net.node(&primary).store(partition).unwrap().0.applied().map(|end| end.seq);
@@ -129,7 +129,7 @@ fn cache_06_a_write_that_slow_owners_do_not_confirm_in_time_is_made_once() {
         net.hold = Some(Box::new(
             move |_, _, message| matches!(message, CacheMessage::Replica { message, .. } if ack(message)),
         ));
-        let asker = if stranger_asks { &stranger } else { &primary };
+        let asker = if non_owner_asks { &non_owner } else { &primary };
         let error = net.operate(asker, partition, put_of(&cache, &key, 2).1, |_| {}).unwrap_err();
         assert_eq!(error, CacheError::NotEnoughAcks { got: 1, need: 2 }, "asked by {asker}");
         net.hold = None;
@@ -243,22 +243,22 @@ fn a_read_by_quorum_is_not_answered_by_one_stale_copy() {
         let mut net = Net::of(seed, &["a", "b", "c", "d"], &cache);
         let partition = PartitionId::new(0);
         let key = key_of(&cache, partition);
-        let Owners { primary: first, others: [second, third], stranger } = owners(&net, partition);
-        assert!(net.put(&stranger, &key, 1).is_ok());
+        let Owners { primary: first, others: [second, third], non_owner } = owners(&net, partition);
+        assert!(net.put(&non_owner, &key, 1).is_ok());
         net.run_for(SECOND);
         // The third replica misses the next write.
         net.cut(&first, &third);
-        assert!(net.put(&stranger, &key, 2).is_ok());
+        assert!(net.put(&non_owner, &key, 2).is_ok());
         let quorum = |net: &mut Net| {
             let options = |options: &mut Options| options.read_mode = ReadMode::Quorum;
-            net.operate(&stranger, partition, get_of(&key), options)
+            net.operate(&non_owner, partition, get_of(&key), options)
         };
         assert_eq!(value(quorum(&mut net).unwrap()), Some(2));
         // The stale replica and the primary still form a majority.
-        net.cut(&stranger, &second);
+        net.cut(&non_owner, &second);
         assert_eq!(value(quorum(&mut net).unwrap()), Some(2));
         // The stale replica alone does not.
-        net.cut(&stranger, &first);
+        net.cut(&non_owner, &first);
         assert_eq!(quorum(&mut net), Err(CacheError::NoQuorum { got: 1, need: 2 }));
         // It catches up once it is reconnected to the primary.
         net.link(&first, &third);

@@ -15,19 +15,19 @@ use crate::cache::error::CacheError;
 use crate::cache::operation::Reply;
 
 /// The maximum number of results that a shard retains per origin.
-const ANSWERS: usize = 1024;
+const MAX_RESULTS: usize = 1024;
 
 /// The state of an incoming write.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Remembered {
+pub(super) enum Lookup {
     /// The write has not taken effect here and may be executed.
     New,
     /// The write is being executed.
-    UnderWay,
+    InFlight,
     /// The write has finished with this result.
     Answered(Result<Reply, CacheError>),
     /// The write may have been executed, but its result would have been evicted.
-    Forgotten,
+    Evicted,
 }
 
 #[derive(Debug)]
@@ -39,52 +39,50 @@ struct Answered {
 
 /// The deduplication state for one origin.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct ReplyCache {
     /// The latest send attempt of each executing write, and the expiry time for its result.
-    under_way: BTreeMap<u64, (u32, Duration)>,
+    executing: BTreeMap<u64, (u32, Duration)>,
     /// The results, in order of completion.
     answered: VecDeque<Answered>,
     /// The low watermark: the highest evicted request ID, and the time at which all evicted results would
     /// have expired.
-    forgotten: Option<(u64, Duration)>,
+    evicted: Option<(u64, Duration)>,
 }
 
-impl Memory {
+impl ReplyCache {
     pub(super) fn len(&self) -> usize {
-        self.under_way.len() + self.answered.len()
+        self.executing.len() + self.answered.len()
     }
 
-    pub(super) fn under_way(&self) -> usize {
-        self.under_way.len()
+    pub(super) fn executing(&self) -> usize {
+        self.executing.len()
     }
 
     /// Returns `true` if there is no state left, not even a watermark.
     pub(super) fn is_empty(&self) -> bool {
-        self.len() == 0 && self.forgotten.is_none()
+        self.len() == 0 && self.evicted.is_none()
     }
 
     /// Looks up an incoming write. If it is still executing, notes `attempt` so that the response answers the
     /// latest attempt.
-    pub(super) fn look(&mut self, request: u64, again: bool, attempt: u32) -> Remembered {
-        if let Some((last, _)) = self.under_way.get_mut(&request) {
+    pub(super) fn lookup(&mut self, request: u64, again: bool, attempt: u32) -> Lookup {
+        if let Some((last, _)) = self.executing.get_mut(&request) {
             *last = attempt.max(*last);
-            return Remembered::UnderWay;
+            return Lookup::InFlight;
         }
         // Only a resend can have a stored result. Resends are rare, so a linear search is sufficient.
         if !again {
-            return Remembered::New;
+            return Lookup::New;
         }
         match self.answered.iter().find(|answer| answer.request == request) {
-            Some(answer) => Remembered::Answered(answer.result.clone()),
-            None if self.forgotten.as_ref().is_some_and(|(last, _)| request <= *last) => {
-                Remembered::Forgotten
-            }
-            None => Remembered::New,
+            Some(answer) => Lookup::Answered(answer.result.clone()),
+            None if self.evicted.as_ref().is_some_and(|(last, _)| request <= *last) => Lookup::Evicted,
+            None => Lookup::New,
         }
     }
 
     pub(super) fn begin(&mut self, request: u64, attempt: u32, until: Duration) {
-        self.under_way.insert(request, (attempt, until));
+        self.executing.insert(request, (attempt, until));
     }
 
     /// Stores the result of an executing write. Returns the send attempt to answer, or `None` if the write is
@@ -95,13 +93,13 @@ impl Memory {
         result: &Result<Reply, CacheError>,
         now: Duration,
     ) -> Option<u32> {
-        let (attempt, until) = self.under_way.remove(&request)?;
-        self.keep(request, until, result, now);
+        let (attempt, until) = self.executing.remove(&request)?;
+        self.store(request, until, result, now);
         Some(attempt)
     }
 
     /// Stores a result until the time `until`, evicting the oldest result if the cache is full.
-    pub(super) fn keep(
+    pub(super) fn store(
         &mut self,
         request: u64,
         until: Duration,
@@ -114,11 +112,11 @@ impl Memory {
         if matches!(result, Err(error) if error.applied() == crate::cache::error::Applied::No) {
             return;
         }
-        if self.answered.len() == ANSWERS
+        if self.answered.len() == MAX_RESULTS
             && let Some(oldest) = self.answered.pop_front()
         {
-            let (last, long) = self.forgotten.unwrap_or_default();
-            self.forgotten = Some((last.max(oldest.request), long.max(oldest.until)));
+            let (last, long) = self.evicted.unwrap_or_default();
+            self.evicted = Some((last.max(oldest.request), long.max(oldest.until)));
         }
         self.answered.push_back(Answered { request, until, result: result.clone() });
     }
@@ -128,7 +126,7 @@ impl Memory {
         while self.answered.front().is_some_and(|answer| answer.until < now) {
             self.answered.pop_front();
         }
-        self.forgotten = self.forgotten.filter(|(_, until)| *until >= now);
+        self.evicted = self.evicted.filter(|(_, until)| *until >= now);
     }
 }
 
@@ -148,40 +146,40 @@ mod tests {
     // Catches: a missing watermark, so that an evicted write is executed again.
     #[test]
     fn what_was_forgotten_is_not_taken_for_new() {
-        let mut memory = Memory::default();
-        for request in 1..=ANSWERS as u64 + 1 {
-            memory.begin(request, 1, at(1000));
-            assert_eq!(memory.look(request, true, 1), Remembered::UnderWay);
-            memory.end(request, &done(request), at(1));
+        let mut reply_cache = ReplyCache::default();
+        for request in 1..=MAX_RESULTS as u64 + 1 {
+            reply_cache.begin(request, 1, at(1000));
+            assert_eq!(reply_cache.lookup(request, true, 1), Lookup::InFlight);
+            reply_cache.end(request, &done(request), at(1));
         }
-        assert_eq!(memory.look(1, true, 1), Remembered::Forgotten);
-        assert_eq!(memory.look(1, false, 1), Remembered::New, "not a resend");
-        assert_eq!(memory.look(2, true, 1), Remembered::Answered(done(2)));
-        assert_eq!(memory.look(9999, true, 1), Remembered::New);
-        assert_eq!(memory.len(), ANSWERS);
-        memory.expire(at(1001));
-        assert!(memory.is_empty());
+        assert_eq!(reply_cache.lookup(1, true, 1), Lookup::Evicted);
+        assert_eq!(reply_cache.lookup(1, false, 1), Lookup::New, "not a resend");
+        assert_eq!(reply_cache.lookup(2, true, 1), Lookup::Answered(done(2)));
+        assert_eq!(reply_cache.lookup(9999, true, 1), Lookup::New);
+        assert_eq!(reply_cache.len(), MAX_RESULTS);
+        reply_cache.expire(at(1001));
+        assert!(reply_cache.is_empty());
     }
 
     #[test]
     fn what_changed_nothing_is_tried_again() {
-        let mut memory = Memory::default();
-        memory.begin(1, 1, at(1000));
-        memory.end(1, &Err(CacheError::Busy), at(1));
-        assert_eq!(memory.look(1, true, 1), Remembered::New);
-        memory.begin(2, 1, at(1000));
-        memory.end(2, &Err(CacheError::NotEnoughAcks { got: 1, need: 2 }), at(1));
-        assert!(matches!(memory.look(2, true, 1), Remembered::Answered(Err(_))));
+        let mut reply_cache = ReplyCache::default();
+        reply_cache.begin(1, 1, at(1000));
+        reply_cache.end(1, &Err(CacheError::Busy), at(1));
+        assert_eq!(reply_cache.lookup(1, true, 1), Lookup::New);
+        reply_cache.begin(2, 1, at(1000));
+        reply_cache.end(2, &Err(CacheError::NotEnoughAcks { got: 1, need: 2 }), at(1));
+        assert!(matches!(reply_cache.lookup(2, true, 1), Lookup::Answered(Err(_))));
     }
 
     // Catches: answering the first send attempt instead of the latest.
     #[test]
     fn the_last_sending_is_the_one_that_is_answered() {
-        let mut memory = Memory::default();
-        memory.begin(1, 1, at(1000));
-        assert_eq!(memory.look(1, true, 3), Remembered::UnderWay);
-        assert_eq!(memory.look(1, true, 2), Remembered::UnderWay);
-        assert_eq!(memory.end(1, &Err(CacheError::Busy), at(1)), Some(3));
-        assert_eq!(memory.end(1, &Err(CacheError::Busy), at(1)), None);
+        let mut reply_cache = ReplyCache::default();
+        reply_cache.begin(1, 1, at(1000));
+        assert_eq!(reply_cache.lookup(1, true, 3), Lookup::InFlight);
+        assert_eq!(reply_cache.lookup(1, true, 2), Lookup::InFlight);
+        assert_eq!(reply_cache.end(1, &Err(CacheError::Busy), at(1)), Some(3));
+        assert_eq!(reply_cache.end(1, &Err(CacheError::Busy), at(1)), None);
     }
 }

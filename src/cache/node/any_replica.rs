@@ -22,7 +22,7 @@ use crate::types::Peer;
 
 /// The context that accompanies every input to a replica.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Given<'a> {
+pub(super) struct InputContext<'a> {
     pub(super) base: Context<'a>,
     #[cfg(feature = "consensus")]
     pub(super) strong: Option<&'a super::strong::Strong>,
@@ -30,7 +30,7 @@ pub(super) struct Given<'a> {
 
 /// A message between replicas of either kind.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Said {
+pub(super) enum AnyMessage {
     Plain(ReplicaMessage),
     #[cfg(feature = "consensus")]
     Strong(CopyMessage),
@@ -38,11 +38,11 @@ pub(super) enum Said {
 
 /// An effect of either kind of replica. See [`ReplicaEffect`].
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Wanted {
+pub(super) enum AnyEffect {
     Send {
         to: Peer,
         lane: Lane,
-        said: Said,
+        message: AnyMessage,
     },
     #[cfg(feature = "consensus")]
     Propose(Change),
@@ -66,7 +66,7 @@ pub(super) enum Replica {
 }
 
 #[cfg(feature = "consensus")]
-impl<'a> Given<'a> {
+impl<'a> InputContext<'a> {
     fn strong(self) -> Option<StrongContext<'a>> {
         let strong = self.strong?;
         Some(StrongContext { base: self.base, consensus: strong.consensus(), leases: strong.leases() })
@@ -75,26 +75,26 @@ impl<'a> Given<'a> {
 
 /// Evaluates the same expression for either kind of replica.
 macro_rules! either {
-    ($self:ident, $copy:ident => $call:expr) => {
+    ($self:ident, $replica:ident => $call:expr) => {
         match $self {
-            Replica::Plain($copy) => $call,
+            Replica::Plain($replica) => $call,
             #[cfg(feature = "consensus")]
-            Replica::Strong($copy) => $call,
+            Replica::Strong($replica) => $call,
         }
     };
 }
 
 /// Passes the same input to either kind of replica, with the context for that kind.
 macro_rules! input {
-    ($self:ident, $given:ident, $copy:ident, $ctx:ident => $call:expr) => {
+    ($self:ident, $context:ident, $replica:ident, $ctx:ident => $call:expr) => {
         match $self {
-            Replica::Plain($copy) => {
-                let $ctx = $given.base;
+            Replica::Plain($replica) => {
+                let $ctx = $context.base;
                 $call
             }
             #[cfg(feature = "consensus")]
-            Replica::Strong($copy) => {
-                if let Some($ctx) = $given.strong() {
+            Replica::Strong($replica) => {
+                if let Some($ctx) = $context.strong() {
                     $call
                 }
             }
@@ -113,17 +113,17 @@ impl Replica {
     }
 
     pub(super) fn serving(&self) -> Option<&Epoch> {
-        either!(self, copy => copy.serving())
+        either!(self, replica => replica.serving())
     }
 
     /// Returns `true` if this replica is a primary that may answer reads now.
-    pub(super) fn may_read(&self, given: Given<'_>) -> bool {
+    pub(super) fn may_read(&self, context: InputContext<'_>) -> bool {
         #[cfg(not(feature = "consensus"))]
-        let _ = given;
+        let _ = context;
         match self {
-            Replica::Plain(copy) => copy.serving().is_some(),
+            Replica::Plain(replica) => replica.serving().is_some(),
             #[cfg(feature = "consensus")]
-            Replica::Strong(copy) => given.strong().is_some_and(|ctx| copy.may_read(ctx)),
+            Replica::Strong(replica) => context.strong().is_some_and(|ctx| replica.may_read(ctx)),
         }
     }
 
@@ -137,90 +137,92 @@ impl Replica {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        either!(self, copy => copy.is_active())
+        either!(self, replica => replica.is_active())
     }
 
     pub(super) fn state(&self) -> OwnerState {
-        either!(self, copy => copy.state())
+        either!(self, replica => replica.state())
     }
 
     pub(super) fn config(&self) -> Option<&Config> {
-        either!(self, copy => copy.config())
+        either!(self, replica => replica.config())
     }
 
     pub(super) fn store(&self) -> &Store {
-        either!(self, copy => copy.store())
+        either!(self, replica => replica.store())
     }
 
     pub(super) fn end(&self) -> Option<&Version> {
-        either!(self, copy => copy.end())
+        either!(self, replica => replica.end())
     }
 
     pub(super) fn behind(&self) -> Option<Vec<(Peer, u64)>> {
-        either!(self, copy => copy.behind())
+        either!(self, replica => replica.behind())
     }
 
     pub(super) fn covers(&self, at_least: &Version) -> Coverage {
-        either!(self, copy => copy.covers(at_least))
+        either!(self, replica => replica.covers(at_least))
     }
 
     /// Returns `true` if `write`, which this replica lacks, is certainly lost rather than delayed.
-    pub(super) fn would_know(&self, write: &Version, given: Given<'_>) -> bool {
+    pub(super) fn would_know(&self, write: &Version, context: InputContext<'_>) -> bool {
         #[cfg(not(feature = "consensus"))]
-        let _ = (write, given);
+        let _ = (write, context);
         match self {
             Replica::Plain(_) => false,
             #[cfg(feature = "consensus")]
-            Replica::Strong(copy) => given.strong().is_some_and(|ctx| copy.would_know(write, ctx)),
+            Replica::Strong(replica) => context.strong().is_some_and(|ctx| replica.would_know(write, ctx)),
         }
     }
 
     pub(super) fn check_invariants(&self) -> Result<(), String> {
-        either!(self, copy => copy.check_invariants())
+        either!(self, replica => replica.check_invariants())
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
-        either!(self, copy => copy.poll_timeout())
+        either!(self, replica => replica.poll_timeout())
     }
 }
 
 // Inputs.
 impl Replica {
-    pub(super) fn handle_members(&mut self, wanted: &[Peer], given: Given<'_>) {
-        input!(self, given, copy, ctx => copy.handle_members(wanted, ctx));
+    pub(super) fn handle_members(&mut self, wanted: &[Peer], context: InputContext<'_>) {
+        input!(self, context, replica, ctx => replica.handle_members(wanted, ctx));
     }
 
-    pub(super) fn handle_peer_up(&mut self, peer: &Peer, given: Given<'_>) {
-        input!(self, given, copy, ctx => copy.handle_peer_up(peer, ctx));
+    pub(super) fn handle_peer_up(&mut self, peer: &Peer, context: InputContext<'_>) {
+        input!(self, context, replica, ctx => replica.handle_peer_up(peer, ctx));
     }
 
-    pub(super) fn handle_peer_down(&mut self, peer: &Peer, given: Given<'_>) {
-        input!(self, given, copy, ctx => copy.handle_peer_down(peer, ctx));
+    pub(super) fn handle_peer_down(&mut self, peer: &Peer, context: InputContext<'_>) {
+        input!(self, context, replica, ctx => replica.handle_peer_down(peer, ctx));
     }
 
-    pub(super) fn handle_message(&mut self, from: &Peer, said: Said, given: Given<'_>) {
-        match (self, said) {
-            (Replica::Plain(copy), Said::Plain(message)) => copy.handle_message(from, message, given.base),
+    pub(super) fn handle_message(&mut self, from: &Peer, message: AnyMessage, context: InputContext<'_>) {
+        match (self, message) {
+            (Replica::Plain(replica), AnyMessage::Plain(message)) => {
+                replica.handle_message(from, message, context.base)
+            }
             #[cfg(feature = "consensus")]
-            (Replica::Strong(copy), Said::Strong(message)) => {
-                if let Some(ctx) = given.strong() {
-                    copy.handle_message(from, message, ctx);
+            (Replica::Strong(replica), AnyMessage::Strong(message)) => {
+                if let Some(ctx) = context.strong() {
+                    replica.handle_message(from, message, ctx);
                 }
             }
             // Unreachable in practice: nodes that disagree on `Strong` fail the handshake.
             #[cfg(feature = "consensus")]
-            (Replica::Plain(_), Said::Strong(_)) | (Replica::Strong(_), Said::Plain(_)) => {}
+            (Replica::Plain(_), AnyMessage::Strong(_)) | (Replica::Strong(_), AnyMessage::Plain(_)) => {}
         }
     }
 
-    pub(super) fn handle_timeout(&mut self, given: Given<'_>) {
-        input!(self, given, copy, ctx => copy.handle_timeout(ctx));
+    pub(super) fn handle_timeout(&mut self, context: InputContext<'_>) {
+        input!(self, context, replica, ctx => replica.handle_timeout(ctx));
     }
 
     /// Handles a read repair request for a lagging owner.
-    pub(super) fn handle_nudge(&mut self, owner: &Peer, given: Given<'_>) {
+    pub(super) fn handle_nudge(&mut self, owner: &Peer, context: InputContext<'_>) {
         match self {
-            Replica::Plain(copy) => copy.handle_nudge(owner, given.base),
+            Replica::Plain(replica) => replica.handle_nudge(owner, context.base),
             // A `Strong` cache has no quorum reads.
             #[cfg(feature = "consensus")]
             Replica::Strong(_) => {}
@@ -229,9 +231,9 @@ impl Replica {
 
     /// Handles a consensus decision about the partition.
     #[cfg(feature = "consensus")]
-    pub(super) fn handle_decided(&mut self, given: Given<'_>) {
-        if let (Replica::Strong(copy), Some(ctx)) = (self, given.strong()) {
-            copy.handle_decided(ctx);
+    pub(super) fn handle_decided(&mut self, context: InputContext<'_>) {
+        if let (Replica::Strong(replica), Some(ctx)) = (self, context.strong()) {
+            replica.handle_decided(ctx);
         }
     }
 
@@ -241,51 +243,53 @@ impl Replica {
         op: &WriteOp,
         mode: WriteMode,
         deadline: Duration,
-        given: Given<'_>,
+        context: InputContext<'_>,
     ) -> Result<Option<Reply>, CacheError> {
         match self {
-            Replica::Plain(copy) => copy.write(ticket, op, mode, deadline, given.base),
+            Replica::Plain(replica) => replica.write(ticket, op, mode, deadline, context.base),
             #[cfg(feature = "consensus")]
-            Replica::Strong(copy) => match given.strong() {
-                Some(ctx) => copy.write(ticket, op, deadline, ctx).map(|()| None),
+            Replica::Strong(replica) => match context.strong() {
+                Some(ctx) => replica.write(ticket, op, deadline, ctx).map(|()| None),
                 None => Err(CacheError::Stopped),
             },
         }
     }
 
     pub(super) fn forget(&mut self, ticket: u64) {
-        either!(self, copy => copy.forget(ticket));
+        either!(self, replica => replica.forget(ticket));
     }
 
-    pub(super) fn accept_loss(&mut self, given: Given<'_>) -> Result<(), CacheError> {
+    pub(super) fn accept_loss(&mut self, context: InputContext<'_>) -> Result<(), CacheError> {
         match self {
-            Replica::Plain(copy) => copy.accept_loss(given.base),
+            Replica::Plain(replica) => replica.accept_loss(context.base),
             #[cfg(feature = "consensus")]
-            Replica::Strong(copy) => return given.strong().map_or(Ok(()), |ctx| copy.accept_loss(ctx)),
+            Replica::Strong(replica) => {
+                return context.strong().map_or(Ok(()), |ctx| replica.accept_loss(ctx));
+            }
         }
         Ok(())
     }
 
-    pub(super) fn poll_effect(&mut self) -> Option<Wanted> {
+    pub(super) fn poll_effect(&mut self) -> Option<AnyEffect> {
         match self {
-            Replica::Plain(copy) => copy.poll_effect().map(|effect| match effect {
+            Replica::Plain(replica) => replica.poll_effect().map(|effect| match effect {
                 ReplicaEffect::Send { to, lane, message } => {
-                    Wanted::Send { to, lane, said: Said::Plain(message) }
+                    AnyEffect::Send { to, lane, message: AnyMessage::Plain(message) }
                 }
-                ReplicaEffect::Written { ticket, result } => Wanted::Written { ticket, result },
-                ReplicaEffect::Event(event) => Wanted::Event(event),
-                ReplicaEffect::Changed => Wanted::Changed,
+                ReplicaEffect::Written { ticket, result } => AnyEffect::Written { ticket, result },
+                ReplicaEffect::Event(event) => AnyEffect::Event(event),
+                ReplicaEffect::Changed => AnyEffect::Changed,
             }),
             #[cfg(feature = "consensus")]
-            Replica::Strong(copy) => copy.poll_effect().map(|effect| match effect {
+            Replica::Strong(replica) => replica.poll_effect().map(|effect| match effect {
                 CopyEffect::Send { to, lane, message } => {
-                    Wanted::Send { to, lane, said: Said::Strong(message) }
+                    AnyEffect::Send { to, lane, message: AnyMessage::Strong(message) }
                 }
-                CopyEffect::Propose(change) => Wanted::Propose(change),
-                CopyEffect::Withdraw(change) => Wanted::Withdraw(change),
-                CopyEffect::Written { ticket, result } => Wanted::Written { ticket, result },
-                CopyEffect::Event(event) => Wanted::Event(event),
-                CopyEffect::Changed => Wanted::Changed,
+                CopyEffect::Propose(change) => AnyEffect::Propose(change),
+                CopyEffect::Withdraw(change) => AnyEffect::Withdraw(change),
+                CopyEffect::Written { ticket, result } => AnyEffect::Written { ticket, result },
+                CopyEffect::Event(event) => AnyEffect::Event(event),
+                CopyEffect::Changed => AnyEffect::Changed,
             }),
         }
     }
