@@ -1,6 +1,15 @@
-//! The network, as the router sees it: something that moves frames between peers.
+//! The interface between the router and the network, and its built-in implementations.
 //!
-//! The crate decides who must hear a message; a [`Transport`] carries it there.
+//! The router decides which peers must receive a message; a [`Transport`] carries the [`Frame`]s to them and
+//! reports peers and incoming frames through an [`Inbound`] handle.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `tcp` (feature `tcp`) | direct connections between nodes |
+//! | `nats` (feature `nats`) | an existing NATS cluster |
+//! | [`memory`] | an in-process network with fault injection, for tests |
+//! | [`endpoint`] | building blocks for a custom transport |
+//! | [`link`] | the reliable session protocol that all of the above share |
 
 pub(crate) mod calls;
 pub(crate) mod capabilities;
@@ -23,22 +32,25 @@ use bytes::Bytes;
 
 use crate::types::{NodeId, Peer};
 
-/// Frames of one lane arrive in the order in which they were sent; lanes do not wait for one another.
+/// An independently ordered stream of frames to one peer.
+///
+/// Frames on the same lane arrive in the order in which they were sent. There is no order between lanes, so a
+/// backlog of broadcasts or snapshots does not delay protocol messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Small messages of the protocol; never stuck behind the other lanes.
+    /// Small protocol messages. Has the highest priority and its own queue limit.
     Control,
     /// Broadcasts.
     Data,
-    /// Snapshots and other large transfers.
+    /// Snapshots and other large transfers. Has the lowest priority.
     Bulk,
 }
 
 impl Lane {
-    /// All lanes, the most urgent first.
+    /// All lanes, in order of decreasing priority.
     pub const ALL: [Lane; 3] = [Lane::Control, Lane::Data, Lane::Bulk];
 
-    /// The place of this lane in [`Lane::ALL`].
+    /// Returns the index of this lane in [`Lane::ALL`].
     pub const fn index(self) -> usize {
         match self {
             Lane::Control => 0,
@@ -48,59 +60,63 @@ impl Lane {
     }
 }
 
-/// One message on its way to one peer. The head is the library's, the body is the user's payload, passed
-/// on without a copy. A transport must not look inside either.
+/// One message to or from a peer.
+///
+/// A transport must treat `head` and `body` as opaque bytes and deliver them as two separate parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// In which order it travels.
+    /// The lane on which the frame is ordered.
     pub lane: Lane,
-    /// What the library says about it.
+    /// The protocol header, encoded by this crate.
     pub head: Bytes,
-    /// The payload; may be empty.
+    /// The application's payload, passed through without copying. May be empty.
     pub body: Bytes,
 }
 
 impl Frame {
-    /// A frame on `lane`.
+    /// Creates a frame on `lane`.
     pub fn new(lane: Lane, head: impl Into<Bytes>, body: impl Into<Bytes>) -> Self {
         Self { lane, head: head.into(), body: body.into() }
     }
 
-    /// Head and body together, in bytes.
+    /// Returns the combined length of head and body, in bytes.
     pub fn len(&self) -> usize {
         self.head.len() + self.body.len()
     }
 
-    /// Whether head and body are both empty.
+    /// Returns `true` if both head and body are empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Why a frame was not accepted. The frame comes back and nothing was sent.
+/// The error returned when a transport does not accept a frame.
+///
+/// Nothing was sent. Every variant returns the frame to the caller.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The lane's queue to that peer is full; try again when it has moved.
+    /// The send queue for this peer and lane is full. Retry later, or wait with [`Transport::send`].
     #[error("the queue to this peer is full")]
     Busy(Frame),
-    /// There is no link to exactly this peer (this life of the node).
+    /// There is no session with this incarnation of the peer.
     #[error("there is no link to this peer")]
     NoLink(Frame),
-    /// The frame is larger than the transport can carry ([`Transport::max_frame`]).
+    /// The frame is longer than [`Transport::max_frame`].
     #[error("a frame of {} bytes is larger than the transport carries", .0.len())]
     TooLarge(Frame),
 }
 
 impl SendError {
-    /// The frame that was not sent.
+    /// Returns the frame that was not sent.
     pub fn into_frame(self) -> Frame {
         match self {
             SendError::Busy(frame) | SendError::NoLink(frame) | SendError::TooLarge(frame) => frame,
         }
     }
 
-    /// Whether the same send may succeed later without anything else changing.
+    /// Returns `true` if the same send can succeed once the queue drains, which holds only for
+    /// [`SendError::Busy`].
     pub fn is_retryable(&self) -> bool {
         matches!(self, SendError::Busy(_))
     }
@@ -117,86 +133,126 @@ impl fmt::Debug for SendError {
     }
 }
 
-/// Why a transport could not start.
+/// The error returned when a transport cannot start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransportError {
-    /// It runs already; one transport value serves one scope.
+    /// The transport is already running. A transport serves one scope at a time.
     #[error("the transport of node {node} runs already; one transport value serves one scope at a time")]
     AlreadyStarted {
-        /// The node of the transport.
+        /// The name of the running node.
         node: NodeId,
     },
-    /// Another live node holds this name.
+    /// Another live node on the network has the same name.
     #[error(
         "node {node} is refused: a live node of that name is on this network, in incarnation {live}; choose \
          another name, stop that node, or give each scope a network of its own"
     )]
     Superseded {
-        /// The name that both claim.
+        /// The contested name.
         node: NodeId,
-        /// The incarnation that holds it.
+        /// The incarnation of the node that holds the name.
         live: crate::types::Incarnation,
     },
-    /// The node's name is none.
+    /// The node name is not a valid [`NodeId`].
     #[error("the transport could not start: {0}")]
     Name(#[from] crate::types::NameError),
-    /// The network said no, in its own words.
+    /// Any other failure, such as an address that cannot be bound or a server that rejects the connection.
     #[error("the transport could not start: {reason}")]
     Failed {
-        /// What the network said.
+        /// A description of the cause.
         reason: String,
     },
 }
 
-/// Moves frames between the peers of one scope.
+/// Reliable, ordered delivery of frames between the nodes of one scope.
 ///
-/// The contract, which the conformance suite checks:
-/// * frames of one lane to one peer arrive in order, each once;
-/// * `peer_up` has returned at *both* ends before either end's frames are delivered or sent;
-/// * `peer_down` comes after the last frame of that peer; no frame of a closed session reaches the next;
-/// * a session takes frames from its `peer_up` on and until its end is decided: from there to the next `peer_up`
-///   there is no link, also while `peer_down` is being reported, and also for a `send` that waits for room;
-/// * when one end has reported `peer_down`, the other reports it too before either reports that peer up again;
-/// * a node reborn under its name: `peer_down` of the old life, then `peer_up` of the new one;
-/// * `try_send` and `send` never call the [`Inbound`] handle before they return (no re-entrance), and the
-///   frames of one peer are reported by one thread at a time.
+/// To write a transport, start from [`endpoint::Endpoint`], which implements the whole contract on top of any
+/// message-based connection.
 ///
-/// A panic in `try_send`, `send` or `shutdown` is caught (with `panic = "unwind"`), logged and counted
-/// ([`Counters::panics`](crate::Counters)). Its frame counts as not accepted and is sent again: panic before a frame is
-/// taken, or not at all.
+/// # Contract
+///
+/// A *session* with a peer lasts from [`Receiver::peer_up`] to [`Receiver::peer_down`]. The conformance suite
+/// (feature `testing`) checks these rules:
+///
+/// * **Order.** Within a session, the frames of one lane arrive in order and without gaps or duplicates.
+/// * **Session start.** `peer_up` returns at *both* ends before any frame of the session is transmitted or
+///   delivered.
+/// * **Session end.** `peer_down` follows the last frame from that peer. A frame of an ended session is never
+///   delivered in a later one.
+/// * **Acceptance.** A session accepts frames from the call of `peer_up` until the transport decides to end
+///   it. From then until the next `peer_up`, sends fail with [`SendError::NoLink`]. This includes sends made
+///   during `peer_down` and a `send` that is already waiting for capacity.
+/// * **Symmetry.** Once one end has reported `peer_down`, the other end also reports it before either reports
+///   the peer up again.
+/// * **Restart.** When a node restarts under the same name, `peer_down` for the old incarnation precedes
+///   `peer_up` for the new one.
+/// * **No re-entrancy.** `try_send` and `send` never call the [`Inbound`] handle. The frames of one peer are
+///   reported by one thread at a time.
+///
+/// # Panics in an implementation
+///
+/// With `panic = "unwind"`, a panic in `try_send`, `send` or `shutdown` is caught, logged and counted in
+/// [`Counters::panics`](crate::Counters). The router treats the frame as not accepted and sends it again, so
+/// an implementation must not panic after it has accepted a frame.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
-    /// The name under which this transport joins the network.
+    /// Returns the name under which this transport joins the network.
     fn node(&self) -> &NodeId;
 
-    /// Joins the network under a fresh, higher incarnation and reports peers and frames to `inbound`.
-    /// May be called again after [`Transport::shutdown`].
+    /// Joins the network under a new, higher incarnation and returns the local node's identity.
+    ///
+    /// From then on the transport reports peers and frames to `inbound`. It can be started again after
+    /// [`Transport::shutdown`].
     ///
     /// # Errors
-    /// [`TransportError`]; nothing runs then.
+    ///
+    /// Returns a [`TransportError`] if the transport is already running, the name is invalid or taken, or the
+    /// network cannot be joined. A failed call leaves nothing new running.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future abandons the start. An implementation should stop any task that the call spawned.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError>;
 
-    /// Hands over one frame, waiting for room. `Ok` means accepted for in-order delivery to exactly this
-    /// peer on that lane. Cancel-safe: dropped before it returns, the frame was either not accepted or is
-    /// accepted whole.
+    /// Queues a frame for `to`, waiting for capacity if the queue is full.
+    ///
+    /// `Ok` means that the frame was accepted for in-order delivery in the current session with this
+    /// incarnation of the peer. It does not mean that the frame has arrived: if the session ends first, the
+    /// frame may be lost.
     ///
     /// # Errors
-    /// [`SendError::NoLink`] or [`SendError::TooLarge`], which give the frame back.
+    ///
+    /// Returns [`SendError::NoLink`] if there is no session or it ends during the wait, and
+    /// [`SendError::TooLarge`] if the frame exceeds [`Transport::max_frame`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Must be cancel safe: if the future is dropped, the frame was accepted either whole or not at all.
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError>;
 
-    /// The same without waiting.
+    /// Queues a frame for `to` without waiting. `Ok` has the same meaning as for [`Transport::send`].
     ///
     /// # Errors
-    /// [`SendError`], which gives the frame back.
+    ///
+    /// Returns [`SendError::Busy`] if the queue is full, and otherwise the same errors as
+    /// [`Transport::send`].
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError>;
 
-    /// The longest frame, head and body together, in bytes, that this transport takes; [`SendError::TooLarge`] is
-    /// for longer ones only. A scope whose options allow longer ones does not start. It never changes.
+    /// Returns the maximum frame length (head plus body) in bytes. The value must never change.
+    ///
+    /// Only longer frames may fail with [`SendError::TooLarge`]. A scope whose configuration allows longer
+    /// frames fails to start.
     fn max_frame(&self) -> usize;
 
-    /// Leaves the network: every link is closed, every task of the transport ends, and nothing is reported
-    /// any more once this has returned.
+    /// Leaves the network, closing every link and stopping every task of the transport.
+    ///
+    /// Nothing is reported to the [`Inbound`] handle after this returns.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, reports may still arrive. The built-in transports complete a shutdown in the
+    /// background once it has begun.
     async fn shutdown(&self);
 }
 
@@ -222,24 +278,31 @@ impl<T: Transport + ?Sized> Transport for Arc<T> {
     }
 }
 
-/// What a transport tells the router. None of it waits. It may hand the transport frames by
-/// [`Transport::try_send`], so a transport must hold no lock that `try_send` needs while it reports.
+/// The callbacks through which a transport reports to the router.
+///
+/// No callback waits. A callback may call [`Transport::try_send`], so the transport must not hold a lock that
+/// `try_send` needs while it reports.
 pub trait Receiver: Send + Sync + 'static {
-    /// A link to this peer exists. Returns before either side sends on it. A later life of the node's own name
-    /// says that this one has been superseded: the router takes no further part.
+    /// Reports that a session with `peer` has begun. Returns before either end transmits a frame in it.
+    ///
+    /// A `peer` with the local node's own name and a later incarnation means that the local node has been
+    /// superseded; the router then stops participating.
     fn peer_up(&self, peer: Peer);
-    /// Its link broke or fell silent; frames to it are kept for now.
+    /// Reports that the connection to `peer` broke or stopped responding. The session continues, and frames
+    /// for the peer stay queued.
     fn peer_suspect(&self, peer: &Peer);
-    /// The same link is back and nothing was lost.
+    /// Reports that a suspect session has recovered without losing a frame.
     fn peer_resumed(&self, peer: &Peer);
-    /// The link is given up. Comes after the last frame of that peer.
+    /// Reports that the session with `peer` has ended. Follows the last frame from that peer.
     fn peer_down(&self, peer: &Peer);
-    /// Every known address has been tried once.
+    /// Reports that initial discovery is complete: every known address has been tried once.
     fn discovery_settled(&self);
-    /// A frame of that peer.
+    /// Delivers one frame from `peer`.
     fn frame(&self, peer: &Peer, frame: Frame);
-    /// Frames of that peer that came together, in order: one step, so that what follows from all of them (an
-    /// acknowledgement, a wake-up) happens once.
+    /// Delivers a batch of frames from `peer`, in order.
+    ///
+    /// Equivalent to calling [`Receiver::frame`] for each, but lets the receiver acknowledge and wake tasks
+    /// once per batch.
     fn frames(&self, peer: &Peer, frames: Vec<Frame>) {
         for frame in frames {
             self.frame(peer, frame);
@@ -247,20 +310,24 @@ pub trait Receiver: Send + Sync + 'static {
     }
 }
 
-/// What a link handshake must agree on, given to a transport when it starts: a peer whose values differ
-/// is refused, and the refusal names both.
+/// The parameters on which two nodes must agree to form a link.
+///
+/// A transport reads them from [`Inbound::terms`] when it starts. The handshake refuses a peer whose values
+/// differ, and the refusal states both values.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Terms {
-    /// The scope's name.
+    /// The name of the scope.
     pub scope: String,
-    /// Tokens per node on the ring.
+    /// The number of ring tokens per node.
     pub vnodes: u32,
-    /// The major version of the protocol.
+    /// The major version of the wire protocol.
     pub protocol: u16,
 }
 
-/// The router's end of a transport: a weak handle, so that a transport never keeps a scope alive. All
-/// calls are no-ops once the scope has gone.
+/// The handle through which a transport reports to the router.
+///
+/// It holds a weak reference, so a transport never keeps its scope alive. Reports made after the scope has
+/// been dropped are ignored.
 #[derive(Clone)]
 pub struct Inbound {
     receiver: Weak<dyn Receiver>,
@@ -268,59 +335,59 @@ pub struct Inbound {
 }
 
 impl Inbound {
-    /// A handle on `receiver`, for a scope of these terms.
+    /// Creates a handle that reports to `receiver`, for a scope with the given `terms`.
     pub fn new(receiver: Weak<dyn Receiver>, terms: Terms) -> Self {
         Self { receiver, terms: Arc::new(terms) }
     }
 
-    /// What the handshake of a link must agree on.
+    /// Returns the parameters that the link handshake must check.
     pub fn terms(&self) -> &Terms {
         &self.terms
     }
 
-    /// See [`Receiver::peer_up`].
+    /// Reports a new session. See [`Receiver::peer_up`].
     pub fn peer_up(&self, peer: Peer) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.peer_up(peer);
         }
     }
 
-    /// See [`Receiver::peer_suspect`].
+    /// Reports a broken or unresponsive connection. See [`Receiver::peer_suspect`].
     pub fn peer_suspect(&self, peer: &Peer) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.peer_suspect(peer);
         }
     }
 
-    /// See [`Receiver::peer_resumed`].
+    /// Reports that a suspect session has recovered. See [`Receiver::peer_resumed`].
     pub fn peer_resumed(&self, peer: &Peer) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.peer_resumed(peer);
         }
     }
 
-    /// See [`Receiver::peer_down`].
+    /// Reports the end of a session. See [`Receiver::peer_down`].
     pub fn peer_down(&self, peer: &Peer) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.peer_down(peer);
         }
     }
 
-    /// See [`Receiver::discovery_settled`].
+    /// Reports that initial discovery is complete. See [`Receiver::discovery_settled`].
     pub fn discovery_settled(&self) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.discovery_settled();
         }
     }
 
-    /// See [`Receiver::frame`].
+    /// Delivers one frame. See [`Receiver::frame`].
     pub fn frame(&self, peer: &Peer, frame: Frame) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.frame(peer, frame);
         }
     }
 
-    /// See [`Receiver::frames`].
+    /// Delivers a batch of frames. See [`Receiver::frames`].
     pub fn frames(&self, peer: &Peer, frames: Vec<Frame>) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.frames(peer, frames);

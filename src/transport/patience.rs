@@ -1,29 +1,36 @@
-//! How long a start waits for nodes that are there and do not answer.
+//! A timeout that discounts process pauses, used to bound the wait for known nodes during start-up.
+//!
+//! A plain deadline can pass while the process is suspended or starved of CPU. The peers' answers may then be
+//! waiting unread, or the requests may not have been sent yet, and a node that stopped waiting would start
+//! alone beside a running cluster. The timeout is therefore counted in ticks, and one poll consumes at most
+//! one tick, however late it comes.
 
 use std::time::Duration;
 
-/// In how many parts it is cut.
+/// The number of ticks into which a timeout is divided.
 const LOOKS: u32 = 10;
 
-/// A wait that is over when its time has gone by and it was looked at all along: each look ends one tenth of it at most.
-/// A process that stands still, or gets no time to run, for as long as the wait is long has let nobody wait: the answer
-/// may be there already, or still be its own to ask for. A start that was over then would begin alone beside the others.
+/// A timeout that expires once its duration has passed and each of its [`LOOKS`] ticks has been polled.
 #[derive(Clone, Debug)]
 pub(crate) struct Patience {
     step: Duration,
+    /// When the next tick is due.
     next: Duration,
+    /// Ticks remaining.
     looks: u32,
 }
 
 impl Patience {
-    /// Of this length, from now on; with none it is over at once.
+    /// Starts a timeout at `now`. A zero `length` has already expired.
     pub(crate) fn new(now: Duration, length: Duration) -> Self {
         let step = length / LOOKS;
         let looks = if length.is_zero() { 0 } else { LOOKS };
         Self { step, next: now.saturating_add(step), looks }
     }
 
-    /// Whether it is over now. To be asked at [`Patience::next`], and after what has come by then was taken in.
+    /// Consumes one tick if it is due, and returns whether the timeout has expired.
+    ///
+    /// Call this at [`Patience::next`], after processing the input that has arrived by then.
     pub(crate) fn look(&mut self, now: Duration) -> bool {
         if self.looks > 0 && now >= self.next {
             self.looks -= 1;
@@ -33,7 +40,7 @@ impl Patience {
         self.looks == 0
     }
 
-    /// When to look next; `None` once it is over.
+    /// Returns when the next tick is due, or `None` once the timeout has expired.
     pub(crate) fn next(&self) -> Option<Duration> {
         (self.looks > 0).then_some(self.next)
     }

@@ -1,4 +1,8 @@
-//! Those who wait for room in the queues to a peer.
+//! Turns a transport's `try_send` into a `send` that waits for queue capacity.
+//!
+//! Invariants:
+//! * No wake-up is lost: a sender registers for notification before it retries `try_send`.
+//! * A sender that waits during one session never sends into the next session with the same peer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,16 +13,18 @@ use super::{Frame, SendError};
 use crate::sync::Mutex;
 use crate::types::Peer;
 
-/// One bell a peer. It stays while the peer is up: a bell that was taken away when it rang would leave behind
-/// whoever had found it just before, and nobody would ring for them again.
+/// The senders that wait for capacity, with one notifier per peer.
+///
+/// A notifier stays in the map until the session ends. If a wake-up removed it, a sender that had just looked
+/// it up would wait on a notifier that is never signalled again.
 #[derive(Debug, Default)]
 pub(crate) struct Rooms(Mutex<BTreeMap<Peer, Arc<Bell>>>);
 
 #[derive(Debug, Default)]
 struct Bell {
     rung: Notify,
-    /// The session is over. Held while somebody who has waited tries again, so that they do not get into the
-    /// next session of the same peer.
+    /// True once the session has ended. A sender holds this lock while it retries, so the retry cannot land
+    /// in the next session with the same peer.
     over: Mutex<bool>,
 }
 
@@ -34,7 +40,7 @@ impl Rooms {
         self.0.lock().entry(peer.clone()).or_default().clone()
     }
 
-    /// There is room again.
+    /// Wakes the senders that wait for `peer`, because its queue has capacity again.
     pub(crate) fn wake(&self, peer: &Peer) {
         let bell = self.0.lock().get(peer).cloned();
         if let Some(bell) = bell {
@@ -42,8 +48,10 @@ impl Rooms {
         }
     }
 
-    /// The peer is down: whoever waits gets `NoLink`, also if it is up again by then. Call it before that, and
-    /// without a lock that `try_send` needs.
+    /// Ends the session with `peer`: its waiting senders get `NoLink`, even if the peer is up again by the
+    /// time they run.
+    ///
+    /// Call this before the next session accepts frames, and without holding a lock that `try_send` needs.
     pub(crate) fn forget(&self, peer: &Peer) {
         let bell = self.0.lock().remove(peer);
         if let Some(bell) = bell {
@@ -51,13 +59,14 @@ impl Rooms {
         }
     }
 
-    /// There are no links any more.
+    /// Ends the sessions with all peers.
     pub(crate) fn close(&self) {
         let bells = std::mem::take(&mut *self.0.lock());
         bells.into_values().for_each(|bell| bell.end());
     }
 
-    /// There is no link: a bell that was hung after the end of the session is taken away again.
+    /// Removes `bell` after a send found no link, unless another sender uses it. A notifier created after its
+    /// session ended would otherwise leak.
     fn take_away(&self, peer: &Peer, bell: Arc<Bell>) {
         let mut bells = self.0.lock();
         let hangs = bells.get(peer).is_some_and(|hangs| Arc::ptr_eq(hangs, &bell));
@@ -67,7 +76,9 @@ impl Rooms {
         }
     }
 
-    /// Tries until there is room or no link. Cancel-safe as [`Transport::send`](super::Transport::send) says.
+    /// Retries `try_send` until it returns anything but `Busy`, or the session ends.
+    ///
+    /// Cancel safe: the frame is accepted only in the poll that completes the future.
     pub(crate) async fn send(
         &self,
         to: &Peer,
@@ -87,7 +98,7 @@ impl Rooms {
                 if *over {
                     break Err(SendError::NoLink(frame));
                 }
-                // there may have come room before we listened
+                // Capacity may have become available before this sender registered.
                 match try_send(to, frame) {
                     Err(SendError::Busy(frame)) => frame,
                     result => break result,
@@ -114,8 +125,8 @@ mod tests {
         Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN)
     }
 
-    /// It rings between a sender's finding it and its listening, and the room is taken by others at once: the next
-    /// ring has to reach that sender, whatever was done meanwhile.
+    /// A wake-up comes between a sender's lookup and its registration, and other senders use up the capacity.
+    /// The next wake-up must still reach that sender.
     #[tokio::test]
     async fn a_bell_that_rang_before_anyone_listened_rings_again() {
         let rooms = Rooms::default();
@@ -131,7 +142,7 @@ mod tests {
         assert!(rung.as_mut().enable(), "nor at the end");
     }
 
-    /// The peer is down and up again before the one who waits runs: its next session is not for them.
+    /// The peer goes down and comes up again before the waiting sender runs.
     #[tokio::test]
     async fn who_waits_for_room_does_not_get_into_the_next_session() {
         let rooms = Rooms::default();

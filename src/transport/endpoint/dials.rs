@@ -1,4 +1,4 @@
-//! When which node may be dialled.
+//! Dial scheduling: at most one attempt per node at a time, with exponential backoff and jitter.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +8,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::transport::link::Time;
 use crate::types::NodeId;
 
-/// The wait after the second attempt in a row that led to no link; the first is followed at once.
+/// The base of the backoff. The first retry is immediate, and retry `n + 1` waits `FIRST * 2^n`.
 const FIRST: Duration = Duration::from_millis(5);
 const LONGEST: Duration = Duration::from_secs(1);
-/// The wait after a refusal: only a change over there can help.
+/// The wait after a refusal, which only a change of configuration or membership can cure.
 const REFUSED: Duration = Duration::from_secs(10);
-/// How many names are remembered. Of more than that, some are dialled sooner than they should.
+/// The limit on tracked names. When it is reached, all backoffs are forgotten, so some nodes are redialled
+/// early.
 const NAMES: usize = 16_384;
 
 #[derive(Debug, Default)]
@@ -29,7 +30,7 @@ struct Dial {
 }
 
 impl Dials {
-    /// Whether an attempt may begin now; it has begun then.
+    /// Begins an attempt and returns `true`, unless one is in progress or the node is backing off.
     pub(super) fn begin(&mut self, node: &NodeId, now: Time) -> bool {
         if self.names.len() >= NAMES && !self.names.contains_key(node) {
             self.names.retain(|_, dial| dial.under_way);
@@ -42,7 +43,8 @@ impl Dials {
         true
     }
 
-    /// An attempt is over. `seed` differs between nodes, so that many do not come back at once.
+    /// Ends an attempt and schedules the next. `seed` differs between nodes, so their retries do not
+    /// coincide.
     pub(super) fn end(&mut self, node: &NodeId, now: Time, seed: u64) {
         let Some(dial) = self.names.get_mut(node) else { return };
         dial.under_way = false;
@@ -52,18 +54,20 @@ impl Dials {
         };
         dial.failed = dial.failed.saturating_add(1);
         let jitter = xxh3_64_with_seed(node.as_bytes(), seed.wrapping_add(u64::from(dial.failed))) % 256;
-        // between three quarters and the whole
+        // Between 75% and 100% of the nominal wait.
         let wait = wait - wait * u32::try_from(jitter).unwrap_or(0) / 1024;
         dial.not_before = dial.not_before.max(now + wait);
     }
 
-    /// An attempt was refused. Only of attempts: nobody else may say whom we dial, or fill the table.
+    /// Records that an attempt was refused. Names that were never dialled are ignored, so that an incoming
+    /// connection cannot grow the table.
     pub(super) fn refused(&mut self, node: &NodeId, now: Time) {
         if let Some(dial) = self.names.get_mut(node) {
             dial.not_before = now + REFUSED;
         }
     }
 
+    /// Resets the backoff, because a session began or resumed.
     pub(super) fn linked(&mut self, node: &NodeId) {
         if let Some(dial) = self.names.get_mut(node) {
             (dial.failed, dial.not_before) = (0, Time::ZERO);

@@ -1,4 +1,8 @@
-//! What the tasks and the callers of one life share.
+//! The state that one incarnation of an endpoint shares between its event loop, its connection tasks and the
+//! callers of the transport.
+//!
+//! Connection tasks pass their input to the event loop through an inbox, so only the event loop reports to
+//! the router. `gone` is set under the inbox lock, so no event is queued after the final drain.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
@@ -18,32 +22,33 @@ use crate::transport::rooms::Rooms;
 use crate::transport::{Frame, Inbound, SendError};
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// How far a start has come. Its sender is gone when the life is over.
+/// The progress of a start. The event loop drops the sender when it exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Starting,
     Settled(Peer),
-    /// A live node has our name.
+    /// A live node with this incarnation holds the local name.
     Superseded(Incarnation),
 }
 
-/// How a life ends.
+/// How an incarnation stops. A higher value overrides a lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Goodbye = 1,
     Abort = 2,
 }
 
-/// Something for the life's seat.
+/// An input for the event loop.
 pub(super) enum Arrival {
     Opened(Arc<Wire>),
-    /// The permit is room for more from the same connection.
+    /// The permit is the packet's share of the connection's read window. It is released once the packet has
+    /// been processed.
     Packet(RawId, Packet, OwnedSemaphorePermit),
     Malformed(RawId),
     Closed(RawId),
-    /// An attempt to reach this node is over.
+    /// A dial attempt to this node has ended.
     Tried(NodeId),
-    /// Who is known to be there.
+    /// The nodes for which the start waits.
     Expect(BTreeSet<NodeId>),
     Break(NodeId),
 }
@@ -52,15 +57,15 @@ pub(super) struct Life {
     pub(super) node: NodeId,
     pub(super) links: Mutex<Links>,
     pub(super) inbound: Inbound,
-    /// Wakes the seat.
+    /// Wakes the event loop.
     pub(super) wake: Notify,
-    /// How many connections are carried.
+    /// The number of open connections.
     pub(super) carried: AtomicUsize,
-    /// How many may be.
+    /// The limit on `carried`.
     max_carried: usize,
-    /// How many were turned away.
+    /// The number of connections dropped because of that limit.
     pub(super) turned_away: AtomicU64,
-    /// Set when everything has to end at once.
+    /// Set to `true` to end all connection tasks immediately.
     pub(super) over: watch::Sender<bool>,
     pub(super) dials: Mutex<Dials>,
     progress: watch::Receiver<Progress>,
@@ -72,7 +77,7 @@ pub(super) struct Life {
     runtime: Handle,
     inbox: Mutex<VecDeque<Arrival>>,
     pub(super) rooms: Rooms,
-    /// None once the life is over.
+    /// The transport's tasks, or `None` once the incarnation has stopped.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
@@ -119,7 +124,7 @@ impl Life {
         RawId(self.last_raw.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Whether there is room for one more connection; it is counted then.
+    /// Reserves a connection slot. At the limit, counts a rejection and returns `false`.
     pub(super) fn may_carry(&self) -> bool {
         let one_more = |carried| (carried < self.max_carried).then_some(carried + 1);
         let room = self.carried.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).is_ok();
@@ -129,7 +134,7 @@ impl Life {
         room
     }
 
-    /// An abort is not taken back by a goodbye.
+    /// Asks the event loop to stop. A graceful stop never overrides an abort.
     pub(super) fn stop(&self, how: Stop) {
         self.stop.fetch_max(how as u8, Ordering::AcqRel);
         self.wake.notify_one();
@@ -147,7 +152,7 @@ impl Life {
         self.gone.load(Ordering::Acquire)
     }
 
-    /// Waits for the seat's end.
+    /// Waits until the event loop has exited.
     pub(super) async fn ended(&self) {
         let mut progress = self.progress.clone();
         while progress.changed().await.is_ok() {}
@@ -164,7 +169,7 @@ impl Life {
         self.wake.notify_one();
     }
 
-    /// Takes what has come, if `into` is empty.
+    /// Moves the inbox into `into`, unless `into` still holds events.
     pub(super) fn take(&self, into: &mut VecDeque<Arrival>) {
         if into.is_empty() {
             std::mem::swap(&mut *self.inbox.lock(), into);
@@ -178,7 +183,8 @@ impl Life {
         }
     }
 
-    /// Nothing is carried and nobody waits any more; the tasks that are left.
+    /// Marks the incarnation stopped, ends its connections and fails the waiting senders. Returns the
+    /// remaining tasks for the caller to cancel.
     pub(super) fn leave(&self) -> Option<JoinSet<()>> {
         let rest = {
             let mut inbox = self.inbox.lock();

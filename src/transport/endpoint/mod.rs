@@ -1,21 +1,21 @@
-//! Everything of a transport but the network: for a transport of your own.
+//! Building blocks for a custom transport.
 //!
-//! An [`Endpoint`] is one node's end of the network. It has the queues, the tasks and the timers, drives the link
-//! layer ([`super::link`]) and reports to the router; so the [`Transport`](super::Transport) contract is kept by it
-//! and not by you. What is left for a network is to open connections that carry messages (`Bytes`, whole and in
-//! order): a `Stream` and a `Sink` each, and to say who may be there.
+//! An [`Endpoint`] implements everything in a transport except the network. It owns the queues, tasks and
+//! timers, drives the [link layer](super::link) and reports to the router, and so upholds the
+//! [`Transport`](super::Transport) contract. Your code discovers nodes and opens connections to them. A
+//! connection is a `Stream` and a `Sink` of `Bytes` messages, which must arrive whole and in order.
 //!
 //! ```text
 //!   your transport                         Endpoint                                  router
 //!   ──────────────                         ────────                                  ──────
 //!   start ───────────────▶ Endpoint::start(inbound, |running| …)
-//!   a connection came in ▶ Running::accepted(stream, sink) ─┐
-//!   whom to dial? ───────▶ Running::attempt(node) ──▶ dial  ├──▶ Links ──▶ peer_up, frame, peer_down, …
+//!   incoming connection ─▶ Running::accepted(stream, sink) ─┐
+//!   discovered node ─────▶ Running::attempt(node) ──▶ dial  ├──▶ Links ──▶ peer_up, frame, peer_down, …
 //!                          Attempt::carry(stream, sink) ────┘
-//!   try_send, send, shutdown: handed through
+//!   try_send, send, shutdown: forwarded to the Endpoint
 //! ```
 //!
-//! The guide [`own_transport`](crate::guide::own_transport) goes through it step by step;
+//! The [`own_transport`](crate::guide::own_transport) guide builds one step by step, and
 //! `examples/custom_transport.rs` is a complete transport over WebSockets.
 
 mod dials;
@@ -38,10 +38,11 @@ use crate::sync::Mutex;
 use crate::types::{Incarnation, NodeId, Peer};
 use life::{Arrival, Life, Progress, Stop};
 
-/// One node's end of a network. See the [module](self).
+/// The network-independent part of a transport. See the [module documentation](self).
 ///
-/// A transport holds one and hands its calls through. Dropped while it runs, it says goodbye in the background.
-/// Needs a tokio runtime with time enabled.
+/// A transport holds one `Endpoint` and forwards the methods of [`Transport`](super::Transport) to it.
+/// Dropping a running endpoint shuts it down gracefully in the background. Requires a Tokio runtime with the
+/// time driver enabled.
 pub struct Endpoint {
     node: NodeId,
     config: LinkConfig,
@@ -52,48 +53,62 @@ pub struct Endpoint {
 #[derive(Default)]
 struct Current {
     life: Option<Arc<Life>>,
+    /// The incarnation of the latest start.
     last: Option<Incarnation>,
 }
 
 impl Endpoint {
-    /// The end of this node. Choose [`LinkConfig::max_frame`] so that your network carries messages of that size
-    /// and [`MESSAGE_OVERHEAD`], and in clearly less than [`LinkConfig::ping_timeout`]. A scope whose
-    /// [`Config`](crate::Config) allows longer frames than that does not start.
+    /// Creates a stopped endpoint for `node`.
+    ///
+    /// Choose [`LinkConfig::max_frame`] so that the network can carry a message of that length plus
+    /// [`MESSAGE_OVERHEAD`] in well under [`LinkConfig::ping_timeout`]. A scope whose
+    /// [`Config`](crate::Config) allows longer frames fails to start.
     pub fn new(node: NodeId, config: LinkConfig) -> Self {
         Self { node, config, max_connections: MAX_CONNECTIONS, current: Mutex::default() }
     }
 
-    /// How many connections may be carried at a time, those that came in and those that were dialled ([`MAX_CONNECTIONS`]
-    /// unless said otherwise; at least 1). One too many is dropped and counted ([`Endpoint::turned_away`]). A node needs
-    /// one for each peer, for a moment two.
+    /// Sets the limit on concurrent connections, incoming and outgoing together. The default is
+    /// [`MAX_CONNECTIONS`], and 0 is treated as 1.
+    ///
+    /// A connection above the limit is dropped and counted in [`Endpoint::turned_away`]. A node needs one
+    /// connection per peer, and briefly two.
     #[must_use]
     pub fn max_connections(mut self, connections: usize) -> Self {
         self.max_connections = connections.max(1);
         self
     }
 
-    /// For [`Transport::node`](super::Transport::node).
+    /// Returns the node's name. Implements [`Transport::node`](super::Transport::node).
     pub fn node(&self) -> &NodeId {
         &self.node
     }
 
-    /// For [`Transport::max_frame`](super::Transport::max_frame).
+    /// Returns [`LinkConfig::max_frame`]. Implements [`Transport::max_frame`](super::Transport::max_frame).
     pub fn max_frame(&self) -> usize {
         self.config.max_frame
     }
 
-    /// For [`Transport::start`](super::Transport::start): begins a life under a higher incarnation than the last.
+    /// Starts the endpoint under a new, higher incarnation. Implements
+    /// [`Transport::start`](super::Transport::start).
     ///
-    /// `join` gets the [`Running`] end, spawns what accepts and dials connections ([`Running::spawn`]), and returns
-    /// the nodes that are known to be there (without connecting to them first). This waits until each of those is
-    /// linked, has refused us or could not be reached, for `handshake_timeout` at most (a time in which this node was not
-    /// run counts one tenth of that at most); then discovery has settled.
+    /// `join` receives a [`Running`] handle. It should spawn the tasks that accept and dial connections with
+    /// [`Running::spawn`], and return the nodes known to exist, without waiting to connect to them.
     ///
-    /// Cancel-safe: dropped before it returns, the life ends and its tasks with it.
+    /// This method then waits until each of those nodes is linked, has refused the link or has proved
+    /// unreachable, and reports that discovery has settled. It waits for at most
+    /// [`LinkConfig::handshake_timeout`]; a pause of the process counts as at most a tenth of that.
     ///
     /// # Errors
-    /// [`TransportError::AlreadyStarted`], [`TransportError::Superseded`] if a live node of this name refused us
-    /// while we started, and what `join` gives; nothing runs then.
+    ///
+    /// * [`TransportError::AlreadyStarted`] if the endpoint is running.
+    /// * [`TransportError::Superseded`] if a live node with the same name is found during the start.
+    /// * [`TransportError::Failed`] if there is no Tokio runtime, or the endpoint is stopped during the
+    ///   start.
+    /// * Any error that `join` returns.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Dropping the future stops the new incarnation and its tasks.
     pub async fn start<J, N>(&self, inbound: Inbound, join: J) -> Result<Peer, TransportError>
     where
         J: FnOnce(Running) -> Result<N, TransportError>,
@@ -110,7 +125,8 @@ impl Endpoint {
             current.last = Some(incarnation);
             let peer = Peer::new(self.node.clone(), incarnation);
             let mut links = Links::new(peer, inbound.terms().clone(), self.config.clone());
-            // both ends may dial, and two connections of one life that can still change look like two lives
+            // Both ends may dial, and two connections from one unsettled incarnation would look like two
+            // processes with the same name.
             links.settle();
             let (tell, progress) = tokio::sync::watch::channel(Progress::Starting);
             let life =
@@ -145,10 +161,11 @@ impl Endpoint {
         }
     }
 
-    /// For [`Transport::try_send`](super::Transport::try_send).
+    /// Queues a frame without waiting. Implements [`Transport::try_send`](super::Transport::try_send).
     ///
     /// # Errors
-    /// [`SendError`], which gives the frame back.
+    ///
+    /// Returns [`SendError::Busy`] if the queue is full, and otherwise the same errors as [`Endpoint::send`].
     pub fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         match self.life() {
             Some(life) => life.try_send(to, frame),
@@ -156,11 +173,16 @@ impl Endpoint {
         }
     }
 
-    /// For [`Transport::send`](super::Transport::send). Cancel-safe: dropped before it returns, the frame was not
-    /// accepted.
+    /// Queues a frame, waiting for capacity. Implements [`Transport::send`](super::Transport::send).
     ///
     /// # Errors
-    /// [`SendError::NoLink`] or [`SendError::TooLarge`], which give the frame back.
+    ///
+    /// Returns [`SendError::NoLink`] if there is no session with `to` or it ends during the wait, and
+    /// [`SendError::TooLarge`] if the frame exceeds [`Endpoint::max_frame`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. If the future is dropped before it completes, the frame was not accepted.
     pub async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         match self.life() {
             Some(life) => life.send(to, frame).await,
@@ -168,32 +190,41 @@ impl Endpoint {
         }
     }
 
-    /// For [`Transport::shutdown`](super::Transport::shutdown): says goodbye to everybody, after what is queued (for
-    /// a second at most), and ends all tasks. Cancel-safe: once begun it goes on.
+    /// Shuts down gracefully. Implements [`Transport::shutdown`](super::Transport::shutdown).
+    ///
+    /// Spends at most one second on writing the queued frames and notifying the peers, then stops all tasks.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Once the future has been polled, the shutdown completes in the background.
     pub async fn shutdown(&self) {
         self.end(Stop::Goodbye).await;
     }
 
-    /// Ends without a goodbye, as a killed process does: for tests.
+    /// Stops without notifying the peers, as if the process had been killed. Intended for tests.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Once the future has been polled, the endpoint stops in the background.
     pub async fn abort(&self) {
         self.end(Stop::Abort).await;
     }
 
-    /// Breaks the connection to this node, as a network does now and then: for tests. It may be dialled again at
-    /// once.
+    /// Breaks the connections to `node` to simulate a network fault. The node may be redialled immediately.
+    /// Intended for tests.
     pub fn break_connection(&self, node: &NodeId) {
         if let Some(life) = self.life() {
             life.push(Arrival::Break(node.clone()));
         }
     }
 
-    /// What went wrong on the links of this life so far; all zero while nothing runs.
+    /// Returns the link counters of the current incarnation, or zeros if the endpoint is not running.
     pub fn stats(&self) -> LinkStats {
         self.life().map(|life| life.links.lock().stats()).unwrap_or_default()
     }
 
-    /// How many connections were dropped at once in this life, since there were [too many](Endpoint::max_connections);
-    /// 0 while nothing runs.
+    /// Returns how many connections the current incarnation has dropped because of the [connection
+    /// limit](Endpoint::max_connections), or 0 if the endpoint is not running.
     pub fn turned_away(&self) -> u64 {
         self.life().map_or(0, |life| life.turned_away.load(std::sync::atomic::Ordering::Relaxed))
     }
@@ -214,20 +245,20 @@ impl Endpoint {
     }
 }
 
-/// How many connections an [`Endpoint`] carries at a time, unless [`Endpoint::max_connections`] says otherwise.
+/// The default for [`Endpoint::max_connections`].
 pub const MAX_CONNECTIONS: usize = 4096;
 
-/// What a message is longer than the frame in it, in bytes: at most.
+/// An upper bound on the bytes that an [`Endpoint`] adds to a frame when it encodes it as a message.
 pub const MESSAGE_OVERHEAD: usize = 64;
 
-/// Above every earlier life of this value, also when the clock went back.
+/// Returns the wall-clock time in microseconds, raised above `last` if the clock went backwards.
 fn next_incarnation(last: Option<Incarnation>) -> Incarnation {
     let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
     let clock = Incarnation::new(u64::try_from(clock).unwrap_or(u64::MAX)).unwrap_or(Incarnation::MIN);
     last.map_or(clock, |last| clock.max(last.next()))
 }
 
-/// Ends the life if its start is given up.
+/// Aborts the new incarnation if `start` fails or is cancelled.
 struct Unstarted(Option<Arc<Life>>);
 
 impl Drop for Unstarted {
@@ -252,37 +283,48 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// One life of an [`Endpoint`], for the tasks of a transport. Cheap to clone; outlives nothing: when the life is
-/// over, all of it does nothing.
+/// A handle to one incarnation of an [`Endpoint`], for use by the transport's tasks.
+///
+/// Cloning is cheap. Once that incarnation has stopped, the handle spawns no tasks and carries no
+/// connections.
 #[derive(Clone)]
 pub struct Running(Arc<Life>);
 
 impl Running {
-    /// This node.
+    /// Returns the local node's name.
     pub fn node(&self) -> &NodeId {
         &self.0.node
     }
 
-    /// Runs a task of the transport. It is dropped, at its next `await`, when the life ends; by then the goodbyes
-    /// have been written.
+    /// Spawns a task that is tied to this incarnation.
+    ///
+    /// The task is cancelled when the endpoint stops. In a graceful shutdown that happens after the peers
+    /// have been notified.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.spawn(task);
     }
 
-    /// Whether to dial this node now: `None` while there is a connection to it or an attempt under way, and for a
-    /// while after one that failed (5 ms doubling to a second, with jitter) or was refused (10 s). Ask again now and
-    /// then, for every node that your discovery knows; one's own name is never wanted.
+    /// Returns a permit to dial `node`, if it should be dialled now. Call this periodically for every
+    /// discovered node.
+    ///
+    /// Returns `None` for the local node, while `node` has a connection or an attempt in progress, and during
+    /// a backoff. The first retry is immediate. Later ones wait from 10 ms, doubling up to 1 s, with jitter.
+    /// After a refusal the wait is 10 s.
     pub fn attempt(&self, node: &NodeId) -> Option<Attempt> {
         self.0.attempt(node).then(|| Attempt { life: self.0.clone(), node: node.clone() })
     }
 
-    /// Carries a connection that came in, until it breaks or is no longer wanted; then both halves are dropped.
-    /// `who` is the node at its other end if your network has authenticated it: under another name it gets no link.
-    /// With `None` it is believed.
+    /// Runs an incoming connection until it breaks or is no longer needed, then drops both halves.
     ///
-    /// Returns at once if [too many](Endpoint::max_connections) connections are carried.
+    /// If the network has authenticated the remote node, pass its name as `who`; a peer that claims another
+    /// name then gets no link. With `None`, the claimed name is trusted.
     ///
-    /// The two halves work at the same time. What the stream gives is what the other end's sink was given.
+    /// `stream` must yield exactly the messages written to the remote sink. It is read while `sink` is being
+    /// written. Returns immediately if the [connection limit](Endpoint::max_connections) has been reached.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Dropping the future breaks the connection, and the session can resume on another.
     pub async fn accepted<R, W, E>(&self, who: Option<NodeId>, stream: R, sink: W)
     where
         R: Stream<Item = Result<Bytes, E>>,
@@ -298,7 +340,9 @@ impl fmt::Debug for Running {
     }
 }
 
-/// The right to dial one node once. Dropped without [`Attempt::carry`], the node counts as tried and not reached.
+/// A permit to dial one node once, returned by [`Running::attempt`].
+///
+/// Dropping it without calling [`Attempt::carry`] records a failed dial.
 #[must_use = "dropped, it counts as a dial that failed"]
 pub struct Attempt {
     life: Arc<Life>,
@@ -306,13 +350,18 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Whom to dial.
+    /// Returns the node to dial.
     pub fn node(&self) -> &NodeId {
         &self.node
     }
 
-    /// Carries the connection, until it breaks or is no longer wanted; then both halves are dropped. If another node
-    /// than the one that was dialled answers, it gets no link.
+    /// Runs the dialled connection until it breaks or is no longer needed, then drops both halves.
+    ///
+    /// If a node other than [`Attempt::node`] answers, it gets no link.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Dropping the future breaks the connection, and the session can resume on another.
     pub async fn carry<R, W, E>(self, stream: R, sink: W)
     where
         R: Stream<Item = Result<Bytes, E>>,

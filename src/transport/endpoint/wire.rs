@@ -1,4 +1,8 @@
-//! One connection: what its two halves and the seat share, and the loop that carries it.
+//! One connection of an endpoint: its buffers, and the future that reads and writes it.
+//!
+//! Both directions apply backpressure. The reader takes semaphore permits for each packet and stops when the
+//! event loop falls a window behind. The event loop stops queueing frames when the writer falls a window
+//! behind.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -17,26 +21,26 @@ use crate::sync::Mutex;
 use crate::transport::link::{Packet, RawId};
 use crate::types::NodeId;
 
-/// How much may wait in either direction of a connection, in units of 1 KiB (a packet counts one more).
+/// The buffer limit of each direction, in units of [`weight`] (about 1 KiB).
 const WINDOW: u32 = 512;
-/// How much may wait to be written, the link layer's own words included: beyond it nothing more is asked for.
+/// The hard limit of the write buffer. Between [`WINDOW`] and this limit only control messages are queued.
 const STUFFED: u32 = 2 * WINDOW;
-/// How long a connection that was closed in order waits for the other end to read on and close too: dropped at once,
-/// what is still on its way to us would make the network throw away what is on its way from us.
+/// How long to keep reading after a graceful close. Dropping a socket with unread input can reset the
+/// connection, which would discard the data still on its way to the peer.
 const LINGER: Duration = Duration::from_secs(1);
 
 pub(super) struct Wire {
     pub(super) raw: RawId,
-    /// Who has to be at the other end.
+    /// The name that the peer must claim, if it was dialled or authenticated.
     pub(super) expected: Option<NodeId>,
-    /// We have dialled it.
+    /// True for an outgoing connection.
     pub(super) dialled: bool,
     out: Mutex<Out>,
-    /// Wakes the half that writes.
+    /// Wakes the writer.
     ready: Notify,
-    /// Room for what was read and not yet handled. Closed when nothing is to be read any more.
+    /// The read window: permits for packets that are read but not yet processed. Closed with the connection.
     credit: Arc<Semaphore>,
-    /// The seat waits for room.
+    /// True while the event loop waits for write capacity.
     blocked: AtomicBool,
 }
 
@@ -44,9 +48,9 @@ pub(super) struct Wire {
 struct Out {
     queue: VecDeque<Packet>,
     weight: u32,
-    /// Close after what is queued.
+    /// Close once the queue is written.
     closing: bool,
-    /// Close at once.
+    /// Close immediately.
     broken: bool,
 }
 
@@ -57,24 +61,26 @@ enum Next {
     Break,
 }
 
+/// Returns one unit per packet plus one per KiB, capped so that any packet fits into an empty window.
 fn weight(packet: &Packet) -> u32 {
     u32::try_from(packet.len() / 1024 + 1).unwrap_or(u32::MAX).min(WINDOW)
 }
 
-// For the seat.
+// Called by the event loop.
 impl Wire {
+    /// Returns whether a frame may be queued. If not, the event loop is woken once the buffer is half empty.
     pub(super) fn has_room(&self) -> bool {
         let room = || self.out.lock().weight < WINDOW;
         if room() {
             return true;
         }
         self.blocked.store(true, Ordering::SeqCst);
-        // it may have changed just before
+        // Check again: the writer may have drained the buffer before the flag was set.
         room()
     }
 
-    /// Whether nothing more may be written at all, not even the words that need no room. Ask after
-    /// [`Wire::has_room`], which lets the seat be woken.
+    /// Returns `true` if not even a control message may be queued. Call [`Wire::has_room`] first, which
+    /// arranges the wake-up.
     pub(super) fn is_stuffed(&self) -> bool {
         self.out.lock().weight >= STUFFED
     }
@@ -88,7 +94,7 @@ impl Wire {
         self.ready.notify_one();
     }
 
-    /// After what is queued. What still comes is thrown away.
+    /// Closes the connection once the queue is written. Further input is discarded.
     pub(super) fn close(&self) {
         self.out.lock().closing = true;
         self.credit.close();
@@ -102,7 +108,7 @@ impl Wire {
     }
 }
 
-// For the halves.
+// Called by the reader and the writer.
 impl Wire {
     fn next(&self, life: &Life) -> Next {
         let mut out = self.out.lock();
@@ -121,7 +127,8 @@ impl Wire {
         Next::Packet(packet)
     }
 
-    /// Gives what came to the seat, waiting for room. Whether to go on reading.
+    /// Passes a received message to the event loop, waiting for the read window. Returns `false` if the
+    /// message is malformed and reading must stop.
     async fn arrived(&self, life: &Life, bytes: Bytes) -> bool {
         let Some(packet) = Packet::from_bytes(bytes) else {
             life.push(Arrival::Malformed(self.raw));
@@ -134,7 +141,7 @@ impl Wire {
     }
 }
 
-/// However it ends: the seat is told.
+/// Notifies the event loop and frees the connection slot, however the connection ends.
 struct Carried<'a>(&'a Life, RawId);
 
 impl Drop for Carried<'_> {
@@ -190,8 +197,10 @@ where
     }
 }
 
-/// Writes until it has closed the connection in order; `None` if that was not possible. The sink is dropped then: for
-/// many, as for one that writes to a channel, that is how the other end learns of it.
+/// Writes until the connection closes. Returns `Some` after a graceful close, and `None` after an error or an
+/// abort.
+///
+/// The sink is dropped on return, which is how many sinks, such as channels, signal the close to the peer.
 async fn write<W: Sink<Bytes>>(life: &Life, wire: &Wire, sink: W) -> Option<()> {
     let mut sink = pin!(sink);
     loop {

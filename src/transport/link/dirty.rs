@@ -1,10 +1,11 @@
-//! The connections that may have something to write.
+//! The set of connections that may have output.
 
 use std::collections::VecDeque;
 
 use super::RawId;
 
-/// A small set, first the lowest. It is filled and emptied with every burst, and keeps its room.
+/// A small sorted set that pops the lowest id first. It is filled and drained on every burst and, unlike a
+/// `BTreeSet`, keeps its allocation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Dirty(VecDeque<RawId>);
 

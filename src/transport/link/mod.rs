@@ -1,62 +1,106 @@
-//! Turns any ordered link that may break into the [`Transport`](super::Transport) contract. Sans-IO: packets,
-//! breaks and the time come in, effects and packets go out.
+//! A reliable session protocol that implements the [`Transport`](super::Transport) contract on top of ordered
+//! connections that may break.
 //!
-//! A **raw connection** delivers packets whole and in order until it breaks; then it loses an end of what was on
-//! its way. A **session** lives across several of them: frames are numbered for each lane, acknowledged
-//! cumulatively, and written again on the next connection, so a short break loses nothing. One session exists for
-//! each peer name; a session that is given up never comes back.
+//! [`Links`] is a sans-IO state machine: packets, connection events and the current time go in; effects and
+//! packets come out. To write a transport, prefer [`Endpoint`](super::endpoint::Endpoint), which drives it.
 //!
-//! # A connection's handshake
-//! The end with the lower [`NodeId`] leads: it decides which connection is used and which session goes on, so two
-//! connections that were opened at once cannot give two answers.
+//! * A **raw connection** delivers packets whole and in order until it breaks. A break loses a suffix of the
+//!   packets in flight.
+//! * A **session** is the frame stream between two incarnations, from `peer_up` to `peer_down`. It can span
+//!   several raw connections. There is at most one session per peer name, and an ended session never resumes.
+//! * A **control message** is a packet of this layer itself (`Hello`, `Ack`, `Ping`, ...). It is unrelated to
+//!   the router's frames on [`Lane::Control`](super::Lane::Control).
+//!
+//! # When a frame is sent again
+//!
+//! The protocol uses per-lane sequence numbers with cumulative acknowledgements, and go-back-N retransmission
+//! on reconnect. The sender keeps each frame until it is acknowledged. **A frame is sent again only when its
+//! session resumes on a new connection and the peer has not received it.** In the handshake each end reports
+//! the last sequence number that it received on each lane; the other end discards everything up to that
+//! number and retransmits the rest in order. A frame longer than [`LinkConfig::piece_bytes`] is split into
+//! chunks that are numbered separately, so only its missing chunks are retransmitted.
+//!
+//! * There is no retransmission timer, and a frame is never written twice on one connection. If an
+//!   acknowledgement is overdue, the sender reports the peer suspect and pings it.
+//! * A receiver that detects a loss closes the connection, which leads to a reconnect and so to
+//!   retransmission. It detects a loss from a gap in the sequence numbers or, at the end of a burst, from a
+//!   ping, which carries the last numbers sent.
+//! * A receiver drops a duplicate and acknowledges it again.
+//! * A frame is never sent again in another session. When a session ends, its unacknowledged frames are
+//!   discarded; each may or may not have been delivered, and both routers see `peer_down`.
+//!
+//! # Handshake
+//!
+//! The end with the lower [`NodeId`] is the leader. It alone chooses the connection and decides whether the
+//! session resumes, so two connections opened simultaneously cannot lead to conflicting decisions.
 //!
 //! ```text
 //!        leader                                   follower
-//!   Hello ────────────────▶   ◀──────────────── Hello         who, in which life, on which terms
-//!   Ask   ────────────────▶                                    "this connection; what do you have?"
-//!         ◀──────────────── Propose{session, received}
-//!   both hold that session:
-//!   Resume{received} ─────▶                                    both write again what was not received
+//!   Hello ────────────────▶   ◀──────────────── Hello          name, incarnation, terms
+//!   Ask   ────────────────▶                                    selects this connection
+//!         ◀──────────────── Propose{session, received}         the follower's session, if any
+//!   if both hold that session:
+//!   Resume{received} ─────▶                                    both retransmit the missing frames
 //!   otherwise:
 //!   [peer_down(old)] Fresh ▶ [peer_down(old), peer_up]
-//!   [peer_up]        ◀──── Up                                  both ends have given up the old session before
-//!   Up       ─────────────▶                                    either reports the peer up; nobody sends a frame
-//!                                                              before both have returned from peer_up
+//!   [peer_up]        ◀──── Up
+//!   Up       ─────────────▶
 //! ```
 //!
-//! Phases of a connection, and what may be said in each (anything else breaks it):
+//! Both ends thus end the old session before either reports the new one. An end writes frames only after it
+//! has received `Up` or resumed the session, so both calls of `peer_up` have returned by then.
+//!
+//! A connection passes through these phases. A message that is not valid in the current phase closes it.
 //!
 //! ```text
 //!   Greeting ──Hello──▶ Asked (leader) ──Propose──▶ Live, or Offered ──Up──▶ Live ──▶ Closing ──▶ gone
 //!       │        │  └─▶ Ready (follower) ──Ask──▶ Proposed ──Resume/Fresh──▶ Live
-//!       │        └────▶ Probing: the name has a connection already; does it answer a ping? One of a name: a
-//!       │               later one takes its place
+//!       │        └────▶ Probing: the name already has a connection, which is pinged to see if it is alive
+//!       │               (at most one per name; a later connection replaces an earlier one)
 //!       └─▶ Closing: refused
 //! ```
 //!
-//! # A session
+//! # Session states
+//!
 //! ```text
-//!             no acknowledgement progress or no answer for suspect_after, or the connection is gone
-//!   (none) ──Up──▶ up ───────────────────────────────────────────────────────────────────────▶ suspect
-//!                  ▲ ◀──────────── progress, an answer, or resumed on a new connection ──────────┘ │
-//!                  └─ down: ping_timeout of silence, reconnect_grace without a connection,         │
-//!                     stall_timeout without progress, Down from the peer, a newer life of it ◀─────┘
+//!                      no acknowledgement or no reply to a ping
+//!                      for suspect_after, or connection lost
+//!   (none) ──Up──▶ up ──────────────────────────────────────────▶ suspect
+//!                  │ ◀────────────────────────────────────────── │
+//!                  │   acknowledgement progress, any packet if   │
+//!                  │   nothing is outstanding, or resumption     │
+//!                  └──────────────────▶ down ◀───────────────────┘
 //! ```
 //!
-//! # Two live nodes of one name
-//! A newcomer of a *higher* incarnation is the later life: the old session goes down at once. One of a lower
-//! incarnation (or of the same, if nobody has been told of it yet) is refused as `Superseded` if the old
-//! connection answers a ping; if it does not, the newcomer's clock has jumped back: it is told the incarnation that we knew and takes a
-//! higher one, unless it is known to others already, and then it is accepted as it is.
+//! A session goes down after `ping_timeout` of silence, `reconnect_grace` without a connection or
+//! `stall_timeout` without acknowledgement progress; on `Down` from the peer; or when a newer incarnation of
+//! the peer connects. [`DownReason`] lists all causes.
 //!
-//! # Driving it
-//! Give inputs (`handle_*`), then carry out **all** effects ([`Links::poll_effect`]) in order, then write
-//! ([`Links::poll_dirty`], [`Links::poll_output`]), then sleep until [`Links::poll_timeout`]. The order matters: a
-//! packet that says "my router knows" may only leave after the router was told.
+//! # Two nodes with the same name
 //!
-//! A session takes frames from the moment on when its [`Effect::Up`] is given out, and until its end is decided here,
-//! which is before its [`Effect::Down`] is carried out. So a router that counts the frames of a session never has
-//! one of them in another: one session may replace another of the same peer in one step.
+//! An incarnation is *settled* once it has been exposed to a router or a peer, and cannot change afterwards.
+//! When a new connection claims a name that is in use:
+//!
+//! * A higher incarnation is a restart. The old session ends immediately.
+//! * A lower incarnation, or an equal one that is not settled, causes a ping on the existing connection. If
+//!   the ping is answered, the newcomer is refused with [`Refusal::Superseded`].
+//! * If the ping is not answered, or there is no connection to ping, the newcomer is taken for a restart
+//!   whose clock went backwards. If it is not settled, it is refused with [`Refusal::Known`] and picks a
+//!   higher incarnation. If it is settled, it is accepted as it is.
+//!
+//! # Driving the state machine
+//!
+//! 1. Feed inputs (`handle_*`).
+//! 2. Carry out **all** effects in order ([`Links::poll_effect`]).
+//! 3. Write packets ([`Links::poll_dirty`], [`Links::poll_output`]).
+//! 4. Sleep until [`Links::poll_timeout`] or the next input.
+//!
+//! Step 2 must precede step 3: `Up` and `Ack` assert that the local router has been informed, so they must
+//! not leave before it has.
+//!
+//! A session accepts frames from the moment the driver takes its [`Effect::Up`] until the state machine ends
+//! it, which is before the driver takes its [`Effect::Down`]. One input can replace a session with another to
+//! the same peer, but a frame that the router meant for the old session never enters the new one.
 
 mod dirty;
 mod news;
@@ -86,44 +130,57 @@ use session::{Due, Session};
 use super::{Frame, SendError, Terms};
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// Time since some fixed moment, of a clock that never goes back.
+/// Monotonic time, measured from an arbitrary origin that the driver chooses.
 pub type Time = Duration;
 
-/// How many names are remembered with the highest incarnation that was seen of them.
+/// The limit on names whose highest incarnation is remembered. Names with a session are never evicted.
 const KNOWN_NAMES: usize = 16_384;
 
-/// Names a raw connection at one end; chosen by the caller, never used twice.
+/// The local identifier of a raw connection. The driver chooses it and must never reuse it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RawId(pub u64);
 
-/// The times and bounds of links. All nodes of a scope should use the same.
+/// Timeouts and size limits for links. All nodes of a scope should use the same values.
+///
+/// Durations are clamped to between 1 ms and 365 days.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkConfig {
-    /// A peer that acknowledges nothing for so long, while something is outstanding, is suspect (500 ms).
+    /// How long outstanding frames may go without acknowledgement progress, or a ping without a reply, before
+    /// the peer is reported suspect. Default: 500 ms.
     pub suspect_after: Duration,
-    /// A peer that has said nothing for so long is pinged (1 s); `None`: only one that owes an answer, for
-    /// networks where a connection that breaks is always reported.
+    /// How long a peer may be silent before it is pinged. Default: 1 s.
+    ///
+    /// `None` disables pings on idle links. Use it only if the network reports every broken connection.
     pub ping_interval: Option<Duration>,
-    /// A peer that has said nothing for so long (without `ping_interval`: although it owed an answer) is down
-    /// (3 s). Choose it above `ping_interval`.
+    /// How long a peer may be silent before it is reported down. Must exceed `ping_interval`. Default: 3 s.
+    ///
+    /// Without a `ping_interval`, silence counts only while an acknowledgement or a ping reply is due.
     pub ping_timeout: Duration,
-    /// How long a session waits for a new connection (2 s).
+    /// How long a session survives without a connection. A shorter outage loses no frames. Default: 2 s.
     pub reconnect_grace: Duration,
-    /// A peer that acknowledges nothing for so long, while something is outstanding, is disconnected (10 s).
+    /// How long outstanding frames may go without acknowledgement progress before the peer is reported down,
+    /// even if it answers pings. Default: 10 s.
     pub stall_timeout: Duration,
-    /// A connection whose handshake takes longer is closed (3 s).
+    /// How long each step of the handshake may take before the connection is closed. Default: 3 s.
     pub handshake_timeout: Duration,
-    /// How many frames of one lane may wait for one peer or for its acknowledgement (8192).
+    /// The limit on queued and unacknowledged frames, per peer and lane. Each chunk of a split frame counts
+    /// as one. Default: 8192.
     pub queue_frames: usize,
-    /// How many bytes of data and bulk may do so for one peer, and of control (64 MiB each). A lane that holds
-    /// nothing takes one frame of any size.
+    /// The limit on queued and unacknowledged bytes per peer. Default: 64 MiB.
+    ///
+    /// The data and bulk lanes share one such budget, and the control lane has its own. An empty lane always
+    /// accepts one frame of up to `max_frame` bytes.
     pub queue_bytes: usize,
-    /// A longer frame travels in pieces of this many bytes, so that a more urgent one need not wait for all of it,
-    /// and a slow peer makes progress (unlimited: the frame is one packet). Each end chooses its own.
+    /// The chunk size, in bytes, into which longer frames are split. Default: unlimited.
+    ///
+    /// Splitting lets higher-priority frames overtake a long one, and lets a slow peer acknowledge progress
+    /// before the whole frame has arrived. The two ends may use different values.
     pub piece_bytes: usize,
-    /// The longest frame, head and body, in bytes (1 GiB and 1 MiB: the longest payload that a scope allows). Ends
-    /// with different limits refuse each other: what one may send, the other has to take. So it cannot be changed by
-    /// restarting one node after the other: the halves would not talk meanwhile.
+    /// The maximum frame length (head plus body) in bytes. Default: 1 GiB + 1 MiB, which fits the largest
+    /// payload that a scope can allow.
+    ///
+    /// Nodes with different values refuse each other, because each must accept every frame that the other may
+    /// send. A rolling restart that changes this value therefore partitions the cluster until it completes.
     pub max_frame: usize,
 }
 
@@ -145,7 +202,7 @@ impl Default for LinkConfig {
 }
 
 impl LinkConfig {
-    /// No wait of nothing: a timer that is due when it is set would be due for ever.
+    /// Clamps all durations. A zero timer would fire in an endless loop, and a huge one would overflow.
     fn bounded(mut self) -> Self {
         let waits = [
             &mut self.suspect_after,
@@ -161,190 +218,207 @@ impl LinkConfig {
     }
 }
 
-/// Why there is no link. Names both values where two differ.
+/// The reason why a handshake was refused.
+///
+/// Both ends see the same value: `ours` always belongs to the refusing node and `theirs` to the refused node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// Another scope.
+    /// The nodes belong to different scopes.
     #[error("the scope {theirs:?} was offered to a node of scope {ours:?}")]
     Scope {
-        /// What the refused end has.
+        /// The scope of the refused node.
         theirs: String,
-        /// What the refusing end has.
+        /// The scope of the refusing node.
         ours: String,
     },
-    /// Other ring parameters.
+    /// The nodes use different numbers of ring tokens per node.
     #[error("a ring of {theirs} tokens a node was offered to a node with {ours}")]
     Vnodes {
-        /// What the refused end has.
+        /// The token count of the refused node.
         theirs: u32,
-        /// What the refusing end has.
+        /// The token count of the refusing node.
         ours: u32,
     },
-    /// Another major version of the protocol.
+    /// The nodes use different major versions of the wire protocol.
     #[error("protocol version {theirs} was offered to a node of version {ours}")]
     Protocol {
-        /// What the refused end has.
+        /// The protocol version of the refused node.
         theirs: u16,
-        /// What the refusing end has.
+        /// The protocol version of the refusing node.
         ours: u16,
     },
-    /// Another version of the link layer.
+    /// The nodes use different versions of the link layer.
     #[error("link version {theirs} was offered to a node of version {ours}")]
     LinkVersion {
-        /// What the refused end has.
+        /// The link version of the refused node.
         theirs: u8,
-        /// What the refusing end has.
+        /// The link version of the refusing node.
         ours: u8,
     },
-    /// A live node of that name has this incarnation.
+    /// Another live node holds the refused node's name.
     #[error("incarnation {theirs} came under a name that a live node has with incarnation {live}")]
     Superseded {
-        /// The incarnation of the refused end.
+        /// The incarnation of the refused node.
         theirs: Incarnation,
-        /// The incarnation that holds the name.
+        /// The incarnation of the node that holds the name.
         live: Incarnation,
     },
-    /// The name was known in this, not lower, incarnation: take a higher one.
+    /// The name has already been seen with an equal or higher incarnation. The refused node should retry with
+    /// a higher one.
     #[error("incarnation {theirs} came under a name that was known with incarnation {incarnation}")]
     Known {
-        /// The incarnation of the refused end.
+        /// The incarnation of the refused node.
         theirs: Incarnation,
-        /// The highest incarnation that was known.
+        /// The highest incarnation seen under this name.
         incarnation: Incarnation,
     },
-    /// Another limit of a frame: what the one may send, the other would not take.
+    /// The nodes have different values of [`LinkConfig::max_frame`].
     #[error("a limit of {theirs} bytes a frame (`max_frame`) was offered to a node with {ours}")]
     MaxFrame {
-        /// What the refused end has.
+        /// The limit of the refused node, in bytes.
         theirs: u64,
-        /// What the refusing end has.
+        /// The limit of the refusing node, in bytes.
         ours: u64,
     },
 }
 
-/// Why a peer went down.
+/// The reason why a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DownReason {
-    /// No connection for `reconnect_grace`.
+    /// The session had no connection for `reconnect_grace`.
     NoConnection,
-    /// Nothing heard for `ping_timeout`.
+    /// Nothing was received for `ping_timeout`.
     Silent,
-    /// Nothing acknowledged for `stall_timeout` on one connection, or for that, `ping_timeout` and `reconnect_grace`
-    /// together on however many.
+    /// No frame was acknowledged for `stall_timeout` on one connection, or for the sum of `stall_timeout`,
+    /// `ping_timeout` and `reconnect_grace` across reconnects.
     Stalled,
-    /// It said so: it has shut down or given us up.
+    /// The peer ended the session or shut down, or the driver called [`Links::disconnect`].
     Goodbye,
-    /// It no longer holds the session that we hold.
+    /// The handshake showed that the peer no longer holds this session.
     Forgotten,
-    /// A later life of its name has come.
+    /// Another incarnation of the peer replaced this one.
     Reborn,
-    /// It acknowledged what was never sent, or sent pieces of a frame above the limit.
+    /// The peer violated the protocol: it sent an impossible acknowledgement, or chunks that add up to more
+    /// than `max_frame`.
     Broken,
 }
 
-/// What the driver has to do, in this order.
+/// An action that the driver must carry out. Effects must be carried out in the order in which they are
+/// returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Report the peer up.
+    /// Call [`Inbound::peer_up`](super::Inbound::peer_up).
     Up(Peer),
-    /// Report it suspect.
+    /// Call [`Inbound::peer_suspect`](super::Inbound::peer_suspect).
     Suspect(Peer),
-    /// Report it resumed.
+    /// Call [`Inbound::peer_resumed`](super::Inbound::peer_resumed).
     Resumed(Peer),
-    /// Report it down.
+    /// Call [`Inbound::peer_down`](super::Inbound::peer_down).
     Down(Peer, DownReason),
-    /// Give the frame to the router.
+    /// Deliver the frame with [`Inbound::frame`](super::Inbound::frame).
     Frame(Peer, Frame),
-    /// A queue to this peer that was full has room again: wake who waits.
+    /// Wake the senders that got [`SendError::Busy`] for this peer: its queues may have capacity again.
     Room(Peer),
-    /// A connection was refused, by us or by the other end. Dialling again helps only after `Known`.
+    /// One of the two ends refused the handshake. Redialling helps only after [`Refusal::Known`].
     Refused {
-        /// The connection.
+        /// The refused connection.
         raw: RawId,
-        /// The other end, if it had said so.
+        /// The name of the remote node, if known.
         node: Option<NodeId>,
-        /// Why.
+        /// The reason for the refusal.
         refusal: Refusal,
     },
-    /// Another live node holds our name: this node has lost it.
+    /// Another live node holds the local node's name. The driver should stop.
     Superseded {
-        /// The incarnation that holds it.
+        /// The incarnation of the node that holds the name.
         live: Incarnation,
     },
-    /// [`Links::me`] has taken a higher incarnation. Only before the first peer is up.
+    /// [`Links::me`] now has a higher incarnation. Occurs only before the incarnation is settled.
     Reborn,
 }
 
-/// What [`Links::poll_output`] wants on a connection.
+/// The next action on a connection, as returned by [`Links::poll_output`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Write this.
+    /// Write this packet.
     Packet(Packet),
-    /// Close it, after what was written before; the connection is forgotten here.
+    /// Flush and close the connection. [`Links`] has already forgotten it.
     Close,
-    /// Nothing for now.
+    /// There is nothing to write at present.
     Idle,
 }
 
-/// How often something out of the ordinary happened.
+/// Counters of link-layer faults and recoveries, summed over all peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LinkStats {
-    /// Packets that could not be decoded; each closed its connection.
+    /// Packets that were undecodable or exceeded `max_frame`. Each closed its connection.
     pub malformed: u64,
-    /// Packets of a kind that this version does not have; ignored.
+    /// Packets of a kind unknown to this version. They were ignored.
     pub unknown: u64,
-    /// Words at the wrong moment; each closed its connection.
+    /// Packets that were not valid in the connection's phase. Each closed its connection.
     pub unexpected: u64,
-    /// Frames that came twice; dropped.
+    /// Frames or chunks that arrived more than once. The duplicates were dropped.
     pub duplicates: u64,
-    /// Gaps in the numbering; each closed its connection, and the next one brought what was missing.
+    /// Gaps detected in the sequence numbers. Each closed its connection to trigger retransmission.
     pub gaps: u64,
-    /// Sessions that went on with a new connection.
+    /// Times that a session resumed on a new connection.
     pub resumed: u64,
-    /// Peers given up because they acknowledged nothing.
+    /// Sessions that ended with [`DownReason::Stalled`].
     pub stalled: u64,
-    /// Hellos that named another node than the one that had proved its name; each closed its connection.
+    /// Handshakes that claimed a name other than the authenticated one. Each closed its connection.
     pub impostors: u64,
 }
 
+/// The handshake phase of a connection. The module documentation shows the transitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
+    /// Waiting for the peer's `Hello`.
     Greeting,
-    /// The name has another connection, `of`, which was pinged with `token`. A follower may have been asked
-    /// meanwhile.
+    /// The name already has the connection `of`, which was pinged with `token`. `asked` records that the
+    /// leader's `Ask` arrived during the wait.
     Probing {
         token: u64,
         of: RawId,
         asked: bool,
     },
+    /// Follower: admitted, and waiting for `Ask`.
     Ready,
+    /// Leader: sent `Ask`, and waiting for `Propose`.
     Asked,
+    /// Follower: sent `Propose`, and waiting for `Resume` or `Fresh`.
     Proposed {
         session: Option<u64>,
     },
+    /// Leader: sent `Fresh`, and waiting for `Up`.
     Offered {
         session: u64,
     },
+    /// Carries a session.
     Live,
+    /// Ignores input, and closes once the queued packets are written.
     Closing,
 }
 
+/// The state of one raw connection.
 #[derive(Debug)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 struct Raw {
     phase: Phase,
+    /// The identity from the peer's `Hello`.
     peer: Option<Peer>,
-    /// The name that was proved below, if names are proved there.
+    /// The name that the underlying connection authenticated, if any.
     proved: Option<NodeId>,
-    /// Whether the peer's incarnation can no longer change.
+    /// True if the peer's incarnation can no longer change.
     settled: bool,
+    /// Packets that are written before any frame of the session.
     out: VecDeque<Packet>,
-    /// The last ping that is not answered yet: one who pings and reads nothing is owed no more than one answer.
+    /// The token of the latest unanswered ping. Keeping only one bounds the memory spent on a peer that pings
+    /// but never reads.
     pong: Option<u64>,
-    /// The timer of the handshake or of the probe.
+    /// The deadline of the handshake step or of the probe.
     timer: Option<Time>,
 }
 
@@ -354,11 +428,15 @@ enum Timer {
     Session(NodeId),
 }
 
-/// All links of one node. See the module.
+/// The link-layer state machine of one node: all its connections and sessions.
+///
+/// The methods fall into getters, inputs (`handle_*`), commands and outputs (`poll_*`). See the [module
+/// documentation](self) for the order in which to call them.
 #[derive(Debug)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 pub struct Links {
     me: Peer,
+    /// True once the incarnation in `me` can no longer change.
     settled: bool,
     stopped: bool,
     terms: Terms,
@@ -366,19 +444,19 @@ pub struct Links {
     rules: LinkRules,
     now: Time,
     raws: BTreeMap<RawId, Raw>,
-    /// The connection of each name that has passed admission.
+    /// The connection selected for each name.
     current: BTreeMap<NodeId, RawId>,
-    /// The newcomer of a name that waits while its connection is asked whether somebody is there.
+    /// The connection of each name that is in [`Phase::Probing`].
     waiting: BTreeMap<NodeId, RawId>,
-    /// Names that have lost their connection during this input; empty between two.
+    /// Names that lost their selected connection during the current input. Empty between inputs.
     vacant: BTreeSet<NodeId>,
     sessions: BTreeMap<NodeId, Session>,
-    /// The highest incarnation that was up of each name.
+    /// The highest incarnation that has had a session, per name.
     known: BTreeMap<NodeId, Incarnation>,
     timers: BTreeSet<(Time, Timer)>,
     dirty: Dirty,
     effects: VecDeque<Effect>,
-    /// How many of `effects` report a peer up.
+    /// The number of [`Effect::Up`] entries in `effects`.
     ups: usize,
     scratch: BytesMut,
     last_session: u64,
@@ -389,7 +467,9 @@ pub struct Links {
 
 // Getters.
 impl Links {
-    /// No links yet. `me` may take a higher incarnation until the first peer is up or [`Links::settle`] is called.
+    /// Creates a state machine without connections.
+    ///
+    /// The incarnation of `me` may be raised until the first session begins or [`Links::settle`] is called.
     pub fn new(me: Peer, terms: Terms, config: LinkConfig) -> Self {
         Self {
             me,
@@ -417,59 +497,61 @@ impl Links {
         }
     }
 
-    /// Breaks a rule, for the checks.
+    /// Installs a mutation, for mutation testing.
     #[cfg(feature = "testing")]
     pub(crate) fn set_rules(&mut self, rules: LinkRules) {
         self.rules = rules;
     }
 
-    /// The number of the session with exactly this peer.
+    /// Returns the id of the session with this incarnation of the peer.
     #[cfg(feature = "testing")]
     pub(crate) fn session_id(&self, peer: &Peer) -> Option<u64> {
         self.session(peer).map(|session| session.id)
     }
 
-    /// This node, in this life.
+    /// Returns the local node's name and current incarnation.
     pub fn me(&self) -> &Peer {
         &self.me
     }
 
-    /// What went wrong so far.
+    /// Returns the counters accumulated since creation.
     pub fn stats(&self) -> LinkStats {
         self.stats
     }
 
-    /// The peers that are up (suspect ones too).
+    /// Returns the peers that have a session, including suspect ones.
     pub fn peers(&self) -> impl Iterator<Item = &Peer> {
         self.sessions.values().map(|session| &session.peer)
     }
 
-    /// Whether exactly this peer is up.
+    /// Returns `true` if there is a session with this incarnation of the peer.
     pub fn is_up(&self, peer: &Peer) -> bool {
         self.session(peer).is_some()
     }
 
-    /// Whether the name has a connection that has passed admission: no need to dial it.
+    /// Returns `true` if a connection has been selected for `node`, so that it need not be dialled.
     pub fn has_connection(&self, node: &NodeId) -> bool {
         self.current.contains_key(node)
     }
 
-    /// The connection that carries the session with this name, if there is one now.
+    /// Returns the connection that currently carries the session with `node`, if any.
     pub fn connection(&self, node: &NodeId) -> Option<RawId> {
         self.sessions.get(node)?.raw
     }
 
-    /// Whether the connection is of no more use: it is closed once [`Links::poll_output`] says so.
+    /// Returns `true` if the connection is unknown, or is only waiting for [`Links::poll_output`] to return
+    /// [`Output::Close`].
     pub fn is_closing(&self, raw: RawId) -> bool {
         self.raws.get(&raw).is_none_or(|state| state.phase == Phase::Closing)
     }
 
-    /// Whether both ends have told their routers: frames flow.
+    /// Returns `true` if both ends have confirmed the session with `node`, so that frames can be written.
     pub fn is_linked(&self, node: &NodeId) -> bool {
         self.sessions.get(node).is_some_and(|session| session.confirmed)
     }
 
-    /// How many frames wait for this peer or for its acknowledgement; 0 for a peer that is not up.
+    /// Returns the number of queued and unacknowledged frames for `peer`, counting each chunk of a split
+    /// frame. Returns 0 if there is no session.
     pub fn queued(&self, peer: &Peer) -> usize {
         self.session(peer).map_or(0, Session::queued)
     }
@@ -481,7 +563,7 @@ impl Links {
 
 // Inputs.
 impl Links {
-    /// A raw connection exists; either end may have dialled.
+    /// Registers a new raw connection, dialled by either end, and begins its handshake.
     pub fn handle_opened(&mut self, raw: RawId, now: Time) {
         self.tick(now);
         if self.stopped {
@@ -496,8 +578,9 @@ impl Links {
         self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
     }
 
-    /// The same, where whatever lies below has proved who is at the other end: a hello of another name breaks
-    /// the connection.
+    /// Registers a connection whose remote end has been authenticated as `node`.
+    ///
+    /// Like [`Links::handle_opened`], but a `Hello` with any other name closes the connection.
     pub fn handle_opened_as(&mut self, raw: RawId, node: NodeId, now: Time) {
         self.handle_opened(raw, now);
         if let Some(state) = self.raws.get_mut(&raw) {
@@ -505,7 +588,7 @@ impl Links {
         }
     }
 
-    /// A packet came.
+    /// Processes a packet received on `raw`. Packets on unknown or closing connections are ignored.
     pub fn handle_packet(&mut self, raw: RawId, packet: Packet, now: Time) {
         self.tick(now);
         self.on_packet(raw, packet);
@@ -535,7 +618,7 @@ impl Links {
         }
     }
 
-    /// Once for each peer and cause.
+    /// Logs an invalid packet, once per peer and cause.
     fn log(&mut self, raw: RawId, cause: &'static str, error: PacketError) {
         let node = self.session_on(raw).map(|session| session.peer.node.clone());
         if self.news.is_news(node.as_ref(), cause) {
@@ -544,7 +627,7 @@ impl Links {
         }
     }
 
-    /// A raw connection is gone. Unknown ones are ignored.
+    /// Processes the loss of a raw connection. Unknown connections are ignored.
     pub fn handle_closed(&mut self, raw: RawId, now: Time) {
         self.tick(now);
         self.release(raw);
@@ -552,7 +635,7 @@ impl Links {
         self.readmit();
     }
 
-    /// Time has passed. Call it with every input's `now` that reaches [`Links::poll_timeout`].
+    /// Fires the timers that are due. Call this whenever `now` has reached [`Links::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
         while let Some((at, timer)) = self.timers.first().cloned() {
@@ -568,7 +651,7 @@ impl Links {
         }
     }
 
-    /// From now on this node's incarnation is known outside and stays.
+    /// Fixes the local incarnation. Call this before exposing it outside the state machine.
     pub fn settle(&mut self) {
         self.settled = true;
     }
@@ -580,19 +663,24 @@ impl Links {
 
 // Commands.
 impl Links {
-    /// Queues a frame.
+    /// Queues a frame for `to`.
     ///
     /// # Errors
-    /// [`SendError`], which gives the frame back. There is no link to a peer whose [`Effect::Up`] waits to be
-    /// carried out: whoever sends now still means the session before.
+    ///
+    /// * [`SendError::NoLink`] if there is no session with `to`, or the driver has not yet taken the
+    ///   session's [`Effect::Up`]. Until then the sender can only mean the previous session.
+    /// * [`SendError::TooLarge`] if the frame exceeds [`LinkConfig::max_frame`].
+    /// * [`SendError::Busy`] if the queue is full. [`Effect::Room`] signals when to retry.
     pub fn try_send(&mut self, to: &Peer, frame: Frame, now: Time) -> Result<(), SendError> {
         self.try_send_at(to, frame, || now)
     }
 
-    /// The same where it costs something to read the clock: it is read only if this frame is the first that waits.
+    /// Queues a frame like [`Links::try_send`], but calls `clock` only if no frame is outstanding for `to`.
+    /// Use it where reading the clock is costly.
     ///
     /// # Errors
-    /// As [`Links::try_send`].
+    ///
+    /// The same as [`Links::try_send`].
     pub fn try_send_at(
         &mut self,
         to: &Peer,
@@ -617,14 +705,14 @@ impl Links {
         if let Some(raw) = session.raw {
             self.dirty.insert(raw);
         }
-        // where something waits already, one more changes no deadline
+        // If frames were already outstanding, one more changes no deadline.
         if !waits {
             arm(&mut self.timers, &self.config, session);
         }
         Ok(())
     }
 
-    /// Gives a peer up.
+    /// Ends the session with `peer`, if there is one, and discards its queued frames.
     pub fn disconnect(&mut self, peer: &Peer, now: Time) {
         self.tick(now);
         if self.is_up(peer) {
@@ -633,8 +721,10 @@ impl Links {
         }
     }
 
-    /// Says goodbye to everybody, after what is queued. No effects come any more; write until every connection
-    /// has been closed.
+    /// Ends all sessions. Each session that has a connection writes its queued frames and then `Down`.
+    ///
+    /// Pending effects are discarded and no new ones follow. Keep writing until every connection has returned
+    /// [`Output::Close`].
     pub fn shutdown(&mut self, now: Time) {
         self.tick(now);
         self.stopped = true;
@@ -664,7 +754,7 @@ impl Links {
 
 // Outputs.
 impl Links {
-    /// The next thing to do; those before it have been carried out.
+    /// Takes the next effect. All effects taken earlier must have been carried out.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         let effect = self.effects.pop_front()?;
         if let Effect::Up(peer) = &effect {
@@ -673,14 +763,16 @@ impl Links {
         Some(effect)
     }
 
-    /// Many of them at once; those that were taken before have been carried out. Ask again until there are none: an
-    /// [`Effect::Up`] is only ever the first, so that what comes before it has been carried out as well.
+    /// Takes a batch of effects. All effects taken earlier must have been carried out.
+    ///
+    /// Call this until it returns an empty batch. An [`Effect::Up`] is always the first of its batch, so the
+    /// effects that precede it have been carried out when its session starts to accept frames.
     pub fn take_effects(&mut self) -> VecDeque<Effect> {
         if self.ups == 0 {
             if self.effects.is_empty() {
                 return VecDeque::new();
             }
-            // the next burst is about as long as this one
+            // Expect the next batch to be about as long as this one.
             let next = VecDeque::with_capacity(self.effects.len());
             return std::mem::replace(&mut self.effects, next);
         }
@@ -694,7 +786,8 @@ impl Links {
         taken
     }
 
-    /// Is about to be reported up: from now on its session takes frames, if it is still the one that is meant.
+    /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
+    /// is still queued, the present session belongs to that one and has to wait for it.
     fn given_out(&mut self, peer: &Peer) {
         self.ups = self.ups.saturating_sub(1);
         let again = self.ups > 0
@@ -709,13 +802,16 @@ impl Links {
         }
     }
 
-    /// A connection that may have something to write. Each is named once; ask it until it is idle.
+    /// Takes a connection that may have output. It is returned once, so call [`Links::poll_output`] on it
+    /// until that yields no more packets.
     pub fn poll_dirty(&mut self) -> Option<RawId> {
         self.dirty.pop_first()
     }
 
-    /// What to write on a connection. Carry out all effects first. With `frames: false` only the link layer's own
-    /// words come, for a connection whose buffer is full: they are few and must not wait.
+    /// Returns the next action on `raw`. Carry out all effects first.
+    ///
+    /// Pass `frames: false` while the connection's write buffer is full. The session's frames are then held
+    /// back, but control messages are still returned: they are few and must not be delayed.
     pub fn poll_output(&mut self, raw: RawId, frames: bool) -> Output {
         let Some(state) = self.raws.get_mut(&raw) else { return Output::Idle };
         if let Some(packet) = state.out.pop_front() {
@@ -739,13 +835,16 @@ impl Links {
         }
     }
 
-    /// When to call [`Links::handle_timeout`] next.
+    /// Returns when [`Links::handle_timeout`] must be called next, or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// The frames that [`Links::poll_output`] would give next, each with its number, while `write` says that it takes
-    /// more: for whoever lays them out without a packet for each. Ask it for words first (`frames: false`).
+    /// Passes the chunks that [`Links::poll_output`] would return to `write`, with their sequence numbers,
+    /// until `write` returns `false`. The chunk of that last call also counts as written.
+    ///
+    /// This lets a driver encode chunks in place, without a [`Packet`] for each. Drain the control messages
+    /// first, with `frames: false`.
     #[cfg(feature = "tcp")]
     pub(crate) fn poll_pieces(&mut self, raw: RawId, mut write: impl FnMut(u64, &Piece) -> bool) {
         if self.raws.get(&raw).is_none_or(|state| state.phase != Phase::Live) {
@@ -792,7 +891,7 @@ impl Links {
         if matches!(phase, Phase::Asked | Phase::Proposed { .. } | Phase::Offered { .. })
             && !self.is_current(raw)
         {
-            // another connection of that name has been let in since
+            // Another connection has been selected for this name in the meantime.
             self.break_raw(raw);
             return;
         }
@@ -845,6 +944,7 @@ impl Links {
         u64::try_from(self.config.max_frame).unwrap_or(u64::MAX)
     }
 
+    /// Returns the first mismatch between the peer's parameters and the local ones.
     fn differs(&self, terms: &Terms, max_frame: u64) -> Option<Refusal> {
         let ours = &self.terms;
         if terms.protocol != ours.protocol {
@@ -862,11 +962,12 @@ impl Links {
         None
     }
 
+    /// Handles a `Hello` that carries the local node's own name. The higher incarnation keeps the name.
     fn on_own_name(&mut self, raw: RawId, theirs: Incarnation) {
         let ours = self.me.incarnation;
         match theirs.cmp(&ours) {
             std::cmp::Ordering::Less => self.refuse(raw, Refusal::Superseded { theirs, live: ours }),
-            // we have dialled ourselves
+            // This node has dialled itself.
             std::cmp::Ordering::Equal => self.break_raw(raw),
             std::cmp::Ordering::Greater => {
                 self.effects.push_back(Effect::Superseded { live: theirs });
@@ -875,7 +976,8 @@ impl Links {
         }
     }
 
-    /// Decides whether this connection may be the one of its name. `asked`: the leader wants it already.
+    /// Decides whether `raw` may become the connection of its name, by the rules under "Two nodes with the
+    /// same name". `asked` is true if the leader has already sent `Ask` on it.
     fn admit(&mut self, raw: RawId, asked: bool) {
         let Some(Raw { peer: Some(peer), settled, .. }) = self.raws.get(&raw) else { return };
         let (peer, settled) = (peer.clone(), *settled);
@@ -899,7 +1001,8 @@ impl Links {
                     self.probe(raw, current, asked);
                     return;
                 }
-                // the same peer, and the old connection has been asked already: the grace is running at its end
+                // The same incarnation has reconnected, and the suspect connection has been pinged already.
+                // The peer's `reconnect_grace` is running, so do not spend it on another probe.
                 self.break_raw(current);
                 if let Some(earlier) = self.waiting.remove(&peer.node).filter(|earlier| *earlier != raw) {
                     self.break_raw(earlier);
@@ -929,8 +1032,10 @@ impl Links {
         }
     }
 
-    /// Asks the connection that the name has whether somebody is there. One newcomer of a name waits: an earlier one
-    /// is closed, and this one waits in its place, for the same answer.
+    /// Pings the name's `current` connection, and parks `raw` until the reply or the timeout.
+    ///
+    /// At most one connection per name is parked. A later one closes the earlier one and inherits its token
+    /// and deadline, so a stream of connections can neither multiply the pings nor extend the wait.
     fn probe(&mut self, raw: RawId, current: RawId, asked: bool) {
         let Some(node) = self.peer_of(raw).map(|peer| peer.node) else { return };
         let earlier = self.waiting.insert(node, raw).filter(|earlier| *earlier != raw);
@@ -953,8 +1058,8 @@ impl Links {
         self.set_raw_timer(raw, Some(until));
     }
 
-    /// The connection in use has answered: the newcomer of that probe, or of one before it, is not needed, or not
-    /// wanted.
+    /// Handles a ping reply. If it answers the probe or a later ping, the existing connection is alive and
+    /// the parked one is closed.
     fn on_pong(&mut self, current: RawId, answered: u64) {
         let Some(node) = self.peer_of(current).map(|peer| peer.node) else { return };
         let Some(raw) = self.waiting.get(&node).copied() else { return };
@@ -969,8 +1074,8 @@ impl Links {
         let (theirs, settled) = (peer.incarnation, *settled);
         let live = self.sessions.get(&node).map(|session| session.peer.incarnation);
         match live {
-            // nearly always the same life, which has opened two connections while it started: no event. A twin that
-            // starts and has drawn the same number learns of it by the word
+            // Almost always one process that opened two connections while it started, so emit no effect. A
+            // different process that chose the same incarnation still learns of it from `Refused`.
             Some(live) if !settled && theirs == live => {
                 self.say(raw, &Word::Refused(Refusal::Superseded { theirs, live }));
                 self.close(raw);
@@ -980,7 +1085,7 @@ impl Links {
         }
     }
 
-    /// Names whose connection in use is gone: the newcomer that waited for its answer is looked at again.
+    /// Repeats admission for the parked connection of each name that has lost its selected connection.
     fn readmit(&mut self) {
         while let Some(node) = self.vacant.pop_first() {
             let Some(raw) = self.waiting.remove(&node) else { continue };
@@ -992,7 +1097,7 @@ impl Links {
 
     fn on_ask(&mut self, raw: RawId) {
         let Some(peer) = self.peer_of(raw) else { return };
-        // over a slow network each answer has the time that the first had
+        // Each step gets the full timeout, so that the handshake completes on a slow network.
         self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
         if let Some(current) = self.current.get(&peer.node).copied()
             && current != raw
@@ -1028,7 +1133,7 @@ impl Links {
         let Some(peer) = self.peer_of(raw) else { return };
         let held = self.sessions.get(&peer.node).map(|session| session.id);
         if held.is_none() || held != proposed {
-            // given up while the answer was on its way: the leader has to give it up as well
+            // The session ended while `Resume` was in flight. The leader must end it too.
             self.say(raw, &Word::Down);
             self.close(raw);
             return;
@@ -1063,7 +1168,7 @@ impl Links {
             Refusal::Known { incarnation, .. } if !self.settled => {
                 self.me.incarnation = self.me.incarnation.max(incarnation).next();
                 self.effects.push_back(Effect::Reborn);
-                // the others have read the old one
+                // Every open connection has announced the old incarnation.
                 let all: Vec<RawId> = self.raws.keys().copied().collect();
                 for raw in all {
                     self.break_raw(raw);
@@ -1071,8 +1176,8 @@ impl Links {
                 return;
             }
             Refusal::Superseded { live, .. } if live == self.me.incarnation && self.settled => {
-                // it had this very life on another connection, which may be over again meanwhile; two that dial each
-                // other at once open two
+                // The live node is this very process, seen on another connection that may have closed since.
+                // This happens when two nodes dial each other simultaneously.
                 self.break_raw(raw);
                 return;
             }
@@ -1122,7 +1227,8 @@ impl Links {
         }
     }
 
-    /// Whether it went on; if not, the session is over.
+    /// Resumes the session on `raw` and returns `true`. Ends the session and returns `false` if `received` is
+    /// impossible.
     fn resume(&mut self, raw: RawId, peer: &Peer, received: PerLane) -> bool {
         let now = self.now;
         let Some(session) = self.sessions.get_mut(&peer.node) else { return false };
@@ -1219,7 +1325,7 @@ impl Links {
         let behind = number > expected && rules.breaks(LinkMutation::TakesBehindGap);
         if number == expected || again || behind {
             let Ok(frame) = session.incoming[lane].add(piece, max_frame) else {
-                // written again it would be as long again
+                // A retransmission would be too long as well, so a reconnect cannot help.
                 let node = session.peer.node.clone();
                 self.stats.malformed += 1;
                 self.down(&node, DownReason::Broken);
@@ -1237,7 +1343,7 @@ impl Links {
                 self.answered(raw);
             }
         } else if number < expected {
-            // acknowledged again, in case it came twice because nobody had heard of it
+            // Acknowledge again, in case the sender missed the first acknowledgement.
             session.ack_due = true;
             self.stats.duplicates += 1;
             self.dirty.insert(raw);
@@ -1247,7 +1353,8 @@ impl Links {
         }
     }
 
-    /// Something was heard: that is enough if nothing is outstanding.
+    /// Clears suspicion after any packet, unless frames are outstanding. In that case only acknowledgement
+    /// progress clears it.
     fn answered(&mut self, raw: RawId) {
         if self.session_on(raw).is_some_and(|session| session.suspect && !session.outstanding()) {
             self.trusted(raw);
@@ -1263,7 +1370,7 @@ impl Links {
         }
     }
 
-    /// Gives a session up, and its connection with it. No session: nothing happens.
+    /// Ends the session with `node`, if there is one, and closes its connection.
     fn down(&mut self, node: &NodeId, reason: DownReason) {
         let Some(session) = self.sessions.remove(node) else { return };
         if let Some(at) = session.armed {
@@ -1285,7 +1392,7 @@ impl Links {
         }
     }
 
-    /// The present life of a name is over: its session, and any connection of it that got as far as admission.
+    /// Ends the session of a replaced incarnation and closes the connection selected for its name.
     fn retire(&mut self, node: &NodeId) {
         self.down(node, DownReason::Reborn);
         if let Some(current) = self.current.get(node).copied() {
@@ -1332,8 +1439,8 @@ impl Links {
     }
 }
 
-/// Sets the session's timer, if it is not set for an earlier moment already: a timer that comes too early finds
-/// nothing due and is set again, which is cheaper than moving it with every packet.
+/// Arms the session's timer, unless it is already armed for an earlier time. A timer that fires early finds
+/// nothing due and is re-armed, which is cheaper than moving it on every packet.
 fn arm(timers: &mut BTreeSet<(Time, Timer)>, config: &LinkConfig, session: &mut Session) {
     let Some(deadline) = session.deadline(config) else { return };
     if session.armed.is_some_and(|armed| armed <= deadline) {
@@ -1365,13 +1472,13 @@ impl Links {
         self.raws.get(&raw)?.peer.clone()
     }
 
-    /// Who is at the other end, as far as it has been said, or proved below.
+    /// Returns the remote name from the `Hello` or, before that, from authentication.
     fn name_of(&self, raw: RawId) -> Option<NodeId> {
         let state = self.raws.get(&raw)?;
         state.peer.as_ref().map(|peer| peer.node.clone()).or_else(|| state.proved.clone())
     }
 
-    /// The session that this connection carries.
+    /// Returns the session that `raw` carries.
     fn session_on(&mut self, raw: RawId) -> Option<&mut Session> {
         let node = &self.raws.get(&raw)?.peer.as_ref()?.node;
         self.sessions.get_mut(node).filter(|session| session.raw == Some(raw))
@@ -1421,7 +1528,7 @@ impl Links {
         let (phase, peer) = (state.phase, state.peer.clone());
         match (phase, peer) {
             (Phase::Probing { of, .. }, Some(peer)) => {
-                // nobody answered there; losing it lets the newcomer in
+                // The probe was not answered. Closing the probed connection admits the parked one.
                 if self.current.get(&peer.node) == Some(&of) {
                     self.break_raw(of);
                 }
@@ -1436,7 +1543,7 @@ impl Links {
         self.break_raw(raw);
     }
 
-    /// Closes a connection that is of no more use, without a word. Its session waits for the next one.
+    /// Closes a connection and discards its queued packets. Its session waits for a new connection.
     fn break_raw(&mut self, raw: RawId) {
         if let Some(state) = self.raws.get_mut(&raw)
             && state.phase != Phase::Closing
@@ -1446,7 +1553,7 @@ impl Links {
         self.close(raw);
     }
 
-    /// Closes it after what is still to be said.
+    /// Closes a connection once its queued packets are written.
     fn close(&mut self, raw: RawId) {
         self.set_phase(raw, Phase::Closing);
         self.set_raw_timer(raw, None);
@@ -1457,13 +1564,14 @@ impl Links {
         self.dirty.insert(raw);
     }
 
-    /// Nothing counts on this connection any more.
+    /// Detaches the connection from its name and from its session, which becomes suspect.
     fn release(&mut self, raw: RawId) {
         let now = self.now;
         let Some(peer) = self.peer_of(raw) else { return };
         if self.current.get(&peer.node) == Some(&raw) {
             self.current.remove(&peer.node);
-            // not at once, one inside the other: whoever waits may be let in and lost again
+            // Defer admission to `readmit`. The parked connection may be admitted and lost in turn, and
+            // handling that here would recurse.
             self.vacant.insert(peer.node.clone());
         }
         if self.waiting.get(&peer.node) == Some(&raw) {
@@ -1489,7 +1597,7 @@ impl Links {
 
 #[cfg(test)]
 impl Links {
-    /// What must hold between any two calls.
+    /// Asserts the invariants that hold between any two calls.
     fn check(&self) {
         for (node, raw) in &self.current {
             let state = self.raws.get(raw).expect("a current connection exists");

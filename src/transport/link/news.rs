@@ -1,20 +1,22 @@
-//! What strange input was logged already: one line for each peer and cause, however often it comes.
+//! Deduplicates warnings about invalid input: one log line per peer and cause.
 
 use std::collections::BTreeSet;
 
 use crate::types::NodeId;
 
-/// How many lines there are at most: whoever comes under one name after the other does not fill the log.
+/// The limit on log lines in total, so that a peer that keeps changing its name cannot flood the log.
 const MOST: usize = 1024;
 
-/// See the module.
+/// The pairs of peer and cause that have been logged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct News {
     logged: BTreeSet<(Option<NodeId>, &'static str)>,
 }
 
 impl News {
-    /// `node`: a peer with a session. All others together are `None`, since they may claim any name.
+    /// Returns `true` the first time that a pair occurs, until the limit is reached.
+    ///
+    /// Pass `node` only for a peer with a session. Other peers can claim any name, so they share `None`.
     pub(crate) fn is_news(&mut self, node: Option<&NodeId>, cause: &'static str) -> bool {
         self.logged.len() < MOST && self.logged.insert((node.cloned(), cause))
     }

@@ -1,14 +1,15 @@
-//! What travels on a raw connection, and how it looks in bytes.
+//! The packets of the link layer and their wire format.
 //!
 //! ```text
-//! frame:    | 0xf0 | lane: u8 | number: u64, little-endian | head of the frame |  + body, untouched
-//! piece:    | 0xf1 | the same: a part of a frame, more of which follows     |  + body, untouched
-//! control:  | kind: u8 | fields, in postcard |                                    + empty body
-//! hello:    | 0x00 | "MSTR" | version of the link layer: u8 | fields, in postcard |
+//! frame:    | 0xf0 | lane: u8 | sequence number: u64 LE | frame head |      + frame body
+//! chunk:    | 0xf1 | the same fields; more chunks of the frame follow |     + frame body
+//! control:  | kind: u8 | fields (postcard) |                                + empty body
+//! hello:    | 0x00 | "MSTR" | link version: u8 | fields (postcard) |        + empty body
 //! ```
 //!
-//! A [`Packet`] is two byte strings; how they are told apart on a byte stream (two lengths in front of them) is a
-//! matter of the raw connection. Decoding never panics and never allocates more than the packet's own length.
+//! The last chunk of a split frame has kind `0xf0`. A [`Packet`] consists of two byte strings, and the raw
+//! connection is responsible for delimiting them. Decoding never panics and never allocates more than the
+//! length of the packet.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ use super::pieces::Piece;
 use crate::transport::{Frame, Lane, Terms};
 use crate::types::{NodeId, Peer};
 
-/// The version of the link layer; ends of different ones refuse each other.
+/// The version of the link layer. Nodes with different versions refuse each other.
 pub(crate) const LINK_VERSION: u8 = 1;
 
 const MAGIC: [u8; 4] = *b"MSTR";
@@ -26,32 +27,32 @@ const HELLO: u8 = 0;
 const ACK: u8 = 6;
 const CONTROL_KINDS: u8 = 11;
 const FRAME: u8 = 0xf0;
-/// As a frame, but others of the same lane follow that belong to it.
+/// The kind of every chunk of a split frame except the last.
 const PIECE: u8 = 0xf1;
-/// Kind, lane and number.
+/// The length of the kind, lane and sequence number that precede a frame's head.
 pub(crate) const FRAME_PREFIX: usize = 10;
 
-/// The unit of a raw connection: delivered whole and in order, or not at all once the connection breaks.
+/// The unit of transfer on a raw connection, which must deliver packets whole and in order until it breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// What the link layer and the router say.
+    /// A control message, or the link header followed by the head of a frame.
     pub head: Bytes,
-    /// The payload, passed on without a copy; empty but for frames.
+    /// The body of a frame, passed through without copying. Empty for control messages.
     pub body: Bytes,
 }
 
 impl Packet {
-    /// Both parts together, in bytes.
+    /// Returns the combined length of head and body, in bytes.
     pub fn len(&self) -> usize {
         self.head.len() + self.body.len()
     }
 
-    /// Whether both parts are empty (no valid packet is).
+    /// Returns `true` if both parts are empty. A valid packet is never empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The lane, if this carries a frame of the router and not a word of the link layer.
+    /// Returns the lane of the frame or chunk in this packet, or `None` for a control message.
     pub fn lane(&self) -> Option<Lane> {
         match self.head.get(..2) {
             Some(&[FRAME | PIECE, lane]) => Lane::ALL.get(usize::from(lane)).copied(),
@@ -59,7 +60,7 @@ impl Packet {
         }
     }
 
-    /// One message, for networks that carry messages: `| length of the head: u32, little-endian | head | body |`.
+    /// Encodes the packet as one message: `| head length: u32, little-endian | head | body |`.
     pub fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(4 + self.len());
         bytes.put_u32_le(u32::try_from(self.head.len()).unwrap_or(u32::MAX));
@@ -68,7 +69,8 @@ impl Packet {
         bytes.freeze()
     }
 
-    /// What [`Packet::to_bytes`] made, without a copy; `None` for what it cannot have made.
+    /// Decodes the output of [`Packet::to_bytes`] without copying. Returns `None` if `bytes` is shorter than
+    /// its length prefix requires.
     pub fn from_bytes(bytes: Bytes) -> Option<Self> {
         let (length, rest) = bytes.split_first_chunk::<4>()?;
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
@@ -76,7 +78,7 @@ impl Packet {
         Some(Self { head: bytes.slice(4..body), body: bytes.slice(body..) })
     }
 
-    /// Who says hello in this, if it is a hello that is understood here.
+    /// Returns the sender's name if this is a valid `Hello` of the local link version.
     pub(crate) fn greets_from(&self) -> Option<NodeId> {
         if self.head.first() != Some(&HELLO) {
             return None;
@@ -87,73 +89,73 @@ impl Packet {
         }
     }
 
-    /// Whether this is a plain acknowledgement; losing one only costs time.
+    /// Returns `true` for an `Ack`. Acknowledgements are cumulative, so a later one replaces a lost one.
     pub(crate) fn is_acknowledgement(&self) -> bool {
         self.head.first() == Some(&ACK)
     }
 }
 
-/// Who is at the other end.
+/// The identity and parameters of the sender, which open the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) terms: Terms,
     pub(crate) peer: Peer,
-    /// Whether that incarnation can no longer change: somebody has been told of it.
+    /// True if the sender's incarnation can no longer change.
     pub(crate) settled: bool,
-    /// The longest frame that it sends and takes.
+    /// The sender's `max_frame`, in bytes.
     pub(crate) max_frame: u64,
 }
 
-/// A number for each lane, in the order of [`Lane::ALL`].
+/// One sequence number per lane, in the order of [`Lane::ALL`].
 pub(crate) type PerLane = [u64; 3];
 
-/// A word of the link layer. The order is the kind on the wire.
+/// A control message of the link layer. The variant index is the kind on the wire, so never reorder variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Word {
-    /// Said first, by both ends.
+    /// The first message from each end.
     Hello(Hello),
-    /// Leader to follower: this connection shall be ours; which session do you have?
+    /// Leader to follower: selects this connection and requests `Propose`.
     Ask,
-    /// Follower to leader: the session it holds, if any, and what it has received of each lane.
+    /// Follower to leader: the follower's session, if any, and the last number received on each lane.
     Propose { session: Option<u64>, received: PerLane },
-    /// Leader to follower: go on with that session; what the leader has received.
+    /// Leader to follower: resumes the proposed session, with the last numbers that the leader received.
     Resume { received: PerLane },
-    /// Leader to follower: every older session is over, this is the new one.
+    /// Leader to follower: ends any earlier session and begins this one.
     Fresh { session: u64 },
-    /// The sender has told its router that the peer is up.
+    /// The sender has reported `peer_up` for this session to its router.
     Up { session: u64 },
-    /// Everything up to here has been given to the router.
+    /// Cumulative acknowledgement. Every complete frame up to these numbers has been delivered to the router.
     Ack { received: PerLane },
-    /// Answer this. Also says what has been sent, so that a loss at the end of a burst is found.
+    /// Requests a `Pong`. Carries the last numbers written, so the receiver detects a loss at the end of a
+    /// burst.
     Ping { token: u64, sent: PerLane },
-    /// The answer.
+    /// The reply to the `Ping` with this token.
     Pong { token: u64 },
-    /// The session is over: report the peer down.
+    /// Ends the session.
     Down,
-    /// No link, and why.
+    /// Refuses the handshake.
     Refused(Refusal),
 }
 
-/// What came.
+/// A decoded packet.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Heard {
     Word(Word),
     Piece { number: u64, piece: Piece },
 }
 
-/// Why a packet was not understood.
+/// The reason why a packet could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PacketError {
-    /// Ends early, or its fields make no sense.
+    /// The packet is truncated or has invalid fields.
     #[error("a packet is malformed")]
     Malformed,
-    /// Larger than may be sent.
+    /// The packet is longer than a frame of `max_frame` bytes with its header.
     #[error("a packet is larger than the limit")]
     TooLarge,
-    /// A kind that this version does not have.
     #[error("a packet has kind {0}, which is unknown here")]
     UnknownKind(u8),
-    /// Another version of the link layer.
+    /// The packet is a `Hello` of another link version.
     #[error("the other end speaks version {0} of the link layer")]
     OtherVersion(u8),
 }
@@ -171,14 +173,14 @@ pub(crate) fn encode_word(word: &Word) -> Packet {
     Packet { head: head.into(), body: Bytes::new() }
 }
 
-/// What stands before the head of a frame, or of a piece of one.
+/// Returns the link header that precedes the head of a frame or chunk.
 pub(crate) fn piece_prefix(number: u64, piece: &Piece) -> [u8; FRAME_PREFIX] {
     let kind = if piece.more { PIECE } else { FRAME };
     let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
     [kind, piece.part.lane.index() as u8, a, b, c, d, e, f, g, h]
 }
 
-/// `scratch` gives the room for the head, so that many frames share one allocation.
+/// Encodes a frame or chunk. The head is allocated from `scratch`, so many packets share one allocation.
 pub(crate) fn encode_piece(number: u64, piece: &Piece, scratch: &mut BytesMut) -> Packet {
     let frame = &piece.part;
     let needed = FRAME_PREFIX + frame.head.len();
@@ -190,7 +192,7 @@ pub(crate) fn encode_piece(number: u64, piece: &Piece, scratch: &mut BytesMut) -
     Packet { head: scratch.split().freeze(), body: frame.body.clone() }
 }
 
-/// `max_frame`: the longest frame, head and body, in bytes.
+/// Decodes a packet. `max_frame` limits the frame's head plus body, in bytes.
 pub(crate) fn decode(packet: Packet, max_frame: usize) -> Result<Heard, PacketError> {
     let Some(&kind) = packet.head.first() else { return Err(PacketError::Malformed) };
     if packet.len() > max_frame.saturating_add(FRAME_PREFIX) {
@@ -258,7 +260,7 @@ mod tests {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
-    /// A change here is a change of the wire: nodes of two releases would not understand each other.
+    /// Pins the wire format. If these bytes change, nodes of different releases cannot communicate.
     #[test]
     fn golden_bytes_of_every_kind() {
         let golden = [

@@ -1,20 +1,23 @@
-//! Long frames travel in pieces, so that what is more urgent need not wait for the whole of one: each piece is a
-//! numbered packet of its own. A peer that takes a long frame slowly makes progress with every piece, and after a
-//! break only the pieces that did not arrive are written again.
+//! Fragmentation and reassembly of long frames.
+//!
+//! Each chunk is a packet with its own sequence number. A higher-priority frame therefore waits for one chunk
+//! instead of a whole frame, a slow peer acknowledges progress with every chunk, and after a reconnect only
+//! the missing chunks are retransmitted. The chunks of one frame are consecutive on their lane, so reassembly
+//! needs one buffer per lane.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::transport::{Frame, Lane};
 
-/// A piece of a frame, or all of it.
+/// A chunk of a frame, or a whole frame that was not split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub(crate) part: Frame,
-    /// Others of the same frame follow.
+    /// True if more chunks of the same frame follow.
     pub(crate) more: bool,
 }
 
-/// Cuts a frame into pieces of at most `longest` bytes; no byte is copied.
+/// Splits a frame into chunks of at most `longest` bytes, without copying.
 pub(crate) fn cut(frame: Frame, longest: usize) -> impl Iterator<Item = Piece> {
     let longest = longest.max(1);
     let mut rest = Some(frame);
@@ -32,7 +35,7 @@ pub(crate) fn cut(frame: Frame, longest: usize) -> impl Iterator<Item = Piece> {
     })
 }
 
-/// Puts the pieces of one lane together again.
+/// The reassembly buffer of one lane.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 pub(crate) struct Assembly {
@@ -41,12 +44,13 @@ pub(crate) struct Assembly {
     begun: bool,
 }
 
-/// The pieces are more than any frame may have.
+/// The chunks of a frame add up to more than `max_frame`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TooLong;
 
 impl Assembly {
-    /// Takes the next piece; a frame, if it was the last one. A frame of one piece is passed on as it is.
+    /// Appends the next chunk, and returns the frame if it is complete. A frame that was not split is
+    /// returned without copying.
     pub(crate) fn add(&mut self, piece: Piece, max_frame: usize) -> Result<Option<Frame>, TooLong> {
         let Piece { part, more } = piece;
         if !self.begun && !more {

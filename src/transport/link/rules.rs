@@ -1,34 +1,34 @@
-//! Ways to break the link layer on purpose, so that the checks can be checked.
+//! Mutation testing for the link layer: deliberate protocol bugs that the checkers must detect.
 //!
-//! A rule can be broken only in a build with the `testing` feature; elsewhere [`LinkRules`] is empty and every
-//! question to it is the constant `false`.
+//! A mutation can be enabled only with the `testing` feature. Without it [`LinkRules`] is zero-sized and
+//! [`LinkRules::breaks`] is constantly `false`.
 
-/// One broken rule of the link layer.
+/// A deliberate violation of one rule of the link layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum LinkMutation {
-    /// A session takes frames before its router is told that the peer is up.
+    /// A session accepts frames before the local router has been told that the peer is up.
     TakesUnreported,
-    /// Frames are written before the other end's router was told.
+    /// Frames are written before the remote router has been told that the peer is up.
     WritesUntold,
-    /// A session that goes on writes nothing again.
+    /// A resumed session retransmits nothing.
     WritesNothingAgain,
-    /// What was written counts as received when the session goes on.
+    /// A resumed session treats every written frame as received.
     WrittenIsReceived,
-    /// An acknowledgement counts for one frame more than it names, sent or not.
+    /// An acknowledgement also covers the next frame, whether or not that was sent.
     CountsOneMore,
-    /// A frame that comes again is given out again.
+    /// A duplicate frame is delivered again.
     GivesTwice,
-    /// Frames behind a gap are taken.
+    /// Frames that follow a gap in the sequence numbers are accepted.
     TakesBehindGap,
-    /// A session is replaced by the next one and nobody is told that it is down.
+    /// A session is replaced without `peer_down`.
     ReplacesInSilence,
-    /// What a session had not sent goes into the next one.
+    /// The unacknowledged frames of a session carry over into the next one.
     QueueOutlives,
 }
 
 impl LinkMutation {
-    /// All of them.
+    /// Every mutation, in declaration order.
     pub const ALL: &[LinkMutation] = &[
         LinkMutation::TakesUnreported,
         LinkMutation::WritesUntold,
@@ -42,7 +42,7 @@ impl LinkMutation {
     ];
 }
 
-/// The rules of the link layer in force: all of them, or all but one.
+/// The rules that the link layer follows: all of them, or all but one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LinkRules {
     #[cfg(feature = "testing")]
@@ -50,18 +50,18 @@ pub struct LinkRules {
 }
 
 impl LinkRules {
-    /// The link layer as written.
+    /// Returns the correct rules, without a mutation.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// The link layer with one rule broken.
+    /// Returns the rules with `mutation` enabled.
     #[cfg(feature = "testing")]
     pub fn broken(mutation: LinkMutation) -> Self {
         Self { broken: Some(mutation) }
     }
 
-    /// Whether this rule is broken.
+    /// Returns `true` if `mutation` is enabled.
     #[inline]
     pub fn breaks(self, mutation: LinkMutation) -> bool {
         #[cfg(feature = "testing")]

@@ -1,5 +1,12 @@
-//! One session with one peer: what was sent and not acknowledged, what was received, and when something has to
-//! happen if nothing does. Knows no connection's handshake.
+//! The state of one session: retransmission queues, receive counters and liveness deadlines. The handshake is
+//! in the parent module.
+//!
+//! Each lane numbers its chunks from 1, where a frame that was not split counts as one chunk. Invariants:
+//! * A chunk stays queued until a cumulative acknowledgement covers it.
+//! * The write cursor returns to the first unacknowledged chunk only in [`Session::resume`]. That is the only
+//!   source of retransmissions.
+//! * A chunk waits for at most `stall_timeout + ping_timeout + reconnect_grace` without any acknowledgement
+//!   progress, however often the session reconnects. The router's `tombstone_ttl` relies on this bound.
 
 use std::collections::VecDeque;
 
@@ -9,58 +16,63 @@ use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
 use crate::transport::{Frame, Lane};
 use crate::types::Peer;
 
-/// How many frames of a more urgent lane may pass a waiting less urgent one before it gets a turn.
+/// The number of consecutive chunks that may overtake a waiting bulk chunk before it is written.
 const TURN: u32 = 64;
 
-/// The sending half of a lane. Frames stay until they are acknowledged, so that they can be written again.
+/// The send queue of one lane, which doubles as its retransmission buffer.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 struct LaneOut {
-    /// Numbered from `acked + 1`.
+    /// The unacknowledged chunks, numbered from `acked + 1`.
     frames: VecDeque<Piece>,
     acked: u64,
-    /// How many of `frames` have been written on the present connection.
+    /// How many of `frames` have been written on the current connection.
     written: usize,
     bytes: usize,
 }
 
-/// See the module.
+/// A session with one incarnation of a peer.
 #[derive(Debug)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 pub(crate) struct Session {
     pub(crate) peer: Peer,
     pub(crate) id: u64,
-    /// The connection that carries it now.
+    /// The connection that currently carries the session.
     pub(crate) raw: Option<RawId>,
-    /// The other end has told its router: frames may be written.
+    /// True once the remote router knows of the session, so that frames may be written.
     pub(crate) confirmed: bool,
-    /// Our router is being told, or has been: frames may be taken.
+    /// True once the driver has taken the session's `Effect::Up`, so that frames may be accepted.
     pub(crate) reported: bool,
+    /// The last sequence number received on each lane.
     pub(crate) received: PerLane,
-    /// What has come of a frame whose last piece has not.
+    /// The partly received frame of each lane.
     pub(crate) incoming: [Assembly; 3],
     pub(crate) ack_due: bool,
     pub(crate) suspect: bool,
-    /// A sender was told `Busy` and wants to know of room.
+    /// True if a sender got `Busy`, so that the next progress must emit `Effect::Room`.
     pub(crate) wants_room: bool,
-    /// When this session's timer is set for.
+    /// The time for which the session's timer is armed.
     pub(crate) armed: Option<Time>,
     rules: LinkRules,
     out: [LaneOut; 3],
+    /// Consecutive chunks written while a lower-priority lane was waiting.
     passed_over: u32,
+    /// When the last packet arrived.
     heard_at: Time,
+    /// The latest of: acknowledgement progress, the queues becoming non-empty, and resumption.
     progress_at: Time,
-    /// As `progress_at`, but a new connection alone is none: one that breaks before anything has come, again and
-    /// again, must not hold frames for ever.
+    /// Like `progress_at`, but not reset by resumption alone. Otherwise a series of connections that each
+    /// break before delivering anything would hold frames forever.
     moved_at: Time,
-    /// When the ping that is not answered yet was sent.
+    /// When the latest ping was sent, if no packet has arrived since.
     ping_at: Option<Time>,
-    /// When any ping was last sent.
+    /// When the latest ping was sent, answered or not.
     last_ping_at: Time,
+    /// When the connection was lost, while the session has none.
     detached_at: Option<Time>,
 }
 
-/// What a timer asks for.
+/// The action that a session's timer requires.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Due {
     Nothing,
@@ -70,7 +82,7 @@ pub(crate) enum Due {
     Down(DownReason),
 }
 
-/// Why an acknowledgement cannot be true.
+/// The peer acknowledged a chunk that was never sent or, on resumption, retracted an acknowledgement.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Impossible;
 
@@ -100,23 +112,23 @@ impl Session {
         }
     }
 
-    /// Whether something waits for an acknowledgement.
+    /// Returns `true` if any chunk is queued or unacknowledged.
     pub(crate) fn outstanding(&self) -> bool {
         self.out.iter().any(|lane| !lane.frames.is_empty())
     }
 
-    /// The last number written on each lane.
+    /// Returns the last sequence number written on each lane.
     pub(crate) fn sent(&self) -> PerLane {
         self.out.each_ref().map(|lane| lane.acked + lane.written as u64)
     }
 
-    /// Frames that wait or are unacknowledged; of long ones, the pieces.
+    /// Returns the number of queued and unacknowledged chunks.
     pub(crate) fn queued(&self) -> usize {
         self.out.iter().map(|lane| lane.frames.len()).sum()
     }
 
-    /// Takes a frame into its lane's queue, or gives it back. The control lane has a bound of its own: it must
-    /// have room when the others are full.
+    /// Queues a frame, or returns it if the queue is full. The control lane has its own byte budget, so it
+    /// stays usable when the other lanes are full.
     pub(crate) fn push(&mut self, frame: Frame, config: &LinkConfig, now: Time) -> Result<(), Frame> {
         let others: usize = match frame.lane {
             Lane::Control => self.out[0].bytes,
@@ -126,7 +138,7 @@ impl Session {
         let lane = &mut self.out[frame.lane.index()];
         let too_many = lane.frames.len() >= config.queue_frames;
         let too_large = others > 0 && others.saturating_add(frame.len()) > config.queue_bytes;
-        // a lane that holds nothing always takes one frame, or a large one could never be sent
+        // An empty lane accepts any frame, or one longer than `queue_bytes` could never be sent.
         if too_many || (too_large && !lane.frames.is_empty()) {
             self.wants_room = true;
             return Err(frame);
@@ -143,12 +155,12 @@ impl Session {
         Ok(())
     }
 
-    /// What is queued, for the mutation that keeps it.
+    /// Returns all unacknowledged chunks. Only for [`LinkMutation::QueueOutlives`].
     pub(crate) fn left(&self) -> Vec<Piece> {
         self.out.iter().flat_map(|lane| lane.frames.iter().cloned()).collect()
     }
 
-    /// Takes what another session had not sent.
+    /// Queues the chunks of an earlier session. Only for [`LinkMutation::QueueOutlives`].
     pub(crate) fn take_over(&mut self, left: Vec<Piece>) {
         for piece in left {
             let lane = &mut self.out[piece.part.lane.index()];
@@ -157,7 +169,9 @@ impl Session {
         }
     }
 
-    /// The next piece to write, with its number: the most urgent lane first, but none waits for ever.
+    /// Returns the next chunk to write, with its sequence number, and marks it written.
+    ///
+    /// The control lane has strict priority. Data precedes bulk, but yields to it after [`TURN`] chunks.
     pub(crate) fn next_piece(&mut self) -> Option<(u64, &Piece)> {
         let mut waiting = self.out.iter().enumerate().filter(|(_, lane)| lane.written < lane.frames.len());
         let first = waiting.next()?.0;
@@ -173,7 +187,7 @@ impl Session {
         Some((lane.acked + lane.written as u64, piece))
     }
 
-    /// Takes an acknowledgement; whether it was progress.
+    /// Applies a cumulative acknowledgement, and returns whether it covered any new chunk.
     pub(crate) fn acknowledge(&mut self, received: PerLane, now: Time) -> Result<bool, Impossible> {
         let possible = |(lane, to): (&LaneOut, u64)| to <= lane.acked + lane.written as u64;
         if !self.out.iter().zip(received).all(possible) {
@@ -199,18 +213,20 @@ impl Session {
         Ok(progress)
     }
 
-    /// The connection is gone.
+    /// Records the loss of the connection, which starts `reconnect_grace`.
     pub(crate) fn detach(&mut self, now: Time) {
         self.raw = None;
         self.detached_at = Some(now);
         self.ping_at = None;
     }
 
-    /// Goes on with a new connection: what the other end has not received is written again.
+    /// Continues on a new connection: discards the chunks that the peer has `received` and rewinds the write
+    /// cursors, so that the rest is retransmitted.
     pub(crate) fn resume(&mut self, raw: RawId, received: PerLane, now: Time) -> Result<(), Impossible> {
         let written = self.sent();
         for lane in &mut self.out {
-            // whatever was written before may have been received, also what an older rewind has forgotten
+            // The peer may have received any queued chunk: an earlier rewind has erased how far the
+            // connections before it had written.
             lane.written = lane.frames.len();
         }
         if self.out.iter().zip(received).any(|(lane, to)| to < lane.acked) {
@@ -230,19 +246,20 @@ impl Session {
         Ok(())
     }
 
-    /// Something came from the other end.
+    /// Records that a packet arrived, which also counts as the reply to any ping.
     pub(crate) fn heard(&mut self, now: Time) {
         self.heard_at = now;
         self.ping_at = None;
     }
 
-    /// A ping was put on the way.
+    /// Records that a ping was queued.
     pub(crate) fn pinged(&mut self, now: Time) {
         self.ping_at = Some(now);
         self.last_ping_at = now;
     }
 
-    /// Since when an answer is due; `None` if the peer may be silent. Where idle links are pinged it never may.
+    /// Returns the time from which silence counts towards `ping_timeout`, or `None` if no reply is due. With
+    /// a `ping_interval`, silence always counts.
     fn silent_since(&self, config: &LinkConfig) -> Option<Time> {
         if config.ping_interval.is_some() {
             return Some(self.heard_at);
@@ -252,8 +269,8 @@ impl Session {
         Some(due.max(self.heard_at))
     }
 
-    /// When the next ping is due: the peer was not heard for long, or talks but acknowledges nothing and has to
-    /// be told what it should have (a ping may have been lost as well).
+    /// Returns when the next ping is due. An idle peer is pinged once. A suspect peer with outstanding frames
+    /// is pinged repeatedly, because the ping lets it detect a loss and can itself be lost.
     fn next_ping(&self, config: &LinkConfig) -> Option<Time> {
         let reminder = config.ping_interval.unwrap_or(config.suspect_after);
         let remind = (self.suspect && self.outstanding()).then_some(self.last_ping_at + reminder);
@@ -261,26 +278,27 @@ impl Session {
         [remind, idle].into_iter().flatten().min()
     }
 
-    /// When the peer becomes suspect if nothing comes.
+    /// Returns when the peer becomes suspect, unless it responds first.
     fn suspicion(&self, config: &LinkConfig) -> Option<Time> {
         let stuck = self.outstanding().then_some(self.progress_at);
         let since = [self.ping_at, stuck].into_iter().flatten().min().filter(|_| !self.suspect)?;
         Some(since + config.suspect_after)
     }
 
+    /// Returns when the session ends as stalled, unless an acknowledgement arrives first.
     fn stall(&self, config: &LinkConfig) -> Option<Time> {
         let plain = self.outstanding().then_some(self.progress_at + config.stall_timeout);
         [plain, self.held_too_long(config)].into_iter().flatten().min()
     }
 
-    /// When frames have been held for so long that no connection saves them any more, however many come: the longest
-    /// that one may take which stalls, is lost, and is waited for.
+    /// Returns the stall deadline across reconnects. It allows for the worst case of one connection that
+    /// stalls, then falls silent, and is replaced at the end of the grace period.
     fn held_too_long(&self, config: &LinkConfig) -> Option<Time> {
         let longest = config.stall_timeout + config.ping_timeout + config.reconnect_grace;
         self.outstanding().then_some(self.moved_at + longest)
     }
 
-    /// When [`Session::due`] has to be asked next, if at all.
+    /// Returns when [`Session::due`] must be called next, if at all.
     pub(crate) fn deadline(&self, config: &LinkConfig) -> Option<Time> {
         if let Some(at) = self.detached_at {
             return [Some(at + config.reconnect_grace), self.held_too_long(config)]
@@ -295,7 +313,7 @@ impl Session {
             .min()
     }
 
-    /// What time has made necessary.
+    /// Returns the most severe action that is due at `now`.
     pub(crate) fn due(&self, config: &LinkConfig, now: Time) -> Due {
         let over = |at: Option<Time>| at.is_some_and(|at| now >= at);
         if let Some(at) = self.detached_at {

@@ -1,4 +1,5 @@
-//! The machine alone: two and three ends in virtual time, joined by connections that break anywhere.
+//! Tests of the link state machine without I/O: a few nodes in virtual time, joined by connections that can
+//! break at any point.
 
 use super::*;
 use crate::transport::Lane;
@@ -26,20 +27,20 @@ fn splitmix(state: &mut u64) -> u64 {
 #[derive(Default)]
 struct Way {
     packets: VecDeque<Packet>,
-    /// The sender has closed; comes after the packets.
+    /// The sender has closed the connection. The receiver learns of it after the last packet.
     closed: bool,
-    /// Nothing arrives any more, and nobody is told.
+    /// Packets are dropped silently.
     dead: bool,
 }
 
 struct Connection {
     ends: [usize; 2],
     ways: [Way; 2],
-    /// Which ends still hold it.
+    /// Whether each end still considers the connection open.
     held: [bool; 2],
 }
 
-/// What an end's router was told, in order.
+/// A report from the link layer to its router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Told {
     Up(Peer),
@@ -57,7 +58,7 @@ struct World {
     superseded: Vec<Option<Incarnation>>,
     connections: BTreeMap<u64, Connection>,
     last: u64,
-    /// A counter for each end: for every report that an end makes, when it made it.
+    /// A logical clock shared by all ends, which orders the entries of `reports`.
     clock: u64,
     reports: Vec<Vec<(u64, Told)>>,
 }
@@ -96,12 +97,12 @@ impl World {
         raw
     }
 
-    /// Effects first, then packets, as the driver has to.
+    /// Carries out the effects and then writes the packets, in the order required of a driver.
     fn after(&mut self, end: usize) {
         self.ends[end].check();
         while let Some(effect) = self.ends[end].poll_effect() {
             if let Effect::Down(peer, _) = &effect {
-                // also if the next session of the same peer exists already
+                // This must fail even if the next session with the same peer already exists.
                 let sent = self.ends[end].try_send(peer, Frame::new(Lane::Data, "late", ""), self.now);
                 assert!(matches!(sent, Err(SendError::NoLink(_))), "{sent:?} while {peer} is reported down");
             }
@@ -146,7 +147,7 @@ impl World {
         self.ends[end].check();
     }
 
-    /// Moves one thing from one side to the other; whether there was any.
+    /// Delivers one packet or close event from side `from`, and returns whether there was one.
     fn carry(&mut self, raw: u64, from: usize) -> bool {
         let Some(connection) = self.connections.get_mut(&raw) else { return false };
         let (way, to) = (&mut connection.ways[from], connection.ends[1 - from]);
@@ -165,7 +166,7 @@ impl World {
         true
     }
 
-    /// Breaks a connection: `seen` by which sides; what is on its way is lost.
+    /// Breaks a connection and drops the packets in flight. Only the sides in `seen` are notified.
     fn cut(&mut self, raw: u64, seen: [bool; 2]) {
         for (side, seen) in seen.into_iter().enumerate() {
             let Some(connection) = self.connections.get_mut(&raw) else { return };
@@ -179,7 +180,7 @@ impl World {
         }
     }
 
-    /// Carries until nothing moves.
+    /// Delivers packets until none is in flight.
     fn settle(&mut self) {
         let mut moved = true;
         while moved {
@@ -199,7 +200,7 @@ impl World {
         }
     }
 
-    /// Lets time pass, with all packets carried at each moment.
+    /// Advances the clock, delivering all packets before each timer fires.
     fn pass(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
@@ -249,7 +250,7 @@ fn up_at_both_ends_then_frames() {
 fn nobody_writes_before_both_have_returned_from_peer_up() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);
-    // whoever is up first queues at once; step by step nothing may reach an end that is not up
+    // Each end queues frames as soon as it is up. None may be written until both ends are up.
     for _ in 0..50 {
         for side in [0, 1] {
             w.send(side, 1 - side, Lane::Control, 1);
@@ -263,14 +264,14 @@ fn nobody_writes_before_both_have_returned_from_peer_up() {
         assert!(matches!(told[0], Told::Up(_)), "{told:?}");
         assert!(told.iter().any(|told| matches!(told, Told::Frame(..))));
     }
-    // and in the order of the whole: no frame anywhere before the later of the two
+    // In the global order, every frame follows both `Up` reports.
     let up = |end: usize| w.reports[end].iter().find(|(_, t)| matches!(t, Told::Up(_))).unwrap().0;
     let frame = |end: usize| w.reports[end].iter().find(|(_, t)| matches!(t, Told::Frame(..))).unwrap().0;
     assert!(up(0).max(up(1)) < frame(0).min(frame(1)));
 }
 
-/// The leader has given the follower up, and the follower finds out by the next connection: it replaces the session
-/// in one step. Until the new one is reported, who sends means the old one.
+/// The leader has ended the session. The follower learns of it on the next connection and replaces the
+/// session in one step. Until the new session is reported, a send refers to the old one and must fail.
 #[test]
 fn a_session_takes_frames_only_from_its_report_on() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
@@ -280,7 +281,7 @@ fn a_session_takes_frames_only_from_its_report_on() {
     w.pass(2100 * MS);
     assert_eq!(w.told[0].last(), Some(&Told::Down(peer("b", 2))));
     let new = w.open(0, 1);
-    // Hello and Hello, Ask, Propose: the next word is the one that counts
+    // Exchange both `Hello`s, `Ask` and `Propose`, and stop before `Fresh` is delivered.
     while !w.ends[0].raws[&RawId(new)].out.is_empty() || w.carry(new, 0) | w.carry(new, 1) {
         if matches!(w.ends[0].raws[&RawId(new)].phase, Phase::Offered { .. }) {
             break;
@@ -303,14 +304,15 @@ fn a_session_takes_frames_only_from_its_report_on() {
     assert_eq!(b.queued(&peer("a", 1)), 1, "the only one");
 }
 
-/// Each connection that waited let the next one in from inside its own end: the stack of a thread held a few thousand.
+/// Only one connection per name is parked. Thousands of parked connections that admit each other recursively
+/// would overflow the stack.
 #[test]
 fn many_connections_of_one_name_cost_one_that_waits() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let first = w.open(0, 1);
     w.settle();
     w.ends[1].disconnect(&peer("a", 1), w.now);
-    // b is silent from here on; who comes says hello as b and nothing else
+    // From here on b is silent. Each new connection sends b's `Hello` and nothing else.
     let mut stranger = Links::new(peer("b", 2), terms(), LinkConfig::default());
     stranger.settle();
     stranger.handle_opened(RawId(1), w.now);
@@ -390,8 +392,8 @@ fn hazard_14_a_short_break_loses_nothing() {
     assert_eq!(w.told[0].iter().filter(|t| matches!(t, Told::Resumed)).count(), 1);
 }
 
-/// Each new connection began the wait anew: a frame that no connection lived long enough to carry was under way for
-/// ever, beyond every tombstone.
+/// If each reconnect restarted the stall timer, a frame could stay in flight for longer than any tombstone
+/// lives.
 #[test]
 fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
@@ -407,7 +409,7 @@ fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
             break;
         }
         raw = w.open(0, 1);
-        // the connection is agreed on and breaks before the frame has arrived
+        // Complete the handshake, then drop the frame.
         while !w.ends[0].raws.get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live)
             || !w.ends[1].raws.get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live)
         {
@@ -415,7 +417,7 @@ fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
         }
         let way = &mut w.connections.get_mut(&raw).unwrap().ways[0].packets;
         way.retain(|packet| packet.lane().is_none());
-        // and before any timer has its turn
+        // The next iteration breaks the connection before any timer fires.
     }
     assert_eq!(w.ends[0].stats().stalled, 1);
     w.pass(200 * MS);
@@ -423,7 +425,7 @@ fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
     assert!(matches!(w.told[1].last(), Some(Told::Down(_))), "both ends: {:?}", w.told[1]);
 }
 
-/// A break may last longer than a link that stalls, where more is allowed: what waited for it has not stalled.
+/// With a `reconnect_grace` above `stall_timeout`, time spent without a connection is not a stall.
 #[test]
 fn hazard_14_a_break_within_the_grace_loses_nothing_also_if_it_is_longer_than_a_stall() {
     let config = LinkConfig { reconnect_grace: Duration::from_secs(30), ..LinkConfig::default() };
@@ -438,7 +440,7 @@ fn hazard_14_a_break_within_the_grace_loses_nothing_also_if_it_is_longer_than_a_
     while !w.ends[0].raws.get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live) {
         assert!(w.carry(raw, 0) | w.carry(raw, 1));
     }
-    // a timer has its turn before anything is written
+    // Fire the timers before any frame is delivered.
     w.timeouts();
     w.settle();
     assert_eq!(w.frames(1), [1, 2]);
@@ -472,13 +474,13 @@ fn symmetric_down_when_only_one_end_gave_up() {
         let raw = w.open(0, 1);
         w.settle();
         w.cut(raw, [who == 0, who == 1]);
-        // that end gives up before the other has noticed anything
+        // This end gives up before the other has noticed the break.
         w.pass(2100 * MS);
         assert!(matches!(w.told[who].last(), Some(Told::Down(_))));
         let other = 1 - who;
         assert!(!w.told[other].iter().any(|t| matches!(t, Told::Down(_))));
         w.open(0, 1);
-        // the leader asks the dead connection first
+        // The leader first probes the dead connection.
         w.pass(600 * MS);
         let order = |end: usize, down: bool| {
             let which = |t: &Told| if down { matches!(t, Told::Down(_)) } else { matches!(t, Told::Up(_)) };
@@ -521,7 +523,7 @@ fn hazard_20_a_peer_that_talks_but_drains_nothing_is_disconnected() {
     let raw = w.open(0, 1);
     w.settle();
     w.send(0, 1, Lane::Data, 1);
-    // the frame stays in the way, the other end's words still come
+    // The frame never arrives, but the peer's control messages keep coming.
     let frame = w.connections.get_mut(&raw).unwrap().ways[0].packets.pop_front().unwrap();
     assert_eq!(frame.lane(), Some(Lane::Data));
     let pong = |w: &mut World| {
@@ -577,7 +579,7 @@ fn different_terms_are_refused_and_both_values_named() {
     assert!(protocol[0].to_string().contains('2') && protocol[0].to_string().contains('1'));
 }
 
-/// Such a link was made, and whatever was longer than the other end takes was accepted and gone.
+/// If such a link formed, one end would accept frames that the other cannot receive.
 #[test]
 fn different_limits_of_a_frame_are_refused_and_both_named() {
     for (ours, theirs) in [(1000, 2000), (2000, 1000)] {
@@ -596,7 +598,7 @@ fn different_limits_of_a_frame_are_refused_and_both_named() {
     }
 }
 
-/// Nobody saw why a link broke again and again.
+/// The log must show why a link keeps breaking, without a line for every packet.
 #[test]
 fn strange_input_is_logged_once_for_each_peer_and_cause() {
     #[derive(Clone, Default)]
@@ -635,8 +637,9 @@ fn strange_input_is_logged_once_for_each_peer_and_cause() {
     assert_eq!((warned("unknown"), warned("malformed"), warned("never sent")), (1, 1, 1), "{text}");
 }
 
-/// A node dials and is dialled while it starts: the second connection is refused as the first one lives. If the other
-/// end leaves meanwhile, the answer comes when there is no link any more: the node took itself for another.
+/// A starting node dials and is dialled, and its second connection is refused because the first is alive. If
+/// the peer leaves in between, the refusal arrives when no link is left. The node must not conclude that
+/// another process holds its name.
 #[test]
 fn nobody_is_expelled_by_its_own_second_connection() {
     let mut w = World::new(&[peer("a", 5), peer("b", 7)]);
@@ -644,7 +647,7 @@ fn nobody_is_expelled_by_its_own_second_connection() {
     let [first, second] = [w.open(0, 1), w.open(1, 0)];
     while w.carry(first, 0) | w.carry(first, 1) {}
     assert!(w.ends[0].is_linked(&peer("b", 7).node));
-    // b's hello, written when nobody had been told of it, and a's; then the ping and the pong
+    // Deliver b's unsettled `Hello` and a's `Hello`, then the ping and the pong.
     assert!(w.carry(second, 1) && w.carry(second, 0));
     while w.carry(first, 0) | w.carry(first, 1) {}
     assert_eq!(w.refused, [[], []], "two that dial each other are nothing to be told of");
@@ -659,13 +662,13 @@ fn nobody_is_expelled_by_its_own_second_connection() {
 
 #[test]
 fn hazard_10_reborn_before_the_old_life_is_missed() {
-    // as leader and as follower
+    // The observer is the follower in one case and the leader in the other.
     for (name, reborn) in [("b", "a"), ("b", "c")] {
         let mut w = World::new(&[peer(name, 1), peer(reborn, 5), peer(reborn, 6)]);
         let old = w.open(0, 1);
         w.settle();
         w.send(1, 0, Lane::Data, 1);
-        // the old life is gone and nobody has noticed; one frame of it is still on its way
+        // The old incarnation has died unnoticed, with one frame still in flight.
         w.connections.get_mut(&old).unwrap().ways[0].dead = true;
         w.open(0, 2);
         for _ in 0..20 {
@@ -692,7 +695,7 @@ fn hazard_10_reborn_before_the_old_life_is_missed() {
 #[test]
 fn hazard_10_reborn_with_a_clock_that_went_back() {
     for reborn in ["a", "c"] {
-        // while the old life's connection is still open but dead; and when it is known to be gone
+        // The old connection is either silently dead or known to be closed.
         for dead in [true, false] {
             let mut w = World::new(&[peer("b", 1), peer(reborn, 5), peer(reborn, 3)]);
             let old = w.open(0, 1);
@@ -743,7 +746,7 @@ fn hazard_11_two_live_nodes_of_one_name() {
             assert!(w.ends[1].is_up(&peer("b", 1)));
         }
     }
-    // and when they meet each other
+    // Two nodes with the same name connect to each other.
     let mut w = World::new(&[peer("a", 4), peer("a", 5)]);
     w.open(0, 1);
     w.settle();
@@ -783,7 +786,7 @@ fn two_connections_at_once_give_one_link() {
         assert_eq!(w.told[1], [Told::Up(peer("a", 1)), Told::Frame(Lane::Data, 1)], "seed {seed}");
         let held = w.connections.values().filter(|c| c.held == [true, true]).count();
         assert_eq!(held, 1, "the other is closed");
-        // and one that comes when the link is there, of a life of which nobody has been told yet
+        // A further connection arrives once the link exists.
         w.open(0, 1);
         w.pass(600 * MS);
         assert_eq!(w.superseded, [None, None], "seed {seed}: nobody is driven out by itself");
@@ -811,7 +814,7 @@ fn shutdown_writes_what_is_queued_and_says_goodbye() {
     assert!(matches!(w.ends[0].try_send(&peer("b", 2), late, w.now), Err(SendError::NoLink(_))));
 }
 
-/// What is urgent passes a long frame that is being written.
+/// Higher-priority frames overtake a long frame between its chunks.
 #[test]
 fn a_long_frame_holds_nothing_up() {
     let config = LinkConfig { piece_bytes: 100, ..LinkConfig::default() };
@@ -846,7 +849,7 @@ fn a_long_frame_holds_nothing_up() {
     assert_eq!(w.frames(1), [3, 2, 1]);
 }
 
-/// After a break only the pieces that did not arrive are written again.
+/// After a break, only the missing chunks are retransmitted.
 #[test]
 fn a_long_frame_goes_on_where_it_was_broken() {
     let config = LinkConfig { piece_bytes: 4, ..LinkConfig::default() };
@@ -866,7 +869,7 @@ fn bc_17_a_packet_that_does_not_decode_costs_a_connection_and_nothing_else() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);
     w.settle();
-    // an unknown kind is left out, what follows counts
+    // A packet of an unknown kind is skipped, and the connection stays usable.
     let unknown = Packet { head: Bytes::from_static(&[77, 1, 2]), body: Bytes::new() };
     w.ends[1].handle_packet(RawId(raw), unknown, w.now);
     w.after(1);
@@ -885,8 +888,8 @@ fn bc_17_a_packet_that_does_not_decode_costs_a_connection_and_nothing_else() {
     assert_eq!(w.frames(1), [1, 2]);
 }
 
-/// Mutated and invented packets, at every phase: nobody panics, the invariants hold, and a new pair of
-/// connections always works again.
+/// Mutated and random packets in every phase cause no panic, keep the invariants, and do not prevent later
+/// connections from forming a link.
 #[test]
 fn hazard_22_mutated_packets() {
     for seed in 0..300u64 {
@@ -928,7 +931,7 @@ fn hazard_22_mutated_packets() {
             }
             w.after(end);
         }
-        // a forged hello may have made one remember names: only a later life gets past that
+        // A corrupted `Hello` may have recorded a high incarnation, so reconnect with the highest.
         let later = [peer("a", u64::MAX), peer("b", u64::MAX)];
         let fresh: Vec<Links> =
             later.iter().map(|p| Links::new(p.clone(), terms(), LinkConfig::default())).collect();
@@ -944,7 +947,8 @@ fn hazard_22_mutated_packets() {
     }
 }
 
-/// The contract under breaks at any point, seen by either end first or by none, with long and short pauses.
+/// Checks the transport contract under random breaks, noticed by both ends, one or neither, with short and
+/// long pauses. `LINK_SEED` sets the first seed and `LINK_SEEDS` the number of runs.
 #[test]
 fn random_breaks_keep_the_contract() {
     let seeds = std::env::var("LINK_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(600);
@@ -965,12 +969,12 @@ fn random_breaks_keep_the_contract() {
 
 fn one_random_run(seed: u64) -> (usize, usize, u64) {
     let mut chance = seed;
-    // every other run cuts its frames of 12 bytes into four pieces
+    // Every other run splits its 12-byte frames into four chunks.
     let piece_bytes = if seed.is_multiple_of(2) { usize::MAX } else { 3 };
     let config = LinkConfig { piece_bytes, ..LinkConfig::default() };
     let mut w = World::with(&[peer("a", 1), peer("b", 2)], &config);
     let mut value = 0;
-    // what each end sent in each of its own sessions, by lane
+    // The values that each end sent, by session and lane.
     let mut sent: [Vec<[Vec<u64>; 3]>; 2] = Default::default();
     for _ in 0..600 {
         let pick = splitmix(&mut chance);
@@ -1015,7 +1019,7 @@ fn one_random_run(seed: u64) -> (usize, usize, u64) {
         }
         w.connections.retain(|_, c| c.held != [false, false]);
     }
-    // quiet: whatever is half open dies, one connection stays
+    // Heal: close every connection, including half-open ones, and open one that stays.
     for raw in w.connections.keys().copied().collect::<Vec<_>>() {
         w.cut(raw, [true, true]);
     }
@@ -1028,7 +1032,7 @@ fn one_random_run(seed: u64) -> (usize, usize, u64) {
     (frames, downs, w.ends[0].stats().resumed)
 }
 
-/// One session of an end: when it was up and down, and what came in it.
+/// One session as one end saw it: the logical times of `Up` and `Down`, and the frames received per lane.
 #[derive(Default)]
 struct Life {
     up: u64,
@@ -1070,8 +1074,8 @@ fn verify(w: &World, sent: &[Vec<[Vec<u64>; 3]>; 2], seed: u64) {
     for end in [0, 1] {
         let other = 1 - end;
         for (index, life) in lives[end].iter().enumerate() {
-            // symmetric down: whatever the other end had open when we reported down is over before either
-            // end reports up again
+            // Symmetry: a session that the other end had open when this end reported `Down` must end before
+            // this end reports `Up` again.
             let (Some(down), Some(next)) = (life.down, lives[end].get(index + 1)) else { continue };
             for theirs in &lives[other] {
                 if theirs.up < down {
@@ -1079,7 +1083,7 @@ fn verify(w: &World, sent: &[Vec<[Vec<u64>; 3]>; 2], seed: u64) {
                 }
             }
         }
-        // each of our sessions' frames is the start of what the other end sent in exactly one of its sessions
+        // The frames received in a session are a prefix of those sent in one session of the other end.
         let mut used = 0;
         for life in &lives[end] {
             if life.frames.iter().all(Vec::is_empty) {

@@ -1,4 +1,7 @@
-//! A raw connection between two nodes of the network, and the ends that it joins.
+//! The nodes and raw connections of the in-memory network.
+//!
+//! Writing a packet appends it to the receiver's inbox. A window per direction stands in for socket buffers
+//! and provides backpressure. Control messages do not count against it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,33 +17,33 @@ use crate::transport::{Frame, SendError};
 use crate::transport::{Inbound, Lane};
 use crate::types::{NodeId, Peer};
 
-/// How much may be under way in one direction of a connection: a frame counts 1 and 1 for each KiB.
+/// The in-flight limit of each direction. A frame counts 1, plus 1 per KiB.
 const WINDOW: usize = 4096;
 
-/// One life of a node on the network.
+/// One incarnation of a node, shared between its event loop, its transport and the network.
 pub(super) struct End {
     pub(super) peer: Peer,
     pub(super) links: Mutex<Links>,
     pub(super) inbound: Inbound,
-    /// Wakes the end's task.
+    /// Wakes the event loop.
     pub(super) wake: Notify,
     pub(super) frozen: AtomicBool,
-    /// Takes no frames.
+    /// While true, peers cannot write frames to this node.
     pub(super) slow: AtomicBool,
-    /// Asked to shut down.
+    /// True once a graceful shutdown has been requested.
     pub(super) stopping: AtomicBool,
-    /// No longer on the network.
+    /// True once the node has been removed from the network.
     pub(super) gone: AtomicBool,
-    /// True once discovery has settled; its sender is gone when the task has ended.
+    /// Becomes true when discovery has settled. The event loop drops the sender when it exits.
     pub(super) settled: watch::Receiver<bool>,
     epoch: Instant,
     inbox: Mutex<VecDeque<Arrival>>,
     pub(super) rooms: Rooms,
 }
 
-/// Something for an end's task.
+/// An input for a node's event loop.
 pub(super) struct Arrival {
-    /// Not before; `None`: at once.
+    /// The earliest time at which to process the item, or `None` for no delay.
     pub(super) due: Option<Instant>,
     pub(super) item: Item,
 }
@@ -90,7 +93,7 @@ impl End {
         self.epoch + at
     }
 
-    /// Asks the task to shut down.
+    /// Asks the event loop to shut down gracefully.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         self.wake.notify_one();
@@ -124,14 +127,14 @@ impl End {
         self.push([Arrival { due: None, item }]);
     }
 
-    /// Takes what has come, if `into` is empty.
+    /// Moves the inbox into `into`, unless `into` still holds items.
     pub(super) fn take(&self, into: &mut VecDeque<Arrival>) {
         if into.is_empty() {
             std::mem::swap(&mut *self.inbox.lock(), into);
         }
     }
 
-    /// Off the network: nothing comes in and nobody waits for room any more.
+    /// Marks the node removed, discards its inbox and fails the waiting senders.
     pub(super) fn leave(&self) {
         let rest = {
             let mut inbox = self.inbox.lock();
@@ -144,23 +147,23 @@ impl End {
     }
 }
 
-/// See the module. A side is 0 or 1; a direction is named by the side that sends.
+/// A raw connection between two nodes. Sides are 0 and 1, and a direction is indexed by its sending side.
 pub(super) struct Connection {
     pub(super) raw: RawId,
     pub(super) ends: [Arc<End>; 2],
-    /// Not open: what is written is lost.
+    /// Once false, written packets are dropped.
     pub(super) open: AtomicBool,
-    /// What this side writes is lost, and nobody is told.
+    /// Per direction: packets are dropped silently.
     pub(super) deaf: [AtomicBool; 2],
     under_way: [AtomicUsize; 2],
-    /// This side waits for the other to take something.
+    /// Per direction: the sender waits for the window.
     blocked: [AtomicBool; 2],
     pub(super) late: Mutex<[Late; 2]>,
 }
 
 impl Connection {
-    /// Tells both ends that it is there, in one step: an end that was told first could write at once, and the other
-    /// would drop what comes on a connection that it has never heard of.
+    /// Queues `Opened` at both ends atomically. Otherwise the first end could write at once, and the second
+    /// would drop the packet as belonging to an unknown connection.
     pub(super) fn announce(self: &Arc<Self>) {
         let [one, other] = &self.ends;
         {
@@ -187,7 +190,7 @@ impl Connection {
         }
     }
 
-    /// The side of this node.
+    /// Returns the side on which `node` is.
     pub(super) fn side(&self, node: &NodeId) -> usize {
         usize::from(self.ends[0].peer.node != *node)
     }
@@ -196,7 +199,7 @@ impl Connection {
         &self.ends[1 - side]
     }
 
-    /// Whether a frame may be put on the way by this side. If not, its task is woken when that has changed.
+    /// Returns whether `side` may write a frame. If not, its event loop is woken when it may.
     pub(super) fn has_room(&self, side: usize) -> bool {
         let room = || {
             self.under_way[side].load(Ordering::SeqCst) < WINDOW
@@ -206,7 +209,7 @@ impl Connection {
             return true;
         }
         self.blocked[side].store(true, Ordering::SeqCst);
-        // it may have changed just before
+        // Check again: the window may have opened before the flag was set.
         room()
     }
 
@@ -214,7 +217,7 @@ impl Connection {
         self.under_way[side].fetch_add(weight(packet), Ordering::SeqCst);
     }
 
-    /// The other side has taken a frame that `side` sent.
+    /// Releases the window share of a frame from `side` that has been received or dropped.
     pub(super) fn taken(&self, side: usize, packet: &Packet) {
         let weight = weight(packet);
         let before = self.under_way[side].fetch_sub(weight, Ordering::SeqCst);
@@ -234,14 +237,15 @@ fn weight(packet: &Packet) -> usize {
     1 + packet.len() / 1024
 }
 
-/// Until when the packets of one direction are late, so that none passes another that it must not pass.
+/// The latest delivery time on each lane of one direction, which keeps delayed packets in order.
 #[derive(Debug, Default)]
 pub(super) struct Late {
     lanes: [Option<Instant>; 3],
 }
 
 impl Late {
-    /// When something that would arrive at `at` does. With a lane it keeps its order within that lane only.
+    /// Returns the earliest delivery time from `at` on that preserves order: within `lane` if one is given,
+    /// and across all lanes otherwise.
     pub(super) fn due(&mut self, at: Instant, lane: Option<Lane>) -> Option<Instant> {
         let due = match lane {
             Some(lane) => {

@@ -1,4 +1,7 @@
-//! What can go wrong between two nodes, as stackable rules.
+//! Fault injection for the in-memory network.
+//!
+//! Rules stack: every rule that matches a packet applies, in the order in which the rules were added. All
+//! random choices come from one seeded generator.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,26 +13,27 @@ use super::connection::Late;
 use crate::transport::Lane;
 use crate::types::NodeId;
 
-/// Names a rule, to take it away again.
+/// Identifies a rule for [`Network::remove_rule`](super::Network::remove_rule).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RuleId(pub(super) u64);
 
-/// What happens to packets. Chances are in percent, drawn from the network's seed.
+/// A fault to apply to packets. Random choices are drawn from the network's seed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Fault {
-    /// They are late by something in this range; their order stays.
+    /// Delays each packet by a random duration in this range, preserving their order.
     Delay(Range<Duration>),
-    /// They are late by something in this range, each lane for itself: a frame may pass one of another lane.
+    /// Delays each packet by a random duration in this range, preserving order only within a lane. A frame
+    /// may overtake frames of other lanes.
     Reorder(Range<Duration>),
-    /// A frame comes twice.
+    /// Delivers a frame twice.
     Duplicate {
-        /// How often, in percent.
+        /// The probability per frame, from 0 to 100.
         percent: u8,
     },
-    /// A frame or an acknowledgement is lost without a break, as no connection should; the link layer finds
-    /// out and connects again.
+    /// Drops a frame or an acknowledgement without breaking the connection, which a real connection must
+    /// never do. The link layer detects a missing frame, reconnects and retransmits it.
     Lose {
-        /// How often, in percent.
+        /// The probability per packet, from 0 to 100.
         percent: u8,
     },
 }
@@ -37,23 +41,23 @@ pub enum Fault {
 #[derive(Debug)]
 struct Rule {
     id: RuleId,
-    /// From and to; `None` is everybody.
+    /// The sender to match. Here and in `to`, `None` matches every node.
     from: Option<NodeId>,
     to: Option<NodeId>,
     fault: Fault,
 }
 
-/// All rules, and the chance that drives them.
+/// The active rules and their random generator.
 #[derive(Debug)]
 pub(super) struct Faults {
     rules: Vec<Rule>,
-    /// The rules that `set_delay` has made.
+    /// The rule that `set_delay` installed for each direction.
     delays: BTreeMap<(NodeId, NodeId), RuleId>,
     last: u64,
     chance: u64,
 }
 
-/// What becomes of one packet.
+/// The outcome for one packet: how many copies arrive (0 if it is lost), and when.
 #[derive(Debug, Default)]
 pub(super) struct Fate {
     pub(super) copies: u8,
@@ -90,8 +94,8 @@ impl Faults {
         self.rules.clear();
     }
 
-    /// `lane`: of a frame; `None` for a word of the link layer or a close. `late` is the state of this direction
-    /// of the connection.
+    /// Applies the matching rules to one packet. `lane` is `None` for a control message or a close, and
+    /// `late` is the ordering state of this direction of the connection.
     pub(super) fn fate(
         &mut self,
         (from, to): (&NodeId, &NodeId),

@@ -1,23 +1,24 @@
-//! A network inside one process, with faults on demand.
+//! An in-process network with fault injection.
 //!
-//! [`Network::node`] gives a transport; all transports of one network find each other. Frames go through the same
-//! link layer ([`super::link`]), and the same encoding and decoding, as on a wire. The bodies are shared, not copied.
+//! [`Network::node`] creates a transport, and all transports of one network discover each other. Frames pass
+//! through the same [link layer](super::link) and packet encoding as on a real network. Frame bodies are
+//! shared, not copied.
 //!
 //! ```
 //! use muster_router::transport::memory::{Fault, Network};
 //! use std::time::Duration;
 //!
 //! let network = Network::with_seed(7);
-//! let (a, b) = (network.node("a"), network.node("b"));       // not started yet
+//! let (a, b) = (network.node("a"), network.node("b")); // not started yet
 //! let late = network.rule("a", "b", Fault::Delay(Duration::ZERO..Duration::from_millis(5)));
-//! network.cut("a", "b");                                     // both see the link break; nothing reconnects
-//! network.heal("a", "b");                                    // within the grace: nothing was lost
+//! network.cut("a", "b"); // both ends see the break and cannot reconnect
+//! network.heal("a", "b"); // within `reconnect_grace`, no frame is lost
 //! network.remove_rule(late);
 //! # drop((a, b));
 //! ```
 //!
-//! Each node has one task. It reports to its [`Inbound`]; `try_send` only queues. Needs a tokio runtime with time
-//! enabled, of either flavour; a paused clock works.
+//! Each node runs one task, which makes all reports to its [`Inbound`] handle; `try_send` only queues.
+//! Requires a Tokio runtime of either flavour with the time driver enabled. A paused clock is supported.
 
 mod connection;
 mod faults;
@@ -42,14 +43,14 @@ use connection::{Arrival, Connection, End, Item};
 use faults::Faults;
 pub use faults::{Fault, RuleId};
 
-/// An in-process network. Cloning gives the same network.
+/// An in-process network. Clones refer to the same network.
 ///
-/// Names of nodes that do not exist are ignored by all faults, except that a cut of two names stays until it is
-/// healed, whoever comes and goes.
+/// Cuts, delays and rules are attached to names: they can be set before a node starts, and they outlast its
+/// restarts. The other faults act on a running node and do nothing if there is none with that name.
 #[derive(Clone)]
 pub struct Network(Arc<Shared>);
 
-/// Makes a [`Network`] that differs from the default.
+/// Configures a [`Network`]. Created by [`Network::builder`].
 #[derive(Clone, Debug)]
 pub struct NetworkBuilder {
     link: LinkConfig,
@@ -60,7 +61,7 @@ struct Shared {
     config: LinkConfig,
     state: Mutex<State>,
     faults: Mutex<Faults>,
-    /// Some rule exists or existed: packets may be late.
+    /// True once any rule has been added. Until then packets bypass `faults`.
     faulty: AtomicBool,
 }
 
@@ -69,28 +70,28 @@ struct State {
     last_incarnation: u64,
     last_raw: u64,
     nodes: BTreeMap<NodeId, Arc<End>>,
-    /// The connection of each pair, the lower name first.
+    /// The connection of each pair of nodes, keyed with the lower name first.
     connections: BTreeMap<(NodeId, NodeId), Arc<Connection>>,
-    /// From and to.
+    /// The directions that are cut, as (sender, receiver).
     cuts: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl NetworkBuilder {
-    /// The times and bounds of its links.
+    /// Sets the timeouts and limits of all links.
     #[must_use]
     pub fn link(mut self, config: LinkConfig) -> Self {
         self.link = config;
         self
     }
 
-    /// What drives its faults.
+    /// Sets the seed for random faults. Default: 1.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
     }
 
-    /// An empty network.
+    /// Creates the network, without any nodes.
     pub fn build(self) -> Network {
         Network(Arc::new(Shared {
             config: self.link,
@@ -103,34 +104,39 @@ impl NetworkBuilder {
 
 // Nodes.
 impl Network {
-    /// An empty network.
+    /// Creates an empty network with the default configuration.
     pub fn new() -> Self {
         Self::builder().build()
     }
 
-    /// An empty network whose faults follow this seed.
+    /// Creates an empty network whose random faults are drawn from `seed`.
     pub fn with_seed(seed: u64) -> Self {
         Self::builder().seed(seed).build()
     }
 
-    /// Sets more than [`Network::new`] does. A connection that breaks is always reported here, so idle links are
-    /// not pinged unless [`NetworkBuilder::link`] says so.
+    /// Returns a builder for a network with a custom configuration.
+    ///
+    /// The default is [`LinkConfig::default`] without a `ping_interval`, so idle links are not pinged. A
+    /// silent fault, such as [`Network::cut_one_way`] or [`Network::freeze`], is then detected only while
+    /// frames are outstanding.
     pub fn builder() -> NetworkBuilder {
         NetworkBuilder { link: LinkConfig { ping_interval: None, ..LinkConfig::default() }, seed: 1 }
     }
 
-    /// A transport for the node of this name. A name that is no [`NodeId`] is an error when it starts.
+    /// Creates a transport for the node `name`.
+    ///
+    /// If `name` is not a valid [`NodeId`], starting the transport fails with [`TransportError::Name`].
     pub fn node(&self, name: impl AsRef<str>) -> MemoryTransport {
         let node = NodeId::new(name.as_ref());
         MemoryTransport(Arc::new(Inner { network: self.clone(), node, running: Mutex::new(None) }))
     }
 
-    /// The nodes that run now.
+    /// Returns the running nodes, ordered by name.
     pub fn nodes(&self) -> Vec<Peer> {
         self.0.state.lock().nodes.values().map(|end| end.peer.clone()).collect()
     }
 
-    /// What the links of a node have been through; `None` if it does not run.
+    /// Returns the link counters of `node`, or `None` if it is not running.
     pub fn link_stats(&self, node: &str) -> Option<LinkStats> {
         let end = self.0.state.lock().nodes.get(node).cloned()?;
         let stats = end.links.lock().stats();
@@ -140,42 +146,49 @@ impl Network {
 
 // Faults.
 impl Network {
-    /// Everything from one node to another takes this long, drawn by the seed, and stays in order. Replaces the
-    /// last delay of this direction; an empty range takes it away. For more, see [`Network::rule`].
+    /// Delays every packet from `from` to `to` by a random duration in `range`, preserving their order.
+    ///
+    /// Replaces the delay that this method last set for the direction. An empty range removes it. See
+    /// [`Network::rule`] for other faults.
     pub fn delay(&self, from: &str, to: &str, range: Range<Duration>) {
         let (Ok(from), Ok(to)) = (NodeId::new(from), NodeId::new(to)) else { return };
         self.0.faulty.store(true, Ordering::Release);
         self.0.faults.lock().set_delay(from, to, range);
     }
 
-    /// Adds a rule for what `from` sends to `to`; `"*"` is everybody. Rules of one direction add up.
+    /// Adds a fault for packets from `from` to `to`. Rules for the same direction stack.
+    ///
+    /// `"*"` matches every node, as does any name that is not a valid [`NodeId`].
     pub fn rule(&self, from: &str, to: &str, fault: Fault) -> RuleId {
         let name = |name: &str| if name == "*" { None } else { NodeId::new(name).ok() };
         self.0.faulty.store(true, Ordering::Release);
         self.0.faults.lock().add(name(from), name(to), fault)
     }
 
-    /// Takes a rule away. What is late already stays late.
+    /// Removes a rule. Packets that it has already delayed keep their delay.
     pub fn remove_rule(&self, rule: RuleId) {
         self.0.faults.lock().remove(rule);
     }
 
-    /// Takes all rules away.
+    /// Removes all rules and delays. Cuts remain.
     pub fn clear_rules(&self) {
         self.0.faults.lock().clear();
     }
 
-    /// Breaks the connection of two nodes, seen by both at once; none is made until it is healed.
+    /// Breaks the connection between two nodes and prevents a new one until [`Network::heal`]. Both nodes see
+    /// the break immediately.
     pub fn cut(&self, a: &str, b: &str) {
         self.0.cut(a, b, [true, true]);
     }
 
-    /// The same, but only `a` sees it: `b` finds out when it hears nothing.
+    /// Cuts two nodes apart like [`Network::cut`], but only `a` sees the break. `b` has to detect it by
+    /// timeout.
     pub fn cut_seen_by(&self, a: &str, b: &str) {
         self.0.cut(a, b, [true, false]);
     }
 
-    /// What `from` sends to `to` is lost from now on, and nobody is told.
+    /// Silently drops everything that `from` sends to `to`, and prevents a new connection between them, until
+    /// [`Network::heal`].
     pub fn cut_one_way(&self, from: &str, to: &str) {
         let (Ok(from), Ok(to)) = (NodeId::new(from), NodeId::new(to)) else { return };
         let mut state = self.0.state.lock();
@@ -185,19 +198,19 @@ impl Network {
         state.cuts.insert((from, to));
     }
 
-    /// Ends every cut of two nodes; they connect again.
+    /// Removes the cuts between two nodes, in both directions, and reconnects them.
     pub fn heal(&self, a: &str, b: &str) {
         self.0.heal(|from, to| {
             (from.as_str() == a && to.as_str() == b) || (from.as_str() == b && to.as_str() == a)
         });
     }
 
-    /// Ends every cut.
+    /// Removes all cuts and reconnects the affected nodes.
     pub fn heal_all(&self) {
         self.0.heal(|_, _| true);
     }
 
-    /// Breaks the connection of two nodes once; they connect again at once.
+    /// Breaks the connection between two nodes once. They reconnect immediately.
     pub fn blip(&self, a: &str, b: &str) {
         let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
         let mut state = self.0.state.lock();
@@ -206,14 +219,14 @@ impl Network {
         }
     }
 
-    /// The node does nothing any more, and its connections stay open, as under `SIGSTOP`.
+    /// Suspends the node's transport task and leaves its connections open, as `SIGSTOP` would.
     pub fn freeze(&self, node: &str) {
         if let Some(end) = self.0.state.lock().nodes.get(node) {
             end.frozen.store(true, Ordering::Release);
         }
     }
 
-    /// It goes on.
+    /// Resumes a node that [`Network::freeze`] suspended.
     pub fn thaw(&self, node: &str) {
         if let Some(end) = self.0.state.lock().nodes.get(node) {
             end.frozen.store(false, Ordering::Release);
@@ -221,7 +234,8 @@ impl Network {
         }
     }
 
-    /// Whether the node takes no frames, though it is alive and talks: a reader that never drains.
+    /// Stops (`true`) or resumes (`false`) the flow of frames to `node`. The node still answers pings, like a
+    /// live peer that does not drain its input.
     pub fn slow(&self, node: &str, slow: bool) {
         let state = self.0.state.lock();
         let Some(end) = state.nodes.get(node) else { return };
@@ -235,7 +249,8 @@ impl Network {
         }
     }
 
-    /// Takes a node off the network at once, without a goodbye. Its transport may be started again.
+    /// Removes a node immediately, without a graceful shutdown. Its peers see their connections break. Its
+    /// transport can be started again.
     pub fn crash(&self, node: &str) {
         let end = self.0.state.lock().nodes.get(node).cloned();
         if let Some(end) = end {
@@ -260,7 +275,7 @@ fn pair(a: &NodeId, b: &NodeId) -> (NodeId, NodeId) {
     if a < b { (a.clone(), b.clone()) } else { (b.clone(), a.clone()) }
 }
 
-/// `seen`: by which sides.
+/// Breaks a connection and notifies the sides for which `seen` is true.
 fn break_connection(connection: &Connection, seen: [bool; 2]) {
     connection.open.store(false, Ordering::SeqCst);
     for (end, seen) in connection.ends.iter().zip(seen) {
@@ -271,12 +286,12 @@ fn break_connection(connection: &Connection, seen: [bool; 2]) {
 }
 
 impl State {
-    /// Whether this life of a node is on the network.
+    /// Returns `true` if this incarnation is on the network.
     fn has(&self, end: &Arc<End>) -> bool {
         self.nodes.get(&end.peer.node).is_some_and(|there| Arc::ptr_eq(there, end))
     }
 
-    /// Takes it off, and breaks its connections.
+    /// Removes this incarnation and breaks its connections.
     fn remove(&mut self, end: &Arc<End>) {
         if !self.has(end) {
             return;
@@ -289,11 +304,11 @@ impl State {
         }
     }
 
-    /// Connects two nodes, unless they are connected or cut.
+    /// Connects two nodes, unless they are already connected or either direction is cut.
     fn connect(&mut self, a: &Arc<End>, b: &Arc<End>) {
         let key = pair(&a.peer.node, &b.peer.node);
         let cut = self.cuts.contains(&key) || self.cuts.contains(&(key.1.clone(), key.0.clone()));
-        // a node has no connection with itself, whatever was cut and healed
+        // Healing a cut between a node and itself must not connect the node to itself.
         if cut || key.0 == key.1 || self.connections.contains_key(&key) {
             return;
         }
@@ -306,7 +321,8 @@ impl State {
 }
 
 impl Shared {
-    /// Adds a life of this node, and connects it with all others; who they are.
+    /// Adds a new incarnation of `node` and connects it to all other nodes. Also returns the nodes for which
+    /// its start must wait, which are those not cut off from it.
     fn add(
         &self,
         node: &NodeId,
@@ -318,7 +334,7 @@ impl Shared {
             return Err(TransportError::Superseded { node: node.clone(), live: live.peer.incarnation });
         }
         let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        // above every earlier life on this network, also when the clock went back
+        // Stay above every earlier incarnation on this network, even if the clock went backwards.
         state.last_incarnation =
             u64::try_from(clock).unwrap_or(u64::MAX).max(state.last_incarnation.saturating_add(1));
         let incarnation = Incarnation::new(state.last_incarnation).unwrap_or(Incarnation::MIN);
@@ -345,18 +361,19 @@ impl Shared {
         end.leave();
     }
 
-    /// Whether there is such a node.
+    /// Connects `end` to `node` if possible. Returns whether `node` is running.
     fn connect(&self, end: &Arc<End>, node: &NodeId) -> bool {
         let mut state = self.state.lock();
         let Some(other) = state.nodes.get(node).cloned() else { return false };
-        // not `is_gone`, which is set a moment after the connections broke: nobody would break one made in between
+        // Do not use `is_gone`, which is set only after the connections were broken. A connection made in
+        // between would never be broken.
         if state.has(end) {
             state.connect(end, &other);
         }
         true
     }
 
-    /// One end has closed the connection.
+    /// Forgets a connection that one end has closed.
     fn closed(&self, connection: &Arc<Connection>) {
         connection.open.store(false, Ordering::SeqCst);
         let mut state = self.state.lock();
@@ -393,7 +410,7 @@ impl Shared {
         }
     }
 
-    /// Carries what one side of a connection has written to the other.
+    /// Delivers the items that `side` has written to the other side, applying the fault rules.
     fn carry(&self, connection: &Connection, side: usize, items: Vec<Item>) {
         let lost = !connection.open.load(Ordering::SeqCst) || connection.deaf[side].load(Ordering::SeqCst);
         if items.is_empty() || lost {
@@ -431,12 +448,12 @@ impl Shared {
     }
 }
 
-/// One node's end of a [`Network`]. Cloning gives the same end.
+/// The transport of one node on a [`Network`]. Clones refer to the same transport.
 ///
-/// A second start while it runs is [`TransportError::AlreadyStarted`]; a start while another transport runs under
-/// the same name is [`TransportError::Superseded`].
+/// Starting it while it runs fails with [`TransportError::AlreadyStarted`]. Starting it while another
+/// transport runs under the same name fails with [`TransportError::Superseded`].
 ///
-/// When the last clone is dropped the node leaves the network by itself.
+/// Dropping the last clone shuts the node down gracefully.
 #[derive(Clone)]
 pub struct MemoryTransport(Arc<Inner>);
 
@@ -460,7 +477,7 @@ impl fmt::Debug for MemoryTransport {
     }
 }
 
-/// Takes the node off the network if its start is given up.
+/// Removes the node from the network if `start` fails or is cancelled.
 struct Unstarted<'a>(&'a Shared, Option<Arc<End>>);
 
 impl Drop for Unstarted<'_> {
@@ -473,7 +490,7 @@ impl Drop for Unstarted<'_> {
 
 #[async_trait]
 impl Transport for MemoryTransport {
-    /// The name; `"?"` if the given one is none.
+    /// Returns the node's name, or `"?"` if the given name is invalid.
     fn node(&self) -> &NodeId {
         static NOBODY: std::sync::OnceLock<NodeId> = std::sync::OnceLock::new();
         match &self.0.node {
@@ -486,8 +503,11 @@ impl Transport for MemoryTransport {
         self.0.network.0.config.max_frame
     }
 
-    /// Returns when every node that runs has been linked, or has been tried for `suspect_after`, of which a time in which
-    /// this node was not run counts one tenth at most.
+    /// Joins the network, and waits until every running node that is not cut off has been linked or has
+    /// refused the link.
+    ///
+    /// Waits for at most [`LinkConfig::suspect_after`]; a pause of the process counts as at most a tenth of
+    /// that.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         let failed = |reason: String| TransportError::Failed { reason };
         let node = self.0.node.clone()?;
@@ -515,7 +535,7 @@ impl Transport for MemoryTransport {
 
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let Some(end) = self.end() else { return Err(SendError::NoLink(frame)) };
-        // of this life only: the bells of the next one are others
+        // Retry on this incarnation only. The next one has its own waiters.
         end.rooms.send(to, frame, |to, frame| end.try_send(to, frame)).await
     }
 
@@ -530,7 +550,7 @@ impl Transport for MemoryTransport {
         let end = self.0.running.lock().clone();
         let Some(end) = end else { return };
         end.stop();
-        // the sender is dropped when the task has ended
+        // The task drops the sender when it exits.
         let mut ended = end.settled.clone();
         while ended.changed().await.is_ok() {}
         self.0.network.0.remove(&end);
@@ -542,7 +562,7 @@ impl Transport for MemoryTransport {
 }
 
 impl MemoryTransport {
-    /// The life that is on the network.
+    /// Returns the running incarnation, if any.
     fn end(&self) -> Option<Arc<End>> {
         self.0.running.lock().as_ref().filter(|end| !end.is_gone()).cloned()
     }
@@ -556,7 +576,8 @@ mod tests {
     use crate::testing::conformance::Recorder;
     use crate::transport::Terms;
 
-    // caught by: a `connect` that asks `is_gone`: the others resume their links with a dead node, and keep them for ever
+    // caught by: a `connect` that checks `is_gone`, which lets peers resume sessions with a dead node and
+    // keep them forever
     #[test]
     fn a_node_that_is_being_taken_off_does_not_connect_again() {
         let network = Network::new().0;
@@ -567,7 +588,7 @@ mod tests {
         });
         assert_eq!(network.state.lock().connections.len(), 1);
 
-        // the first half of a crash; the node's task sees its connection break, and dials
+        // The first half of a crash. The node's task then sees its connection break and redials.
         network.state.lock().remove(&b);
         network.connect(&b, &a.peer.node);
         assert_eq!(network.state.lock().connections.len(), 0);

@@ -1,4 +1,6 @@
-//! How a [`NatsTransport`] is made: its options, checked as a whole.
+//! The configuration of a [`NatsTransport`] and its validation.
+//!
+//! Server URLs may contain credentials, so neither errors nor `Debug` output include them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,63 +16,66 @@ use crate::types::{NameError, NodeId};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
-/// A server that restarts is away for all nodes at once, and longer than a connection that blips.
+/// The default `reconnect_grace`. It is longer than for other transports, because a server restart
+/// disconnects all nodes at once and takes longer than a reconnect.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Why a [`NatsTransport`] cannot be made as it was asked for. Names the option and what it allows.
+/// The error returned by [`NatsBuilder::build`] for an invalid configuration.
+///
+/// The message names the offending option, as does [`NatsConfigError::option`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NatsConfigError {
-    /// The node's name is none.
+    /// The node name is not a valid [`NodeId`].
     #[error("option `node`: {0}")]
     Node(#[from] NameError),
-    /// Neither servers nor a client were given.
+    /// Neither [`NatsBuilder::servers`] nor [`NatsBuilder::client`] was set.
     #[error("option `servers` or `client` is required: where is NATS?")]
     NoServers,
-    /// Both servers and a client were given.
+    /// [`NatsBuilder::client`] was combined with an option that applies only to a new connection.
     #[error("option `{option}` has no meaning beside `client`, which is connected already")]
     BesideClient {
-        /// The option that is too much.
+        /// The conflicting option: `servers`, `options` or `on_event`.
         option: &'static str,
     },
-    /// A server's address cannot be read. It is not shown, since it may hold a password.
+    /// A server URL could not be parsed. The URL is omitted, because it may contain a password.
     #[error("option `servers`: number {number} is no address of a NATS server: {reason}")]
     Server {
-        /// Which one, from 1.
+        /// The position of the URL in the list, starting at 1.
         number: usize,
-        /// Why not.
+        /// A description of the problem.
         reason: String,
     },
-    /// The credentials in the URL of a server cannot be used.
+    /// The credentials in a server URL are invalid or conflict with other settings.
     #[error("option `servers`: the credentials in the URL of number {number} cannot be used: {reason}")]
     Credentials {
-        /// Which one, from 1.
+        /// The position of the URL in the list, starting at 1.
         number: usize,
-        /// Why not, and what to do.
+        /// A description of the problem.
         reason: &'static str,
     },
-    /// The prefix of the subjects cannot be used.
+    /// The subject prefix is invalid.
     #[error("option `prefix`: {given:?} was given; {allowed}")]
     Prefix {
-        /// What was given.
+        /// The rejected prefix.
         given: String,
-        /// What is allowed.
+        /// The rule that it violates.
         allowed: &'static str,
     },
-    /// A value is out of its range.
+    /// A value is outside its allowed range.
     #[error("option `{option}`: {given} was given; {allowed} is allowed")]
     Range {
-        /// The option.
+        /// The name of a field of [`NatsLimits`], or `link`.
         option: &'static str,
-        /// What was given.
+        /// The rejected value.
         given: String,
-        /// What is allowed.
+        /// The allowed values.
         allowed: &'static str,
     },
 }
 
 impl NatsConfigError {
-    /// The name of the option that is to be changed.
+    /// Returns the name of the offending option.
     pub fn option(&self) -> &'static str {
         match self {
             NatsConfigError::Node(_) => "node",
@@ -83,29 +88,42 @@ impl NatsConfigError {
     }
 }
 
-/// What a node spends on others, and how long it waits for them.
+/// Resource limits and timeouts of a [`NatsTransport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NatsLimits {
-    /// How many bytes may be on their way to one peer without being taken, 64 KiB to 1 GiB (1 MiB). A message
-    /// counts 4 KiB at least. Choose bandwidth times round trip, and keep it, times the number of peers, below
-    /// what the server holds for one client (`max_pending`, 64 MiB).
+    /// The flow-control window: the bytes that may be in flight to one peer. Range: 64 KiB to 1 GiB. Default:
+    /// 1 MiB.
+    ///
+    /// Each message counts as at least 4 KiB. Choose the bandwidth-delay product, and keep the window times
+    /// the number of peers below the server's per-client buffer (`max_pending`, 64 MiB by default).
     pub window: usize,
-    /// The longest NATS message, 512 bytes to 64 MiB (64 KiB); what is longer takes several. The server's
-    /// `max_payload` holds as well. Shorter messages let urgent ones pass sooner.
+    /// The maximum number of data bytes per NATS message. Range: 512 bytes to 64 MiB. Default: 64 KiB.
+    ///
+    /// Longer packets are split across messages, and the server's `max_payload` also applies. Shorter
+    /// messages let high-priority frames overtake sooner.
     pub message: usize,
-    /// How many lives of nodes are known at a time, 2 to 65,536 (4096); more are ignored and counted.
+    /// The maximum number of remote node instances tracked at a time. Range: 2 to 65,536. Default: 4096.
+    ///
+    /// Further instances are ignored and counted in [`NatsStats::too_many`](super::NatsStats::too_many).
     pub peers: usize,
-    /// How often a node says that it is there, 50 ms to 1 minute (1 s); rarer in large clusters, 20 ms for each
-    /// node. This finds nodes; that a link is down is found by [`LinkConfig`].
+    /// The interval between presence heartbeats. Range: 50 ms to 1 minute. Default: 1 s.
+    ///
+    /// In a large cluster the interval grows to 20 ms per known node. Heartbeats serve discovery only;
+    /// [`LinkConfig`] governs failure detection.
     pub presence_interval: Duration,
-    /// How long a node that starts waits for answers if it has not heard of everyone before, 1 ms to 1 minute
-    /// (500 ms). Choose it above the slowest answer. A time in which the node was not run counts one tenth at most.
+    /// How long a starting node waits for other nodes to answer. Range: 1 ms to 1 minute. Default: 500 ms.
+    ///
+    /// The wait ends early once the answers show that all nodes are known. Choose a value above the slowest
+    /// expected answer. A pause of the process counts as at most a tenth of the window.
     pub discovery_window: Duration,
-    /// How long a node that starts waits for the holder of its name, if the server says that there is one, 1 ms
-    /// to 1 minute (1 s). A holder that does not answer is taken for dead. Its own first messages have to come back
-    /// within this time, or within the links' `handshake_timeout` if that is longer, or the account lacks rights.
+    /// How long a starting node waits for an existing holder of its name to answer before it presumes the
+    /// holder dead. Range: 1 ms to 1 minute. Default: 1 s.
+    ///
+    /// The permission check at start-up uses the longer of this and [`LinkConfig::handshake_timeout`]. If the
+    /// node's own messages do not come back in that time, the start fails.
     pub claim_timeout: Duration,
-    /// How long the rest of what is queued may take when a node leaves, 1 ms to 1 minute (2 s).
+    /// How long a shutdown may spend on sending queued frames, and then again on announcing the departure.
+    /// Range: 1 ms to 1 minute. Default: 2 s.
     pub shutdown_timeout: Duration,
 }
 
@@ -123,19 +141,19 @@ impl Default for NatsLimits {
     }
 }
 
-/// How the transport gets its connection to NATS.
+/// The source of the NATS connection.
 #[derive(Clone)]
 pub(super) enum Source {
-    /// A new one at every start.
+    /// Open a new connection at every start.
     Connect(Vec<ServerAddr>, Box<ConnectOptions>),
-    /// One that is there.
+    /// Use the application's client.
     Client(Client),
 }
 
-/// Hears what the NATS client reports.
+/// The application's callback for NATS client events.
 pub(super) type OnEvent = Arc<dyn Fn(&Event) + Send + Sync>;
 
-/// What a [`NatsTransport`] is made of, checked.
+/// The validated configuration.
 pub(super) struct Settings {
     pub(super) node: NodeId,
     pub(super) source: Source,
@@ -145,7 +163,9 @@ pub(super) struct Settings {
     pub(super) on_event: Option<OnEvent>,
 }
 
-/// Makes a [`NatsTransport`]; see there for an example.
+/// Configures a [`NatsTransport`]. See the [module documentation](super) for an example.
+///
+/// Exactly one of [`servers`](NatsBuilder::servers) and [`client`](NatsBuilder::client) is required.
 #[must_use = "nothing is made until `build` is called"]
 pub struct NatsBuilder {
     node: String,
@@ -160,7 +180,7 @@ pub struct NatsBuilder {
 
 impl fmt::Debug for NatsBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // an address may hold a password
+        // Print only the number of servers: a URL may contain a password.
         f.debug_struct("NatsBuilder")
             .field("node", &self.node)
             .field("servers", &self.servers.len())
@@ -186,67 +206,83 @@ impl NatsBuilder {
         }
     }
 
-    /// Where NATS is: URLs of one or several servers of a cluster, separated by commas.
+    /// Adds servers of one NATS cluster, as a comma-separated list of URLs.
     ///
-    /// Without [`NatsBuilder::options`] a URL may hold credentials, `nats://user:password@host` or
-    /// `nats://token@host`, the same in every URL that has some; they are used with all servers. Write `%2C` for a
-    /// comma and `%40` for an `@` in them.
+    /// Unless [`NatsBuilder::options`] is set, a URL may contain credentials: `nats://user:password@host` or
+    /// `nats://token@host`. They are used for all servers, so all URLs with credentials must agree. Within
+    /// credentials, write `%2C` for a comma and `%40` for `@`.
     pub fn servers(mut self, servers: impl AsRef<str>) -> Self {
         let servers = servers.as_ref().split(',').map(str::trim).filter(|server| !server.is_empty());
         self.servers.extend(servers.map(str::to_owned));
         self
     }
 
-    /// Credentials, TLS and whatever else the client can do; a connection is made with them at every start. Begin
-    /// with [`NatsTransport::connect_options`], whose reconnects are quick enough for the grace of a link. Its
-    /// `event_callback` is replaced, see [`NatsBuilder::on_event`]. Without this, those options are used. URLs must
-    /// not hold credentials beside it: say `user_and_password` or `token` here.
+    /// Sets the client options, such as credentials and TLS, with which each start connects. Default:
+    /// [`NatsTransport::connect_options`].
     ///
-    /// With `retry_on_initial_connect()` a start waits without end while no server is there; put a timeout around
-    /// it, dropping the start gives it up. With `no_echo()` it fails, since a node has to hear itself.
+    /// Build on that default, which reconnects quickly enough for sessions to survive a server restart. Note:
+    ///
+    /// * Server URLs must not contain credentials. Use `user_and_password` or `token` in the options instead.
+    /// * `event_callback` is overwritten. Use [`NatsBuilder::on_event`] instead.
+    /// * With `retry_on_initial_connect`, the start waits indefinitely for a server. Wrap it in a timeout;
+    ///   dropping the future cancels it.
+    /// * With `no_echo`, the start fails, because a node must receive its own messages.
     pub fn options(mut self, options: ConnectOptions) -> Self {
         self.options = Some(Box::new(options));
         self
     }
 
-    /// A client that is connected already, instead of [`NatsBuilder::servers`]. It is left connected at shutdown.
+    /// Uses an already connected client, which stays connected after shutdown.
+    ///
+    /// Cannot be combined with [`servers`](NatsBuilder::servers), [`options`](NatsBuilder::options) or
+    /// [`on_event`](NatsBuilder::on_event).
     pub fn client(mut self, client: Client) -> Self {
         self.client = Some(client);
         self
     }
 
-    /// Hears what the client reports, from a task of its own: disconnects, slow consumers, errors of the server.
+    /// Sets a callback for NATS client events, such as disconnects, slow consumers and server errors.
+    ///
+    /// The callback runs on a task of the client. A panic in it is caught and logged.
     pub fn on_event(mut self, hear: impl Fn(&Event) + Send + Sync + 'static) -> Self {
         self.on_event = Some(Arc::new(hear));
         self
     }
 
-    /// The first tokens of all subjects (`muster`). The same on every node; a NATS account that may publish and
-    /// subscribe to `<prefix>.>` is enough.
+    /// Sets the leading tokens of all subjects. Must be the same on every node. Default: `muster`.
+    ///
+    /// The NATS account needs permission to publish and subscribe to `<prefix>.>` only.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
         self
     }
 
-    /// The times and bounds of links: [`LinkConfig::default`] with a `reconnect_grace` of 5 s. The same on every
-    /// node. Choose the grace longer than your server takes to restart: what a node has accepted meanwhile waits
-    /// that long, and is lost with the link after it. Its `piece_bytes` is at most [`NatsLimits::message`]. [`Config::tombstone_ttl`](crate::Config) has to be above
-    /// `stall_timeout`, `ping_timeout` and `reconnect_grace` together.
+    /// Sets the link timeouts and limits. Use the same values on every node. Default: [`LinkConfig::default`]
+    /// with a `reconnect_grace` of 5 s.
+    ///
+    /// * `reconnect_grace` should exceed the time that a NATS server takes to restart. Frames accepted during
+    ///   an outage are kept for that long, and are then lost with the session.
+    /// * `ping_interval` must be set and below `ping_timeout`.
+    /// * `piece_bytes` is capped at [`NatsLimits::message`].
+    /// * [`Config::tombstone_ttl`](crate::Config) must exceed the sum of `stall_timeout`, `ping_timeout` and
+    ///   `reconnect_grace`.
     pub fn link(mut self, link: LinkConfig) -> Self {
         self.link = link;
         self
     }
 
-    /// What a node spends on others, and how long it waits for them.
+    /// Sets the resource limits and the discovery and shutdown timeouts. Default: [`NatsLimits::default`].
     pub fn limits(mut self, limits: NatsLimits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// Checks everything; connects at the start of the scope.
+    /// Validates the configuration and creates the transport. It connects only when the scope starts.
     ///
     /// # Errors
-    /// [`NatsConfigError`], which names the option.
+    ///
+    /// Returns a [`NatsConfigError`] for the first option that is missing, invalid or in conflict with
+    /// another.
     pub fn build(self) -> Result<NatsTransport, NatsConfigError> {
         let Self { node, servers, options, client, prefix, link, limits, on_event } = self;
         let node = NodeId::new(node)?;
@@ -268,29 +304,29 @@ impl NatsBuilder {
         }
         check(&limits)?;
         check_link(&link)?;
-        // longer ones would take several messages and let nothing urgent between them
+        // A longer chunk would span several messages, and no urgent frame could pass between them.
         let link = LinkConfig { piece_bytes: link.piece_bytes.min(limits.message), ..link };
         Ok(NatsTransport::new(Settings { node, source, prefix, link, limits, on_event }))
     }
 }
 
-/// Who to be, as the URL of a server says. Not printed.
+/// Credentials taken from a server URL. Deliberately not `Debug`.
 #[derive(PartialEq, Eq)]
 struct Login {
-    /// From which server, from 1.
+    /// The position of that URL, starting at 1.
     number: usize,
-    /// The user, or without a password the token.
+    /// The user name, or the token if there is no password.
     user: String,
     password: Option<String>,
 }
 
-/// The servers without credentials, so that nothing that logs an address shows them.
+/// Parses the server URLs and strips their credentials, so that a logged address cannot reveal them.
 fn read_servers(servers: &[String]) -> Result<(Vec<ServerAddr>, Option<Login>), NatsConfigError> {
     let mut read = Vec::new();
     let mut login: Option<Login> = None;
     for (number, given) in (1..).zip(servers) {
         let refused = |error: &dyn fmt::Display| {
-            // the rest of what it says would show a part of what was given
+            // Pass on only this known message. Others may quote part of the URL.
             let text = error.to_string();
             let known = text.starts_with("NATS server URL is invalid");
             let reason =
@@ -319,7 +355,7 @@ fn read_servers(servers: &[String]) -> Result<(Vec<ServerAddr>, Option<Login>), 
     Ok((read, login))
 }
 
-/// The client does not look at credentials in an address by itself.
+/// Moves URL credentials into the client options, because the client ignores them in an address.
 fn log_in(
     options: Option<Box<ConnectOptions>>,
     login: Option<Login>,
@@ -341,7 +377,7 @@ fn log_in(
     }
 }
 
-/// `%2C` is a comma.
+/// Decodes percent-escapes. Returns `None` for an invalid escape or invalid UTF-8.
 fn decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
@@ -406,7 +442,7 @@ fn check_link(link: &LinkConfig) -> Result<(), NatsConfigError> {
 mod tests {
     use super::*;
 
-    /// User and password, or a token.
+    /// A user and a password, or a token alone.
     type Who = Option<(String, Option<String>)>;
 
     fn read(servers: &str) -> Result<(Vec<String>, Who), NatsConfigError> {

@@ -1,12 +1,20 @@
-//! Who is there, and whom to connect with. Sans-IO: presences and the time come in, dials and beats go out.
+//! Heartbeat-based discovery and dial scheduling. Sans-IO: presence announcements and the time go in; dials
+//! and heartbeats come out.
 //!
-//! Of two nodes the one with the lower name opens the raw connection, so that there is one. A life that is not
-//! heard of for three of its beats is forgotten; that a *link* is down is found much sooner, by the link layer.
+//! Of each pair of nodes only the one with the lower name dials, so a pair has one raw connection. Retries
+//! use exponential backoff with jitter. An instance without a connection is forgotten after three missed
+//! heartbeats. The directory is not a failure detector: the link layer decides when a peer is down.
+//!
+//! The dial state of each remote instance:
 //!
 //! ```text
-//!          heard of                    due                 accepted
-//!   (none) ────────▶ Due (lower name) ────────▶ Asked ───────────────▶ Connected ──▶ closed: Due, later each time
-//!              └───▶ Idle (higher name) ──────── opened by it ────────────▲  └─────▶ or Idle
+//!          local name is lower       Open sent          Accept received
+//!   (none) ───────────────────▶ Due ───────────▶ Asked ─────────────────▶ Connected
+//!      │                        ▲ ▲── timeout ─────┘                       │ ▲ │
+//!      │                        └──────────── closed, with backoff ────────┘ │ │
+//!      │   local name is higher                  Open received               │ │
+//!      └──────────────────────▶ Idle ────────────────────────────────────────┘ │
+//!                                ▲─────────────────── closed ──────────────────┘
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,27 +26,29 @@ use crate::transport::link::Time;
 use crate::transport::patience::Patience;
 use crate::types::{NodeId, Peer};
 
-/// The first wait before a connection that has not led to a link is tried again; doubled up to a second.
+/// The base of the backoff. The first retry is immediate, and retry `n + 1` waits `REDIAL * 2^n`, up to
+/// [`REDIAL_MAX`].
 const REDIAL: Duration = Duration::from_millis(5);
 const REDIAL_MAX: Duration = Duration::from_secs(1);
-/// How long an answer to a wish for a connection may take at first; twice as long each time that none has come, up to
-/// `try_for`, since a network may be slower than any fixed time.
+/// The initial timeout for the reply to an `Open`. It doubles with each timeout, up to `try_for`, because the
+/// round trip may exceed any fixed value.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// A life that does not open a connection is told at most so often that one is missed.
+/// The minimum interval between answers that prompt a lower-named node to dial.
 const REMIND: Duration = Duration::from_millis(500);
-/// Beats are that much rarer for each node that hears them: a thousand nodes do not hear a million a second.
+/// The heartbeat interval per known node. It keeps the rate that each node receives near 50 per second, so
+/// that total traffic grows linearly with the cluster instead of quadratically.
 const BEAT_PER_NODE: Duration = Duration::from_millis(20);
-/// After how many beats of silence a life is forgotten.
+/// The number of missed heartbeats after which an instance is forgotten.
 const SILENT_BEATS: u32 = 3;
 const LONGEST_BEAT: Duration = Duration::from_secs(600);
 
-/// See [`super::NatsLimits`] and [`super::NatsBuilder`].
+/// The directory's settings, taken from [`super::NatsLimits`] and the link configuration.
 #[derive(Clone, Debug)]
 pub(super) struct DirectoryConfig {
     pub(super) beat: Duration,
-    /// How long answers are waited for at the start, if not everyone is known before.
+    /// How long a start waits for answers, unless all nodes are known earlier.
     pub(super) window: Duration,
-    /// How long a node that was heard of may take to be linked before discovery goes on without it.
+    /// How long a start waits for the link to each discovered node.
     pub(super) try_for: Duration,
     pub(super) lives: usize,
 }
@@ -51,6 +61,7 @@ enum Dial {
     Connected,
 }
 
+/// The state of one remote instance.
 #[derive(Debug)]
 struct Known {
     node: NodeId,
@@ -58,30 +69,35 @@ struct Known {
     expires: Time,
     dial: Dial,
     attempts: u32,
-    /// The number of the last wish; its answer is taken until the next one is out.
+    /// The dialer number of the latest `Open`. Its `Accept` is valid until the next `Open` is sent.
     dialer: Option<u64>,
-    /// How long the next answer may take.
+    /// The timeout for the reply to the next `Open`.
     patience: Duration,
     refused: bool,
+    /// True once the instance has been linked or refused, so that the start no longer waits for it.
     tried: bool,
-    /// How long it may take to be linked before discovery goes on without it.
+    /// Bounds the start's wait for this instance.
     trial: Patience,
+    /// When the local node last answered this instance.
     reminded: Option<Time>,
 }
 
-/// What follows from a presence.
+/// The actions that a presence announcement requires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Heard {
-    /// Answer it.
+    /// Reply with the local presence.
     pub(super) answer: bool,
-    /// Every raw connection with it is gone.
+    /// The sender has reconnected to NATS, so its earlier raw connection is dead.
     pub(super) reopened: bool,
-    /// There are too many lives to know this one.
+    /// The directory is full, and the sender was ignored.
     pub(super) too_many: bool,
 }
 
-/// See the module. Inputs: `heard`, `opened`, `closed`, `linked`, `refused`, `lost`, `back`; outputs: `due`,
-/// `beat`, `settled`, `timeout`.
+/// The known instances of the scope.
+///
+/// Inputs: [`Self::heard`], [`Self::opened`], [`Self::closed`], [`Self::linked`], [`Self::refused`],
+/// [`Self::lost`], [`Self::back`]. Outputs: [`Self::due`], [`Self::beat`], [`Self::settled`],
+/// [`Self::timeout`].
 #[derive(Debug)]
 pub(super) struct Directory {
     me: Peer,
@@ -93,9 +109,9 @@ pub(super) struct Directory {
     online: bool,
     lost_at: Time,
     next_beat: Time,
-    /// How long answers are waited for at the start.
+    /// Bounds the start's wait for answers.
     patience: Patience,
-    /// How many nodes there are, by the answers.
+    /// The largest cluster size that any answer has reported.
     expected: usize,
     settled: bool,
 }
@@ -119,14 +135,14 @@ impl Directory {
         }
     }
 
-    /// This node has taken a higher incarnation.
+    /// Records that the local node has taken a higher incarnation.
     pub(super) fn reborn(&mut self, me: Peer) {
         self.me = me;
     }
 
-    /// A node says that it is there.
+    /// Processes a presence announcement.
     pub(super) fn heard(&mut self, presence: &Presence, now: Time) -> Heard {
-        // two nodes of one name have nothing to say to each other here
+        // Ignore the local node's echo. A name conflict is settled by claims and by the link handshake.
         if presence.life == self.life || presence.node == self.me.node {
             return Heard::default();
         }
@@ -174,14 +190,14 @@ impl Directory {
         Heard { answer, reopened, too_many: false }
     }
 
-    /// There is a raw connection with this life.
+    /// Records that a raw connection with this instance is open.
     pub(super) fn opened(&mut self, life: LifeId) {
         if let Some(known) = self.known.get_mut(&life) {
             (known.dial, known.dialer) = (Dial::Connected, None);
         }
     }
 
-    /// It is gone.
+    /// Records that the raw connection has closed, and schedules a redial if the local node is the dialer.
     pub(super) fn closed(&mut self, life: LifeId, now: Time) {
         let jitter = self.random();
         let (online, leads) =
@@ -192,7 +208,7 @@ impl Directory {
         known.dial = if leads && online { Dial::Due(now + known.back_off(jitter)) } else { Dial::Idle };
     }
 
-    /// The link with it works.
+    /// Records that a session with `node` began or resumed, which resets its backoff.
     pub(super) fn linked(&mut self, node: &NodeId) {
         for known in self.known.values_mut().filter(|known| known.node == *node) {
             (known.attempts, known.tried) = (0, true);
@@ -200,7 +216,7 @@ impl Directory {
         }
     }
 
-    /// There will be no link with it.
+    /// Records a refused handshake. The instance is not dialled again until it reconnects to NATS.
     pub(super) fn refused(&mut self, life: LifeId) {
         if let Some(known) = self.known.get_mut(&life) {
             (known.refused, known.tried) = (true, true);
@@ -211,7 +227,7 @@ impl Directory {
         self.known.contains_key(&life)
     }
 
-    /// Whose wish this was.
+    /// Returns the name, instance id and epoch of the node whose pending `Open` has this `dialer` number.
     pub(super) fn asked(&self, dialer: u64) -> Option<(NodeId, LifeId, u64)> {
         let waits = |known: &Known| matches!(known.dial, Dial::Asked { .. } | Dial::Due(_));
         self.known
@@ -220,7 +236,8 @@ impl Directory {
             .map(|(life, known)| (known.node.clone(), *life, known.epoch))
     }
 
-    /// NATS is away: nobody can be dialled, and that nobody is heard means nothing.
+    /// Records the loss of the NATS connection. Dials and expiry pause, because silence now says nothing
+    /// about the peers.
     pub(super) fn lost(&mut self, now: Time) {
         self.online = false;
         self.lost_at = now;
@@ -229,7 +246,7 @@ impl Directory {
         }
     }
 
-    /// NATS is there again: everyone is dialled at once.
+    /// Records a reconnect to NATS. Begins a new epoch and makes all dials and the heartbeat due immediately.
     pub(super) fn back(&mut self, now: Time) {
         self.online = true;
         self.epoch += 1;
@@ -245,7 +262,7 @@ impl Directory {
 
 // Outputs.
 impl Directory {
-    /// What to say of this node.
+    /// Returns the local node's announcement. `linked` is its number of peers.
     pub(super) fn presence(&self, word: Word, linked: usize) -> Presence {
         Presence {
             node: self.me.node.clone(),
@@ -254,12 +271,12 @@ impl Directory {
             epoch: self.epoch,
             word,
             every_ms: u32::try_from(self.every().as_millis()).unwrap_or(u32::MAX),
-            // who starts itself cannot say how many there are
+            // A node that is still starting does not know the cluster size.
             nodes: if self.settled { u32::try_from(linked + 1).unwrap_or(u32::MAX) } else { 0 },
         }
     }
 
-    /// Whom to dial now, with the number to dial under.
+    /// Takes the next instance to dial, with the dialer number for its `Open`.
     pub(super) fn due(&mut self, now: Time) -> Option<(NodeId, LifeId, u64)> {
         if !self.online {
             return None;
@@ -280,7 +297,7 @@ impl Directory {
         Some((known.node.clone(), *life, dialer))
     }
 
-    /// Whether to say now that this node is there; forgets those who have not said so for long.
+    /// Returns whether a heartbeat is due. If so, also forgets the expired instances that have no connection.
     pub(super) fn beat(&mut self, now: Time) -> bool {
         if !self.online || now < self.next_beat {
             return false;
@@ -290,13 +307,14 @@ impl Directory {
         true
     }
 
-    /// Whether everyone who is there has been tried; true once.
+    /// Returns `true` exactly once, when initial discovery completes: all nodes are known or the window has
+    /// passed, and each known instance has been linked, refused or tried for `try_for`.
     pub(super) fn settled(&mut self, now: Time) -> bool {
         if self.settled || !self.online {
             return false;
         }
         let over = self.patience.look(now);
-        // looks at each of them, also after one that is still waited for
+        // Do not short-circuit: every timeout must be polled in order to advance.
         let waits = self.known.values_mut().fold(false, |waits, known| {
             let over = known.trial.look(now);
             waits || !(over || known.tried)
@@ -307,8 +325,8 @@ impl Directory {
         self.settled
     }
 
-    /// Whether a start has waited long enough for NATS, which was lost meanwhile. Not for ever: nobody is found without
-    /// it, and a node that goes on would believe that it is alone.
+    /// Returns `true` if NATS was lost during the start and has stayed away for too long. The start must then
+    /// fail: it cannot wait forever, and a node that continued would believe that it is alone.
     pub(super) fn stranded(&self, now: Time) -> bool {
         self.stranded_at().is_some_and(|at| now >= at)
     }
@@ -318,7 +336,7 @@ impl Directory {
         waits.then(|| self.lost_at + self.config.window + self.config.try_for)
     }
 
-    /// When something is due next.
+    /// Returns the next deadline.
     pub(super) fn timeout(&self) -> Option<Time> {
         if !self.online {
             return self.stranded_at();
@@ -333,12 +351,14 @@ impl Directory {
         dials.chain([self.next_beat]).chain(unsettled).min()
     }
 
+    /// Returns the current heartbeat interval.
     fn every(&self) -> Duration {
         let nodes = u32::try_from(self.known.len()).unwrap_or(u32::MAX);
         self.config.beat.max(BEAT_PER_NODE.saturating_mul(nodes)).min(LONGEST_BEAT)
     }
 
-    /// A number that nobody guesses, as the seed is drawn from the system (splitmix64).
+    /// Returns a pseudo-random number for connection keys and jitter. The seed comes from the operating
+    /// system, but the generator is not cryptographic.
     pub(super) fn random(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
@@ -349,14 +369,14 @@ impl Directory {
 }
 
 impl Known {
-    /// How long to wait with the next dial: not at all after a link, then longer each time.
+    /// Returns the delay before the next dial: zero after a working link, then growing exponentially.
     fn back_off(&mut self, random: u64) -> Duration {
         let wait = match self.attempts {
             0 => Duration::ZERO,
             n => REDIAL_MAX.min(REDIAL * (1 << n.min(10))),
         };
         self.attempts = self.attempts.saturating_add(1);
-        // a quarter of it at random, so that many do not come at once
+        // Between 75% and 100% of the nominal delay, so that the retries of many nodes do not coincide.
         wait.mul_f64(0.75 + (random >> 11) as f64 / (1_u64 << 53) as f64 / 4.0)
     }
 }
@@ -377,7 +397,7 @@ mod tests {
         Directory::new(peer(name), LifeId(1000), config, 1, Time::ZERO)
     }
 
-    /// Whether it settles when it is looked at all along.
+    /// Returns whether discovery settles when it is polled regularly between `from` and `to`.
     fn settles(directory: &mut Directory, from: Time, to: Time) -> bool {
         (0..=60).any(|n| directory.settled(from + (to - from) * n / 60))
     }
@@ -417,7 +437,7 @@ mod tests {
         assert_eq!(waits[0], Time::ZERO);
         assert_eq!(waits[1], DIAL_TIMEOUT, "at once when the first was not answered");
         assert!(waits[2..].windows(2).all(|w| w[0] <= w[1] + REDIAL_MAX / 4), "{waits:?}");
-        // the time that an answer may take has doubled up to three seconds
+        // By now the reply timeout has doubled up to its cap of three seconds.
         assert!(waits[11] > 3 * S + REDIAL_MAX / 2 && waits[11] <= 3 * S + REDIAL_MAX);
     }
 
@@ -441,7 +461,8 @@ mod tests {
         assert_eq!(a.asked(dialer), None, "once");
     }
 
-    /// With a round trip above the fixed 500 ms nobody ever linked: the answer came when the next wish was out.
+    /// With a fixed 500 ms timeout and a longer round trip, every `Accept` would arrive after the next `Open`
+    /// had replaced its request, and no link would form.
     #[test]
     fn a_slow_network_is_given_the_time_that_it_needs() {
         for round_trip in [100, 499, 501, 600, 1000, 2500_u32] {
@@ -452,7 +473,7 @@ mod tests {
             let mut now = Time::ZERO;
             while !asked.iter().any(|(at, dialer)| *at + round_trip <= now && a.asked(*dialer).is_some()) {
                 assert!(now < 10 * S, "a round trip of {round_trip:?}: {} wishes", asked.len());
-                // what comes in is looked at once, when it comes
+                // Each reply is examined once, on arrival.
                 asked.retain(|(at, _)| *at + round_trip > now);
                 while let Some((_, _, dialer)) = a.due(now) {
                     asked.push((now, dialer));
@@ -488,7 +509,7 @@ mod tests {
         assert!(a.asked(next).is_some());
     }
 
-    /// `settled` was never true then, and nothing was due: the start waited for ever.
+    /// Without NATS discovery never settles, so the start needs a deadline of its own.
     #[test]
     fn a_start_does_not_wait_for_ever_for_nats() {
         let mut a = directory("a");
@@ -592,7 +613,7 @@ mod tests {
     #[test]
     fn a_start_that_stands_still_has_not_waited() {
         let mut b = directory("b");
-        // answers have come meanwhile, and were not read yet
+        // Answers arrived during the pause and have not been read yet.
         assert!(!b.settled(100 * S));
         b.heard(&says("a", 1, Word::Answer), 100 * S);
         assert!(!settles(&mut b, 100 * S, 102 * S));

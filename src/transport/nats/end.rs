@@ -1,4 +1,5 @@
-//! What the callers of a transport share with its task.
+//! The state that one incarnation of a NATS transport shares between its event loop, the NATS client's event
+//! callback and the callers of the transport.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,43 +17,45 @@ use crate::transport::rooms::Rooms;
 use crate::transport::{Frame, SendError};
 use crate::types::{Incarnation, Peer};
 
-/// How often something happened in one life of a [`NatsTransport`](super::NatsTransport).
+/// Counters and gauges for one incarnation of a [`NatsTransport`](super::NatsTransport).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NatsStats {
-    /// Whether the client is connected to a server now.
+    /// Whether the client is currently connected to a server.
     pub connected: bool,
-    /// How many peers are up.
+    /// The number of peers that are up, including suspect ones.
     pub peers: usize,
-    /// NATS messages that came.
+    /// NATS messages received, excluding status replies from the server.
     pub messages_in: u64,
-    /// NATS messages that were sent.
+    /// NATS messages handed to the client for sending.
     pub messages_out: u64,
-    /// Packets of the link layer that were sent; more than `messages_out` where small ones shared a message.
+    /// Link-layer packets sent. Can exceed `messages_out`, because small packets share a message.
     pub packets_out: u64,
-    /// Payload bytes of the messages that came.
+    /// Total payload bytes of the messages received.
     pub bytes_in: u64,
-    /// Payload bytes of the messages that were sent.
+    /// Total payload bytes of the messages sent.
     pub bytes_out: u64,
-    /// Messages that could not be decoded, or had no place: dropped.
+    /// Messages dropped because they could not be decoded or held an invalid packet length.
     pub malformed: u64,
-    /// Messages missing from a raw connection: it was closed, and what was missing came on the next one.
+    /// Sequence gaps detected. Each closed its raw connection to trigger retransmission.
     pub gaps: u64,
-    /// Raw connections that were opened, by either end.
+    /// Raw connections opened, by either end.
     pub opened: u64,
-    /// Wishes for a raw connection that this node has sent.
+    /// Requests for a raw connection that this node has sent.
     pub dials: u64,
-    /// Connections that were refused for their terms or their name, by either end.
+    /// Handshakes refused by either end, because of mismatched terms or a name conflict.
     pub refused: u64,
-    /// Lives of nodes that were ignored, since too many were known ([`NatsLimits::peers`](super::NatsLimits)).
+    /// Heartbeats and connection requests ignored because [`NatsLimits::peers`](super::NatsLimits::peers) was
+    /// reached.
     pub too_many: u64,
-    /// How often the client said that it had dropped a message, since its task was too slow.
+    /// Slow-consumer events, in which the client dropped a message because the transport did not read in
+    /// time.
     pub slow_consumers: u64,
-    /// Errors that the server or the client has reported.
+    /// Errors reported by the server or the client.
     pub errors: u64,
-    /// How often the connection to NATS was lost.
+    /// Times that the connection to NATS was lost.
     pub disconnects: u64,
-    /// What the links have been through.
+    /// The counters of the link layer.
     pub link: LinkStats,
 }
 
@@ -79,19 +82,19 @@ pub(super) fn count(counter: &AtomicU64, by: usize) {
     counter.fetch_add(by as u64, Ordering::Relaxed);
 }
 
-/// Where the client's own tasks report to.
+/// The state that the NATS client's event callback updates.
 #[derive(Default)]
 pub(super) struct Signals {
-    /// Wakes the transport's task.
+    /// Wakes the event loop.
     pub(super) wake: Notify,
     pub(super) counters: Counters,
     pub(super) on_event: Option<OnEvent>,
-    /// What the server has first refused to this account.
+    /// The text of the first permissions violation that the server reported.
     pub(super) denial: Mutex<Option<String>>,
     pub(super) denied: Notify,
 }
 
-/// How many errors of the server are logged as warnings; a refused subject gives one for each message.
+/// The limit on logged server errors. A forbidden subject causes one error per message.
 const WARNINGS: u64 = 16;
 
 impl Signals {
@@ -106,9 +109,9 @@ impl Signals {
             | Event::Draining
             | Event::Closed => {}
         }
-        // a reconnect is acted upon at once
+        // Let the event loop react to a reconnect immediately.
         self.wake.notify_one();
-        // a panic here would end the client's task, and with it all that we hear
+        // An uncaught panic would end the client's event task, and no further events would arrive.
         if let Some(hear) = &self.on_event
             && let Err(Panicked(text)) = catch(|| hear(event))
         {
@@ -128,7 +131,7 @@ impl Signals {
         }
     }
 
-    /// Returns when the server has refused something to this account, with its words. Cancel safe.
+    /// Waits for a permissions violation and returns the server's message. Cancel safe.
     pub(super) async fn denied(&self) -> String {
         loop {
             if let Some(denial) = self.denial.lock().take() {
@@ -139,29 +142,29 @@ impl Signals {
     }
 }
 
-/// How a start has gone.
+/// The progress of a start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Starting,
     Started,
-    /// Another node holds the name, in this life.
+    /// A live node with this incarnation holds the local name.
     Superseded(Incarnation),
-    /// Nothing will come of it.
+    /// The start failed for this reason.
     Failed(&'static str),
 }
 
-/// One life of a node on NATS.
+/// One incarnation of a node on NATS.
 pub(super) struct End {
     pub(super) links: Mutex<Links>,
     pub(super) inbound: Inbound,
     pub(super) signals: Arc<Signals>,
-    /// Asked to shut down.
+    /// True once a graceful shutdown has been requested.
     pub(super) stopping: AtomicBool,
-    /// Asked to vanish.
+    /// True once a simulated crash has been requested.
     pub(super) crashed: AtomicBool,
-    /// The task has ended.
+    /// True once the event loop has exited.
     gone: AtomicBool,
-    /// Its sender is gone when the task has ended.
+    /// The event loop drops the sender when it exits.
     pub(super) progress: watch::Receiver<Progress>,
     epoch: Instant,
     pub(super) rooms: Rooms,
@@ -205,12 +208,13 @@ impl End {
         self.signals.wake.notify_one();
     }
 
-    /// What it sends vanishes.
+    /// Returns `true` between a simulated crash and the following shutdown.
     pub(super) fn has_crashed(&self) -> bool {
         self.crashed.load(Ordering::Acquire) && !self.stopping.load(Ordering::Acquire)
     }
 
-    /// What a crashed node sends vanishes; after any other end there is no link.
+    /// Queues a frame. A crashed node discards it and reports success; a node that stopped in any other way
+    /// returns `NoLink`.
     pub(super) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         if self.has_crashed() {
             return Ok(());
@@ -227,14 +231,14 @@ impl End {
         self.gone.load(Ordering::Acquire)
     }
 
-    /// The task has ended: nobody waits for room any more.
+    /// Records that the event loop has exited, and fails the waiting senders.
     pub(super) fn leave(&self) {
         self.gone.store(true, Ordering::Release);
         self.signals.counters.connected.store(false, Ordering::Relaxed);
         self.rooms.close();
     }
 
-    /// Returns when the task has ended.
+    /// Waits until the event loop has exited.
     pub(super) async fn ended(&self) {
         let mut progress = self.progress.clone();
         while progress.changed().await.is_ok() {}
@@ -273,7 +277,7 @@ impl End {
 mod tests {
     use super::*;
 
-    // caught by: a callback that ends the task of the client which calls it
+    // caught by: letting a panic in the callback end the client's event task
     #[test]
     fn a_callback_that_panics_keeps_nobody_from_hearing() {
         let on_event: OnEvent = Arc::new(|_| panic!("in a callback"));

@@ -1,14 +1,14 @@
-//! What one NATS message of ours says, and how it looks in bytes.
+//! The payloads of this transport's NATS messages, and their wire format.
 //!
 //! ```text
 //! all:      | version: u8 | kind: u8 | ...
-//! presence, claim, taken, open, accept:  fields, in postcard
-//! data:     | dialer: u64 | acceptor: u64 | number: u64 | taken: u64 | a piece of the connection's byte stream
+//! presence, claim, taken, open, accept:  fields (postcard)
+//! data:     | dialer: u64 | acceptor: u64 | number: u64 | taken: u64 | a segment of the byte stream
 //! credit:   | dialer: u64 | acceptor: u64 | taken: u64 |
 //! close:    | dialer: u64 | acceptor: u64 |
 //! ```
 //!
-//! Numbers are little-endian. Decoding never panics and copies nothing.
+//! Fixed-width integers are little-endian. Decoding never panics and does not copy stream data.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -26,75 +26,78 @@ const DATA: u8 = 6;
 const CREDIT: u8 = 7;
 const CLOSE: u8 = 8;
 
-/// The longest message whose fields are in postcard: a node's name has at most 255 bytes.
+/// The limit on postcard-encoded fields, in bytes. The longest field is a node name of up to 255 bytes.
 const MAX_FIELDS: usize = 1024;
-/// What stands in front of a piece of the byte stream.
+/// The length of the header of a data message.
 pub(super) const DATA_PREFIX: usize = 34;
 
-/// Names a raw connection by a number of each end, both drawn at random: nothing of an earlier one can be taken
-/// for it.
+/// Identifies a raw connection by one random number from each end, so that messages of an earlier connection
+/// cannot be mistaken for its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Key {
     pub(super) dialer: u64,
     pub(super) acceptor: u64,
 }
 
-/// Why a node says that it is there.
+/// The occasion of a presence announcement. The variant index goes on the wire, so never reorder variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Word {
-    /// It has just started: everyone answers.
+    /// The node has just started. Every receiver answers.
     Hello,
-    /// It has a connection to NATS again, and has given up every raw connection that it had before.
+    /// The node has reconnected to NATS and has dropped all its earlier raw connections.
     Back,
-    /// It is still there.
+    /// A periodic heartbeat.
     Beat,
-    /// To one node: so am I.
+    /// A reply to one node's announcement.
     Answer,
-    /// It leaves.
+    /// The node is shutting down.
     Leaving,
 }
 
-/// A node says that it is there.
+/// A node's announcement of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Presence {
     pub(super) node: NodeId,
     pub(super) life: LifeId,
     pub(super) incarnation: Incarnation,
-    /// How often it has been back: raw connections do not outlive this.
+    /// The number of times that the node has reconnected to NATS. A raw connection belongs to one epoch.
     pub(super) epoch: u64,
     pub(super) word: Word,
-    /// After how many milliseconds it says so again.
+    /// The sender's heartbeat interval, in milliseconds.
     pub(super) every_ms: u32,
-    /// How many nodes it is linked with, and itself.
+    /// The number of the sender's peers plus one, or 0 while the sender is still starting.
     pub(super) nodes: u32,
 }
 
-/// One NATS message.
+/// The payload of one NATS message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Envelope {
     Presence(Presence),
-    /// Is this name free? Answered with `Taken` by the one that holds it.
+    /// Claims a node name. A node that holds the name answers with `Taken`.
     Claim(Presence),
     Taken(Presence),
-    /// A raw connection is wanted.
+    /// Requests a raw connection.
     Open {
         from: Presence,
         dialer: u64,
-        /// How much may be on its way to `from`'s peer, in bytes: it must be told of room before that is used up.
+        /// The sender's initial send window, in bytes. The receiver must return credit before it is used up.
         window: u32,
     },
+    /// Accepts an `Open`, with the acceptor's initial send window.
     Accept {
         key: Key,
         window: u32,
     },
     Data {
         key: Key,
-        /// From 0, without a gap.
+        /// The sequence number, consecutive from 0.
         number: u64,
-        /// What the sender of this has taken, in the other direction.
+        /// Piggybacked credit, as in `Credit`.
         taken: u64,
         piece: Bytes,
     },
+    /// Returns flow-control credit: `taken` is the total cost of the data messages that the sender has
+    /// received.
     Credit {
         key: Key,
         taken: u64,
@@ -104,7 +107,7 @@ pub(super) enum Envelope {
     },
 }
 
-/// Why a message was not understood.
+/// The reason why a message could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EnvelopeError {
     #[error("a message is malformed")]
@@ -169,7 +172,7 @@ impl Envelope {
     }
 }
 
-/// The same as [`Envelope::Data`] for pieces that are gathered: `fill` appends them.
+/// Encodes an [`Envelope::Data`] without an intermediate buffer. `fill` appends the `len` stream bytes.
 pub(super) fn encode_data(
     key: Key,
     number: u64,
@@ -254,7 +257,7 @@ mod tests {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
-    /// A change here is a change of the wire: nodes of two releases would not understand each other.
+    /// Pins the wire format. If these bytes change, nodes of different releases cannot communicate.
     #[test]
     fn golden_bytes_of_every_kind() {
         let golden = [

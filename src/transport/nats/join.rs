@@ -1,4 +1,9 @@
-//! How a node joins a scope: connects, makes sure that NATS carries its messages, and takes its name.
+//! The start-up sequence: connect, verify permissions, claim the node's name and spawn the event loop.
+//!
+//! Permissions are verified by loopback: the node publishes to each of its subscriptions and waits for its
+//! own message. The name is claimed by a request to its subject, which a live holder answers with `Taken`.
+//! The node then subscribes to that subject and repeats the claim, so that of two nodes that start
+//! simultaneously at least one receives the other's claim.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,11 +26,11 @@ use crate::transport::link::Links;
 use crate::transport::{Inbound, TransportError};
 use crate::types::{Incarnation, Peer};
 
-/// How much that comes before the task runs is kept for it; others say it again.
+/// The limit on messages buffered for the event loop during start-up. The excess is dropped; peers repeat it.
 const EARLY: usize = 4096;
 
 impl Inner {
-    /// Connects, makes sure of its rights and of the name, and starts the task.
+    /// Runs the start-up sequence. Discovery continues in the event loop after this returns.
     pub(super) async fn join(&self, inbound: Inbound) -> Result<Arc<End>, TransportError> {
         let Settings { node, prefix, limits, link, .. } = &self.settings;
         let signals = Arc::new(Signals { on_event: self.settings.on_event.clone(), ..Signals::default() });
@@ -50,11 +55,11 @@ impl Inner {
             client: &client,
             signals: &signals,
             prefix,
-            // a server that is slow is no server that refuses
+            // Allow the longer timeout, so that a slow server is not mistaken for missing permissions.
             patience: limits.claim_timeout.max(link.handshake_timeout),
             early: VecDeque::new(),
         };
-        // the end of a connection that never was: nobody does anything about it
+        // The probe closes a connection that never existed, so every receiver ignores it.
         let mark = Envelope::Close { key: Key { dialer: life.0, acceptor: random()? } }.encode();
         let [own, ..] = subjects.lanes(node, life);
         rights.prove(&mut inbox, own, None, &mark).await?;
@@ -88,7 +93,8 @@ impl Inner {
         }
     }
 
-    /// Above every earlier life of this value, also when the clock went back.
+    /// Returns the wall-clock time in microseconds, raised above this transport's last incarnation if the
+    /// clock went backwards.
     fn incarnation(&self) -> Incarnation {
         let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let clock = u64::try_from(clock).unwrap_or(u64::MAX);
@@ -98,8 +104,10 @@ impl Inner {
         Incarnation::new(clock.max(last.saturating_add(1))).unwrap_or(Incarnation::MIN)
     }
 
-    /// Makes sure that no live node holds the name, then holds it. The server says at once if nobody listens
-    /// there; whoever does is given time to answer.
+    /// Checks that no live node holds the name, then subscribes to its subject.
+    ///
+    /// If the subject has no subscriber, the server replies "no responders" immediately. Otherwise the
+    /// subscriber has `claim_timeout` to answer.
     async fn claim(
         &self,
         rights: &mut Rights<'_>,
@@ -128,29 +136,32 @@ impl Inner {
                 return Err(TransportError::Superseded { node: node.clone(), live });
             }
             Some(Err(error)) => return Err(error),
-            // nobody listens, or nobody answers
+            // There is no holder, or it did not answer in time.
             Some(Ok(None)) | None => {}
         }
         let mut name = client.subscribe(holders.clone()).await.map_err(failed)?;
-        // two that start at the same moment have both found it free: at least one of them hears the other now
+        // Two nodes that start simultaneously both find the name free. Each subscribes before it repeats its
+        // claim, so at least one receives the other's.
         rights.prove(&mut name, holders, Some(reply), &bytes).await?;
         Ok(name)
     }
 }
 
-/// Finds out whether messages of this node come back to it. The server does not tell who publishes or subscribes
-/// without the right to, so such a node would believe that it is alone, and its members would miss everything.
+/// Verifies by loopback that the node may publish and subscribe.
+///
+/// A publish or subscribe call succeeds even without permission. Without this check such a node would believe
+/// that it is alone, and its members would miss every remote broadcast.
 struct Rights<'a> {
     client: &'a Client,
     signals: &'a Signals,
     prefix: &'a str,
     patience: Duration,
-    /// What others have said meanwhile.
+    /// Messages from other nodes that arrived during the checks.
     early: VecDeque<Message>,
 }
 
 impl Rights<'_> {
-    /// Sends a message that no other node sends, and waits until it is back.
+    /// Publishes `bytes`, which must be unique to this node, and waits for the message to come back.
     async fn prove(
         &mut self,
         ear: &mut Subscriber,
@@ -193,7 +204,8 @@ fn closed() -> TransportError {
     failed("the connection to NATS was closed")
 }
 
-/// `None`: it says nothing of the name. Otherwise who holds it, if anyone.
+/// Interprets a reply to `claim`: `Some(None)` if the name is free, `Some(Some(_))` with the holder's
+/// incarnation if it is taken, and `None` for an unrelated message.
 fn verdict(message: &Message, claim: &Presence) -> Option<Option<Incarnation>> {
     if message.status == Some(StatusCode::NO_RESPONDERS) {
         return Some(None);

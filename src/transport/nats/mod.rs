@@ -1,4 +1,5 @@
-//! Over a NATS cluster that is there already: no open ports between the servers.
+//! A transport over an existing NATS cluster, which needs no open ports between the nodes. Requires the
+//! `nats` feature.
 //!
 //! ```no_run
 //! use muster_router::{Muster, transport::nats::NatsTransport};
@@ -15,20 +16,35 @@
 //! # }
 //! ```
 //!
-//! NATS has subjects and no connections, delivers at most once, and drops what a subscriber does not take in time.
-//! So a **raw connection** is made of messages: each end draws a random number for it, each message has a number
-//! in it, and a message that is missing, late or twice closes it. The link layer ([`super::link`]) then goes on
-//! with its session on the next raw connection and sends again what was not acknowledged. In the same way it
-//! survives a server that restarts: within `reconnect_grace` nothing is lost and nobody is reported down; after
-//! it, peers are down, and up again when NATS is.
+//! # Reliability
 //!
-//! Subjects, under `<prefix>.<scope>`: `presence` (every node says there, about every second, that it is alive),
-//! `name.<node>` (held by the one live node of that name), `node.<node>.<life>.<lane>` (what is for this node).
-//! An account that may publish and subscribe to `<prefix>.>` is enough; a start with less is refused. JetStream is
-//! not used.
+//! Core NATS delivers at most once, has no connections between clients, and drops messages for a slow
+//! subscriber. This transport therefore emulates a **raw connection**: each end contributes a random number
+//! to its identifier, every message carries a sequence number, and a missing, reordered or duplicated message
+//! closes it. The [link layer](super::link) then resumes the session on a new raw connection and retransmits
+//! the frames that did not arrive.
 //!
-//! Each node has one task. It reports to its [`Inbound`]; `try_send` only queues. Needs a tokio runtime with time
-//! and I/O enabled, of either flavour.
+//! The same mechanism covers a server restart. If NATS returns within `reconnect_grace`, no frame is lost and
+//! no peer is reported down. After a longer outage the peers are reported down, and up again once NATS is
+//! back.
+//!
+//! # Subjects
+//!
+//! All subjects lie under `<prefix>.<scope>`:
+//!
+//! | subject | purpose |
+//! |---|---|
+//! | `presence` | heartbeats from every node, about once a second |
+//! | `name.<node>` | subscribed to by the one live node with that name |
+//! | `node.<node>.<instance>.<lane>` | traffic for one node; `<instance>` is a random id drawn at each start |
+//!
+//! The account needs permission to publish and subscribe to `<prefix>.>`. The start fails if the node cannot
+//! use its own subjects. JetStream is not used.
+//!
+//! # Runtime
+//!
+//! Each node runs one task, which makes all reports to its [`Inbound`] handle; `try_send` only queues.
+//! Requires a Tokio runtime of either flavour with the time and I/O drivers enabled.
 
 mod builder;
 mod directory;
@@ -62,13 +78,15 @@ use crate::types::{NodeId, Peer};
 use builder::Settings;
 use end::{End, Progress};
 
-/// One node's end of a scope over NATS. Cloning gives the same end. See the [module](self) for an example.
+/// The transport of one node over NATS. Clones refer to the same transport. See the [module
+/// documentation](self) for an example.
 ///
-/// A second start while it runs is [`TransportError::AlreadyStarted`]; a start while another node of the same name
-/// runs is [`TransportError::Superseded`]. A holder of the name that does not answer, as it is frozen or cut off, is
-/// superseded by the newcomer: when it comes back it reports every peer down and ends.
+/// Starting it while it runs fails with [`TransportError::AlreadyStarted`]. Starting it while another node
+/// runs under the same name fails with [`TransportError::Superseded`]. If that node does not answer, because
+/// it is frozen or cut off, the new node takes over the name; the old one reports every peer down and stops
+/// when it returns.
 ///
-/// When the last clone is dropped the node leaves by itself.
+/// Dropping the last clone shuts the node down gracefully.
 #[derive(Clone)]
 pub struct NatsTransport(Arc<Inner>);
 
@@ -80,7 +98,7 @@ struct Inner {
 
 #[derive(Default)]
 struct Running {
-    /// Ends a start that is under way.
+    /// Present while a start is in progress. Notifying it cancels the start.
     starting: Option<Arc<Notify>>,
     end: Option<Arc<End>>,
 }
@@ -100,13 +118,16 @@ impl fmt::Debug for NatsTransport {
 }
 
 impl NatsTransport {
-    /// Begins a transport for the node of this name.
+    /// Returns a builder for the transport of the node named `node`.
     pub fn builder(node: impl Into<String>) -> NatsBuilder {
         NatsBuilder::new(node.into())
     }
 
-    /// The client's options as they suit links: it finds a dead server within seconds, and tries to come back at
-    /// least every 250 ms, since links wait for `reconnect_grace` only. Add credentials and TLS to them.
+    /// Returns NATS client options that suit this transport. Add credentials and TLS settings to them, and
+    /// pass them to [`NatsBuilder::options`].
+    ///
+    /// They detect a dead server within seconds and wait at most 250 ms between reconnection attempts,
+    /// because sessions survive an outage only for `reconnect_grace`.
     pub fn connect_options() -> ConnectOptions {
         ConnectOptions::new()
             .ping_interval(Duration::from_secs(2))
@@ -117,15 +138,21 @@ impl NatsTransport {
             })
     }
 
-    /// What this life has been through; of the last one when it does not run.
+    /// Returns the counters of the current incarnation, or of the last one if the transport has stopped.
     pub fn stats(&self) -> NatsStats {
         let end = self.0.running.lock().end.clone();
         end.map(|end| end.stats()).unwrap_or_default()
     }
 
-    /// Ends at once, without a goodbye, as `kill -9` would: for tests of what your servers do then. Nothing is
-    /// reported any more once this has returned, and what is sent until [`Transport::shutdown`] vanishes: nobody
-    /// above may conclude from a missing link that a frame had no receiver. May be started again after a shutdown.
+    /// Stops immediately without notifying the peers, as `kill -9` would. Intended for tests.
+    ///
+    /// Nothing is reported after this returns. Until [`Transport::shutdown`] is called, sends succeed and
+    /// their frames are discarded, so that the router cannot conclude from [`SendError::NoLink`] that a frame
+    /// had no receiver. The transport can be started again after the shutdown.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Once the future has been polled, the transport stops in the background.
     pub async fn crash(&self) {
         let end = self.0.running.lock().end.clone();
         let Some(end) = end else { return };
@@ -138,7 +165,7 @@ impl NatsTransport {
     }
 }
 
-/// Gives up a start that does not get to its end.
+/// Clears the start-in-progress marker, and stops the event loop if `start` fails or is cancelled.
 struct Unstarted<'a>(&'a Inner, Option<Arc<End>>);
 
 impl Drop for Unstarted<'_> {
@@ -160,7 +187,8 @@ impl Transport for NatsTransport {
         self.0.settings.link.max_frame
     }
 
-    /// Returns when every node that answers has been linked, or has been tried for `handshake_timeout`.
+    /// Connects to NATS, claims the node's name, and waits until every node that answers has been linked, has
+    /// refused the link, or has been tried for `handshake_timeout`.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         let cancelled = Arc::new(Notify::new());
         {
@@ -197,7 +225,7 @@ impl Transport for NatsTransport {
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let end = self.0.running.lock().end.clone();
         let Some(end) = end else { return Err(SendError::NoLink(frame)) };
-        // of this life only: the bells of the next one are others
+        // Retry on this incarnation only. The next one has its own waiters.
         end.rooms.send(to, frame, |to, frame| end.try_send(to, frame)).await
     }
 
@@ -228,7 +256,7 @@ fn failed(error: impl fmt::Display) -> TransportError {
     TransportError::Failed { reason: error.to_string() }
 }
 
-/// What a node hears.
+/// The three subscriptions of a node.
 struct Ears {
     inbox: Subscriber,
     presence: Subscriber,

@@ -1,37 +1,38 @@
-//! Which subjects a scope uses.
+//! The NATS subjects of a scope.
 //!
 //! ```text
-//! <prefix>.<scope>.presence                       who is there: every node hears it
-//! <prefix>.<scope>.name.<node>                    held by the one node of that name, while it lives
-//! <prefix>.<scope>.node.<node>.<life>.<lane>      what is for this life of this node; lane: control, data, bulk
+//! <prefix>.<scope>.presence                       heartbeats; every node subscribes
+//! <prefix>.<scope>.name.<node>                    the live holder of the name subscribes
+//! <prefix>.<scope>.node.<node>.<instance>.<lane>  traffic for one instance; lane: control, data or bulk
 //! ```
 //!
-//! Scopes and nodes may have any UTF-8 name; a subject's token may not. A name of letters, digits, `-` and `_`
-//! stands for itself, any other is written as its hash. Two names of one hash would share a subject and still not
-//! be mixed up: a life's number is part of its subjects, and the handshake of a link compares the full names.
+//! Scope and node names may be any UTF-8, but subject tokens may not. A name of up to 64 ASCII letters,
+//! digits, `-` and `_` is used as it is; any other is replaced by its hash. A hash collision cannot mix up
+//! traffic, because the subjects include the instance id and the link handshake compares the full names.
 
 use async_nats::Subject;
 
 use crate::transport::Lane;
 use crate::types::NodeId;
 
-/// The longest name that stands for itself.
+/// The maximum length of a name that is used without hashing, in bytes.
 const MAX_PLAIN: usize = 64;
-/// The longest prefix, in bytes: a server takes control lines of 4096 bytes.
+/// The maximum prefix length in bytes. It keeps protocol lines below the server's limit of 4096 bytes.
 pub(super) const MAX_PREFIX: usize = 256;
 
 const NOBODY: &str = "nobody-";
 
-/// The number behind [`Subjects::nobody`].
+/// Extracts the connection id from a reply subject built on [`Subjects::nobody`].
 pub(super) fn nobody_at(subject: &str) -> Option<u64> {
     subject.rsplit('.').next()?.strip_prefix(NOBODY)?.parse().ok()
 }
 
-/// One life of a node, as others address it: drawn at random at every start.
+/// The id by which other nodes address one run of a node. It is drawn at random at every start and, unlike
+/// the incarnation, never changes during the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(super) struct LifeId(pub(super) u64);
 
-/// The subjects of one scope.
+/// Builds the subjects of one scope.
 #[derive(Clone, Debug)]
 pub(super) struct Subjects {
     base: String,
@@ -50,12 +51,13 @@ impl Subjects {
         format!("{}.name.{}", self.base, token(node.as_str())).into()
     }
 
-    /// Everything that is for one life of a node. One subscription: what one node sends stays in order.
+    /// Returns the wildcard for all traffic to one instance. A single subscription keeps each sender's
+    /// messages in order across lanes.
     pub(super) fn everything_for(&self, node: &NodeId, life: LifeId) -> Subject {
         format!("{}.*", self.of(node, life)).into()
     }
 
-    /// By [`Lane::index`].
+    /// Returns an instance's subjects, indexed by [`Lane::index`].
     pub(super) fn lanes(&self, node: &NodeId, life: LifeId) -> [Subject; 3] {
         let base = self.of(node, life);
         Lane::ALL.map(|lane| {
@@ -68,8 +70,8 @@ impl Subjects {
         })
     }
 
-    /// What the reply subjects of this life begin with; a number of it follows. The server answers there at once if
-    /// nobody listens where a message was sent.
+    /// Returns the prefix of an instance's reply subjects, to which a connection id is appended. The server
+    /// replies there with "no responders" when a message's destination has no subscriber.
     pub(super) fn nobody(&self, node: &NodeId, life: LifeId) -> String {
         format!("{}.{NOBODY}", self.of(node, life))
     }
@@ -84,11 +86,11 @@ fn token(name: &str) -> String {
     if !name.is_empty() && name.len() <= MAX_PLAIN && name.bytes().all(plain) {
         return name.to_owned();
     }
-    // no plain name begins with this
+    // A name that is used as it is never starts with `~`.
     format!("~{:032x}", xxhash_rust::xxh3::xxh3_128(name.as_bytes()))
 }
 
-/// Why a prefix cannot be used, if so.
+/// Returns the rule that `prefix` violates, if any.
 pub(super) fn refuse_prefix(prefix: &str) -> Option<&'static str> {
     if prefix.is_empty() || prefix.len() > MAX_PREFIX {
         return Some("1 to 256 bytes are allowed");

@@ -1,4 +1,9 @@
-//! The raw connections of a node: what comes from the others and what is written to them.
+//! The event loop's handling of raw connections: it dispatches incoming NATS messages, opens and closes
+//! connections, and turns the link layer's output into messages.
+//!
+//! There is at most one raw connection per remote instance. Any NATS message can be lost, so no step depends
+//! on a single one: `Open` is retried, `Close` is repeated while data keeps arriving, and an empty data
+//! message probes a connection that makes no progress.
 
 use std::sync::atomic::Ordering;
 
@@ -15,34 +20,34 @@ use crate::transport::Lane;
 use crate::transport::link::{Links, Output, RawId, Time};
 use crate::types::NodeId;
 
-/// How many messages are given to the link layer before their effects are carried out.
+/// The number of messages processed before their effects are carried out.
 const BATCH: usize = 256;
-/// How much may wait here for the client to take it, in bytes; what is more stays in the links' queues.
+/// The limit on bytes that wait for the NATS client. Above it, frames stay in the link layer's queues.
 const OUTBOX: usize = 4 << 20;
-/// How many closed connections are remembered, to tell their other ends again.
+/// The number of closed connections remembered in order to repeat their `Close`.
 const GRAVES: usize = 256;
-/// How often an other end is told.
+/// The minimum interval between repetitions of a `Close`.
 const TELL: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// How writing a connection has ended for now.
+/// The reason why [`fill`] stopped.
 enum Filled {
-    /// There is a whole message.
+    /// A full message is buffered.
     Whole,
-    /// There is no more to write, or no room for it.
+    /// The link layer has no more output, or the window is full.
     Idle,
-    /// The link layer has closed it.
+    /// The link layer has closed the connection.
     Closed,
 }
 
-// What comes.
+// Input.
 impl Seat {
-    /// Gives a batch to the link layer; whether there may be more.
+    /// Processes a batch of received messages, and returns whether more are waiting.
     pub(super) fn read(&mut self) -> bool {
         for _ in 0..BATCH {
             let Some(message) = self.arrived.pop_front() else { break };
             self.hear(&message);
         }
-        // after the input: what has arrived while nobody looked counts as heard
+        // Fire timers only after all input, so that a peer whose messages were waiting is not judged silent.
         let more = !self.arrived.is_empty();
         if !more {
             self.end.links.lock().handle_timeout(self.end.now());
@@ -52,7 +57,7 @@ impl Seat {
 
     fn hear(&mut self, message: &Message) {
         if let Some(status) = message.status {
-            // its process is gone or has lost NATS: no need to wait until it was silent for long
+            // The peer has exited or lost NATS. Close now instead of waiting for a timeout.
             if status == StatusCode::NO_RESPONDERS
                 && let Some(raw) = nobody_at(&message.subject)
             {
@@ -111,7 +116,7 @@ impl Seat {
         }
     }
 
-    /// Closes what is left of a life's connection from before it was back.
+    /// Closes the instance's connection if it dates from before `epoch`.
     fn close_old(&mut self, life: LifeId, epoch: u64) {
         let Some(raw) = self.lives.get(&life).copied() else { return };
         if self.connections.get(&raw).is_some_and(|connection| connection.wire.epoch < epoch) {
@@ -120,14 +125,14 @@ impl Seat {
         }
     }
 
-    /// Somebody wants our name.
+    /// Handles another node's claim to the local name.
     fn on_claim(&mut self, claim: &Presence) {
         let me = self.directory.presence(Word::Answer, 0);
         if claim.node != me.node || claim.life == me.life || self.leaving {
             return;
         }
         let started = *self.progress.borrow() != Progress::Starting;
-        // of two that start at the same moment the earlier one stays
+        // A running node keeps its name. Of two starting nodes, the lower incarnation keeps it.
         if started || (me.incarnation, me.life) < (claim.incarnation, claim.life) {
             let [to, ..] = self.subjects.lanes(&claim.node, claim.life);
             self.publish(to, Envelope::Taken(me).encode());
@@ -139,7 +144,7 @@ impl Seat {
     fn on_taken(&mut self, holder: &Presence) {
         let me = self.directory.presence(Word::Answer, 0);
         let ours = holder.node == me.node && holder.life != me.life;
-        // a holder that was silent for too long is late: the links settle who stays
+        // After the start, a late `Taken` is ignored and the link handshake decides which node stays.
         if ours && *self.progress.borrow() == Progress::Starting {
             self.superseded = Some(holder.incarnation);
         }
@@ -158,11 +163,12 @@ impl Seat {
             if self.connections.get(&old).is_some_and(|old| old.wire.key.dialer == dialer) {
                 return;
             }
-            // it has none any more, or it would not ask for one
+            // The peer dials only when it has no connection, so the old one is dead.
             self.forget(old);
             self.end.links.lock().handle_closed(old, self.end.now());
         }
-        // whoever invents lives, or takes its leave of each, must not get a connection for each
+        // Bound the connections separately from the directory. A sender could otherwise open one for each of
+        // many invented instances, and free their directory entries with `Leaving`.
         if self.connections.len() >= self.limits.peers {
             count(&self.end.signals.counters.too_many, 1);
             return;
@@ -232,7 +238,7 @@ impl Seat {
         self.end.links.lock().handle_opened(raw, self.end.now());
     }
 
-    /// A raw connection is of no more use. `tell`: the other end does not know.
+    /// Closes a raw connection and informs the link layer. If `tell` is true, also sends `Close` to the peer.
     pub(super) fn close(&mut self, raw: RawId, tell: bool) {
         if tell {
             self.tell(raw);
@@ -241,7 +247,8 @@ impl Seat {
         self.end.links.lock().handle_closed(raw, self.end.now());
     }
 
-    /// The other end has closed it, most likely as something was missing: the next one begins with less on the way.
+    /// Shrinks the initial window of the next connection to this peer. The peer has closed the current one,
+    /// most likely because messages were dropped.
     fn slow_down(&mut self, raw: RawId) {
         let Some(connection) = self.connections.get(&raw) else { return };
         if self.slow.len() >= self.limits.peers {
@@ -250,12 +257,13 @@ impl Seat {
         self.slow.insert(connection.wire.life, connection.wire.less());
     }
 
-    /// How much may be on the way to this life at first, and later.
+    /// Returns the initial and the maximum send window for this instance, in bytes.
     pub(super) fn window(&self, life: LifeId) -> (u32, u32) {
         let most = u32::try_from(self.limits.window).unwrap_or(u32::MAX);
         (self.slow.get(&life).copied().unwrap_or(most), most)
     }
 
+    /// Sends `Close`, and remembers the connection so that the message can be repeated.
     fn tell(&mut self, raw: RawId) {
         let Some(connection) = self.connections.get(&raw) else { return };
         let (key, [to, ..]) = (connection.wire.key, connection.subjects.clone());
@@ -267,7 +275,7 @@ impl Seat {
         self.publish(to, Envelope::Close { key }.encode());
     }
 
-    /// Something came on a closed connection: the other end may have missed that.
+    /// Repeats `Close` after data arrived on a closed connection, since the peer may have missed it.
     fn tell_again(&mut self, key: Key) {
         let now = self.end.now();
         let Some((to, told)) = self.graves.get_mut(&key).filter(|(_, told)| now >= *told + TELL) else {
@@ -290,7 +298,7 @@ impl Seat {
     }
 }
 
-// What is written.
+// Output.
 impl Seat {
     pub(super) fn publish(&mut self, subject: Subject, payload: Bytes) {
         self.publish_with(subject, None, payload);
@@ -310,7 +318,7 @@ impl Seat {
             let Some(raw) = self.end.links.lock().poll_dirty() else { break };
             self.write_one(raw);
         }
-        // what was written before has told already
+        // Return credit last, because the data written above has already carried some of it.
         for raw in std::mem::take(&mut self.touched) {
             let Some(connection) = self.connections.get_mut(&raw) else { continue };
             if let Some(credit) = connection.wire.credit() {
@@ -320,8 +328,8 @@ impl Seat {
         }
     }
 
-    /// Asks the other ends of connections that are no link yet. Each end waits for the other's next word, and nothing
-    /// else is written: that a word was lost is only found when a later message comes.
+    /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
+    /// message, and a loss is detected only when a later message arrives.
     pub(super) fn ask_unlinked(&mut self, now: Time) {
         while let Some((_, raw)) = self.unlinked.first().copied().filter(|(at, _)| *at <= now) {
             self.unlinked.pop_first();
@@ -339,7 +347,7 @@ impl Seat {
         }
     }
 
-    /// Asks the other end of a connection that is stuck.
+    /// Probes a connection whose window has stayed full.
     fn probe(&mut self, raw: RawId) {
         let now = self.end.now();
         let Some(connection) = self.connections.get_mut(&raw) else { return };
@@ -396,12 +404,14 @@ impl Seat {
     }
 }
 
-/// Takes from the link layer until there is a whole message; with how many packets.
+/// Moves packets from the link layer into `wire` until a message is full. Also returns the number of packets
+/// moved.
 fn fill(links: &mut Links, wire: &mut Wire, message: usize, leaving: bool) -> (Filled, usize) {
     let mut packets = 0;
     while wire.pending() < message {
         let room = wire.has_room(message);
-        // at the end the link layer gives everything at once
+        // After a shutdown the link layer returns its remaining frames regardless of capacity, so the window
+        // has to be enforced here.
         if leaving && !room {
             return (Filled::Idle, packets);
         }

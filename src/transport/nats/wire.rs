@@ -1,8 +1,14 @@
-//! A raw connection: a byte stream in each direction, cut into numbered messages. Sans-IO.
+//! A raw connection over NATS: a byte stream in each direction, split into numbered messages. Sans-IO.
 //!
-//! Packets are written behind each other, each with its two lengths in front. A message takes as much of the stream
-//! as it holds, so that small packets share one and a large packet takes several. The receiver tells how much it
-//! has taken; no more than a window is on its way, since NATS would drop what a slow subscriber does not take.
+//! Packets are concatenated, each preceded by the lengths of its head and body (`u32`, little-endian). The
+//! stream is split without regard to packet boundaries, so small packets share a message and a large packet
+//! spans several. Messages must arrive in sequence. This layer never retransmits: a gap breaks the
+//! connection, and the link layer recovers.
+//!
+//! NATS drops messages for a slow subscriber, so the sender uses credit-based flow control. The receiver
+//! reports the cumulative cost of the messages that it has received, and the sender holds back frames while a
+//! full window is in flight. After a loss the next connection starts with a quarter of the window, which then
+//! grows by a quarter for each window acknowledged.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,42 +21,44 @@ use crate::transport::Lane;
 use crate::transport::link::{Packet, RawId, Time};
 use crate::types::NodeId;
 
-/// What stands in front of a packet: the lengths of head and body.
+/// The size of the two length fields before each packet.
 const PREFIX: usize = 8;
-/// What a message counts at least, so that a window bounds their number too.
+/// The minimum cost of a message in bytes, so that the window also bounds the number of messages.
 const LEAST_COST: u64 = 4096;
-/// A server that takes less in one message is of no use.
+/// The smallest supported message size, in bytes.
 pub(super) const LEAST_MESSAGE: usize = 512;
 
-/// How long nothing is taken, or there is no link, before the other end is asked.
+/// How long a full window or an incomplete handshake may last before the peer is probed.
 pub(super) const PROBE: Duration = Duration::from_millis(200);
 
-/// What came does not continue the stream, or makes no sense.
+/// The reason why a received message breaks the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Broken {
-    /// Something is missing, or came twice or in another order.
+    /// A message is missing, duplicated or out of order.
     Gap,
-    /// No packet looks like this.
+    /// A packet has invalid length fields.
     Malformed,
 }
 
-/// See the module.
+/// One end of a raw connection.
 #[derive(Debug)]
 pub(super) struct Wire {
     pub(super) raw: RawId,
     pub(super) key: Key,
     pub(super) node: NodeId,
     pub(super) life: LifeId,
-    /// The epoch of the other end when this was opened.
+    /// The peer's epoch when the connection was opened.
     pub(super) epoch: u64,
     out: Outgoing,
+    /// The next sequence number expected from the peer.
     number: u64,
     assembler: Assembler,
-    /// What was taken, and what the other end was told of that.
+    /// The total cost of the messages received.
     taken: u64,
+    /// The value of `taken` that was last reported to the peer.
     told: u64,
     their_window: u64,
-    /// The other end waits to be told.
+    /// True if the peer has sent a probe that is not yet answered.
     asked: bool,
 }
 
@@ -58,18 +66,21 @@ pub(super) struct Wire {
 struct Outgoing {
     pending: VecDeque<Bytes>,
     bytes: usize,
-    /// Of the first pending packet: its lane names the subject.
+    /// The lane of the first packet pushed since the buffer was empty. It selects the subject.
     lane: Option<Lane>,
-    /// A frame is pending, not words alone.
+    /// True if a frame was pushed since the buffer was empty, so that the window applies.
     frames: bool,
+    /// The sequence number of the next message.
     number: u64,
+    /// The total cost of the messages sent.
     sent: u64,
     acknowledged: u64,
     window: u64,
+    /// The size up to which `window` may grow.
     most: u64,
-    /// What was taken since the window has last grown.
+    /// The cost acknowledged since the window last grew.
     grown: u64,
-    /// Since when, or since the last probe, it is full with more to come.
+    /// While the window is full and data is pending: when that began, or when the last probe was sent.
     stuck: Option<Time>,
 }
 
@@ -91,18 +102,19 @@ impl Wire {
         }
     }
 
-    /// How much each end lets be on its way to the other: ours grows up to `most`, as it is taken.
+    /// Sets the initial and maximum local send window, and the peer's send window, in bytes.
     pub(super) fn windows(&mut self, ours: u32, most: u32, theirs: u32) {
         (self.out.window, self.out.most) = (u64::from(ours), u64::from(most));
         self.their_window = u64::from(theirs).max(1);
     }
 
-    /// What to begin the next connection with if this one has lost something: as much again would be lost again.
+    /// Returns the initial window for the next connection after a loss. The same window would probably cause
+    /// the same loss.
     pub(super) fn less(&self) -> u32 {
         u32::try_from((self.out.window / 4).max(LEAST_COST)).unwrap_or(u32::MAX)
     }
 
-    /// Whether a frame may be added: there is room on the way, and nothing of an earlier one waits here.
+    /// Returns whether a frame may be pushed: the window is open and less than one `message` is buffered.
     pub(super) fn has_room(&self, message: usize) -> bool {
         self.out.bytes < message && !self.out.is_full()
     }
@@ -126,8 +138,10 @@ impl Wire {
         }
     }
 
-    /// The next message of at most `message` bytes of the stream, with its lane. Words alone do not wait for
-    /// room: they are few. `all`: nothing does, it is the end.
+    /// Takes the next message, with at most `message` bytes of the stream, and returns it with its lane.
+    ///
+    /// Control messages alone ignore the window, because they are few. With `all`, which flushes a closing
+    /// connection, frames ignore it too.
     pub(super) fn cut(&mut self, message: usize, all: bool) -> Option<(Lane, Bytes)> {
         let out = &mut self.out;
         if out.bytes == 0 || (out.frames && out.is_full() && !all) {
@@ -145,9 +159,10 @@ impl Wire {
         Some((lane, bytes))
     }
 
-    /// A message with nothing in it, when nothing was taken for long: if one before it was dropped, the other end
-    /// finds the gap, and if what it told was dropped, it tells again. Everything else waits for room, so without
-    /// this both would wait for ever.
+    /// Returns a probe if the window has been full for [`PROBE`] with data pending.
+    ///
+    /// If a data message was dropped, the probe reveals the gap. If a credit was dropped, the peer repeats
+    /// it. Without the probe both ends could wait forever, because all other data waits for the window.
     pub(super) fn probe(&mut self, now: Time) -> Option<Bytes> {
         let out = &mut self.out;
         if out.bytes == 0 || !out.is_full() {
@@ -162,7 +177,7 @@ impl Wire {
         Some(self.ask())
     }
 
-    /// A message with nothing in it: the other end finds out whether it has missed one before, and tells what it has.
+    /// Returns a probe: an empty data message, which makes the peer check for a gap and return credit.
     pub(super) fn ask(&mut self) -> Bytes {
         let out = &mut self.out;
         let bytes = encode_data(self.key, out.number, self.taken, 0, |_| {});
@@ -171,7 +186,7 @@ impl Wire {
         bytes
     }
 
-    /// What the other end has to be told, if it may be waiting for it.
+    /// Returns a credit message if the peer has probed, or a quarter of its window is unreported.
     pub(super) fn credit(&mut self) -> Option<Envelope> {
         let asked = std::mem::take(&mut self.asked);
         if !asked && self.taken - self.told < (self.their_window / 4).max(1) {
@@ -181,7 +196,7 @@ impl Wire {
         Some(Envelope::Credit { key: self.key, taken: self.taken })
     }
 
-    /// The other end has taken so much in all; what is older than known, or impossible, is ignored.
+    /// Applies the peer's cumulative credit. Stale and impossible values are ignored.
     pub(super) fn acknowledged(&mut self, taken: u64) {
         let out = &mut self.out;
         if taken <= out.acknowledged || taken > out.sent {
@@ -196,7 +211,7 @@ impl Wire {
         }
     }
 
-    /// A message came; its packets.
+    /// Processes a data message, and appends the packets that it completes to `into`.
     pub(super) fn receive(
         &mut self,
         number: u64,
@@ -237,11 +252,11 @@ impl Outgoing {
     }
 }
 
-/// Finds the packets in the stream. A packet that lies in one message is not copied.
+/// Splits the byte stream into packets. A packet that lies within one message is not copied.
 #[derive(Debug)]
 struct Assembler {
     partial: BytesMut,
-    /// The longest packet.
+    /// The maximum packet length (head plus body), in bytes.
     max: usize,
 }
 
@@ -267,11 +282,11 @@ impl Assembler {
             }
             self.go_on(&mut piece, into)?;
         }
-        // lengths that cannot be are found at once, and a packet that ends with its message is complete
+        // If the segment ended right after the length fields, validate them now.
         self.go_on(&mut piece, into)
     }
 
-    /// Adds to the packet that has begun.
+    /// Appends bytes to the partial packet, and emits it once it is complete.
     fn go_on(&mut self, piece: &mut Bytes, into: &mut Vec<Packet>) -> Result<(), Broken> {
         let Some((head, body)) = self.lengths(&self.partial)? else { return Ok(()) };
         let missing = (PREFIX + head + body).saturating_sub(self.partial.len());
@@ -284,11 +299,11 @@ impl Assembler {
         Ok(())
     }
 
-    /// The lengths of the packet that begins here, once they can be read.
+    /// Parses the length fields at the start of `bytes`. Returns `None` if they are incomplete.
     fn lengths(&self, mut bytes: &[u8]) -> Result<Option<(usize, usize)>, Broken> {
         let (Ok(head), Ok(body)) = (bytes.try_get_u32_le(), bytes.try_get_u32_le()) else { return Ok(None) };
         let (head, body) = (head as usize, body as usize);
-        // a packet says at least its kind
+        // Every packet has at least a kind byte.
         if head == 0 || head.saturating_add(body) > self.max {
             return Err(Broken::Malformed);
         }
