@@ -97,13 +97,13 @@ impl Frame {
 #[non_exhaustive]
 pub enum SendError {
     /// The send queue for this peer and lane is full. Retry later, or wait with [`Transport::send`].
-    #[error("the queue to this peer is full")]
+    #[error("the send queue for this peer is full")]
     Busy(Frame),
     /// There is no session with this incarnation of the peer.
-    #[error("there is no link to this peer")]
+    #[error("no link to this peer")]
     NoLink(Frame),
     /// The frame is longer than [`Transport::max_frame`].
-    #[error("a frame of {} bytes is larger than the transport carries", .0.len())]
+    #[error("frame of {} bytes exceeds the transport's maximum frame length", .0.len())]
     TooLarge(Frame),
 }
 
@@ -138,15 +138,15 @@ impl fmt::Debug for SendError {
 #[non_exhaustive]
 pub enum TransportError {
     /// The transport is already running. A transport serves one scope at a time.
-    #[error("the transport of node {node} runs already; one transport value serves one scope at a time")]
+    #[error("the transport of node {node} is already running; a transport serves one scope at a time")]
     AlreadyStarted {
         /// The name of the running node.
         node: NodeId,
     },
     /// Another live node on the network has the same name.
     #[error(
-        "node {node} is refused: a live node of that name is on this network, in incarnation {live}; choose \
-         another name, stop that node, or give each scope a network of its own"
+        "node name {node} is already in use on this network by incarnation {live}; choose another name, \
+         stop that node, or give each scope its own network"
     )]
     Superseded {
         /// The contested name.
@@ -155,10 +155,10 @@ pub enum TransportError {
         live: crate::types::Incarnation,
     },
     /// The node name is not a valid [`NodeId`].
-    #[error("the transport could not start: {0}")]
+    #[error("transport failed to start: {0}")]
     Name(#[from] crate::types::NameError),
     /// Any other failure, such as an address that cannot be bound or a server that rejects the connection.
-    #[error("the transport could not start: {reason}")]
+    #[error("transport failed to start: {reason}")]
     Failed {
         /// A description of the cause.
         reason: String,

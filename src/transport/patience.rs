@@ -48,7 +48,7 @@ impl Patience {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
 
     const SEC: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ mod tests {
         }
         assert!(now >= SEC * 13 && now <= SEC * 13 + SEC / 5, "{now:?}");
         assert_eq!(looks, 10);
-        assert!(patience.look(now), "and stays so");
+        assert!(patience.look(now), "an expired timeout stays expired");
         assert_eq!(patience.next(), None);
     }
 
@@ -72,12 +72,12 @@ mod tests {
     fn it_does_not_end_while_nobody_looks() {
         let mut patience = Patience::new(SEC, SEC);
         assert!(!patience.look(SEC * 100));
-        assert!(!patience.look(SEC * 100), "the same moment is one look");
+        assert!(!patience.look(SEC * 100), "two polls at the same time consume one tick");
         let mut now = SEC * 100;
         while !patience.look(now) {
             now = patience.next().unwrap();
         }
         assert!(now >= SEC * 100 + SEC * 8 / 10 && now <= SEC * 101, "{now:?}");
-        assert_eq!(Patience::new(Duration::MAX, SEC).next(), Some(Duration::MAX), "it does not overflow");
+        assert_eq!(Patience::new(Duration::MAX, SEC).next(), Some(Duration::MAX), "the deadline saturates");
     }
 }

@@ -135,11 +135,11 @@ mod tests {
         let mut rung = std::pin::pin!(bell.rung.notified());
         assert!(!rung.as_mut().enable());
         rooms.wake(&peer());
-        assert!(rung.as_mut().enable(), "not rung");
+        assert!(rung.as_mut().enable(), "the second wake-up was lost");
         let mut rung = std::pin::pin!(bell.rung.notified());
         rung.as_mut().enable();
         rooms.forget(&peer());
-        assert!(rung.as_mut().enable(), "nor at the end");
+        assert!(rung.as_mut().enable(), "the end of the session woke no waiter");
     }
 
     /// The peer goes down and comes up again before the waiting sender runs.

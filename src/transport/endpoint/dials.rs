@@ -86,7 +86,7 @@ mod tests {
         let mut waits = Vec::new();
         for _ in 0..12 {
             assert!(dials.begin(&node, now));
-            assert!(!dials.begin(&node, now), "one at a time");
+            assert!(!dials.begin(&node, now), "one attempt at a time");
             dials.end(&node, now, 7);
             let began = now;
             while !dials.begin(&node, now) {
@@ -104,7 +104,7 @@ mod tests {
         dials.linked(&node);
         assert!(dials.begin(&node, now));
         dials.end(&node, now, 7);
-        assert!(dials.begin(&node, now), "after a link that broke, at once");
+        assert!(dials.begin(&node, now), "the first retry after a link is immediate");
     }
 
     #[test]
@@ -112,7 +112,7 @@ mod tests {
         let mut dials = Dials::default();
         let name = |number: usize| NodeId::new(format!("n{number}")).unwrap();
         dials.refused(&name(0), Time::ZERO);
-        assert!(dials.names.is_empty(), "it was never dialled");
+        assert!(dials.names.is_empty(), "a name that was never dialled is not tracked");
         assert!(dials.begin(&name(0), Time::ZERO));
         dials.refused(&name(0), Time::ZERO);
         dials.end(&name(0), Time::ZERO, 7);
@@ -123,6 +123,6 @@ mod tests {
             dials.end(&name(number), REFUSED, 7);
         }
         assert!(dials.names.len() <= NAMES);
-        assert!(!dials.begin(&name(0), REFUSED), "it is still under way");
+        assert!(!dials.begin(&name(0), REFUSED), "an attempt in progress survives eviction");
     }
 }

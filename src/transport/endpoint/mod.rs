@@ -146,7 +146,7 @@ impl Endpoint {
         life.push(Arrival::Expect(others));
         let reached = match progress.wait_for(|progress| *progress != Progress::Starting).await {
             Ok(reached) => reached.clone(),
-            Err(_) => return Err(failed("the node was stopped while it started".into())),
+            Err(_) => return Err(failed("the node was stopped during start-up".into())),
         };
         match reached {
             Progress::Settled(peer) => {
@@ -157,7 +157,7 @@ impl Endpoint {
                 self.shutdown().await;
                 Err(TransportError::Superseded { node: self.node.clone(), live })
             }
-            Progress::Starting => Err(failed("the node was stopped while it started".into())),
+            Progress::Starting => Err(failed("the node was stopped during start-up".into())),
         }
     }
 
@@ -343,7 +343,7 @@ impl fmt::Debug for Running {
 /// A permit to dial one node once, returned by [`Running::attempt`].
 ///
 /// Dropping it without calling [`Attempt::carry`] records a failed dial.
-#[must_use = "dropped, it counts as a dial that failed"]
+#[must_use = "dropping an `Attempt` records a failed dial"]
 pub struct Attempt {
     life: Arc<Life>,
     node: NodeId,

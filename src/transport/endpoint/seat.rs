@@ -231,7 +231,7 @@ impl Seat {
         // what is no hello is for the link layer to judge
         let Some(node) = packet.greets_from() else { return true };
         if let Some(expected) = wire.expected.as_ref().filter(|expected| **expected != node) {
-            tracing::warn!(me = %self.life.node, %expected, %node, "another node answers than was expected");
+            tracing::warn!(me = %self.life.node, %expected, %node, "peer claimed an unexpected name");
             return false;
         }
         self.names.insert(raw, node);
@@ -328,7 +328,7 @@ impl Seat {
         if starting || !matches!(*self.tell.borrow(), Progress::Settled(_)) || life.stopping().is_some() {
             return;
         }
-        tracing::error!(me = %life.node, %live, "a live node of this name is on the network: leaving");
+        tracing::error!(me = %life.node, %live, "another live node has this name; shutting down");
         {
             let mut links = life.links.lock();
             let peers: Vec<Peer> = links.peers().cloned().collect();

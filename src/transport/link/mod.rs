@@ -225,7 +225,7 @@ impl LinkConfig {
 #[non_exhaustive]
 pub enum Refusal {
     /// The nodes belong to different scopes.
-    #[error("the scope {theirs:?} was offered to a node of scope {ours:?}")]
+    #[error("scope mismatch: the refused node has {theirs:?}, the refusing node has {ours:?}")]
     Scope {
         /// The scope of the refused node.
         theirs: String,
@@ -233,7 +233,10 @@ pub enum Refusal {
         ours: String,
     },
     /// The nodes use different numbers of ring tokens per node.
-    #[error("a ring of {theirs} tokens a node was offered to a node with {ours}")]
+    #[error(
+        "`vnodes` mismatch: the refused node has a ring of {theirs} tokens per node, the refusing node has \
+         {ours}"
+    )]
     Vnodes {
         /// The token count of the refused node.
         theirs: u32,
@@ -241,7 +244,7 @@ pub enum Refusal {
         ours: u32,
     },
     /// The nodes use different major versions of the wire protocol.
-    #[error("protocol version {theirs} was offered to a node of version {ours}")]
+    #[error("protocol version mismatch: the refused node has {theirs}, the refusing node has {ours}")]
     Protocol {
         /// The protocol version of the refused node.
         theirs: u16,
@@ -249,7 +252,7 @@ pub enum Refusal {
         ours: u16,
     },
     /// The nodes use different versions of the link layer.
-    #[error("link version {theirs} was offered to a node of version {ours}")]
+    #[error("link version mismatch: the refused node has {theirs}, the refusing node has {ours}")]
     LinkVersion {
         /// The link version of the refused node.
         theirs: u8,
@@ -257,7 +260,7 @@ pub enum Refusal {
         ours: u8,
     },
     /// Another live node holds the refused node's name.
-    #[error("incarnation {theirs} came under a name that a live node has with incarnation {live}")]
+    #[error("incarnation {theirs} was refused: its node name is in use by live incarnation {live}")]
     Superseded {
         /// The incarnation of the refused node.
         theirs: Incarnation,
@@ -266,7 +269,7 @@ pub enum Refusal {
     },
     /// The name has already been seen with an equal or higher incarnation. The refused node should retry with
     /// a higher one.
-    #[error("incarnation {theirs} came under a name that was known with incarnation {incarnation}")]
+    #[error("incarnation {theirs} is stale: its node name was already seen with incarnation {incarnation}")]
     Known {
         /// The incarnation of the refused node.
         theirs: Incarnation,
@@ -274,7 +277,7 @@ pub enum Refusal {
         incarnation: Incarnation,
     },
     /// The nodes have different values of [`LinkConfig::max_frame`].
-    #[error("a limit of {theirs} bytes a frame (`max_frame`) was offered to a node with {ours}")]
+    #[error("`max_frame` mismatch: the refused node allows {theirs} bytes, the refusing node {ours}")]
     MaxFrame {
         /// The limit of the refused node, in bytes.
         theirs: u64,
@@ -379,23 +382,15 @@ enum Phase {
     Greeting,
     /// The name already has the connection `of`, which was pinged with `token`. `asked` records that the
     /// leader's `Ask` arrived during the wait.
-    Probing {
-        token: u64,
-        of: RawId,
-        asked: bool,
-    },
+    Probing { token: u64, of: RawId, asked: bool },
     /// Follower: admitted, and waiting for `Ask`.
     Ready,
     /// Leader: sent `Ask`, and waiting for `Propose`.
     Asked,
     /// Follower: sent `Propose`, and waiting for `Resume` or `Fresh`.
-    Proposed {
-        session: Option<u64>,
-    },
+    Proposed { session: Option<u64> },
     /// Leader: sent `Fresh`, and waiting for `Up`.
-    Offered {
-        session: u64,
-    },
+    Offered { session: u64 },
     /// Carries a session.
     Live,
     /// Ignores input, and closes once the queued packets are written.
@@ -623,7 +618,7 @@ impl Links {
         let node = self.session_on(raw).map(|session| session.peer.node.clone());
         if self.news.is_news(node.as_ref(), cause) {
             let said = self.peer_of(raw);
-            tracing::warn!(me = %self.me, peer = ?said, %error, "strange input; more of this sort is counted only");
+            tracing::warn!(me = %self.me, peer = ?said, %error, "invalid packet; repeats are only counted");
         }
     }
 
@@ -1380,7 +1375,10 @@ impl Links {
             self.stats.stalled += 1;
         }
         if reason == DownReason::Broken && self.news.is_news(Some(node), "broken") {
-            tracing::warn!(me = %self.me, peer = %session.peer, %reason, "link given up; more of this sort at debug");
+            tracing::warn!(
+                me = %self.me, peer = %session.peer, %reason,
+                "link closed after a protocol violation; repeats are logged at debug level"
+            );
         }
         let silent = reason == DownReason::Forgotten && self.rules.breaks(LinkMutation::ReplacesInSilence);
         if !silent {
@@ -1610,12 +1608,12 @@ impl Links {
         assert!(self.vacant.is_empty());
         for (id, raw) in &self.raws {
             if matches!(raw.phase, Phase::Probing { .. }) {
-                let node = &raw.peer.as_ref().expect("it has said hello").node;
-                assert_eq!(self.waiting.get(node), Some(id), "one of a name");
+                let node = &raw.peer.as_ref().expect("a probing connection has a peer").node;
+                assert_eq!(self.waiting.get(node), Some(id), "at most one probing connection per name");
             }
         }
         for (node, raw) in &self.waiting {
-            let state = self.raws.get(raw).expect("who waits is there");
+            let state = self.raws.get(raw).expect("a parked connection exists");
             assert!(matches!(state.phase, Phase::Probing { .. }), "{node}: {state:?}");
         }
         for (node, session) in &self.sessions {
@@ -1648,13 +1646,13 @@ impl Links {
 impl fmt::Display for DownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            DownReason::NoConnection => "no connection",
-            DownReason::Silent => "silent",
-            DownReason::Stalled => "acknowledged nothing",
-            DownReason::Goodbye => "said goodbye",
-            DownReason::Forgotten => "no longer has the session",
-            DownReason::Reborn => "a later life has come",
-            DownReason::Broken => "acknowledged what was never sent, or sent a frame without end",
+            DownReason::NoConnection => "no connection within `reconnect_grace`",
+            DownReason::Silent => "nothing received within `ping_timeout`",
+            DownReason::Stalled => "timed out waiting for an acknowledgement",
+            DownReason::Goodbye => "session closed by either end",
+            DownReason::Forgotten => "peer no longer has the session",
+            DownReason::Reborn => "replaced by another incarnation",
+            DownReason::Broken => "peer sent an invalid acknowledgement or an oversized frame",
         })
     }
 }

@@ -148,15 +148,15 @@ pub(crate) enum Heard {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PacketError {
     /// The packet is truncated or has invalid fields.
-    #[error("a packet is malformed")]
+    #[error("malformed packet")]
     Malformed,
     /// The packet is longer than a frame of `max_frame` bytes with its header.
-    #[error("a packet is larger than the limit")]
+    #[error("packet exceeds `max_frame`")]
     TooLarge,
-    #[error("a packet has kind {0}, which is unknown here")]
+    #[error("unknown packet kind {0}")]
     UnknownKind(u8),
     /// The packet is a `Hello` of another link version.
-    #[error("the other end speaks version {0} of the link layer")]
+    #[error("unsupported link version {0}")]
     OtherVersion(u8),
 }
 

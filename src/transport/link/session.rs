@@ -373,12 +373,12 @@ mod tests {
     fn full_of_frames_and_full_of_bytes() {
         let mut s = session();
         let config = LinkConfig { queue_frames: 2, queue_bytes: 100, ..LinkConfig::default() };
-        s.push(frame(Lane::Data, 500), &config, Time::ZERO).expect("an empty lane takes one of any size");
-        assert!(s.push(frame(Lane::Data, 1), &config, Time::ZERO).is_err(), "no bytes left");
-        s.push(frame(Lane::Bulk, 1), &config, Time::ZERO).expect("an empty lane");
-        s.push(frame(Lane::Control, 1), &config, Time::ZERO).expect("control has its own room");
-        s.push(frame(Lane::Control, 1), &config, Time::ZERO).expect("two frames");
-        assert!(s.push(frame(Lane::Control, 1), &config, Time::ZERO).is_err(), "three frames");
+        s.push(frame(Lane::Data, 500), &config, Time::ZERO).expect("an empty lane accepts any size");
+        assert!(s.push(frame(Lane::Data, 1), &config, Time::ZERO).is_err(), "the byte budget is used up");
+        s.push(frame(Lane::Bulk, 1), &config, Time::ZERO).expect("an empty lane ignores the byte budget");
+        s.push(frame(Lane::Control, 1), &config, Time::ZERO).expect("control has its own budget");
+        s.push(frame(Lane::Control, 1), &config, Time::ZERO).expect("within the frame limit");
+        assert!(s.push(frame(Lane::Control, 1), &config, Time::ZERO).is_err(), "above the frame limit");
     }
 
     #[test]
@@ -388,7 +388,11 @@ mod tests {
         assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Err(Impossible), "not written yet");
         assert_eq!(s.next_piece().map(|(n, _)| n), Some(1));
         assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Ok(true));
-        assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Ok(false), "again: no progress, no harm");
-        assert_eq!(s.resume(RawId(2), [0, 0, 0], Time::ZERO), Err(Impossible), "it has forgotten frame 1");
+        assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Ok(false), "a repeated acknowledgement is a no-op");
+        assert_eq!(
+            s.resume(RawId(2), [0, 0, 0], Time::ZERO),
+            Err(Impossible),
+            "frame 1 was already acknowledged"
+        );
     }
 }

@@ -256,7 +256,10 @@ fn nobody_writes_before_both_have_returned_from_peer_up() {
             w.send(side, 1 - side, Lane::Control, 1);
             let written =
                 w.connections[&raw].ways.iter().flat_map(|way| &way.packets).any(|p| p.lane().is_some());
-            assert!(!written || w.told.iter().all(|told| !told.is_empty()), "written before both were told");
+            assert!(
+                !written || w.told.iter().all(|told| !told.is_empty()),
+                "frame written before both ends were up"
+            );
             w.carry(raw, side);
         }
     }
@@ -293,7 +296,7 @@ fn a_session_takes_frames_only_from_its_report_on() {
     let send = |b: &mut Links, value: &'static str| {
         b.try_send(&peer("a", 1), Frame::new(Lane::Data, "head", value), Time::ZERO)
     };
-    assert!(b.is_up(&peer("a", 1)), "the next session is there");
+    assert!(b.is_up(&peer("a", 1)), "the next session exists");
     assert!(send(b, "decided").is_err());
     let first = b.take_effects();
     assert!(matches!(first.back(), Some(Effect::Down(..))), "{first:?}");
@@ -301,7 +304,7 @@ fn a_session_takes_frames_only_from_its_report_on() {
     let second = b.take_effects();
     assert_eq!(second, [Effect::Up(peer("a", 1))]);
     assert!(send(b, "being reported up").is_ok());
-    assert_eq!(b.queued(&peer("a", 1)), 1, "the only one");
+    assert_eq!(b.queued(&peer("a", 1)), 1, "only the last send was accepted");
 }
 
 /// Only one connection per name is parked. Thousands of parked connections that admit each other recursively
@@ -316,7 +319,7 @@ fn many_connections_of_one_name_cost_one_that_waits() {
     let mut stranger = Links::new(peer("b", 2), terms(), LinkConfig::default());
     stranger.settle();
     stranger.handle_opened(RawId(1), w.now);
-    let Output::Packet(hello) = stranger.poll_output(RawId(1), true) else { panic!("a hello") };
+    let Output::Packet(hello) = stranger.poll_output(RawId(1), true) else { panic!("expected a Hello") };
     let a = &mut w.ends[0];
     let many = 20_000;
     for raw in 1000..1000 + many {
@@ -329,11 +332,15 @@ fn many_connections_of_one_name_cost_one_that_waits() {
     let waits = |a: &Links| a.raws.values().filter(|raw| matches!(raw.phase, Phase::Probing { .. })).count();
     assert_eq!(waits(a), 1);
     let pings = a.raws[&RawId(first)].out.len();
-    assert_eq!(pings, 1, "all of them wait for one answer");
+    assert_eq!(pings, 1, "all connections share one probe");
     a.handle_timeout(w.now + LinkConfig::default().suspect_after);
     a.check();
     assert_eq!(waits(a), 0);
-    assert_eq!(a.raws[&RawId(999 + many)].phase, Phase::Asked, "nobody has answered: the last one is let in");
+    assert_eq!(
+        a.raws[&RawId(999 + many)].phase,
+        Phase::Asked,
+        "the probe timed out, so the last connection is admitted"
+    );
     assert!(a.is_closing(RawId(first)) && a.is_closing(RawId(1000)));
 }
 
@@ -402,7 +409,7 @@ fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
     let began = w.now;
     assert!(w.send(0, 1, Lane::Data, 1));
     while !w.told[0].iter().any(|told| matches!(told, Told::Down(_))) {
-        assert!(w.now - began < Duration::from_secs(15), "no tombstone lives longer");
+        assert!(w.now - began < Duration::from_secs(15), "the frame outlived the shortest tombstone");
         w.cut(raw, [true, true]);
         w.pass(1900 * MS);
         if w.told[0].iter().any(|told| matches!(told, Told::Down(_))) {
@@ -463,7 +470,7 @@ fn hazard_14_a_long_break_is_down_at_both_ends_and_seen_by_one_first() {
         w.settle();
         assert!(w.send(0, 1, Lane::Data, 2));
         w.settle();
-        assert_eq!(w.frames(1), [2], "a frame of the closed session must not come");
+        assert_eq!(w.frames(1), [2], "a frame of the ended session must not arrive");
     }
 }
 
@@ -514,7 +521,11 @@ fn suspect_without_progress_and_a_moving_queue_is_not() {
         w.carry(raw, 1);
         w.timeouts();
     }
-    assert_eq!(w.told[0].iter().filter(|t| **t == Told::Suspect).count(), 1, "the queue moves");
+    assert_eq!(
+        w.told[0].iter().filter(|t| **t == Told::Suspect).count(),
+        1,
+        "a draining queue is not suspect"
+    );
 }
 
 #[test]
@@ -556,7 +567,7 @@ fn mem_16_a_clock_that_goes_back_changes_nothing() {
     w.after(0);
     w.after(1);
     w.pass(Duration::from_secs(30));
-    assert_eq!(w.told, before, "nobody is suspect or down");
+    assert_eq!(w.told, before, "no peer becomes suspect or down");
 }
 
 #[test]
@@ -634,7 +645,11 @@ fn strange_input_is_logged_once_for_each_peer_and_cause() {
     let text = String::from_utf8(text.0.lock().clone()).unwrap();
     let warned =
         |part: &str| text.lines().filter(|line| line.contains("WARN") && line.contains(part)).count();
-    assert_eq!((warned("unknown"), warned("malformed"), warned("never sent")), (1, 1, 1), "{text}");
+    assert_eq!(
+        (warned("unknown"), warned("malformed"), warned("invalid acknowledgement")),
+        (1, 1, 1),
+        "{text}"
+    );
 }
 
 /// A starting node dials and is dialled, and its second connection is refused because the first is alive. If
@@ -650,7 +665,7 @@ fn nobody_is_expelled_by_its_own_second_connection() {
     // Deliver b's unsettled `Hello` and a's `Hello`, then the ping and the pong.
     assert!(w.carry(second, 1) && w.carry(second, 0));
     while w.carry(first, 0) | w.carry(first, 1) {}
-    assert_eq!(w.refused, [[], []], "two that dial each other are nothing to be told of");
+    assert_eq!(w.refused, [[], []], "a simultaneous dial emits no refusal");
     w.ends[0].shutdown(w.now);
     w.after(0);
     while w.carry(first, 0) | w.carry(first, 1) {}
@@ -703,7 +718,7 @@ fn hazard_10_reborn_with_a_clock_that_went_back() {
             w.cut(old, [!dead, false]);
             w.open(0, 2);
             w.pass(600 * MS);
-            assert_eq!(w.ends[2].me().incarnation.get(), 6, "told that it was known as 5");
+            assert_eq!(w.ends[2].me().incarnation.get(), 6, "raised above the known incarnation 5");
             w.open(0, 2);
             w.pass(10 * MS);
             let ups: Vec<&Told> =
@@ -741,8 +756,8 @@ fn hazard_11_two_live_nodes_of_one_name() {
             w.settle();
             w.open(0, 2);
             w.settle();
-            assert_eq!(w.told[0], [Told::Up(peer(twin, 5))], "the live one stays");
-            assert_eq!(w.superseded[2], Incarnation::new(5), "the newcomer is told by whom");
+            assert_eq!(w.told[0], [Told::Up(peer(twin, 5))], "the live node keeps its session");
+            assert_eq!(w.superseded[2], Incarnation::new(5), "the newcomer learns the holder's incarnation");
             assert!(w.ends[1].is_up(&peer("b", 1)));
         }
     }
@@ -785,11 +800,11 @@ fn two_connections_at_once_give_one_link() {
         assert_eq!(w.told[0], [Told::Up(peer("b", 2))], "seed {seed}");
         assert_eq!(w.told[1], [Told::Up(peer("a", 1)), Told::Frame(Lane::Data, 1)], "seed {seed}");
         let held = w.connections.values().filter(|c| c.held == [true, true]).count();
-        assert_eq!(held, 1, "the other is closed");
+        assert_eq!(held, 1, "the redundant connection is closed");
         // A further connection arrives once the link exists.
         w.open(0, 1);
         w.pass(600 * MS);
-        assert_eq!(w.superseded, [None, None], "seed {seed}: nobody is driven out by itself");
+        assert_eq!(w.superseded, [None, None], "seed {seed}: a node must not supersede itself");
         assert_eq!(w.connections.values().filter(|c| c.held == [true, true]).count(), 1);
         assert_eq!(w.told[0].len(), 1, "seed {seed}: {:?}", w.told[0]);
     }
@@ -830,13 +845,15 @@ fn a_long_frame_holds_nothing_up() {
     w.ends[0].try_send(&to, frame(Lane::Bulk, 1, 1000), w.now).unwrap();
     let mut lanes = Vec::new();
     for _ in 0..3 {
-        let Output::Packet(packet) = w.ends[0].poll_output(RawId(raw), true) else { panic!("a piece") };
+        let Output::Packet(packet) = w.ends[0].poll_output(RawId(raw), true) else {
+            panic!("expected a chunk")
+        };
         assert!(packet.len() <= 100 + 10);
         lanes.extend(packet.lane());
         w.ends[1].handle_packet(RawId(raw), packet, w.now);
     }
     w.after(1);
-    assert!(w.frames(1).is_empty(), "not whole yet");
+    assert!(w.frames(1).is_empty(), "the frame is still incomplete");
     w.ends[0].try_send(&to, frame(Lane::Data, 2, 8), w.now).unwrap();
     w.ends[0].try_send(&to, frame(Lane::Control, 3, 8), w.now).unwrap();
     while let Output::Packet(packet) = w.ends[0].poll_output(RawId(raw), true) {
@@ -845,7 +862,7 @@ fn a_long_frame_holds_nothing_up() {
     }
     w.after(1);
     assert_eq!(lanes[..6], [Lane::Bulk, Lane::Bulk, Lane::Bulk, Lane::Control, Lane::Data, Lane::Bulk]);
-    assert_eq!(lanes.len(), 12, "ten pieces of 100 bytes");
+    assert_eq!(lanes.len(), 12, "ten chunks of 100 bytes and two short frames");
     assert_eq!(w.frames(1), [3, 2, 1]);
 }
 
@@ -856,8 +873,8 @@ fn a_long_frame_goes_on_where_it_was_broken() {
     let mut w = World::with(&[peer("a", 1), peer("b", 2)], &config);
     let raw = w.open(0, 1);
     w.settle();
-    assert!(w.send(0, 1, Lane::Bulk, 7), "twelve bytes with the head: three pieces");
-    assert!(w.carry(raw, 0), "the first arrives");
+    assert!(w.send(0, 1, Lane::Bulk, 7), "twelve bytes with the head make three chunks");
+    assert!(w.carry(raw, 0), "the first chunk arrives");
     w.cut(raw, [true, true]);
     w.open(0, 1);
     w.settle();
@@ -962,7 +979,7 @@ fn random_breaks_keep_the_contract() {
     if seeds > 100 {
         assert!(
             totals.0 > 10_000 && totals.1 > 100 && totals.2 > 100,
-            "the test has to meet all of it: {totals:?}"
+            "the runs must cover frames, downs and resumptions: {totals:?}"
         );
     }
 }
@@ -1093,17 +1110,14 @@ fn verify(w: &World, sent: &[Vec<[Vec<u64>; 3]>; 2], seed: u64) {
                 life.frames.iter().zip(&sent[other][*session]).all(|(got, sent)| sent.starts_with(got))
             });
             let Some(from) = from else {
-                panic!("seed {seed}: {:?} is not the start of any of {:?}", life.frames, sent[other]);
+                panic!("seed {seed}: {:?} is not a prefix of any of {:?}", life.frames, sent[other]);
             };
             if life.down.is_none() {
-                assert_eq!(
-                    life.frames, sent[other][from],
-                    "seed {seed}: a session that lives has lost frames"
-                );
+                assert_eq!(life.frames, sent[other][from], "seed {seed}: an open session has lost frames");
             }
             used = from + 1;
         }
         let last_open = lives[end].last().is_some_and(|life| life.down.is_none());
-        assert!(last_open, "seed {seed}: not linked in the end");
+        assert!(last_open, "seed {seed}: not linked after healing");
     }
 }

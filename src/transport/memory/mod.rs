@@ -527,7 +527,7 @@ impl Transport for MemoryTransport {
         let mut unstarted = Unstarted(shared, Some(end.clone()));
         let tried = settled.wait_for(|settled| *settled).await.is_ok();
         if !tried {
-            return Err(failed("the node was taken off the network while it started".into()));
+            return Err(failed("the node was removed from the network during start-up".into()));
         }
         unstarted.1 = None;
         Ok(end.peer.clone())

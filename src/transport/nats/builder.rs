@@ -30,16 +30,16 @@ pub enum NatsConfigError {
     #[error("option `node`: {0}")]
     Node(#[from] NameError),
     /// Neither [`NatsBuilder::servers`] nor [`NatsBuilder::client`] was set.
-    #[error("option `servers` or `client` is required: where is NATS?")]
+    #[error("option `servers` or `client` is required")]
     NoServers,
     /// [`NatsBuilder::client`] was combined with an option that applies only to a new connection.
-    #[error("option `{option}` has no meaning beside `client`, which is connected already")]
+    #[error("option `{option}` cannot be combined with `client`, which is already connected")]
     BesideClient {
         /// The conflicting option: `servers`, `options` or `on_event`.
         option: &'static str,
     },
     /// A server URL could not be parsed. The URL is omitted, because it may contain a password.
-    #[error("option `servers`: number {number} is no address of a NATS server: {reason}")]
+    #[error("option `servers`: URL number {number} is not a valid NATS server address: {reason}")]
     Server {
         /// The position of the URL in the list, starting at 1.
         number: usize,
@@ -47,7 +47,7 @@ pub enum NatsConfigError {
         reason: String,
     },
     /// The credentials in a server URL are invalid or conflict with other settings.
-    #[error("option `servers`: the credentials in the URL of number {number} cannot be used: {reason}")]
+    #[error("option `servers`: the credentials in URL number {number} cannot be used: {reason}")]
     Credentials {
         /// The position of the URL in the list, starting at 1.
         number: usize,
@@ -55,7 +55,7 @@ pub enum NatsConfigError {
         reason: &'static str,
     },
     /// The subject prefix is invalid.
-    #[error("option `prefix`: {given:?} was given; {allowed}")]
+    #[error("option `prefix`: invalid value {given:?}: {allowed}")]
     Prefix {
         /// The rejected prefix.
         given: String,
@@ -63,7 +63,7 @@ pub enum NatsConfigError {
         allowed: &'static str,
     },
     /// A value is outside its allowed range.
-    #[error("option `{option}`: {given} was given; {allowed} is allowed")]
+    #[error("option `{option}`: invalid value {given}: expected {allowed}")]
     Range {
         /// The name of a field of [`NatsLimits`], or `link`.
         option: &'static str,
@@ -166,7 +166,7 @@ pub(super) struct Settings {
 /// Configures a [`NatsTransport`]. See the [module documentation](super) for an example.
 ///
 /// Exactly one of [`servers`](NatsBuilder::servers) and [`client`](NatsBuilder::client) is required.
-#[must_use = "nothing is made until `build` is called"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct NatsBuilder {
     node: String,
     servers: Vec<String>,
@@ -330,24 +330,27 @@ fn read_servers(servers: &[String]) -> Result<(Vec<ServerAddr>, Option<Login>), 
             let text = error.to_string();
             let known = text.starts_with("NATS server URL is invalid");
             let reason =
-                if known { text } else { "`nats://host:port` or `tls://host:port` is allowed".to_owned() };
-            NatsConfigError::Server { number, reason: format!("{reason} (a comma in a password is `%2C`)") }
+                if known { text } else { "expected `nats://host:port` or `tls://host:port`".to_owned() };
+            NatsConfigError::Server {
+                number,
+                reason: format!("{reason} (write a comma in a password as `%2C`)"),
+            }
         };
         let mut url = given.parse::<ServerAddr>().map_err(|error| refused(&error))?.into_inner();
         if !url.username().is_empty() || url.password().is_some() {
             let unusable = |reason| NatsConfigError::Credentials { number, reason };
-            let decoded = |text| decode(text).ok_or_else(|| unusable("an escape (`%`) does not give UTF-8"));
+            let decoded = |text| decode(text).ok_or_else(|| unusable("invalid percent-encoding or UTF-8"));
             let user = decoded(url.username())?;
             let password = url.password().map(decoded).transpose()?;
             if user.is_empty() {
-                return Err(unusable("there is no user"));
+                return Err(unusable("the user name is missing"));
             }
             if login.as_ref().is_some_and(|first| (&first.user, &first.password) != (&user, &password)) {
-                return Err(unusable("they differ from those of another server"));
+                return Err(unusable("they differ from those in another URL"));
             }
             login = Some(Login { number, user, password });
             if url.set_username("").is_err() || url.set_password(None).is_err() {
-                return Err(refused(&"there is no host"));
+                return Err(refused(&"the host is missing"));
             }
         }
         read.push(ServerAddr::from_url(url).map_err(|error| refused(&error))?);
@@ -372,7 +375,7 @@ fn log_in(
         }
         (Some(_), Some(Login { number, .. })) => Err(NatsConfigError::Credentials {
             number,
-            reason: "`options` was given as well: say `user_and_password` or `token` there instead",
+            reason: "`options` is also set; use `user_and_password` or `token` there instead",
         }),
     }
 }
@@ -419,7 +422,7 @@ fn check_link(link: &LinkConfig) -> Result<(), NatsConfigError> {
     let Some(ping) = link.ping_interval else {
         return refused(
             "ping_interval None".to_owned(),
-            "an interval: NATS does not report that a connection to a peer broke, so only some `ping_interval`",
+            "a ping_interval, because NATS does not report a broken connection to a peer",
         );
     };
     if ping >= link.ping_timeout {
@@ -433,7 +436,8 @@ fn check_link(link: &LinkConfig) -> Result<(), NatsConfigError> {
         return refused("piece_bytes 0".to_owned(), "piece_bytes of at least 1");
     }
     if link.queue_frames == 0 || link.queue_bytes == 0 {
-        return refused("a queue for nothing".to_owned(), "queue_frames and queue_bytes of at least 1");
+        let given = format!("queue_frames {} with queue_bytes {}", link.queue_frames, link.queue_bytes);
+        return refused(given, "queue_frames and queue_bytes of at least 1");
     }
     Ok(())
 }

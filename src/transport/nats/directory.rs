@@ -412,14 +412,14 @@ mod tests {
         let (mut a, mut b) = (directory("a"), directory("b"));
         a.heard(&says("b", 1, Word::Beat), S);
         assert_eq!(a.due(S).map(|(node, ..)| node.to_string()).as_deref(), Some("b"));
-        assert_eq!(a.due(S), None, "asked once");
-        assert!(b.heard(&says("a", 1, Word::Beat), S).answer, "so that a dials");
-        assert!(!b.heard(&says("a", 1, Word::Beat), S).answer, "not each time");
-        assert!(!b.heard(&says("a", 1, Word::Answer), 3 * S).answer, "no answer is answered");
+        assert_eq!(a.due(S), None, "one dial at a time");
+        assert!(b.heard(&says("a", 1, Word::Beat), S).answer, "the answer prompts a to dial");
+        assert!(!b.heard(&says("a", 1, Word::Beat), S).answer, "answers are rate-limited");
+        assert!(!b.heard(&says("a", 1, Word::Answer), 3 * S).answer, "an answer gets no answer");
         assert_eq!(b.due(S), None);
         b.opened(LifeId(1));
-        assert!(!b.heard(&says("a", 1, Word::Beat), 9 * S).answer, "connected");
-        assert!(b.heard(&says("a", 1, Word::Hello), 9 * S).answer, "but a hello always is");
+        assert!(!b.heard(&says("a", 1, Word::Beat), 9 * S).answer, "a connected node needs no prompt");
+        assert!(b.heard(&says("a", 1, Word::Hello), 9 * S).answer, "a hello is always answered");
     }
 
     #[test]
@@ -435,7 +435,7 @@ mod tests {
             waits.push(now - asked);
         }
         assert_eq!(waits[0], Time::ZERO);
-        assert_eq!(waits[1], DIAL_TIMEOUT, "at once when the first was not answered");
+        assert_eq!(waits[1], DIAL_TIMEOUT, "the first retry has no backoff");
         assert!(waits[2..].windows(2).all(|w| w[0] <= w[1] + REDIAL_MAX / 4), "{waits:?}");
         // By now the reply timeout has doubled up to its cap of three seconds.
         assert!(waits[11] > 3 * S + REDIAL_MAX / 2 && waits[11] <= 3 * S + REDIAL_MAX);
@@ -472,7 +472,7 @@ mod tests {
             let mut asked: Vec<(Time, u64)> = Vec::new();
             let mut now = Time::ZERO;
             while !asked.iter().any(|(at, dialer)| *at + round_trip <= now && a.asked(*dialer).is_some()) {
-                assert!(now < 10 * S, "a round trip of {round_trip:?}: {} wishes", asked.len());
+                assert!(now < 10 * S, "a round trip of {round_trip:?}: {} requests", asked.len());
                 // Each reply is examined once, on arrival.
                 asked.retain(|(at, _)| *at + round_trip > now);
                 while let Some((_, _, dialer)) = a.due(now) {
@@ -480,7 +480,7 @@ mod tests {
                 }
                 now += S / 1000;
             }
-            assert!(asked.len() <= 4, "{} wishes under way", asked.len());
+            assert!(asked.len() <= 4, "{} requests in flight", asked.len());
         }
     }
 
@@ -500,12 +500,9 @@ mod tests {
             }
             last = known.dialer.unwrap();
         }
-        assert!(
-            a.asked(last).is_some(),
-            "it waits with the next wish: the answer to the last one is welcome"
-        );
+        assert!(a.asked(last).is_some(), "the last request stays valid during the backoff");
         let (.., next) = a.due(now + S).unwrap();
-        assert_eq!(a.asked(last), None, "the other end has replaced it");
+        assert_eq!(a.asked(last), None, "the next request replaces it");
         assert!(a.asked(next).is_some());
     }
 
@@ -521,7 +518,7 @@ mod tests {
         assert!(!a.stranded(60 * S));
         assert!(settles(&mut a, 60 * S, 61 * S));
         a.lost(61 * S);
-        assert!(!a.stranded(600 * S), "once it runs it waits as long as it takes");
+        assert!(!a.stranded(600 * S), "a started node waits indefinitely");
     }
 
     #[test]
@@ -530,10 +527,10 @@ mod tests {
         let answer = Presence { life: LifeId(7), ..a.presence(Word::Answer, 0) };
         b.heard(&answer, Time::ZERO);
         b.linked(&NodeId::new("a").unwrap());
-        assert!(!b.settled(Time::ZERO), "it knows as little: others may answer");
+        assert!(!b.settled(Time::ZERO), "a starting node cannot report the cluster size");
         assert!(settles(&mut a, Time::ZERO, S / 2));
         b.heard(&Presence { life: LifeId(7), ..a.presence(Word::Answer, 0) }, S / 10);
-        assert!(b.settled(S / 10), "that one knows");
+        assert!(b.settled(S / 10), "a started node reports the cluster size");
     }
 
     #[test]
@@ -553,7 +550,7 @@ mod tests {
     fn while_nats_is_away_nobody_is_dialled_or_forgotten() {
         let mut a = directory("a");
         a.heard(&says("b", 1, Word::Beat), S);
-        assert!(!a.settled(S) && settles(&mut a, S, 9 * S), "the start is over");
+        assert!(!a.settled(S) && settles(&mut a, S, 9 * S), "discovery has settled");
         a.lost(9 * S);
         assert_eq!((a.due(9 * S), a.beat(9 * S), a.timeout()), (None, false, None));
         a.back(60 * S);
@@ -598,7 +595,7 @@ mod tests {
         let mut b = directory("b");
         b.heard(&Presence { nodes: 2, ..says("a", 1, Word::Answer) }, Time::ZERO);
         b.heard(&Presence { nodes: 2, ..says("c", 2, Word::Answer) }, Time::ZERO);
-        assert!(!b.settled(S), "heard of, not tried");
+        assert!(!b.settled(S), "discovered but not yet tried");
         b.linked(&NodeId::new("a").unwrap());
         assert!(!b.settled(S));
         b.refused(LifeId(2));
@@ -607,7 +604,7 @@ mod tests {
         let mut b = directory("b");
         b.heard(&says("a", 1, Word::Answer), Time::ZERO);
         assert!(!settles(&mut b, Time::ZERO, 2 * S));
-        assert!(settles(&mut b, 2 * S, 3 * S), "it does not wait for ever");
+        assert!(settles(&mut b, 2 * S, 3 * S), "the wait is bounded");
     }
 
     #[test]
@@ -617,7 +614,7 @@ mod tests {
         assert!(!b.settled(100 * S));
         b.heard(&says("a", 1, Word::Answer), 100 * S);
         assert!(!settles(&mut b, 100 * S, 102 * S));
-        assert!(!b.settled(200 * S), "nor while it was linked");
+        assert!(!b.settled(200 * S), "a pause does not use up the wait for a link");
         b.linked(&NodeId::new("a").unwrap());
         assert!(b.settled(200 * S));
     }

@@ -115,13 +115,13 @@ impl Signals {
         if let Some(hear) = &self.on_event
             && let Err(Panicked(text)) = catch(|| hear(event))
         {
-            tracing::error!(panic = text, "the callback for events of the NATS client has panicked");
+            tracing::error!(panic = text, "the NATS `on_event` callback panicked");
         }
     }
 
     fn hear_error(&self, error: &ServerError) {
         if self.counters.errors.fetch_add(1, Ordering::Relaxed) < WARNINGS {
-            tracing::warn!(%error, "the NATS server reports an error; more than a few are only counted");
+            tracing::warn!(%error, "NATS server error; only the first {WARNINGS} errors are logged");
         }
         if let ServerError::Other(text) = error
             && text.to_ascii_lowercase().contains("permissions violation")

@@ -110,11 +110,11 @@ pub(super) enum Envelope {
 /// The reason why a message could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EnvelopeError {
-    #[error("a message is malformed")]
+    #[error("malformed message")]
     Malformed,
-    #[error("a message has version {0}, which is unknown here")]
+    #[error("unsupported message version {0}")]
     OtherVersion(u8),
-    #[error("a message has kind {0}, which is unknown here")]
+    #[error("unknown message kind {0}")]
     UnknownKind(u8),
 }
 

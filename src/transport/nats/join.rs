@@ -189,8 +189,8 @@ impl Rights<'_> {
         let prefix = self.prefix;
         tokio::select! {
             back = within(self.patience, back) => back.unwrap_or_else(|| Err(failed(format!(
-                "what was sent to `{subject}` did not come back within {:?}: the account may not publish or \
-                 subscribe there (it needs `{prefix}.>`), or the client has `no_echo`",
+                "a test message to `{subject}` was not received within {:?}: the account may not publish or \
+                 subscribe there (it needs `{prefix}.>`), or the client has `no_echo` set",
                 self.patience
             )))),
             denial = self.signals.denied() => Err(failed(format!(

@@ -36,7 +36,7 @@
 //! |---|---|
 //! | `presence` | heartbeats from every node, about once a second |
 //! | `name.<node>` | subscribed to by the one live node with that name |
-//! | `node.<node>.<instance>.<lane>` | traffic for one node; `<instance>` is a random id drawn at each start |
+//! | `node.<node>.<instance>.<lane>` | traffic for one node; `<instance>` is random per start |
 //!
 //! The account needs permission to publish and subscribe to `<prefix>.>`. The start fails if the node cannot
 //! use its own subjects. JetStream is not used.
@@ -199,7 +199,7 @@ impl Transport for NatsTransport {
             running.starting = Some(cancelled.clone());
         }
         let mut unstarted = Unstarted(&self.0, None);
-        let stopped = || TransportError::Failed { reason: "it was shut down while it started".to_owned() };
+        let stopped = || TransportError::Failed { reason: "the node was stopped during start-up".to_owned() };
         let end = tokio::select! {
             joined = self.0.join(inbound) => joined?,
             () = cancelled.notified() => return Err(stopped()),

@@ -171,12 +171,10 @@ impl Seat {
             return None;
         }
         if self.deaf {
-            return Some("the NATS client was closed while the node started");
+            return Some("the NATS client was closed during start-up");
         }
         let stranded = self.directory.stranded(self.end.now());
-        stranded.then_some(
-            "the connection to NATS was lost while the node started, and did not come back in time",
-        )
+        stranded.then_some("the connection to NATS was lost during start-up and was not restored in time")
     }
 
     fn deadline(&self) -> Instant {
@@ -255,7 +253,7 @@ fn listen(
                 heard = true;
             }
             Poll::Ready(None) => {
-                tracing::error!("the NATS client was closed: this node is alone from now on");
+                tracing::error!("the NATS client was closed; this node can no longer reach its peers");
                 *deaf = true;
                 return true;
             }
@@ -342,7 +340,7 @@ impl Seat {
             Effect::Superseded { live } => self.superseded = Some(live),
             Effect::Reborn => {
                 let me = self.end.links.lock().me().clone();
-                tracing::info!(%me, "this name was known in a later life: it has taken a higher incarnation");
+                tracing::info!(%me, "raised the incarnation above one that a peer knew for this name");
                 self.directory.reborn(me);
             }
         }
@@ -391,7 +389,7 @@ impl Seat {
         if *self.progress.borrow() == Progress::Starting {
             self.progress.send_replace(Progress::Superseded(live));
         } else {
-            tracing::error!(incarnation = %live, "another node has taken the name of this one, which ends");
+            tracing::error!(incarnation = %live, "another live node has this name; shutting down");
         }
         let (me, peers) = {
             let mut links = self.end.links.lock();
@@ -445,7 +443,7 @@ impl Seat {
             self.client.flush().await.ok();
         });
         if said.await.is_none() {
-            tracing::warn!("NATS did not take the goodbye in time");
+            tracing::warn!("timed out flushing the departure announcement to NATS");
         }
     }
 }

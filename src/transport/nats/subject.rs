@@ -93,7 +93,7 @@ fn token(name: &str) -> String {
 /// Returns the rule that `prefix` violates, if any.
 pub(super) fn refuse_prefix(prefix: &str) -> Option<&'static str> {
     if prefix.is_empty() || prefix.len() > MAX_PREFIX {
-        return Some("1 to 256 bytes are allowed");
+        return Some("expected 1 to 256 bytes");
     }
     if prefix.starts_with('$') || prefix.starts_with('_') {
         return Some("a leading `$` or `_` is reserved by NATS");
@@ -102,7 +102,7 @@ pub(super) fn refuse_prefix(prefix: &str) -> Option<&'static str> {
         !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'*' | b'>'))
     };
     if !prefix.split('.').all(fine) {
-        return Some("tokens of printable ASCII without `*` and `>`, separated by single dots, are allowed");
+        return Some("expected tokens of printable ASCII without `*` or `>`, separated by single dots");
     }
     None
 }

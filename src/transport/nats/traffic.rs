@@ -72,7 +72,10 @@ impl Seat {
             Ok(envelope) => envelope,
             Err(error) => {
                 if counters.malformed.fetch_add(1, Ordering::Relaxed) == 0 {
-                    tracing::warn!(subject = %message.subject, %error, "dropped; more of these are only counted");
+                    tracing::warn!(
+                        subject = %message.subject, %error,
+                        "dropped an undecodable NATS message; repeats are only counted"
+                    );
                 }
                 return;
             }

@@ -346,9 +346,9 @@ mod tests {
         let mut packets = Vec::new();
         let (number, _, empty) = piece(a.ask());
         assert_eq!(b.receive(number, empty, &mut packets), Ok(()), "nothing is missing");
-        assert!(matches!(b.credit(), Some(Envelope::Credit { .. })), "and it is answered");
+        assert!(matches!(b.credit(), Some(Envelope::Credit { .. })), "a probe is answered");
         a.push(packet(&[6], vec![]));
-        assert!(a.cut(1000, false).is_some(), "which is lost");
+        assert!(a.cut(1000, false).is_some(), "this message is lost");
         let (number, _, empty) = piece(a.ask());
         assert_eq!(b.receive(number, empty, &mut packets), Err(Broken::Gap));
         assert_eq!(packets, []);
@@ -382,17 +382,19 @@ mod tests {
         }
         assert!(!a.has_room(1000), "two messages count 4 KiB each");
         a.push(packet(&[6], vec![]));
-        let (number, _, bytes) = piece(a.cut(1000, false).expect("a word").1);
+        let (number, _, bytes) = piece(a.cut(1000, false).expect("a control message ignores the window").1);
         b.receive(number, bytes, &mut got).unwrap();
         a.push(frame(10));
         assert_eq!(a.cut(1000, false), None);
         assert_eq!(a.pending(), 28);
-        let Some(Envelope::Credit { taken, .. }) = b.credit() else { panic!("a quarter was taken") };
-        assert_eq!(b.credit(), None, "told once");
+        let Some(Envelope::Credit { taken, .. }) = b.credit() else {
+            panic!("a quarter of the window was received")
+        };
+        assert_eq!(b.credit(), None, "credit is returned once");
         a.acknowledged(u64::MAX);
-        assert_eq!(a.cut(1000, false), None, "more than was sent cannot be taken");
+        assert_eq!(a.cut(1000, false), None, "impossible credit is ignored");
         a.acknowledged(taken);
-        let (number, _, bytes) = piece(a.cut(1000, false).expect("room again").1);
+        let (number, _, bytes) = piece(a.cut(1000, false).expect("credit reopens the window").1);
         b.receive(number, bytes, &mut got).unwrap();
         assert_eq!(got.len(), 4);
     }
@@ -401,25 +403,25 @@ mod tests {
     fn a_full_window_is_asked_about() {
         let (mut a, mut b, mut got) = (wire(4096), wire(4096), Vec::new());
         a.push(frame(10));
-        assert_eq!(a.probe(Time::ZERO), None, "there is room");
-        let lost = a.cut(1000, false).expect("room for one");
+        assert_eq!(a.probe(Time::ZERO), None, "the window is open");
+        let lost = a.cut(1000, false).expect("the window fits one message");
         a.push(frame(10));
         assert_eq!(a.cut(1000, false), None);
-        assert_eq!(a.probe(Time::ZERO), None, "not at once");
-        let (number, _, bytes) = piece(a.probe(PROBE).expect("stuck"));
-        assert_eq!(a.probe(PROBE), None, "not again at once");
+        assert_eq!(a.probe(Time::ZERO), None, "no probe before the interval");
+        let (number, _, bytes) = piece(a.probe(PROBE).expect("a probe is due"));
+        assert_eq!(a.probe(PROBE), None, "one probe per interval");
         assert_eq!(
             b.receive(number, bytes.clone(), &mut got),
             Err(Broken::Gap),
-            "the one before was dropped"
+            "the previous message was dropped"
         );
 
         let (first, _, frame) = piece(lost.1);
         b = wire(1 << 20);
         assert_eq!(b.receive(first, frame, &mut got), Ok(()));
-        assert_eq!(b.credit(), None, "little was taken");
+        assert_eq!(b.credit(), None, "less than a quarter of the window was received");
         assert_eq!(b.receive(number, bytes, &mut got), Ok(()));
-        let Some(Envelope::Credit { taken, .. }) = b.credit() else { panic!("it was asked") };
+        let Some(Envelope::Credit { taken, .. }) = b.credit() else { panic!("a probe is answered") };
         a.acknowledged(taken);
         assert!(a.cut(1000, false).is_some());
     }
@@ -435,7 +437,7 @@ mod tests {
         for _ in 0..20 {
             while a.has_room(1000) {
                 a.push(frame(10));
-                a.cut(1000, false).expect("there is room");
+                a.cut(1000, false).expect("the window is open");
             }
             a.acknowledged(a.out.sent);
         }
