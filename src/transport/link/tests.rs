@@ -4,6 +4,8 @@
 use super::*;
 use crate::transport::Lane;
 use bytes::Bytes;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -13,14 +15,6 @@ fn peer(name: &str, incarnation: u64) -> Peer {
 
 fn terms() -> Terms {
     Terms { scope: "s".into(), vnodes: 128, protocol: 1 }
-}
-
-fn splitmix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 /// One direction of a connection.
@@ -787,11 +781,11 @@ fn bc_23_a_half_open_connection_does_not_block_the_next() {
 #[test]
 fn two_connections_at_once_give_one_link() {
     for seed in 0..200 {
-        let mut chance = seed;
+        let mut rng = SplitMix64::seed_from_u64(seed);
         let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
         let raws = [w.open(0, 1), w.open(1, 0)];
         for _ in 0..100 {
-            let pick = splitmix(&mut chance);
+            let pick = rng.next_u64();
             w.carry(raws[(pick & 1) as usize], (pick >> 1 & 1) as usize);
         }
         w.pass(600 * MS);
@@ -910,11 +904,11 @@ fn bc_17_a_packet_that_does_not_decode_costs_a_connection_and_nothing_else() {
 #[test]
 fn hazard_22_mutated_packets() {
     for seed in 0..300u64 {
-        let mut chance = seed;
+        let mut rng = SplitMix64::seed_from_u64(seed);
         let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
         let mut raw = w.open(0, 1);
         for step in 0..300 {
-            let pick = splitmix(&mut chance);
+            let pick = rng.next_u64();
             let side = (pick & 1) as usize;
             if pick >> 1 & 7 == 0 {
                 let connection = w.connections.get_mut(&raw).unwrap();
@@ -922,13 +916,13 @@ fn hazard_22_mutated_packets() {
                 let mut head = way.packets.front().map_or_else(Vec::new, |p| p.head.to_vec());
                 match pick >> 4 & 3 {
                     0 => head.truncate((pick >> 6) as usize % (head.len() + 1)),
-                    1 => head = (0..pick >> 6 & 31).map(|_| splitmix(&mut chance) as u8).collect(),
+                    1 => head = (0..pick >> 6 & 31).map(|_| rng.next_u64() as u8).collect(),
                     2 if !head.is_empty() => {
                         let at = (pick >> 6) as usize % head.len();
                         head[at] ^= 1 << (pick >> 20 & 7);
                     }
                     _ => {
-                        head = (0..12).map(|_| splitmix(&mut chance) as u8 & 15).collect();
+                        head = (0..12).map(|_| rng.next_u64() as u8 & 15).collect();
                     }
                 }
                 way.packets.push_front(Packet { head: head.into(), body: Bytes::from_static(&[0; 8]) });
@@ -985,7 +979,7 @@ fn random_breaks_keep_the_contract() {
 }
 
 fn one_random_run(seed: u64) -> (usize, usize, u64) {
-    let mut chance = seed;
+    let mut rng = SplitMix64::seed_from_u64(seed);
     // Every other run splits its 12-byte frames into four chunks.
     let piece_bytes = if seed.is_multiple_of(2) { usize::MAX } else { 3 };
     let config = LinkConfig { piece_bytes, ..LinkConfig::default() };
@@ -994,7 +988,7 @@ fn one_random_run(seed: u64) -> (usize, usize, u64) {
     // The values that each end sent, by session and lane.
     let mut sent: [Vec<[Vec<u64>; 3]>; 2] = Default::default();
     for _ in 0..600 {
-        let pick = splitmix(&mut chance);
+        let pick = rng.next_u64();
         let side = (pick >> 8 & 1) as usize;
         let raws: Vec<u64> = w.connections.keys().copied().collect();
         let some = raws.get((pick >> 16) as usize % raws.len().max(1)).copied();

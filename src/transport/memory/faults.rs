@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::time::Instant;
 
 use super::connection::Late;
@@ -54,7 +56,7 @@ pub(super) struct Faults {
     /// The rule that `set_delay` installed for each direction.
     delays: BTreeMap<(NodeId, NodeId), RuleId>,
     last: u64,
-    chance: u64,
+    rng: SplitMix64,
 }
 
 /// The outcome for one packet: how many copies arrive (0 if it is lost), and when.
@@ -66,7 +68,7 @@ pub(super) struct Fate {
 
 impl Faults {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rules: Vec::new(), delays: BTreeMap::new(), last: 0, chance: seed }
+        Self { rules: Vec::new(), delays: BTreeMap::new(), last: 0, rng: SplitMix64::seed_from_u64(seed) }
     }
 
     pub(super) fn add(&mut self, from: Option<NodeId>, to: Option<NodeId>, fault: Fault) -> RuleId {
@@ -113,20 +115,19 @@ impl Faults {
                 continue;
             }
             match &rule.fault {
-                Fault::Delay(range) => delay += draw(&mut self.chance, range),
+                Fault::Delay(range) => delay += draw(&mut self.rng, range),
                 Fault::Reorder(range) => {
-                    delay += draw(&mut self.chance, range);
+                    delay += draw(&mut self.rng, range);
                     reorder = true;
                 }
                 Fault::Duplicate { percent } => {
-                    if lane.is_some() && copies > 0 && splitmix(&mut self.chance) % 100 < u64::from(*percent)
-                    {
+                    if lane.is_some() && copies > 0 && self.rng.next_u64() % 100 < u64::from(*percent) {
                         copies += 1;
                     }
                 }
                 Fault::Lose { percent } => {
                     let may = lane.is_some() || acknowledgement;
-                    if may && splitmix(&mut self.chance) % 100 < u64::from(*percent) {
+                    if may && self.rng.next_u64() % 100 < u64::from(*percent) {
                         copies = 0;
                     }
                 }
@@ -139,15 +140,7 @@ impl Faults {
     }
 }
 
-fn draw(chance: &mut u64, range: &Range<Duration>) -> Duration {
+fn draw(rng: &mut SplitMix64, range: &Range<Duration>) -> Duration {
     let width = range.end.saturating_sub(range.start).as_micros() as u64;
-    range.start + Duration::from_micros(splitmix(chance) % width.max(1))
-}
-
-fn splitmix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    range.start + Duration::from_micros(rng.next_u64() % width.max(1))
 }

@@ -20,6 +20,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 use super::envelope::{Presence, Word};
 use super::subject::LifeId;
 use crate::transport::link::Time;
@@ -104,7 +107,7 @@ pub(super) struct Directory {
     life: LifeId,
     epoch: u64,
     config: DirectoryConfig,
-    random: u64,
+    rng: SplitMix64,
     known: BTreeMap<LifeId, Known>,
     online: bool,
     lost_at: Time,
@@ -125,7 +128,7 @@ impl Directory {
             epoch: 0,
             patience: Patience::new(now, config.window),
             config,
-            random: seed,
+            rng: SplitMix64::seed_from_u64(seed),
             known: BTreeMap::new(),
             online: true,
             lost_at: now,
@@ -360,11 +363,7 @@ impl Directory {
     /// Returns a pseudo-random number for connection keys and jitter. The seed comes from the operating
     /// system, but the generator is not cryptographic.
     pub(super) fn random(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.rng.next_u64()
     }
 }
 
