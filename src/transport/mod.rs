@@ -9,7 +9,7 @@
 //! | `nats` (feature `nats`) | an existing NATS cluster |
 //! | [`memory`] | an in-process network with fault injection, for tests |
 //! | [`endpoint`] | building blocks for a custom transport |
-//! | [`link`] | the reliable session protocol that all of the above share |
+//! | [`link`](mod@link) | the reliable session protocol that all of the above share |
 
 pub(crate) mod calls;
 pub(crate) mod capabilities;

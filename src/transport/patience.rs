@@ -8,41 +8,41 @@
 use std::time::Duration;
 
 /// The number of ticks into which a timeout is divided.
-const LOOKS: u32 = 10;
+const TICKS: u32 = 10;
 
-/// A timeout that expires once its duration has passed and each of its [`LOOKS`] ticks has been polled.
+/// A timeout that expires once its duration has passed and each of its [`TICKS`] ticks has been polled.
 #[derive(Clone, Debug)]
 pub(crate) struct Patience {
     step: Duration,
     /// When the next tick is due.
     next: Duration,
     /// Ticks remaining.
-    looks: u32,
+    ticks: u32,
 }
 
 impl Patience {
     /// Starts a timeout at `now`. A zero `length` has already expired.
     pub(crate) fn new(now: Duration, length: Duration) -> Self {
-        let step = length / LOOKS;
-        let looks = if length.is_zero() { 0 } else { LOOKS };
-        Self { step, next: now.saturating_add(step), looks }
+        let step = length / TICKS;
+        let ticks = if length.is_zero() { 0 } else { TICKS };
+        Self { step, next: now.saturating_add(step), ticks }
     }
 
     /// Consumes one tick if it is due, and returns whether the timeout has expired.
     ///
     /// Call this at [`Patience::next`], after processing the input that has arrived by then.
     pub(crate) fn look(&mut self, now: Duration) -> bool {
-        if self.looks > 0 && now >= self.next {
-            self.looks -= 1;
+        if self.ticks > 0 && now >= self.next {
+            self.ticks -= 1;
             let on_time = self.next.saturating_add(self.step);
             self.next = if now < on_time { on_time } else { now.saturating_add(self.step) };
         }
-        self.looks == 0
+        self.ticks == 0
     }
 
     /// Returns when the next tick is due, or `None` once the timeout has expired.
     pub(crate) fn next(&self) -> Option<Duration> {
-        (self.looks > 0).then_some(self.next)
+        (self.ticks > 0).then_some(self.next)
     }
 }
 
@@ -56,14 +56,14 @@ mod tests {
     #[test]
     fn it_is_over_after_its_time() {
         let mut patience = Patience::new(SEC * 3, SEC * 10);
-        let mut looks = 0;
+        let mut ticks = 0;
         let mut now = SEC * 3;
         while !patience.look(now) {
             now = patience.next().unwrap() + SEC / 10;
-            looks += 1;
+            ticks += 1;
         }
         assert!(now >= SEC * 13 && now <= SEC * 13 + SEC / 5, "{now:?}");
-        assert_eq!(looks, 10);
+        assert_eq!(ticks, 10);
         assert!(patience.look(now), "an expired timeout stays expired");
         assert_eq!(patience.next(), None);
     }

@@ -18,33 +18,33 @@ use crate::types::Peer;
 /// A notifier stays in the map until the session ends. If a wake-up removed it, a sender that had just looked
 /// it up would wait on a notifier that is never signalled again.
 #[derive(Debug, Default)]
-pub(crate) struct Rooms(Mutex<BTreeMap<Peer, Arc<Bell>>>);
+pub(crate) struct Rooms(Mutex<BTreeMap<Peer, Arc<Notifier>>>);
 
 #[derive(Debug, Default)]
-struct Bell {
-    rung: Notify,
+struct Notifier {
+    capacity: Notify,
     /// True once the session has ended. A sender holds this lock while it retries, so the retry cannot land
     /// in the next session with the same peer.
-    over: Mutex<bool>,
+    ended: Mutex<bool>,
 }
 
-impl Bell {
+impl Notifier {
     fn end(&self) {
-        *self.over.lock() = true;
-        self.rung.notify_waiters();
+        *self.ended.lock() = true;
+        self.capacity.notify_waiters();
     }
 }
 
 impl Rooms {
-    fn bell(&self, peer: &Peer) -> Arc<Bell> {
+    fn notifier(&self, peer: &Peer) -> Arc<Notifier> {
         self.0.lock().entry(peer.clone()).or_default().clone()
     }
 
     /// Wakes the senders that wait for `peer`, because its queue has capacity again.
     pub(crate) fn wake(&self, peer: &Peer) {
-        let bell = self.0.lock().get(peer).cloned();
-        if let Some(bell) = bell {
-            bell.rung.notify_waiters();
+        let notifier = self.0.lock().get(peer).cloned();
+        if let Some(notifier) = notifier {
+            notifier.capacity.notify_waiters();
         }
     }
 
@@ -53,26 +53,26 @@ impl Rooms {
     ///
     /// Call this before the next session accepts frames, and without holding a lock that `try_send` needs.
     pub(crate) fn forget(&self, peer: &Peer) {
-        let bell = self.0.lock().remove(peer);
-        if let Some(bell) = bell {
-            bell.end();
+        let notifier = self.0.lock().remove(peer);
+        if let Some(notifier) = notifier {
+            notifier.end();
         }
     }
 
     /// Ends the sessions with all peers.
     pub(crate) fn close(&self) {
-        let bells = std::mem::take(&mut *self.0.lock());
-        bells.into_values().for_each(|bell| bell.end());
+        let notifiers = std::mem::take(&mut *self.0.lock());
+        notifiers.into_values().for_each(|notifier| notifier.end());
     }
 
-    /// Removes `bell` after a send found no link, unless another sender uses it. A notifier created after its
-    /// session ended would otherwise leak.
-    fn take_away(&self, peer: &Peer, bell: Arc<Bell>) {
-        let mut bells = self.0.lock();
-        let hangs = bells.get(peer).is_some_and(|hangs| Arc::ptr_eq(hangs, &bell));
-        drop(bell);
-        if hangs && bells.get(peer).is_some_and(|bell| Arc::strong_count(bell) == 1) {
-            bells.remove(peer);
+    /// Removes `notifier` after a send found no link, unless another sender uses it. A notifier created after
+    /// its session ended would otherwise leak.
+    fn remove_if_unused(&self, peer: &Peer, notifier: Arc<Notifier>) {
+        let mut notifiers = self.0.lock();
+        let registered = notifiers.get(peer).is_some_and(|registered| Arc::ptr_eq(registered, &notifier));
+        drop(notifier);
+        if registered && notifiers.get(peer).is_some_and(|notifier| Arc::strong_count(notifier) == 1) {
+            notifiers.remove(peer);
         }
     }
 
@@ -89,13 +89,13 @@ impl Rooms {
             Err(SendError::Busy(frame)) => frame,
             result => return result,
         };
-        let bell = self.bell(to);
+        let notifier = self.notifier(to);
         let result = loop {
-            let mut rung = std::pin::pin!(bell.rung.notified());
-            rung.as_mut().enable();
+            let mut notified = std::pin::pin!(notifier.capacity.notified());
+            notified.as_mut().enable();
             frame = {
-                let over = bell.over.lock();
-                if *over {
+                let ended = notifier.ended.lock();
+                if *ended {
                     break Err(SendError::NoLink(frame));
                 }
                 // Capacity may have become available before this sender registered.
@@ -104,10 +104,10 @@ impl Rooms {
                     result => break result,
                 }
             };
-            rung.await;
+            notified.await;
         };
         if matches!(result, Err(SendError::NoLink(_))) {
-            self.take_away(to, bell);
+            self.remove_if_unused(to, notifier);
         }
         result
     }
@@ -130,16 +130,16 @@ mod tests {
     #[tokio::test]
     async fn a_bell_that_rang_before_anyone_listened_rings_again() {
         let rooms = Rooms::default();
-        let bell = rooms.bell(&peer());
+        let notifier = rooms.notifier(&peer());
         rooms.wake(&peer());
-        let mut rung = std::pin::pin!(bell.rung.notified());
-        assert!(!rung.as_mut().enable());
+        let mut notified = std::pin::pin!(notifier.capacity.notified());
+        assert!(!notified.as_mut().enable());
         rooms.wake(&peer());
-        assert!(rung.as_mut().enable(), "the second wake-up was lost");
-        let mut rung = std::pin::pin!(bell.rung.notified());
-        rung.as_mut().enable();
+        assert!(notified.as_mut().enable(), "the second wake-up was lost");
+        let mut notified = std::pin::pin!(notifier.capacity.notified());
+        notified.as_mut().enable();
         rooms.forget(&peer());
-        assert!(rung.as_mut().enable(), "the end of the session woke no waiter");
+        assert!(notified.as_mut().enable(), "the end of the session woke no waiter");
     }
 
     /// The peer goes down and comes up again before the waiting sender runs.

@@ -8,14 +8,14 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::transport::link::Time;
 use crate::types::NodeId;
 
-/// The base of the backoff. The first retry is immediate, and retry `n + 1` waits `FIRST * 2^n`.
-const FIRST: Duration = Duration::from_millis(5);
-const LONGEST: Duration = Duration::from_secs(1);
+/// The base of the backoff. The first retry is immediate, and retry `n + 1` waits `BASE_BACKOFF * 2^n`.
+const BASE_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The wait after a refusal, which only a change of configuration or membership can cure.
-const REFUSED: Duration = Duration::from_secs(10);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
 /// The limit on tracked names. When it is reached, all backoffs are forgotten, so some nodes are redialled
 /// early.
-const NAMES: usize = 16_384;
+const MAX_NAMES: usize = 16_384;
 
 #[derive(Debug, Default)]
 pub(super) struct Dials {
@@ -24,7 +24,7 @@ pub(super) struct Dials {
 
 #[derive(Debug, Default)]
 struct Dial {
-    under_way: bool,
+    in_progress: bool,
     failed: u32,
     not_before: Time,
 }
@@ -32,14 +32,14 @@ struct Dial {
 impl Dials {
     /// Begins an attempt and returns `true`, unless one is in progress or the node is backing off.
     pub(super) fn begin(&mut self, node: &NodeId, now: Time) -> bool {
-        if self.names.len() >= NAMES && !self.names.contains_key(node) {
-            self.names.retain(|_, dial| dial.under_way);
+        if self.names.len() >= MAX_NAMES && !self.names.contains_key(node) {
+            self.names.retain(|_, dial| dial.in_progress);
         }
         let dial = self.names.entry(node.clone()).or_default();
-        if dial.under_way || now < dial.not_before {
+        if dial.in_progress || now < dial.not_before {
             return false;
         }
-        dial.under_way = true;
+        dial.in_progress = true;
         true
     }
 
@@ -47,10 +47,10 @@ impl Dials {
     /// coincide.
     pub(super) fn end(&mut self, node: &NodeId, now: Time, seed: u64) {
         let Some(dial) = self.names.get_mut(node) else { return };
-        dial.under_way = false;
+        dial.in_progress = false;
         let wait = match dial.failed {
             0 => Duration::ZERO,
-            failed => LONGEST.min(FIRST * (1 << failed.min(10))),
+            failed => MAX_BACKOFF.min(BASE_BACKOFF * (1 << failed.min(10))),
         };
         dial.failed = dial.failed.saturating_add(1);
         let jitter = xxh3_64_with_seed(node.as_bytes(), seed.wrapping_add(u64::from(dial.failed))) % 256;
@@ -63,7 +63,7 @@ impl Dials {
     /// connection cannot grow the table.
     pub(super) fn refused(&mut self, node: &NodeId, now: Time) {
         if let Some(dial) = self.names.get_mut(node) {
-            dial.not_before = now + REFUSED;
+            dial.not_before = now + REFUSAL_BACKOFF;
         }
     }
 
@@ -93,11 +93,11 @@ mod tests {
                 now += Duration::from_millis(1);
             }
             waits.push(now - began);
-            dials.names.get_mut(&node).unwrap().under_way = false;
+            dials.names.get_mut(&node).unwrap().in_progress = false;
         }
         assert_eq!(waits[0], Duration::ZERO);
         for (failed, wait) in (1..).zip(&waits[1..]) {
-            let whole = LONGEST.min(FIRST * (1 << failed));
+            let whole = MAX_BACKOFF.min(BASE_BACKOFF * (1 << failed));
             let whole_tick = whole + Duration::from_millis(1);
             assert!(*wait >= whole * 3 / 4 && *wait <= whole_tick, "{waits:?}");
         }
@@ -116,13 +116,13 @@ mod tests {
         assert!(dials.begin(&name(0), Time::ZERO));
         dials.refused(&name(0), Time::ZERO);
         dials.end(&name(0), Time::ZERO, 7);
-        assert!(!dials.begin(&name(0), REFUSED / 2));
-        assert!(dials.begin(&name(0), REFUSED));
-        for number in 1..NAMES * 2 {
-            assert!(dials.begin(&name(number), REFUSED));
-            dials.end(&name(number), REFUSED, 7);
+        assert!(!dials.begin(&name(0), REFUSAL_BACKOFF / 2));
+        assert!(dials.begin(&name(0), REFUSAL_BACKOFF));
+        for number in 1..MAX_NAMES * 2 {
+            assert!(dials.begin(&name(number), REFUSAL_BACKOFF));
+            dials.end(&name(number), REFUSAL_BACKOFF, 7);
         }
-        assert!(dials.names.len() <= NAMES);
-        assert!(!dials.begin(&name(0), REFUSED), "an attempt in progress survives eviction");
+        assert!(dials.names.len() <= MAX_NAMES);
+        assert!(!dials.begin(&name(0), REFUSAL_BACKOFF), "an attempt in progress survives eviction");
     }
 }

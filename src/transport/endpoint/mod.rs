@@ -18,10 +18,10 @@
 //! The [`own_transport`](crate::guide::own_transport) guide builds one step by step, and
 //! `examples/custom_transport.rs` is a complete transport over WebSockets.
 
+mod connection;
 mod dials;
-mod life;
 mod seat;
-mod wire;
+mod shared;
 
 use std::fmt;
 use std::future::Future;
@@ -36,7 +36,7 @@ use super::link::{LinkConfig, LinkStats, Links};
 use super::{Frame, Inbound, SendError, TransportError};
 use crate::sync::Mutex;
 use crate::types::{Incarnation, NodeId, Peer};
-use life::{Arrival, Life, Progress, Stop};
+use shared::{Event, Progress, Shared, Stop};
 
 /// The network-independent part of a transport. See the [module documentation](self).
 ///
@@ -52,7 +52,7 @@ pub struct Endpoint {
 
 #[derive(Default)]
 struct Current {
-    life: Option<Arc<Life>>,
+    shared: Option<Arc<Shared>>,
     /// The incarnation of the latest start.
     last: Option<Incarnation>,
 }
@@ -116,9 +116,9 @@ impl Endpoint {
     {
         let failed = |reason: String| TransportError::Failed { reason };
         let runtime = tokio::runtime::Handle::try_current().map_err(|error| failed(error.to_string()))?;
-        let (life, mut progress) = {
+        let (shared, mut progress) = {
             let mut current = self.current.lock();
-            if current.life.as_ref().is_some_and(|life| !life.is_gone()) {
+            if current.shared.as_ref().is_some_and(|shared| !shared.is_gone()) {
                 return Err(TransportError::AlreadyStarted { node: self.node.clone() });
             }
             let incarnation = next_incarnation(current.last);
@@ -128,29 +128,34 @@ impl Endpoint {
             // Both ends may dial, and two connections from one unsettled incarnation would look like two
             // processes with the same name.
             links.settle();
-            let (tell, progress) = tokio::sync::watch::channel(Progress::Starting);
-            let life =
-                Arc::new(Life::new(links, inbound, runtime.clone(), progress.clone(), self.max_connections));
-            runtime.spawn(seat::Seat::new(life.clone(), &self.config, tell).run());
-            current.life = Some(life.clone());
-            (life, progress)
+            let (progress_tx, progress) = tokio::sync::watch::channel(Progress::Starting);
+            let shared = Arc::new(Shared::new(
+                links,
+                inbound,
+                runtime.clone(),
+                progress.clone(),
+                self.max_connections,
+            ));
+            runtime.spawn(seat::Seat::new(shared.clone(), &self.config, progress_tx).run());
+            current.shared = Some(shared.clone());
+            (shared, progress)
         };
-        let mut unstarted = Unstarted(Some(life.clone()));
-        let others = match join(Running(life.clone())) {
+        let mut guard = StartGuard(Some(shared.clone()));
+        let others = match join(Running(shared.clone())) {
             Ok(others) => others.into_iter().filter(|node| *node != self.node).collect(),
             Err(error) => {
                 self.abort().await;
                 return Err(error);
             }
         };
-        life.push(Arrival::Expect(others));
+        shared.push(Event::Expect(others));
         let reached = match progress.wait_for(|progress| *progress != Progress::Starting).await {
             Ok(reached) => reached.clone(),
             Err(_) => return Err(failed("the node was stopped during start-up".into())),
         };
         match reached {
             Progress::Settled(peer) => {
-                unstarted.0 = None;
+                guard.0 = None;
                 Ok(peer)
             }
             Progress::Superseded(live) => {
@@ -167,8 +172,8 @@ impl Endpoint {
     ///
     /// Returns [`SendError::Busy`] if the queue is full, and otherwise the same errors as [`Endpoint::send`].
     pub fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        match self.life() {
-            Some(life) => life.try_send(to, frame),
+        match self.shared() {
+            Some(shared) => shared.try_send(to, frame),
             None => Err(SendError::NoLink(frame)),
         }
     }
@@ -184,8 +189,8 @@ impl Endpoint {
     ///
     /// Cancel safe. If the future is dropped before it completes, the frame was not accepted.
     pub async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        match self.life() {
-            Some(life) => life.send(to, frame).await,
+        match self.shared() {
+            Some(shared) => shared.send(to, frame).await,
             None => Err(SendError::NoLink(frame)),
         }
     }
@@ -198,7 +203,7 @@ impl Endpoint {
     ///
     /// Cancel safe. Once the future has been polled, the shutdown completes in the background.
     pub async fn shutdown(&self) {
-        self.end(Stop::Goodbye).await;
+        self.end(Stop::Graceful).await;
     }
 
     /// Stops without notifying the peers, as if the process had been killed. Intended for tests.
@@ -213,34 +218,34 @@ impl Endpoint {
     /// Breaks the connections to `node` to simulate a network fault. The node may be redialled immediately.
     /// Intended for tests.
     pub fn break_connection(&self, node: &NodeId) {
-        if let Some(life) = self.life() {
-            life.push(Arrival::Break(node.clone()));
+        if let Some(shared) = self.shared() {
+            shared.push(Event::Break(node.clone()));
         }
     }
 
     /// Returns the link counters of the current incarnation, or zeros if the endpoint is not running.
     pub fn stats(&self) -> LinkStats {
-        self.life().map(|life| life.links.lock().stats()).unwrap_or_default()
+        self.shared().map(|shared| shared.links.lock().stats()).unwrap_or_default()
     }
 
     /// Returns how many connections the current incarnation has dropped because of the [connection
     /// limit](Endpoint::max_connections), or 0 if the endpoint is not running.
     pub fn turned_away(&self) -> u64 {
-        self.life().map_or(0, |life| life.turned_away.load(std::sync::atomic::Ordering::Relaxed))
+        self.shared().map_or(0, |shared| shared.turned_away.load(std::sync::atomic::Ordering::Relaxed))
     }
 
-    fn life(&self) -> Option<Arc<Life>> {
-        self.current.lock().life.as_ref().filter(|life| !life.is_gone()).cloned()
+    fn shared(&self) -> Option<Arc<Shared>> {
+        self.current.lock().shared.as_ref().filter(|shared| !shared.is_gone()).cloned()
     }
 
     async fn end(&self, how: Stop) {
-        let life = self.current.lock().life.clone();
-        let Some(life) = life else { return };
-        life.stop(how);
-        life.ended().await;
+        let shared = self.current.lock().shared.clone();
+        let Some(shared) = shared else { return };
+        shared.stop(how);
+        shared.ended().await;
         let mut current = self.current.lock();
-        if current.life.as_ref().is_some_and(|there| Arc::ptr_eq(there, &life)) {
-            current.life = None;
+        if current.shared.as_ref().is_some_and(|there| Arc::ptr_eq(there, &shared)) {
+            current.shared = None;
         }
     }
 }
@@ -259,20 +264,20 @@ fn next_incarnation(last: Option<Incarnation>) -> Incarnation {
 }
 
 /// Aborts the new incarnation if `start` fails or is cancelled.
-struct Unstarted(Option<Arc<Life>>);
+struct StartGuard(Option<Arc<Shared>>);
 
-impl Drop for Unstarted {
+impl Drop for StartGuard {
     fn drop(&mut self) {
-        if let Some(life) = self.0.take() {
-            life.stop(Stop::Abort);
+        if let Some(shared) = self.0.take() {
+            shared.stop(Stop::Abort);
         }
     }
 }
 
 impl Drop for Endpoint {
     fn drop(&mut self) {
-        if let Some(life) = self.current.get_mut().life.take() {
-            life.stop(Stop::Goodbye);
+        if let Some(shared) = self.current.get_mut().shared.take() {
+            shared.stop(Stop::Graceful);
         }
     }
 }
@@ -288,7 +293,7 @@ impl fmt::Debug for Endpoint {
 /// Cloning is cheap. Once that incarnation has stopped, the handle spawns no tasks and carries no
 /// connections.
 #[derive(Clone)]
-pub struct Running(Arc<Life>);
+pub struct Running(Arc<Shared>);
 
 impl Running {
     /// Returns the local node's name.
@@ -311,7 +316,7 @@ impl Running {
     /// a backoff. The first retry is immediate. Later ones wait from 10 ms, doubling up to 1 s, with jitter.
     /// After a refusal the wait is 10 s.
     pub fn attempt(&self, node: &NodeId) -> Option<Attempt> {
-        self.0.attempt(node).then(|| Attempt { life: self.0.clone(), node: node.clone() })
+        self.0.attempt(node).then(|| Attempt { shared: self.0.clone(), node: node.clone() })
     }
 
     /// Runs an incoming connection until it breaks or is no longer needed, then drops both halves.
@@ -330,7 +335,7 @@ impl Running {
         R: Stream<Item = Result<Bytes, E>>,
         W: Sink<Bytes>,
     {
-        wire::carry(&self.0, who, false, stream, sink).await;
+        connection::carry(&self.0, who, false, stream, sink).await;
     }
 }
 
@@ -345,7 +350,7 @@ impl fmt::Debug for Running {
 /// Dropping it without calling [`Attempt::carry`] records a failed dial.
 #[must_use = "dropping an `Attempt` records a failed dial"]
 pub struct Attempt {
-    life: Arc<Life>,
+    shared: Arc<Shared>,
     node: NodeId,
 }
 
@@ -367,13 +372,13 @@ impl Attempt {
         R: Stream<Item = Result<Bytes, E>>,
         W: Sink<Bytes>,
     {
-        wire::carry(&self.life, Some(self.node.clone()), true, stream, sink).await;
+        connection::carry(&self.shared, Some(self.node.clone()), true, stream, sink).await;
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        self.life.attempted(&self.node);
+        self.shared.attempted(&self.node);
     }
 }
 

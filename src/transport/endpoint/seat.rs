@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 
-use super::life::{Arrival, Life, Progress, Stop};
-use super::wire::Wire;
+use super::connection::Connection;
+use super::shared::{Event, Progress, Shared, Stop};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId, Refusal, Time};
 use crate::transport::patience::Patience;
 use crate::types::{Incarnation, NodeId, Peer};
@@ -28,8 +28,8 @@ const EARLY: usize = 1024;
 const LATE: Duration = Duration::from_millis(50);
 
 pub(super) struct Seat {
-    life: Arc<Life>,
-    wires: BTreeMap<RawId, Arc<Wire>>,
+    life: Arc<Shared>,
+    wires: BTreeMap<RawId, Arc<Connection>>,
     /// Who has said hello on which connection.
     names: BTreeMap<RawId, NodeId>,
     /// Whom we have dialled on which connection.
@@ -39,7 +39,7 @@ pub(super) struct Seat {
     closed: Vec<RawId>,
     /// Connections with frames to write, and no room.
     blocked: BTreeSet<RawId>,
-    arrived: VecDeque<Arrival>,
+    arrived: VecDeque<Event>,
     /// Room that is given back when the effects have been carried out.
     handled: Vec<OwnedSemaphorePermit>,
     /// Nodes that were there at the start and have not been tried to the end, and how long that may take; `None` until
@@ -59,7 +59,7 @@ impl Drop for Seat {
 }
 
 impl Seat {
-    pub(super) fn new(life: Arc<Life>, config: &LinkConfig, tell: watch::Sender<Progress>) -> Self {
+    pub(super) fn new(life: Arc<Shared>, config: &LinkConfig, tell: watch::Sender<Progress>) -> Self {
         Self {
             life,
             wires: BTreeMap::new(),
@@ -81,7 +81,7 @@ impl Seat {
         loop {
             match self.life.stopping() {
                 Some(Stop::Abort) => break,
-                Some(Stop::Goodbye) => {
+                Some(Stop::Graceful) => {
                     self.goodbye().await;
                     break;
                 }
@@ -169,16 +169,16 @@ impl Seat {
         more
     }
 
-    fn take(&mut self, links: &mut Links, arrival: Arrival, now: Time) {
+    fn take(&mut self, links: &mut Links, arrival: Event, now: Time) {
         match arrival {
-            Arrival::Opened(wire) => {
+            Event::Opened(wire) => {
                 links.handle_opened(wire.raw, now);
                 if let Some(node) = wire.expected.as_ref().filter(|_| wire.dialled) {
                     self.dialled.insert(wire.raw, node.clone());
                 }
                 self.wires.insert(wire.raw, wire);
             }
-            Arrival::Packet(raw, packet, room) => {
+            Event::Packet(raw, packet, room) => {
                 self.handled.push(room);
                 if !self.names.contains_key(&raw) && !self.greeted(raw, &packet) {
                     self.break_off(links, raw, now);
@@ -186,30 +186,30 @@ impl Seat {
                 }
                 links.handle_packet(raw, packet, now);
             }
-            Arrival::Malformed(raw) => {
+            Event::Malformed(raw) => {
                 // counts it, and closes the connection
                 let nothing = Packet { head: Bytes::new(), body: Bytes::new() };
                 links.handle_packet(raw, nothing, now);
             }
-            Arrival::Closed(raw) => {
+            Event::Closed(raw) => {
                 links.handle_closed(raw, now);
                 self.forget(raw);
             }
-            Arrival::Tried(node) => {
+            Event::Tried(node) => {
                 // another connection to it may be on its way up
                 if !links.has_connection(&node) {
                     self.tried(node);
                 }
             }
-            Arrival::Expect(mut nodes) => {
+            Event::Expect(mut nodes) => {
                 let early = std::mem::take(&mut self.early);
                 nodes.retain(|node| !early.contains(node));
                 self.untried = Some((nodes, Patience::new(self.life.now(), self.longest)));
             }
-            Arrival::Break(node) => {
+            Event::Break(node) => {
                 for (raw, _) in self.names.iter().filter(|(_, name)| **name == node) {
                     if let Some(wire) = self.wires.get(raw) {
-                        wire.break_off();
+                        wire.abort();
                     }
                 }
             }
@@ -229,7 +229,7 @@ impl Seat {
     fn greeted(&mut self, raw: RawId, packet: &Packet) -> bool {
         let Some(wire) = self.wires.get(&raw) else { return true };
         // what is no hello is for the link layer to judge
-        let Some(node) = packet.greets_from() else { return true };
+        let Some(node) = packet.hello_sender() else { return true };
         if let Some(expected) = wire.expected.as_ref().filter(|expected| **expected != node) {
             tracing::warn!(me = %self.life.node, %expected, %node, "peer claimed an unexpected name");
             return false;
@@ -241,7 +241,7 @@ impl Seat {
     fn break_off(&mut self, links: &mut Links, raw: RawId, now: Time) {
         links.handle_closed(raw, now);
         if let Some(wire) = self.wires.get(&raw) {
-            wire.break_off();
+            wire.abort();
         }
         self.forget(raw);
     }
@@ -287,9 +287,9 @@ impl Seat {
             Effect::Down(peer, reason) => {
                 tracing::debug!(me = %life.node, %peer, %reason, "peer down");
                 inbound.peer_down(&peer);
-                life.rooms.forget(&peer);
+                life.waiters.forget(&peer);
             }
-            Effect::Room(peer) => life.rooms.wake(&peer),
+            Effect::Room(peer) => life.waiters.wake(&peer),
             Effect::Refused { raw, node, refusal } => {
                 let node = node.or_else(|| self.names.get(&raw).cloned());
                 let dialled = self.dialled.get(&raw);
@@ -339,7 +339,7 @@ impl Seat {
         }
         // the router takes no further part, instead of believing that it is alone
         life.inbound.peer_up(Peer::new(life.node.clone(), live));
-        life.stop(Stop::Goodbye);
+        life.stop(Stop::Graceful);
     }
 
     /// Reports that all nodes which were there at the start have been tried.
@@ -373,8 +373,8 @@ impl Seat {
         let stopping = self.life.stopping().is_some();
         let mut links = self.life.links.lock();
         loop {
-            let room = stopping || wire.has_room();
-            if !room && wire.is_stuffed() {
+            let room = stopping || wire.has_capacity();
+            if !room && wire.is_at_hard_limit() {
                 self.blocked.insert(raw);
                 return;
             }
@@ -402,12 +402,12 @@ impl Seat {
         self.life.links.lock().shutdown(now);
         self.write();
         let written = async {
-            while self.life.carried.load(Ordering::Acquire) > 0 {
+            while self.life.connections.load(Ordering::Acquire) > 0 {
                 // connections that opened meanwhile
                 let mut rest = VecDeque::new();
                 self.life.take(&mut rest);
                 for arrival in self.arrived.drain(..).chain(rest) {
-                    if let Arrival::Opened(wire) = arrival {
+                    if let Event::Opened(wire) = arrival {
                         wire.close();
                     }
                 }

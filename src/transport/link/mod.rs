@@ -78,8 +78,8 @@
 //!
 //! # Two nodes with the same name
 //!
-//! An incarnation is *settled* once it has been exposed to a router or a peer, and cannot change afterwards.
-//! When a new connection claims a name that is in use:
+//! A node's incarnation is *settled* once its first session has begun or its driver has called
+//! [`Links::settle`]. It cannot change afterwards. When a new connection claims a name that is in use:
 //!
 //! * A higher incarnation is a restart. The old session ends immediately.
 //! * A lower incarnation, or an equal one that is not settled, causes a ping on the existing connection. If
@@ -103,7 +103,7 @@
 //! the same peer, but a frame that the router meant for the old session never enters the new one.
 
 mod dirty;
-mod news;
+mod log_once;
 pub(crate) mod packet;
 pub(crate) mod pieces;
 mod rules;
@@ -120,9 +120,9 @@ use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 
 use dirty::Dirty;
-use news::News;
+use log_once::LogOnce;
 pub use packet::Packet;
-use packet::{Heard, Hello, LINK_VERSION, PacketError, PerLane, Word};
+use packet::{ControlMessage, Decoded, Hello, LINK_VERSION, PacketError, PerLane};
 use pieces::Piece;
 pub use rules::{LinkMutation, LinkRules};
 use session::{Due, Session};
@@ -400,12 +400,12 @@ enum Phase {
 /// The state of one raw connection.
 #[derive(Debug)]
 #[cfg_attr(feature = "testing", derive(Clone))]
-struct Raw {
+struct RawConnection {
     phase: Phase,
     /// The identity from the peer's `Hello`.
     peer: Option<Peer>,
     /// The name that the underlying connection authenticated, if any.
-    proved: Option<NodeId>,
+    authenticated: Option<NodeId>,
     /// True if the peer's incarnation can no longer change.
     settled: bool,
     /// Packets that are written before any frame of the session.
@@ -438,11 +438,11 @@ pub struct Links {
     config: LinkConfig,
     rules: LinkRules,
     now: Time,
-    raws: BTreeMap<RawId, Raw>,
+    raws: BTreeMap<RawId, RawConnection>,
     /// The connection selected for each name.
     current: BTreeMap<NodeId, RawId>,
     /// The connection of each name that is in [`Phase::Probing`].
-    waiting: BTreeMap<NodeId, RawId>,
+    parked: BTreeMap<NodeId, RawId>,
     /// Names that lost their selected connection during the current input. Empty between inputs.
     vacant: BTreeSet<NodeId>,
     sessions: BTreeMap<NodeId, Session>,
@@ -452,12 +452,12 @@ pub struct Links {
     dirty: Dirty,
     effects: VecDeque<Effect>,
     /// The number of [`Effect::Up`] entries in `effects`.
-    ups: usize,
+    pending_ups: usize,
     scratch: BytesMut,
     last_session: u64,
     last_token: u64,
     stats: LinkStats,
-    news: News,
+    warnings: LogOnce,
 }
 
 // Getters.
@@ -476,19 +476,19 @@ impl Links {
             now: Time::ZERO,
             raws: BTreeMap::new(),
             current: BTreeMap::new(),
-            waiting: BTreeMap::new(),
+            parked: BTreeMap::new(),
             vacant: BTreeSet::new(),
             sessions: BTreeMap::new(),
             known: BTreeMap::new(),
             timers: BTreeSet::new(),
             dirty: Dirty::default(),
             effects: VecDeque::new(),
-            ups: 0,
+            pending_ups: 0,
             scratch: BytesMut::new(),
             last_session: 0,
             last_token: 0,
             stats: LinkStats::default(),
-            news: News::default(),
+            warnings: LogOnce::default(),
         }
     }
 
@@ -562,14 +562,14 @@ impl Links {
     pub fn handle_opened(&mut self, raw: RawId, now: Time) {
         self.tick(now);
         if self.stopped {
-            self.raws.insert(raw, Raw::new(Phase::Closing));
+            self.raws.insert(raw, RawConnection::new(Phase::Closing));
             self.dirty.insert(raw);
             return;
         }
-        self.raws.insert(raw, Raw::new(Phase::Greeting));
+        self.raws.insert(raw, RawConnection::new(Phase::Greeting));
         let (terms, peer, settled) = (self.terms.clone(), self.me.clone(), self.settled);
         let max_frame = self.max_frame();
-        self.say(raw, &Word::Hello(Hello { terms, peer, settled, max_frame }));
+        self.send_control(raw, &ControlMessage::Hello(Hello { terms, peer, settled, max_frame }));
         self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
     }
 
@@ -579,7 +579,7 @@ impl Links {
     pub fn handle_opened_as(&mut self, raw: RawId, node: NodeId, now: Time) {
         self.handle_opened(raw, now);
         if let Some(state) = self.raws.get_mut(&raw) {
-            state.proved = Some(node);
+            state.authenticated = Some(node);
         }
     }
 
@@ -596,8 +596,8 @@ impl Links {
             return;
         }
         match packet::decode(packet, self.config.max_frame) {
-            Ok(Heard::Piece { number, piece }) => self.on_piece(raw, number, piece),
-            Ok(Heard::Word(word)) => self.on_word(raw, word),
+            Ok(Decoded::Piece { number, piece }) => self.on_piece(raw, number, piece),
+            Ok(Decoded::Control(message)) => self.on_control(raw, message),
             Err(error @ PacketError::UnknownKind(_)) => {
                 self.stats.unknown += 1;
                 self.log(raw, "unknown", error);
@@ -608,7 +608,7 @@ impl Links {
             Err(error @ (PacketError::Malformed | PacketError::TooLarge)) => {
                 self.stats.malformed += 1;
                 self.log(raw, "malformed", error);
-                self.break_raw(raw);
+                self.abort_raw(raw);
             }
         }
     }
@@ -616,9 +616,9 @@ impl Links {
     /// Logs an invalid packet, once per peer and cause.
     fn log(&mut self, raw: RawId, cause: &'static str, error: PacketError) {
         let node = self.session_on(raw).map(|session| session.peer.node.clone());
-        if self.news.is_news(node.as_ref(), cause) {
-            let said = self.peer_of(raw);
-            tracing::warn!(me = %self.me, peer = ?said, %error, "invalid packet; repeats are only counted");
+        if self.warnings.first_occurrence(node.as_ref(), cause) {
+            let peer = self.peer_of(raw);
+            tracing::warn!(me = %self.me, peer = ?peer, %error, "invalid packet; repeats are only counted");
         }
     }
 
@@ -726,14 +726,15 @@ impl Links {
         for session in std::mem::take(&mut self.sessions).values_mut() {
             let Some(raw) = session.raw.and_then(|raw| self.raws.get_mut(&raw)) else { continue };
             if session.ack_due {
-                raw.out.push_back(packet::encode_word(&Word::Ack { received: session.received }));
+                raw.out
+                    .push_back(packet::encode_control(&ControlMessage::Ack { received: session.received }));
             }
             while session.confirmed
                 && let Some((number, piece)) = session.next_piece()
             {
                 raw.out.push_back(packet::encode_piece(number, piece, &mut self.scratch));
             }
-            raw.out.push_back(packet::encode_word(&Word::Down));
+            raw.out.push_back(packet::encode_control(&ControlMessage::Down));
         }
         for (id, raw) in &mut self.raws {
             raw.phase = Phase::Closing;
@@ -741,9 +742,9 @@ impl Links {
         }
         self.timers.clear();
         self.current.clear();
-        self.waiting.clear();
+        self.parked.clear();
         self.effects.clear();
-        self.ups = 0;
+        self.pending_ups = 0;
     }
 }
 
@@ -753,7 +754,7 @@ impl Links {
     pub fn poll_effect(&mut self) -> Option<Effect> {
         let effect = self.effects.pop_front()?;
         if let Effect::Up(peer) = &effect {
-            self.given_out(peer);
+            self.mark_reported(peer);
         }
         Some(effect)
     }
@@ -763,7 +764,7 @@ impl Links {
     /// Call this until it returns an empty batch. An [`Effect::Up`] is always the first of its batch, so the
     /// effects that precede it have been carried out when its session starts to accept frames.
     pub fn take_effects(&mut self) -> VecDeque<Effect> {
-        if self.ups == 0 {
+        if self.pending_ups == 0 {
             if self.effects.is_empty() {
                 return VecDeque::new();
             }
@@ -776,16 +777,16 @@ impl Links {
         let rest = self.effects.split_off(next);
         let taken = std::mem::replace(&mut self.effects, rest);
         if let Some(Effect::Up(peer)) = taken.front() {
-            self.given_out(peer);
+            self.mark_reported(peer);
         }
         taken
     }
 
     /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
     /// is still queued, the present session belongs to that one and has to wait for it.
-    fn given_out(&mut self, peer: &Peer) {
-        self.ups = self.ups.saturating_sub(1);
-        let again = self.ups > 0
+    fn mark_reported(&mut self, peer: &Peer) {
+        self.pending_ups = self.pending_ups.saturating_sub(1);
+        let again = self.pending_ups > 0
             && self
                 .effects
                 .iter()
@@ -813,7 +814,7 @@ impl Links {
             return Output::Packet(packet);
         }
         if let Some(token) = state.pong.take() {
-            return Output::Packet(packet::encode_word(&Word::Pong { token }));
+            return Output::Packet(packet::encode_control(&ControlMessage::Pong { token }));
         }
         match state.phase {
             Phase::Closing => {
@@ -862,7 +863,9 @@ impl Links {
         let Some(session) = session else { return Output::Idle };
         if session.ack_due {
             session.ack_due = false;
-            return Output::Packet(packet::encode_word(&Word::Ack { received: session.received }));
+            return Output::Packet(packet::encode_control(&ControlMessage::Ack {
+                received: session.received,
+            }));
         }
         if !frames || !session.confirmed {
             return Output::Idle;
@@ -876,52 +879,56 @@ impl Links {
 
 // The handshake.
 impl Links {
-    fn on_word(&mut self, raw: RawId, word: Word) {
+    fn on_control(&mut self, raw: RawId, message: ControlMessage) {
         let Some(state) = self.raws.get(&raw) else { return };
         let phase = state.phase;
         if phase == Phase::Live {
-            self.on_live_word(raw, word);
+            self.on_live_control(raw, message);
             return;
         }
         if matches!(phase, Phase::Asked | Phase::Proposed { .. } | Phase::Offered { .. })
             && !self.is_current(raw)
         {
             // Another connection has been selected for this name in the meantime.
-            self.break_raw(raw);
+            self.abort_raw(raw);
             return;
         }
-        match (phase, word) {
-            (Phase::Greeting, Word::Hello(hello)) => self.on_hello(raw, hello),
-            (_, Word::Refused(refusal)) => self.on_refused(raw, refusal),
-            (Phase::Ready, Word::Ask) => self.on_ask(raw),
-            (Phase::Probing { token, of, .. }, Word::Ask) => {
+        match (phase, message) {
+            (Phase::Greeting, ControlMessage::Hello(hello)) => self.on_hello(raw, hello),
+            (_, ControlMessage::Refused(refusal)) => self.on_refused(raw, refusal),
+            (Phase::Ready, ControlMessage::Ask) => self.on_ask(raw),
+            (Phase::Probing { token, of, .. }, ControlMessage::Ask) => {
                 self.set_phase(raw, Phase::Probing { token, of, asked: true });
             }
-            (Phase::Asked, Word::Propose { session, received }) => self.on_propose(raw, session, received),
-            (Phase::Proposed { session }, Word::Resume { received }) => {
+            (Phase::Asked, ControlMessage::Propose { session, received }) => {
+                self.on_propose(raw, session, received);
+            }
+            (Phase::Proposed { session }, ControlMessage::Resume { received }) => {
                 self.on_resume(raw, session, received);
             }
-            (Phase::Proposed { .. }, Word::Fresh { session }) => self.on_fresh(raw, session),
-            (Phase::Offered { session }, Word::Up { session: theirs }) if session == theirs => {
+            (Phase::Proposed { .. }, ControlMessage::Fresh { session }) => self.on_fresh(raw, session),
+            (Phase::Offered { session }, ControlMessage::Up { session: theirs }) if session == theirs => {
                 self.on_confirmed(raw, session);
             }
-            (_, Word::Ping { token, .. }) if phase != Phase::Greeting => self.owe_pong(raw, token),
-            (_, Word::Pong { token }) => self.on_pong(raw, token),
-            (_, Word::Down) => self.break_raw(raw),
+            (_, ControlMessage::Ping { token, .. }) if phase != Phase::Greeting => {
+                self.queue_pong(raw, token);
+            }
+            (_, ControlMessage::Pong { token }) => self.on_pong(raw, token),
+            (_, ControlMessage::Down) => self.abort_raw(raw),
             (_, _) => self.unexpected(raw),
         }
     }
 
     fn on_hello(&mut self, raw: RawId, hello: Hello) {
-        if let Some(refusal) = self.differs(&hello.terms, hello.max_frame) {
+        if let Some(refusal) = self.mismatch(&hello.terms, hello.max_frame) {
             self.refuse(raw, refusal);
             return;
         }
         let Hello { peer, settled, .. } = hello;
-        let proved = self.raws.get(&raw).and_then(|state| state.proved.as_ref());
-        if proved.is_some_and(|proved| *proved != peer.node) {
+        let authenticated = self.raws.get(&raw).and_then(|state| state.authenticated.as_ref());
+        if authenticated.is_some_and(|authenticated| *authenticated != peer.node) {
             self.stats.impostors += 1;
-            self.break_raw(raw);
+            self.abort_raw(raw);
             return;
         }
         if peer.node == self.me.node {
@@ -940,7 +947,7 @@ impl Links {
     }
 
     /// Returns the first mismatch between the peer's parameters and the local ones.
-    fn differs(&self, terms: &Terms, max_frame: u64) -> Option<Refusal> {
+    fn mismatch(&self, terms: &Terms, max_frame: u64) -> Option<Refusal> {
         let ours = &self.terms;
         if terms.protocol != ours.protocol {
             return Some(Refusal::Protocol { theirs: terms.protocol, ours: ours.protocol });
@@ -963,10 +970,10 @@ impl Links {
         match theirs.cmp(&ours) {
             std::cmp::Ordering::Less => self.refuse(raw, Refusal::Superseded { theirs, live: ours }),
             // This node has dialled itself.
-            std::cmp::Ordering::Equal => self.break_raw(raw),
+            std::cmp::Ordering::Equal => self.abort_raw(raw),
             std::cmp::Ordering::Greater => {
                 self.effects.push_back(Effect::Superseded { live: theirs });
-                self.break_raw(raw);
+                self.abort_raw(raw);
             }
         }
     }
@@ -974,7 +981,7 @@ impl Links {
     /// Decides whether `raw` may become the connection of its name, by the rules under "Two nodes with the
     /// same name". `asked` is true if the leader has already sent `Ask` on it.
     fn admit(&mut self, raw: RawId, asked: bool) {
-        let Some(Raw { peer: Some(peer), settled, .. }) = self.raws.get(&raw) else { return };
+        let Some(RawConnection { peer: Some(peer), settled, .. }) = self.raws.get(&raw) else { return };
         let (peer, settled) = (peer.clone(), *settled);
         let leader = self.me.node < peer.node;
         let session = self.sessions.get(&peer.node).map(|session| session.peer.incarnation);
@@ -998,9 +1005,9 @@ impl Links {
                 }
                 // The same incarnation has reconnected, and the suspect connection has been pinged already.
                 // The peer's `reconnect_grace` is running, so do not spend it on another probe.
-                self.break_raw(current);
-                if let Some(earlier) = self.waiting.remove(&peer.node).filter(|earlier| *earlier != raw) {
-                    self.break_raw(earlier);
+                self.abort_raw(current);
+                if let Some(earlier) = self.parked.remove(&peer.node).filter(|earlier| *earlier != raw) {
+                    self.abort_raw(earlier);
                 }
             }
             if older && settled {
@@ -1018,7 +1025,7 @@ impl Links {
         if leader {
             self.current.insert(peer.node.clone(), raw);
             self.set_phase(raw, Phase::Asked);
-            self.say(raw, &Word::Ask);
+            self.send_control(raw, &ControlMessage::Ask);
         } else {
             self.set_phase(raw, Phase::Ready);
             if asked {
@@ -1033,20 +1040,22 @@ impl Links {
     /// and deadline, so a stream of connections can neither multiply the pings nor extend the wait.
     fn probe(&mut self, raw: RawId, current: RawId, asked: bool) {
         let Some(node) = self.peer_of(raw).map(|peer| peer.node) else { return };
-        let earlier = self.waiting.insert(node, raw).filter(|earlier| *earlier != raw);
+        let earlier = self.parked.insert(node, raw).filter(|earlier| *earlier != raw);
         let asked_for = earlier.and_then(|earlier| match self.raws.get(&earlier) {
-            Some(Raw { phase: Phase::Probing { token, of, .. }, timer: Some(at), .. }) if *of == current => {
+            Some(RawConnection { phase: Phase::Probing { token, of, .. }, timer: Some(at), .. })
+                if *of == current =>
+            {
                 Some((*token, *at))
             }
             _ => None,
         });
         if let Some(earlier) = earlier {
-            self.break_raw(earlier);
+            self.abort_raw(earlier);
         }
         let (token, until) = asked_for.unwrap_or_else(|| {
             self.last_token += 1;
             let sent = self.session_on(current).map_or([0; 3], |session| session.sent());
-            self.say(current, &Word::Ping { token: self.last_token, sent });
+            self.send_control(current, &ControlMessage::Ping { token: self.last_token, sent });
             (self.last_token, self.now + self.config.suspect_after)
         });
         self.set_phase(raw, Phase::Probing { token, of: current, asked });
@@ -1057,9 +1066,10 @@ impl Links {
     /// the parked one is closed.
     fn on_pong(&mut self, current: RawId, answered: u64) {
         let Some(node) = self.peer_of(current).map(|peer| peer.node) else { return };
-        let Some(raw) = self.waiting.get(&node).copied() else { return };
-        let Some(Raw { phase: Phase::Probing { token, of, .. }, peer: Some(peer), settled, .. }) =
-            self.raws.get(&raw)
+        let Some(raw) = self.parked.get(&node).copied() else { return };
+        let Some(RawConnection {
+            phase: Phase::Probing { token, of, .. }, peer: Some(peer), settled, ..
+        }) = self.raws.get(&raw)
         else {
             return;
         };
@@ -1072,18 +1082,18 @@ impl Links {
             // Almost always one process that opened two connections while it started, so emit no effect. A
             // different process that chose the same incarnation still learns of it from `Refused`.
             Some(live) if !settled && theirs == live => {
-                self.say(raw, &Word::Refused(Refusal::Superseded { theirs, live }));
+                self.send_control(raw, &ControlMessage::Refused(Refusal::Superseded { theirs, live }));
                 self.close(raw);
             }
             Some(live) if theirs < live || !settled => self.refuse(raw, Refusal::Superseded { theirs, live }),
-            Some(_) | None => self.break_raw(raw),
+            Some(_) | None => self.abort_raw(raw),
         }
     }
 
     /// Repeats admission for the parked connection of each name that has lost its selected connection.
     fn readmit(&mut self) {
         while let Some(node) = self.vacant.pop_first() {
-            let Some(raw) = self.waiting.remove(&node) else { continue };
+            let Some(raw) = self.parked.remove(&node) else { continue };
             if let Some(Phase::Probing { asked, .. }) = self.raws.get(&raw).map(|state| state.phase) {
                 self.admit(raw, asked);
             }
@@ -1097,13 +1107,13 @@ impl Links {
         if let Some(current) = self.current.get(&peer.node).copied()
             && current != raw
         {
-            self.break_raw(current);
+            self.abort_raw(current);
         }
         self.current.insert(peer.node.clone(), raw);
         let held = self.sessions.get(&peer.node).filter(|session| session.peer == peer);
         let (session, received) = held.map_or((None, [0; 3]), |session| (Some(session.id), session.received));
         self.set_phase(raw, Phase::Proposed { session });
-        self.say(raw, &Word::Propose { session, received });
+        self.send_control(raw, &ControlMessage::Propose { session, received });
     }
 
     fn on_propose(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
@@ -1113,7 +1123,7 @@ impl Links {
         if held.is_some() && held == proposed {
             if self.resume(raw, &peer, received) {
                 let received = self.session_on(raw).map_or([0; 3], |session| session.received);
-                self.say(raw, &Word::Resume { received });
+                self.send_control(raw, &ControlMessage::Resume { received });
             }
             return;
         }
@@ -1121,7 +1131,7 @@ impl Links {
         self.last_session += 1;
         let session = self.last_session;
         self.set_phase(raw, Phase::Offered { session });
-        self.say(raw, &Word::Fresh { session });
+        self.send_control(raw, &ControlMessage::Fresh { session });
     }
 
     fn on_resume(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
@@ -1129,7 +1139,7 @@ impl Links {
         let held = self.sessions.get(&peer.node).map(|session| session.id);
         if held.is_none() || held != proposed {
             // The session ended while `Resume` was in flight. The leader must end it too.
-            self.say(raw, &Word::Down);
+            self.send_control(raw, &ControlMessage::Down);
             self.close(raw);
             return;
         }
@@ -1138,14 +1148,14 @@ impl Links {
 
     fn on_fresh(&mut self, raw: RawId, session: u64) {
         let Some(peer) = self.peer_of(raw) else { return };
-        let left = match self.sessions.get(&peer.node) {
-            Some(session) if self.rules.breaks(LinkMutation::QueueOutlives) => session.left(),
+        let unacked = match self.sessions.get(&peer.node) {
+            Some(session) if self.rules.breaks(LinkMutation::QueueOutlives) => session.unacked(),
             Some(_) | None => Vec::new(),
         };
         self.down(&peer.node, DownReason::Forgotten);
         self.up(raw, &peer, session);
         if let Some(session) = self.session_on(raw) {
-            session.take_over(left);
+            session.inherit(unacked);
         }
     }
 
@@ -1166,14 +1176,14 @@ impl Links {
                 // Every open connection has announced the old incarnation.
                 let all: Vec<RawId> = self.raws.keys().copied().collect();
                 for raw in all {
-                    self.break_raw(raw);
+                    self.abort_raw(raw);
                 }
                 return;
             }
             Refusal::Superseded { live, .. } if live == self.me.incarnation && self.settled => {
                 // The live node is this very process, seen on another connection that may have closed since.
                 // This happens when two nodes dial each other simultaneously.
-                self.break_raw(raw);
+                self.abort_raw(raw);
                 return;
             }
             Refusal::Superseded { live, .. } => self.effects.push_back(Effect::Superseded { live }),
@@ -1185,12 +1195,12 @@ impl Links {
             | Refusal::MaxFrame { .. } => {}
         }
         self.effects.push_back(Effect::Refused { raw, node, refusal });
-        self.break_raw(raw);
+        self.abort_raw(raw);
     }
 
     fn refuse(&mut self, raw: RawId, refusal: Refusal) {
         let node = self.name_of(raw);
-        self.say(raw, &Word::Refused(refusal.clone()));
+        self.send_control(raw, &ControlMessage::Refused(refusal.clone()));
         self.effects.push_back(Effect::Refused { raw, node, refusal });
         self.close(raw);
     }
@@ -1206,8 +1216,8 @@ impl Links {
         self.set_phase(raw, Phase::Live);
         self.set_raw_timer(raw, None);
         self.effects.push_back(Effect::Up(peer.clone()));
-        self.ups += 1;
-        self.say(raw, &Word::Up { session: id });
+        self.pending_ups += 1;
+        self.send_control(raw, &ControlMessage::Up { session: id });
         self.arm_session(&peer.node);
     }
 
@@ -1228,7 +1238,7 @@ impl Links {
         let now = self.now;
         let Some(session) = self.sessions.get_mut(&peer.node) else { return false };
         if session.resume(raw, received, now).is_err() {
-            self.say(raw, &Word::Down);
+            self.send_control(raw, &ControlMessage::Down);
             self.close(raw);
             self.down(&peer.node, DownReason::Broken);
             return false;
@@ -1237,7 +1247,7 @@ impl Links {
         if std::mem::take(&mut session.suspect) {
             self.effects.push_back(Effect::Resumed(peer.clone()));
         }
-        if std::mem::take(&mut session.wants_room) {
+        if std::mem::take(&mut session.wants_capacity) {
             self.effects.push_back(Effect::Room(peer.clone()));
         }
         self.set_phase(raw, Phase::Live);
@@ -1247,40 +1257,40 @@ impl Links {
         true
     }
 
-    fn on_live_word(&mut self, raw: RawId, word: Word) {
+    fn on_live_control(&mut self, raw: RawId, message: ControlMessage) {
         let now = self.now;
         let Some(session) = self.session_on(raw) else { return };
-        session.heard(now);
-        self.answered(raw);
+        session.record_received(now);
+        self.clear_suspicion_if_idle(raw);
         let Some(session) = self.session_on(raw) else { return };
-        match word {
-            Word::Ack { received } => self.on_ack(raw, received),
-            Word::Ping { token, sent } => {
+        match message {
+            ControlMessage::Ack { received } => self.on_ack(raw, received),
+            ControlMessage::Ping { token, sent } => {
                 let lost = sent.iter().zip(session.received).any(|(sent, received)| *sent > received);
-                self.owe_pong(raw, token);
+                self.queue_pong(raw, token);
                 if lost {
                     self.stats.gaps += 1;
-                    self.break_raw(raw);
+                    self.abort_raw(raw);
                 }
             }
-            Word::Pong { token } => self.on_pong(raw, token),
-            Word::Up { session: id } if !session.confirmed && session.id == id => {
+            ControlMessage::Pong { token } => self.on_pong(raw, token),
+            ControlMessage::Up { session: id } if !session.confirmed && session.id == id => {
                 session.confirmed = true;
                 self.dirty.insert(raw);
             }
-            Word::Down => {
+            ControlMessage::Down => {
                 if let Some(node) = self.peer_of(raw).map(|peer| peer.node) {
                     self.down(&node, DownReason::Goodbye);
                 }
-                self.break_raw(raw);
+                self.abort_raw(raw);
             }
-            Word::Hello(_)
-            | Word::Ask
-            | Word::Propose { .. }
-            | Word::Resume { .. }
-            | Word::Fresh { .. }
-            | Word::Up { .. }
-            | Word::Refused(_) => self.unexpected(raw),
+            ControlMessage::Hello(_)
+            | ControlMessage::Ask
+            | ControlMessage::Propose { .. }
+            | ControlMessage::Resume { .. }
+            | ControlMessage::Fresh { .. }
+            | ControlMessage::Up { .. }
+            | ControlMessage::Refused(_) => self.unexpected(raw),
         }
     }
 
@@ -1289,15 +1299,15 @@ impl Links {
         let Some(session) = self.session_on(raw) else { return };
         match session.acknowledge(received, now) {
             Ok(progress) => {
-                if progress && std::mem::take(&mut session.wants_room) {
+                if progress && std::mem::take(&mut session.wants_capacity) {
                     let peer = session.peer.clone();
                     self.effects.push_back(Effect::Room(peer));
                 }
                 if progress {
-                    self.trusted(raw);
+                    self.clear_suspicion(raw);
                 }
             }
-            Err(session::Impossible) => {
+            Err(session::InvalidAck) => {
                 let node = session.peer.node.clone();
                 self.down(&node, DownReason::Broken);
             }
@@ -1313,7 +1323,7 @@ impl Links {
         };
         let session = state.peer.as_ref().and_then(|peer| self.sessions.get_mut(&peer.node));
         let Some(session) = session.filter(|session| session.raw == Some(raw)) else { return };
-        session.heard(now);
+        session.record_received(now);
         let lane = piece.part.lane.index();
         let expected = session.received[lane] + 1;
         let again = number < expected && rules.breaks(LinkMutation::GivesTwice);
@@ -1335,7 +1345,7 @@ impl Links {
             }
             self.dirty.insert(raw);
             if suspect {
-                self.answered(raw);
+                self.clear_suspicion_if_idle(raw);
             }
         } else if number < expected {
             // Acknowledge again, in case the sender missed the first acknowledgement.
@@ -1344,19 +1354,19 @@ impl Links {
             self.dirty.insert(raw);
         } else {
             self.stats.gaps += 1;
-            self.break_raw(raw);
+            self.abort_raw(raw);
         }
     }
 
     /// Clears suspicion after any packet, unless frames are outstanding. In that case only acknowledgement
     /// progress clears it.
-    fn answered(&mut self, raw: RawId) {
+    fn clear_suspicion_if_idle(&mut self, raw: RawId) {
         if self.session_on(raw).is_some_and(|session| session.suspect && !session.outstanding()) {
-            self.trusted(raw);
+            self.clear_suspicion(raw);
         }
     }
 
-    fn trusted(&mut self, raw: RawId) {
+    fn clear_suspicion(&mut self, raw: RawId) {
         let Some(session) = self.session_on(raw) else { return };
         if std::mem::take(&mut session.suspect) {
             let peer = session.peer.clone();
@@ -1374,7 +1384,7 @@ impl Links {
         if reason == DownReason::Stalled {
             self.stats.stalled += 1;
         }
-        if reason == DownReason::Broken && self.news.is_news(Some(node), "broken") {
+        if reason == DownReason::Broken && self.warnings.first_occurrence(Some(node), "broken") {
             tracing::warn!(
                 me = %self.me, peer = %session.peer, %reason,
                 "link closed after a protocol violation; repeats are logged at debug level"
@@ -1385,7 +1395,7 @@ impl Links {
             self.effects.push_back(Effect::Down(session.peer, reason));
         }
         if let Some(raw) = session.raw {
-            self.say(raw, &Word::Down);
+            self.send_control(raw, &ControlMessage::Down);
             self.close(raw);
         }
     }
@@ -1394,7 +1404,7 @@ impl Links {
     fn retire(&mut self, node: &NodeId) {
         self.down(node, DownReason::Reborn);
         if let Some(current) = self.current.get(node).copied() {
-            self.break_raw(current);
+            self.abort_raw(current);
         }
     }
 
@@ -1426,7 +1436,7 @@ impl Links {
         session.pinged(self.now);
         let sent = session.sent();
         if let Some(raw) = session.raw {
-            self.say(raw, &Word::Ping { token, sent });
+            self.send_control(raw, &ControlMessage::Ping { token, sent });
         }
     }
 
@@ -1451,12 +1461,12 @@ fn arm(timers: &mut BTreeSet<(Time, Timer)>, config: &LinkConfig, session: &mut 
 }
 
 // Connections.
-impl Raw {
+impl RawConnection {
     fn new(phase: Phase) -> Self {
         Self {
             phase,
             peer: None,
-            proved: None,
+            authenticated: None,
             settled: false,
             out: VecDeque::new(),
             pong: None,
@@ -1473,7 +1483,7 @@ impl Links {
     /// Returns the remote name from the `Hello` or, before that, from authentication.
     fn name_of(&self, raw: RawId) -> Option<NodeId> {
         let state = self.raws.get(&raw)?;
-        state.peer.as_ref().map(|peer| peer.node.clone()).or_else(|| state.proved.clone())
+        state.peer.as_ref().map(|peer| peer.node.clone()).or_else(|| state.authenticated.clone())
     }
 
     /// Returns the session that `raw` carries.
@@ -1486,16 +1496,16 @@ impl Links {
         self.peer_of(raw).is_some_and(|peer| self.current.get(&peer.node) == Some(&raw))
     }
 
-    fn say(&mut self, raw: RawId, word: &Word) {
+    fn send_control(&mut self, raw: RawId, message: &ControlMessage) {
         if let Some(state) = self.raws.get_mut(&raw)
             && state.phase != Phase::Closing
         {
-            state.out.push_back(packet::encode_word(word));
+            state.out.push_back(packet::encode_control(message));
             self.dirty.insert(raw);
         }
     }
 
-    fn owe_pong(&mut self, raw: RawId, token: u64) {
+    fn queue_pong(&mut self, raw: RawId, token: u64) {
         if let Some(state) = self.raws.get_mut(&raw)
             && state.phase != Phase::Closing
         {
@@ -1528,21 +1538,21 @@ impl Links {
             (Phase::Probing { of, .. }, Some(peer)) => {
                 // The probe was not answered. Closing the probed connection admits the parked one.
                 if self.current.get(&peer.node) == Some(&of) {
-                    self.break_raw(of);
+                    self.abort_raw(of);
                 }
                 self.vacant.insert(peer.node);
             }
-            (_, _) => self.break_raw(raw),
+            (_, _) => self.abort_raw(raw),
         }
     }
 
     fn unexpected(&mut self, raw: RawId) {
         self.stats.unexpected += 1;
-        self.break_raw(raw);
+        self.abort_raw(raw);
     }
 
     /// Closes a connection and discards its queued packets. Its session waits for a new connection.
-    fn break_raw(&mut self, raw: RawId) {
+    fn abort_raw(&mut self, raw: RawId) {
         if let Some(state) = self.raws.get_mut(&raw)
             && state.phase != Phase::Closing
         {
@@ -1572,8 +1582,8 @@ impl Links {
             // handling that here would recurse.
             self.vacant.insert(peer.node.clone());
         }
-        if self.waiting.get(&peer.node) == Some(&raw) {
-            self.waiting.remove(&peer.node);
+        if self.parked.get(&peer.node) == Some(&raw) {
+            self.parked.remove(&peer.node);
         }
         let Some(session) = self.sessions.get_mut(&peer.node).filter(|session| session.raw == Some(raw))
         else {
@@ -1609,10 +1619,10 @@ impl Links {
         for (id, raw) in &self.raws {
             if matches!(raw.phase, Phase::Probing { .. }) {
                 let node = &raw.peer.as_ref().expect("a probing connection has a peer").node;
-                assert_eq!(self.waiting.get(node), Some(id), "at most one probing connection per name");
+                assert_eq!(self.parked.get(node), Some(id), "at most one probing connection per name");
             }
         }
-        for (node, raw) in &self.waiting {
+        for (node, raw) in &self.parked {
             let state = self.raws.get(raw).expect("a parked connection exists");
             assert!(matches!(state.phase, Phase::Probing { .. }), "{node}: {state:?}");
         }

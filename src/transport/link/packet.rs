@@ -79,12 +79,12 @@ impl Packet {
     }
 
     /// Returns the sender's name if this is a valid `Hello` of the local link version.
-    pub(crate) fn greets_from(&self) -> Option<NodeId> {
+    pub(crate) fn hello_sender(&self) -> Option<NodeId> {
         if self.head.first() != Some(&HELLO) {
             return None;
         }
         match decode_hello(&self.head) {
-            Ok(Heard::Word(Word::Hello(hello))) => Some(hello.peer.node),
+            Ok(Decoded::Control(ControlMessage::Hello(hello))) => Some(hello.peer.node),
             Ok(_) | Err(_) => None,
         }
     }
@@ -111,7 +111,7 @@ pub(crate) type PerLane = [u64; 3];
 
 /// A control message of the link layer. The variant index is the kind on the wire, so never reorder variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Word {
+pub(crate) enum ControlMessage {
     /// The first message from each end.
     Hello(Hello),
     /// Leader to follower: selects this connection and requests `Propose`.
@@ -139,8 +139,8 @@ pub(crate) enum Word {
 
 /// A decoded packet.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
-    Word(Word),
+pub(crate) enum Decoded {
+    Control(ControlMessage),
     Piece { number: u64, piece: Piece },
 }
 
@@ -160,8 +160,8 @@ pub(crate) enum PacketError {
     OtherVersion(u8),
 }
 
-pub(crate) fn encode_word(word: &Word) -> Packet {
-    let bytes = postcard::to_allocvec(word).unwrap_or_default();
+pub(crate) fn encode_control(message: &ControlMessage) -> Packet {
+    let bytes = postcard::to_allocvec(message).unwrap_or_default();
     let mut head = Vec::with_capacity(bytes.len() + MAGIC.len() + 1);
     let (kind, fields) = bytes.split_at(bytes.len().min(1));
     head.extend_from_slice(kind);
@@ -193,7 +193,7 @@ pub(crate) fn encode_piece(number: u64, piece: &Piece, scratch: &mut BytesMut) -
 }
 
 /// Decodes a packet. `max_frame` limits the frame's head plus body, in bytes.
-pub(crate) fn decode(packet: Packet, max_frame: usize) -> Result<Heard, PacketError> {
+pub(crate) fn decode(packet: Packet, max_frame: usize) -> Result<Decoded, PacketError> {
     let Some(&kind) = packet.head.first() else { return Err(PacketError::Malformed) };
     if packet.len() > max_frame.saturating_add(FRAME_PREFIX) {
         return Err(PacketError::TooLarge);
@@ -201,25 +201,27 @@ pub(crate) fn decode(packet: Packet, max_frame: usize) -> Result<Heard, PacketEr
     match kind {
         FRAME | PIECE => decode_piece(packet, kind == PIECE),
         HELLO => decode_hello(&packet.head),
-        kind if kind < CONTROL_KINDS => fields(&packet.head).map(Heard::Word),
+        kind if kind < CONTROL_KINDS => fields(&packet.head).map(Decoded::Control),
         kind => Err(PacketError::UnknownKind(kind)),
     }
 }
 
-fn decode_piece(mut packet: Packet, more: bool) -> Result<Heard, PacketError> {
+fn decode_piece(mut packet: Packet, more: bool) -> Result<Decoded, PacketError> {
     let Some((&[_, lane, number @ ..], _)) = packet.head.split_first_chunk::<FRAME_PREFIX>() else {
         return Err(PacketError::Malformed);
     };
     let Some(&lane) = Lane::ALL.get(usize::from(lane)) else { return Err(PacketError::Malformed) };
     packet.head.advance(FRAME_PREFIX);
     let part = Frame { lane, head: packet.head, body: packet.body };
-    Ok(Heard::Piece { number: u64::from_le_bytes(number), piece: Piece { part, more } })
+    Ok(Decoded::Piece { number: u64::from_le_bytes(number), piece: Piece { part, more } })
 }
 
-fn decode_hello(head: &[u8]) -> Result<Heard, PacketError> {
+fn decode_hello(head: &[u8]) -> Result<Decoded, PacketError> {
     let rest = head.get(1..).and_then(|rest| rest.strip_prefix(&MAGIC)).ok_or(PacketError::Malformed)?;
     match rest.split_first() {
-        Some((&LINK_VERSION, rest)) => fields(rest).map(|hello| Heard::Word(Word::Hello(hello))),
+        Some((&LINK_VERSION, rest)) => {
+            fields(rest).map(|hello| Decoded::Control(ControlMessage::Hello(hello)))
+        }
         Some((&other, _)) => Err(PacketError::OtherVersion(other)),
         None => Err(PacketError::Malformed),
     }
@@ -238,21 +240,21 @@ mod tests {
     use crate::types::{Incarnation, NodeId};
     use proptest::prelude::*;
 
-    fn words() -> Vec<Word> {
+    fn messages() -> Vec<ControlMessage> {
         let terms = Terms { scope: "s".into(), vnodes: 128, protocol: 1 };
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(300).unwrap());
         vec![
-            Word::Hello(Hello { terms, peer, settled: true, max_frame: 200 }),
-            Word::Ask,
-            Word::Propose { session: Some(5), received: [1, 2, 300] },
-            Word::Resume { received: [1, 2, 300] },
-            Word::Fresh { session: 6 },
-            Word::Up { session: 6 },
-            Word::Ack { received: [4, 5, 6] },
-            Word::Ping { token: 7, sent: [8, 9, 10] },
-            Word::Pong { token: 7 },
-            Word::Down,
-            Word::Refused(Refusal::Vnodes { theirs: 64, ours: 128 }),
+            ControlMessage::Hello(Hello { terms, peer, settled: true, max_frame: 200 }),
+            ControlMessage::Ask,
+            ControlMessage::Propose { session: Some(5), received: [1, 2, 300] },
+            ControlMessage::Resume { received: [1, 2, 300] },
+            ControlMessage::Fresh { session: 6 },
+            ControlMessage::Up { session: 6 },
+            ControlMessage::Ack { received: [4, 5, 6] },
+            ControlMessage::Ping { token: 7, sent: [8, 9, 10] },
+            ControlMessage::Pong { token: 7 },
+            ControlMessage::Down,
+            ControlMessage::Refused(Refusal::Vnodes { theirs: 64, ours: 128 }),
         ]
     }
 
@@ -276,30 +278,30 @@ mod tests {
             "09",
             "0a014080 01",
         ];
-        for (kind, (word, golden)) in words().iter().zip(golden).enumerate() {
-            let packet = encode_word(word);
-            assert_eq!(hex(&packet.head), golden.replace(' ', ""), "{word:?}");
+        for (kind, (message, golden)) in messages().iter().zip(golden).enumerate() {
+            let packet = encode_control(message);
+            assert_eq!(hex(&packet.head), golden.replace(' ', ""), "{message:?}");
             assert_eq!(packet.head[0], kind as u8);
-            assert_eq!(decode(packet, 100), Ok(Heard::Word(word.clone())));
+            assert_eq!(decode(packet, 100), Ok(Decoded::Control(message.clone())));
         }
-        assert_eq!(words().len(), usize::from(CONTROL_KINDS));
+        assert_eq!(messages().len(), usize::from(CONTROL_KINDS));
         let frame = Frame::new(Lane::Bulk, "head", "body");
         for (more, kind) in [(false, "f0"), (true, "f1")] {
             let piece = Piece { part: frame.clone(), more };
             let packet = encode_piece(258, &piece, &mut BytesMut::new());
             assert_eq!(hex(&packet.head), format!("{kind}02020100000000000068656164"));
             assert_eq!(packet.lane(), Some(Lane::Bulk));
-            assert_eq!(decode(packet, 100), Ok(Heard::Piece { number: 258, piece }));
+            assert_eq!(decode(packet, 100), Ok(Decoded::Piece { number: 258, piece }));
         }
     }
 
     #[test]
     fn hazard_22_truncated_oversized_unknown() {
-        for word in words() {
-            let whole = encode_word(&word).head;
+        for message in messages() {
+            let whole = encode_control(&message).head;
             for end in 0..whole.len() {
                 let cut = Packet { head: whole.slice(..end), body: Bytes::new() };
-                assert_eq!(decode(cut, 100), Err(PacketError::Malformed), "{word:?} cut at {end}");
+                assert_eq!(decode(cut, 100), Err(PacketError::Malformed), "{message:?} cut at {end}");
             }
         }
         let head = |bytes: &[u8]| Packet { head: Bytes::copy_from_slice(bytes), body: Bytes::new() };

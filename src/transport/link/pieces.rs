@@ -17,17 +17,17 @@ pub(crate) struct Piece {
     pub(crate) more: bool,
 }
 
-/// Splits a frame into chunks of at most `longest` bytes, without copying.
-pub(crate) fn cut(frame: Frame, longest: usize) -> impl Iterator<Item = Piece> {
-    let longest = longest.max(1);
+/// Splits a frame into chunks of at most `max_len` bytes, without copying.
+pub(crate) fn split(frame: Frame, max_len: usize) -> impl Iterator<Item = Piece> {
+    let max_len = max_len.max(1);
     let mut rest = Some(frame);
     std::iter::from_fn(move || {
         let Frame { lane, mut head, mut body } = rest.take()?;
-        let of_head = head.len().min(longest);
+        let of_head = head.len().min(max_len);
         let part = Frame {
             lane,
             head: head.split_to(of_head),
-            body: body.split_to(body.len().min(longest - of_head)),
+            body: body.split_to(body.len().min(max_len - of_head)),
         };
         let more = !head.is_empty() || !body.is_empty();
         rest = more.then_some(Frame { lane, head, body });
@@ -38,7 +38,7 @@ pub(crate) fn cut(frame: Frame, longest: usize) -> impl Iterator<Item = Piece> {
 /// The reassembly buffer of one lane.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "testing", derive(Clone))]
-pub(crate) struct Assembly {
+pub(crate) struct Reassembler {
     head: BytesMut,
     body: BytesMut,
     begun: bool,
@@ -48,7 +48,7 @@ pub(crate) struct Assembly {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TooLong;
 
-impl Assembly {
+impl Reassembler {
     /// Appends the next chunk, and returns the frame if it is complete. A frame that was not split is
     /// returned without copying.
     pub(crate) fn add(&mut self, piece: Piece, max_frame: usize) -> Result<Option<Frame>, TooLong> {
@@ -79,15 +79,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_cut_comes_together_again(head in 0usize..50, body in 0usize..200, longest in 0usize..60) {
+        fn what_is_cut_comes_together_again(head in 0usize..50, body in 0usize..200, max_len in 0usize..60) {
             let frame = Frame::new(Lane::Bulk, vec![1; head], (0..body).map(|n| n as u8).collect::<Vec<u8>>());
-            let pieces: Vec<Piece> = cut(frame.clone(), longest).collect();
-            let wanted = frame.len().div_ceil(longest.max(1)).max(1);
+            let pieces: Vec<Piece> = split(frame.clone(), max_len).collect();
+            let wanted = frame.len().div_ceil(max_len.max(1)).max(1);
             prop_assert_eq!(pieces.len(), wanted);
-            prop_assert!(pieces.iter().all(|piece| piece.part.len() <= longest.max(1)));
-            let mut assembly = Assembly::default();
+            prop_assert!(pieces.iter().all(|piece| piece.part.len() <= max_len.max(1)));
+            let mut reassembler = Reassembler::default();
             for (place, piece) in pieces.into_iter().enumerate() {
-                let whole = assembly.add(piece, frame.len()).expect("not too long");
+                let whole = reassembler.add(piece, frame.len()).expect("not too long");
                 prop_assert_eq!(whole.is_some(), place + 1 == wanted);
                 if let Some(whole) = whole {
                     prop_assert_eq!(&whole, &frame);
@@ -98,9 +98,9 @@ mod tests {
 
     #[test]
     fn hazard_22_pieces_without_end_are_refused() {
-        let mut assembly = Assembly::default();
+        let mut reassembler = Reassembler::default();
         let piece = || Piece { part: Frame::new(Lane::Data, "", vec![0; 60]), more: true };
-        assert_eq!(assembly.add(piece(), 100), Ok(None));
-        assert_eq!(assembly.add(piece(), 100), Err(TooLong));
+        assert_eq!(reassembler.add(piece(), 100), Ok(None));
+        assert_eq!(reassembler.add(piece(), 100), Err(TooLong));
     }
 }

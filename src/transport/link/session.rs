@@ -11,18 +11,18 @@
 use std::collections::VecDeque;
 
 use super::packet::PerLane;
-use super::pieces::{Assembly, Piece, cut};
+use super::pieces::{Piece, Reassembler, split};
 use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
 use crate::transport::{Frame, Lane};
 use crate::types::Peer;
 
 /// The number of consecutive chunks that may overtake a waiting bulk chunk before it is written.
-const TURN: u32 = 64;
+const MAX_OVERTAKES: u32 = 64;
 
 /// The send queue of one lane, which doubles as its retransmission buffer.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "testing", derive(Clone))]
-struct LaneOut {
+struct SendQueue {
     /// The unacknowledged chunks, numbered from `acked + 1`.
     frames: VecDeque<Piece>,
     acked: u64,
@@ -46,24 +46,24 @@ pub(crate) struct Session {
     /// The last sequence number received on each lane.
     pub(crate) received: PerLane,
     /// The partly received frame of each lane.
-    pub(crate) incoming: [Assembly; 3],
+    pub(crate) incoming: [Reassembler; 3],
     pub(crate) ack_due: bool,
     pub(crate) suspect: bool,
     /// True if a sender got `Busy`, so that the next progress must emit `Effect::Room`.
-    pub(crate) wants_room: bool,
+    pub(crate) wants_capacity: bool,
     /// The time for which the session's timer is armed.
     pub(crate) armed: Option<Time>,
     rules: LinkRules,
-    out: [LaneOut; 3],
+    out: [SendQueue; 3],
     /// Consecutive chunks written while a lower-priority lane was waiting.
-    passed_over: u32,
+    overtakes: u32,
     /// When the last packet arrived.
-    heard_at: Time,
+    last_received_at: Time,
     /// The latest of: acknowledgement progress, the queues becoming non-empty, and resumption.
     progress_at: Time,
     /// Like `progress_at`, but not reset by resumption alone. Otherwise a series of connections that each
     /// break before delivering anything would hold frames forever.
-    moved_at: Time,
+    unacked_since: Time,
     /// When the latest ping was sent, if no packet has arrived since.
     ping_at: Option<Time>,
     /// When the latest ping was sent, answered or not.
@@ -84,7 +84,7 @@ pub(crate) enum Due {
 
 /// The peer acknowledged a chunk that was never sent or, on resumption, retracted an acknowledgement.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Impossible;
+pub(crate) struct InvalidAck;
 
 impl Session {
     pub(crate) fn new(peer: Peer, id: u64, raw: RawId, now: Time, rules: LinkRules) -> Self {
@@ -98,14 +98,14 @@ impl Session {
             incoming: Default::default(),
             ack_due: false,
             suspect: false,
-            wants_room: false,
+            wants_capacity: false,
             armed: None,
             rules,
             out: Default::default(),
-            passed_over: 0,
-            heard_at: now,
+            overtakes: 0,
+            last_received_at: now,
             progress_at: now,
-            moved_at: now,
+            unacked_since: now,
             ping_at: None,
             last_ping_at: now,
             detached_at: None,
@@ -140,29 +140,29 @@ impl Session {
         let too_large = others > 0 && others.saturating_add(frame.len()) > config.queue_bytes;
         // An empty lane accepts any frame, or one longer than `queue_bytes` could never be sent.
         if too_many || (too_large && !lane.frames.is_empty()) {
-            self.wants_room = true;
+            self.wants_capacity = true;
             return Err(frame);
         }
         lane.bytes += frame.len();
         if frame.len() <= config.piece_bytes {
             lane.frames.push_back(Piece { part: frame, more: false });
         } else {
-            lane.frames.extend(cut(frame, config.piece_bytes));
+            lane.frames.extend(split(frame, config.piece_bytes));
         }
         if !outstanding {
-            (self.progress_at, self.moved_at) = (now, now);
+            (self.progress_at, self.unacked_since) = (now, now);
         }
         Ok(())
     }
 
     /// Returns all unacknowledged chunks. Only for [`LinkMutation::QueueOutlives`].
-    pub(crate) fn left(&self) -> Vec<Piece> {
+    pub(crate) fn unacked(&self) -> Vec<Piece> {
         self.out.iter().flat_map(|lane| lane.frames.iter().cloned()).collect()
     }
 
     /// Queues the chunks of an earlier session. Only for [`LinkMutation::QueueOutlives`].
-    pub(crate) fn take_over(&mut self, left: Vec<Piece>) {
-        for piece in left {
+    pub(crate) fn inherit(&mut self, unacked: Vec<Piece>) {
+        for piece in unacked {
             let lane = &mut self.out[piece.part.lane.index()];
             lane.bytes += piece.part.len();
             lane.frames.push_back(piece);
@@ -171,16 +171,17 @@ impl Session {
 
     /// Returns the next chunk to write, with its sequence number, and marks it written.
     ///
-    /// The control lane has strict priority. Data precedes bulk, but yields to it after [`TURN`] chunks.
+    /// The control lane has strict priority. Data precedes bulk, but yields to it after [`MAX_OVERTAKES`]
+    /// chunks.
     pub(crate) fn next_piece(&mut self) -> Option<(u64, &Piece)> {
         let mut waiting = self.out.iter().enumerate().filter(|(_, lane)| lane.written < lane.frames.len());
         let first = waiting.next()?.0;
         let second = waiting.next().map(|(index, _)| index);
         let index = match second {
-            Some(second) if first > 0 && self.passed_over >= TURN => second,
+            Some(second) if first > 0 && self.overtakes >= MAX_OVERTAKES => second,
             _ => first,
         };
-        self.passed_over = if second.is_some() && index == first { self.passed_over + 1 } else { 0 };
+        self.overtakes = if second.is_some() && index == first { self.overtakes + 1 } else { 0 };
         let lane = &mut self.out[index];
         let piece = lane.frames.get(lane.written)?;
         lane.written += 1;
@@ -188,18 +189,18 @@ impl Session {
     }
 
     /// Applies a cumulative acknowledgement, and returns whether it covered any new chunk.
-    pub(crate) fn acknowledge(&mut self, received: PerLane, now: Time) -> Result<bool, Impossible> {
-        let possible = |(lane, to): (&LaneOut, u64)| to <= lane.acked + lane.written as u64;
+    pub(crate) fn acknowledge(&mut self, received: PerLane, now: Time) -> Result<bool, InvalidAck> {
+        let possible = |(lane, to): (&SendQueue, u64)| to <= lane.acked + lane.written as u64;
         if !self.out.iter().zip(received).all(possible) {
-            return Err(Impossible);
+            return Err(InvalidAck);
         }
         let mut progress = false;
         for (lane, to) in self.out.iter_mut().zip(received) {
             let to = to + u64::from(self.rules.breaks(LinkMutation::CountsOneMore) && lane.acked < to);
             while lane.acked < to {
                 let Some(frame) = lane.frames.pop_front() else {
-                    let careless = self.rules.breaks(LinkMutation::CountsOneMore);
-                    return if careless { Ok(true) } else { Err(Impossible) };
+                    let mutated = self.rules.breaks(LinkMutation::CountsOneMore);
+                    return if mutated { Ok(true) } else { Err(InvalidAck) };
                 };
                 lane.bytes -= frame.part.len();
                 lane.acked += 1;
@@ -208,7 +209,7 @@ impl Session {
             }
         }
         if progress {
-            (self.progress_at, self.moved_at) = (now, now);
+            (self.progress_at, self.unacked_since) = (now, now);
         }
         Ok(progress)
     }
@@ -222,7 +223,7 @@ impl Session {
 
     /// Continues on a new connection: discards the chunks that the peer has `received` and rewinds the write
     /// cursors, so that the rest is retransmitted.
-    pub(crate) fn resume(&mut self, raw: RawId, received: PerLane, now: Time) -> Result<(), Impossible> {
+    pub(crate) fn resume(&mut self, raw: RawId, received: PerLane, now: Time) -> Result<(), InvalidAck> {
         let written = self.sent();
         for lane in &mut self.out {
             // The peer may have received any queued chunk: an earlier rewind has erased how far the
@@ -230,10 +231,10 @@ impl Session {
             lane.written = lane.frames.len();
         }
         if self.out.iter().zip(received).any(|(lane, to)| to < lane.acked) {
-            return Err(Impossible);
+            return Err(InvalidAck);
         }
-        let careless = self.rules.breaks(LinkMutation::WrittenIsReceived);
-        self.acknowledge(if careless { written } else { received }, now)?;
+        let mutated = self.rules.breaks(LinkMutation::WrittenIsReceived);
+        self.acknowledge(if mutated { written } else { received }, now)?;
         for lane in self.out.iter_mut().filter(|_| !self.rules.breaks(LinkMutation::WritesNothingAgain)) {
             lane.written = 0;
         }
@@ -241,14 +242,14 @@ impl Session {
         self.confirmed = true;
         self.detached_at = None;
         self.ping_at = None;
-        self.heard_at = now;
+        self.last_received_at = now;
         self.progress_at = now;
         Ok(())
     }
 
     /// Records that a packet arrived, which also counts as the reply to any ping.
-    pub(crate) fn heard(&mut self, now: Time) {
-        self.heard_at = now;
+    pub(crate) fn record_received(&mut self, now: Time) {
+        self.last_received_at = now;
         self.ping_at = None;
     }
 
@@ -262,11 +263,11 @@ impl Session {
     /// a `ping_interval`, silence always counts.
     fn silent_since(&self, config: &LinkConfig) -> Option<Time> {
         if config.ping_interval.is_some() {
-            return Some(self.heard_at);
+            return Some(self.last_received_at);
         }
         let stuck = self.outstanding().then_some(self.progress_at);
         let due = [self.ping_at, stuck].into_iter().flatten().min()?;
-        Some(due.max(self.heard_at))
+        Some(due.max(self.last_received_at))
     }
 
     /// Returns when the next ping is due. An idle peer is pinged once. A suspect peer with outstanding frames
@@ -274,40 +275,41 @@ impl Session {
     fn next_ping(&self, config: &LinkConfig) -> Option<Time> {
         let reminder = config.ping_interval.unwrap_or(config.suspect_after);
         let remind = (self.suspect && self.outstanding()).then_some(self.last_ping_at + reminder);
-        let idle = config.ping_interval.filter(|_| self.ping_at.is_none()).map(|wait| self.heard_at + wait);
+        let idle =
+            config.ping_interval.filter(|_| self.ping_at.is_none()).map(|wait| self.last_received_at + wait);
         [remind, idle].into_iter().flatten().min()
     }
 
     /// Returns when the peer becomes suspect, unless it responds first.
-    fn suspicion(&self, config: &LinkConfig) -> Option<Time> {
+    fn suspect_deadline(&self, config: &LinkConfig) -> Option<Time> {
         let stuck = self.outstanding().then_some(self.progress_at);
         let since = [self.ping_at, stuck].into_iter().flatten().min().filter(|_| !self.suspect)?;
         Some(since + config.suspect_after)
     }
 
     /// Returns when the session ends as stalled, unless an acknowledgement arrives first.
-    fn stall(&self, config: &LinkConfig) -> Option<Time> {
+    fn stall_deadline(&self, config: &LinkConfig) -> Option<Time> {
         let plain = self.outstanding().then_some(self.progress_at + config.stall_timeout);
-        [plain, self.held_too_long(config)].into_iter().flatten().min()
+        [plain, self.total_stall_deadline(config)].into_iter().flatten().min()
     }
 
     /// Returns the stall deadline across reconnects. It allows for the worst case of one connection that
     /// stalls, then falls silent, and is replaced at the end of the grace period.
-    fn held_too_long(&self, config: &LinkConfig) -> Option<Time> {
+    fn total_stall_deadline(&self, config: &LinkConfig) -> Option<Time> {
         let longest = config.stall_timeout + config.ping_timeout + config.reconnect_grace;
-        self.outstanding().then_some(self.moved_at + longest)
+        self.outstanding().then_some(self.unacked_since + longest)
     }
 
     /// Returns when [`Session::due`] must be called next, if at all.
     pub(crate) fn deadline(&self, config: &LinkConfig) -> Option<Time> {
         if let Some(at) = self.detached_at {
-            return [Some(at + config.reconnect_grace), self.held_too_long(config)]
+            return [Some(at + config.reconnect_grace), self.total_stall_deadline(config)]
                 .into_iter()
                 .flatten()
                 .min();
         }
         let silence = self.silent_since(config).map(|at| at + config.ping_timeout);
-        [silence, self.next_ping(config), self.suspicion(config), self.stall(config)]
+        [silence, self.next_ping(config), self.suspect_deadline(config), self.stall_deadline(config)]
             .into_iter()
             .flatten()
             .min()
@@ -315,23 +317,23 @@ impl Session {
 
     /// Returns the most severe action that is due at `now`.
     pub(crate) fn due(&self, config: &LinkConfig, now: Time) -> Due {
-        let over = |at: Option<Time>| at.is_some_and(|at| now >= at);
+        let reached = |at: Option<Time>| at.is_some_and(|at| now >= at);
         if let Some(at) = self.detached_at {
             return if now >= at + config.reconnect_grace {
                 Due::Down(DownReason::NoConnection)
-            } else if over(self.held_too_long(config)) {
+            } else if reached(self.total_stall_deadline(config)) {
                 Due::Down(DownReason::Stalled)
             } else {
                 Due::Nothing
             };
         }
-        if over(self.silent_since(config).map(|at| at + config.ping_timeout)) {
+        if reached(self.silent_since(config).map(|at| at + config.ping_timeout)) {
             Due::Down(DownReason::Silent)
-        } else if over(self.stall(config)) {
+        } else if reached(self.stall_deadline(config)) {
             Due::Down(DownReason::Stalled)
-        } else if over(self.suspicion(config)) {
+        } else if reached(self.suspect_deadline(config)) {
             Due::Suspect
-        } else if over(self.next_ping(config)) {
+        } else if reached(self.next_ping(config)) {
             Due::Ping
         } else {
             Due::Nothing
@@ -385,13 +387,13 @@ mod tests {
     fn an_acknowledgement_of_what_was_not_sent_is_refused() {
         let (mut s, config) = (session(), LinkConfig::default());
         s.push(frame(Lane::Data, 1), &config, Time::ZERO).unwrap();
-        assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Err(Impossible), "not written yet");
+        assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Err(InvalidAck), "not written yet");
         assert_eq!(s.next_piece().map(|(n, _)| n), Some(1));
         assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Ok(true));
         assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Ok(false), "a repeated acknowledgement is a no-op");
         assert_eq!(
             s.resume(RawId(2), [0, 0, 0], Time::ZERO),
-            Err(Impossible),
+            Err(InvalidAck),
             "frame 1 was already acknowledged"
         );
     }

@@ -19,7 +19,7 @@ fn terms() -> Terms {
 
 /// One direction of a connection.
 #[derive(Default)]
-struct Way {
+struct Direction {
     packets: VecDeque<Packet>,
     /// The sender has closed the connection. The receiver learns of it after the last packet.
     closed: bool,
@@ -29,14 +29,14 @@ struct Way {
 
 struct Connection {
     ends: [usize; 2],
-    ways: [Way; 2],
+    directions: [Direction; 2],
     /// Whether each end still considers the connection open.
     held: [bool; 2],
 }
 
 /// A report from the link layer to its router.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Told {
+enum Report {
     Up(Peer),
     Suspect,
     Resumed,
@@ -47,14 +47,14 @@ enum Told {
 struct World {
     now: Time,
     ends: Vec<Links>,
-    told: Vec<Vec<Told>>,
+    reported: Vec<Vec<Report>>,
     refused: Vec<Vec<Refusal>>,
     superseded: Vec<Option<Incarnation>>,
     connections: BTreeMap<u64, Connection>,
     last: u64,
     /// A logical clock shared by all ends, which orders the entries of `reports`.
     clock: u64,
-    reports: Vec<Vec<(u64, Told)>>,
+    reports: Vec<Vec<(u64, Report)>>,
 }
 
 impl World {
@@ -69,7 +69,7 @@ impl World {
         Self {
             now: Time::ZERO,
             ends,
-            told: vec![Vec::new(); n],
+            reported: vec![Vec::new(); n],
             refused: vec![Vec::new(); n],
             superseded: vec![None; n],
             connections: BTreeMap::new(),
@@ -82,8 +82,8 @@ impl World {
     fn open(&mut self, a: usize, b: usize) -> u64 {
         self.last += 1;
         let raw = self.last;
-        let ways = Default::default();
-        self.connections.insert(raw, Connection { ends: [a, b], ways, held: [true, true] });
+        let directions = Default::default();
+        self.connections.insert(raw, Connection { ends: [a, b], directions, held: [true, true] });
         for end in [a, b] {
             self.ends[end].handle_opened(RawId(raw), self.now);
             self.after(end);
@@ -100,13 +100,13 @@ impl World {
                 let sent = self.ends[end].try_send(peer, Frame::new(Lane::Data, "late", ""), self.now);
                 assert!(matches!(sent, Err(SendError::NoLink(_))), "{sent:?} while {peer} is reported down");
             }
-            let told = match effect {
-                Effect::Up(peer) => Told::Up(peer),
-                Effect::Suspect(_) => Told::Suspect,
-                Effect::Resumed(_) => Told::Resumed,
-                Effect::Down(peer, _) => Told::Down(peer),
+            let reported = match effect {
+                Effect::Up(peer) => Report::Up(peer),
+                Effect::Suspect(_) => Report::Suspect,
+                Effect::Resumed(_) => Report::Resumed,
+                Effect::Down(peer, _) => Report::Down(peer),
                 Effect::Frame(_, frame) => {
-                    Told::Frame(frame.lane, u64::from_le_bytes(frame.body[..8].try_into().unwrap()))
+                    Report::Frame(frame.lane, u64::from_le_bytes(frame.body[..8].try_into().unwrap()))
                 }
                 Effect::Refused { refusal, .. } => {
                     self.refused[end].push(refusal);
@@ -119,8 +119,8 @@ impl World {
                 Effect::Room(_) | Effect::Reborn => continue,
             };
             self.clock += 1;
-            self.reports[end].push((self.clock, told.clone()));
-            self.told[end].push(told);
+            self.reports[end].push((self.clock, reported.clone()));
+            self.reported[end].push(reported);
         }
         while let Some(raw) = self.ends[end].poll_dirty() {
             loop {
@@ -128,9 +128,9 @@ impl World {
                 let Some(connection) = self.connections.get_mut(&raw.0) else { break };
                 let side = usize::from(connection.ends[0] != end);
                 match output {
-                    Output::Packet(packet) => connection.ways[side].packets.push_back(packet),
+                    Output::Packet(packet) => connection.directions[side].packets.push_back(packet),
                     Output::Close => {
-                        connection.ways[side].closed = true;
+                        connection.directions[side].closed = true;
                         connection.held[side] = false;
                         break;
                     }
@@ -144,13 +144,13 @@ impl World {
     /// Delivers one packet or close event from side `from`, and returns whether there was one.
     fn carry(&mut self, raw: u64, from: usize) -> bool {
         let Some(connection) = self.connections.get_mut(&raw) else { return false };
-        let (way, to) = (&mut connection.ways[from], connection.ends[1 - from]);
-        if let Some(packet) = way.packets.pop_front() {
-            if way.dead || !connection.held[1 - from] {
+        let (direction, to) = (&mut connection.directions[from], connection.ends[1 - from]);
+        if let Some(packet) = direction.packets.pop_front() {
+            if direction.dead || !connection.held[1 - from] {
                 return true;
             }
             self.ends[to].handle_packet(RawId(raw), packet, self.now);
-        } else if way.closed && connection.held[1 - from] && !way.dead {
+        } else if direction.closed && connection.held[1 - from] && !direction.dead {
             connection.held[1 - from] = false;
             self.ends[to].handle_closed(RawId(raw), self.now);
         } else {
@@ -164,8 +164,8 @@ impl World {
     fn cut(&mut self, raw: u64, seen: [bool; 2]) {
         for (side, seen) in seen.into_iter().enumerate() {
             let Some(connection) = self.connections.get_mut(&raw) else { return };
-            connection.ways[side].packets.clear();
-            connection.ways[side].dead = true;
+            connection.directions[side].packets.clear();
+            connection.directions[side].dead = true;
             if seen && std::mem::replace(&mut connection.held[side], false) {
                 let end = connection.ends[side];
                 self.ends[end].handle_closed(RawId(raw), self.now);
@@ -218,9 +218,9 @@ impl World {
     }
 
     fn frames(&self, end: usize) -> Vec<u64> {
-        self.told[end]
+        self.reported[end]
             .iter()
-            .filter_map(|told| if let Told::Frame(_, value) = told { Some(*value) } else { None })
+            .filter_map(|reported| if let Report::Frame(_, value) = reported { Some(*value) } else { None })
             .collect()
     }
 }
@@ -234,8 +234,8 @@ fn up_at_both_ends_then_frames() {
         assert!(w.send(0, 1, Lane::Data, value) && w.send(1, 0, Lane::Bulk, value));
     }
     w.settle();
-    assert_eq!(w.told[0][0], Told::Up(peer("b", 2)));
-    assert_eq!(w.told[1][0], Told::Up(peer("a", 1)));
+    assert_eq!(w.reported[0][0], Report::Up(peer("b", 2)));
+    assert_eq!(w.reported[1][0], Report::Up(peer("a", 1)));
     assert_eq!((w.frames(0), w.frames(1)), ((0..10).collect(), (0..10).collect()));
     assert_eq!(w.ends[0].queued(&peer("b", 2)), 0, "acknowledged");
 }
@@ -248,22 +248,25 @@ fn nobody_writes_before_both_have_returned_from_peer_up() {
     for _ in 0..50 {
         for side in [0, 1] {
             w.send(side, 1 - side, Lane::Control, 1);
-            let written =
-                w.connections[&raw].ways.iter().flat_map(|way| &way.packets).any(|p| p.lane().is_some());
+            let written = w.connections[&raw]
+                .directions
+                .iter()
+                .flat_map(|direction| &direction.packets)
+                .any(|p| p.lane().is_some());
             assert!(
-                !written || w.told.iter().all(|told| !told.is_empty()),
+                !written || w.reported.iter().all(|reported| !reported.is_empty()),
                 "frame written before both ends were up"
             );
             w.carry(raw, side);
         }
     }
-    for told in &w.told {
-        assert!(matches!(told[0], Told::Up(_)), "{told:?}");
-        assert!(told.iter().any(|told| matches!(told, Told::Frame(..))));
+    for reported in &w.reported {
+        assert!(matches!(reported[0], Report::Up(_)), "{reported:?}");
+        assert!(reported.iter().any(|reported| matches!(reported, Report::Frame(..))));
     }
     // In the global order, every frame follows both `Up` reports.
-    let up = |end: usize| w.reports[end].iter().find(|(_, t)| matches!(t, Told::Up(_))).unwrap().0;
-    let frame = |end: usize| w.reports[end].iter().find(|(_, t)| matches!(t, Told::Frame(..))).unwrap().0;
+    let up = |end: usize| w.reports[end].iter().find(|(_, t)| matches!(t, Report::Up(_))).unwrap().0;
+    let frame = |end: usize| w.reports[end].iter().find(|(_, t)| matches!(t, Report::Frame(..))).unwrap().0;
     assert!(up(0).max(up(1)) < frame(0).min(frame(1)));
 }
 
@@ -276,7 +279,7 @@ fn a_session_takes_frames_only_from_its_report_on() {
     w.settle();
     w.cut(old, [true, false]);
     w.pass(2100 * MS);
-    assert_eq!(w.told[0].last(), Some(&Told::Down(peer("b", 2))));
+    assert_eq!(w.reported[0].last(), Some(&Report::Down(peer("b", 2))));
     let new = w.open(0, 1);
     // Exchange both `Hello`s, `Ask` and `Propose`, and stop before `Fresh` is delivered.
     while !w.ends[0].raws[&RawId(new)].out.is_empty() || w.carry(new, 0) | w.carry(new, 1) {
@@ -284,7 +287,7 @@ fn a_session_takes_frames_only_from_its_report_on() {
             break;
         }
     }
-    let fresh = w.connections.get_mut(&new).unwrap().ways[0].packets.pop_front().unwrap();
+    let fresh = w.connections.get_mut(&new).unwrap().directions[0].packets.pop_front().unwrap();
     let b = &mut w.ends[1];
     b.handle_packet(RawId(new), fresh, w.now);
     let send = |b: &mut Links, value: &'static str| {
@@ -310,10 +313,10 @@ fn many_connections_of_one_name_cost_one_that_waits() {
     w.settle();
     w.ends[1].disconnect(&peer("a", 1), w.now);
     // From here on b is silent. Each new connection sends b's `Hello` and nothing else.
-    let mut stranger = Links::new(peer("b", 2), terms(), LinkConfig::default());
-    stranger.settle();
-    stranger.handle_opened(RawId(1), w.now);
-    let Output::Packet(hello) = stranger.poll_output(RawId(1), true) else { panic!("expected a Hello") };
+    let mut newcomer = Links::new(peer("b", 2), terms(), LinkConfig::default());
+    newcomer.settle();
+    newcomer.handle_opened(RawId(1), w.now);
+    let Output::Packet(hello) = newcomer.poll_output(RawId(1), true) else { panic!("expected a Hello") };
     let a = &mut w.ends[0];
     let many = 20_000;
     for raw in 1000..1000 + many {
@@ -343,7 +346,7 @@ fn one_who_pings_and_reads_nothing_is_owed_one_answer() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);
     w.settle();
-    let ping = |token| packet::encode_word(&Word::Ping { token, sent: [0; 3] });
+    let ping = |token| packet::encode_control(&ControlMessage::Ping { token, sent: [0; 3] });
     for token in 1..1000 {
         w.ends[0].handle_packet(RawId(raw), ping(token), w.now);
     }
@@ -361,9 +364,9 @@ fn a_frame_that_comes_twice_is_given_once() {
     w.settle();
     for value in 0..5 {
         w.send(0, 1, Lane::Data, value);
-        let way = &mut w.connections.get_mut(&raw).unwrap().ways[0].packets;
-        let again: Vec<Packet> = way.iter().cloned().collect();
-        way.extend(again);
+        let direction = &mut w.connections.get_mut(&raw).unwrap().directions[0].packets;
+        let again: Vec<Packet> = direction.iter().cloned().collect();
+        direction.extend(again);
     }
     w.settle();
     assert_eq!(w.frames(1), [0, 1, 2, 3, 4]);
@@ -388,9 +391,9 @@ fn hazard_14_a_short_break_loses_nothing() {
     w.open(0, 1);
     w.settle();
     assert_eq!(w.frames(1), (0..=100).collect::<Vec<_>>());
-    assert!(w.told[1].contains(&Told::Suspect) && w.told[1].last() != Some(&Told::Suspect));
-    assert!(!w.told.iter().flatten().any(|told| matches!(told, Told::Down(_))));
-    assert_eq!(w.told[0].iter().filter(|t| matches!(t, Told::Resumed)).count(), 1);
+    assert!(w.reported[1].contains(&Report::Suspect) && w.reported[1].last() != Some(&Report::Suspect));
+    assert!(!w.reported.iter().flatten().any(|reported| matches!(reported, Report::Down(_))));
+    assert_eq!(w.reported[0].iter().filter(|t| matches!(t, Report::Resumed)).count(), 1);
 }
 
 /// If each reconnect restarted the stall timer, a frame could stay in flight for longer than any tombstone
@@ -402,11 +405,11 @@ fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
     w.settle();
     let began = w.now;
     assert!(w.send(0, 1, Lane::Data, 1));
-    while !w.told[0].iter().any(|told| matches!(told, Told::Down(_))) {
+    while !w.reported[0].iter().any(|reported| matches!(reported, Report::Down(_))) {
         assert!(w.now - began < Duration::from_secs(15), "the frame outlived the shortest tombstone");
         w.cut(raw, [true, true]);
         w.pass(1900 * MS);
-        if w.told[0].iter().any(|told| matches!(told, Told::Down(_))) {
+        if w.reported[0].iter().any(|reported| matches!(reported, Report::Down(_))) {
             break;
         }
         raw = w.open(0, 1);
@@ -416,14 +419,14 @@ fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
         {
             assert!(w.carry(raw, 0) | w.carry(raw, 1));
         }
-        let way = &mut w.connections.get_mut(&raw).unwrap().ways[0].packets;
-        way.retain(|packet| packet.lane().is_none());
+        let direction = &mut w.connections.get_mut(&raw).unwrap().directions[0].packets;
+        direction.retain(|packet| packet.lane().is_none());
         // The next iteration breaks the connection before any timer fires.
     }
     assert_eq!(w.ends[0].stats().stalled, 1);
     w.pass(200 * MS);
     assert!(w.frames(1).is_empty());
-    assert!(matches!(w.told[1].last(), Some(Told::Down(_))), "both ends: {:?}", w.told[1]);
+    assert!(matches!(w.reported[1].last(), Some(Report::Down(_))), "both ends: {:?}", w.reported[1]);
 }
 
 /// With a `reconnect_grace` above `stall_timeout`, time spent without a connection is not a stall.
@@ -445,7 +448,11 @@ fn hazard_14_a_break_within_the_grace_loses_nothing_also_if_it_is_longer_than_a_
     w.timeouts();
     w.settle();
     assert_eq!(w.frames(1), [1, 2]);
-    assert!(!w.told.iter().flatten().any(|told| matches!(told, Told::Down(_))), "{:?}", w.told);
+    assert!(
+        !w.reported.iter().flatten().any(|reported| matches!(reported, Report::Down(_))),
+        "{:?}",
+        w.reported
+    );
 }
 
 #[test]
@@ -457,8 +464,8 @@ fn hazard_14_a_long_break_is_down_at_both_ends_and_seen_by_one_first() {
         w.send(0, 1, Lane::Data, 1);
         w.cut(raw, seen);
         w.pass(Duration::from_secs(4));
-        for (told, other) in w.told.iter().zip([peer("b", 2), peer("a", 1)]) {
-            assert_eq!(told.last(), Some(&Told::Down(other)), "{seen:?}");
+        for (reported, other) in w.reported.iter().zip([peer("b", 2), peer("a", 1)]) {
+            assert_eq!(reported.last(), Some(&Report::Down(other)), "{seen:?}");
         }
         w.open(0, 1);
         w.settle();
@@ -470,21 +477,22 @@ fn hazard_14_a_long_break_is_down_at_both_ends_and_seen_by_one_first() {
 
 #[test]
 fn symmetric_down_when_only_one_end_gave_up() {
-    for who in [0, 1] {
+    for first_to_see in [0, 1] {
         let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
         let raw = w.open(0, 1);
         w.settle();
-        w.cut(raw, [who == 0, who == 1]);
+        w.cut(raw, [first_to_see == 0, first_to_see == 1]);
         // This end gives up before the other has noticed the break.
         w.pass(2100 * MS);
-        assert!(matches!(w.told[who].last(), Some(Told::Down(_))));
-        let other = 1 - who;
-        assert!(!w.told[other].iter().any(|t| matches!(t, Told::Down(_))));
+        assert!(matches!(w.reported[first_to_see].last(), Some(Report::Down(_))));
+        let other = 1 - first_to_see;
+        assert!(!w.reported[other].iter().any(|t| matches!(t, Report::Down(_))));
         w.open(0, 1);
         // The leader first probes the dead connection.
         w.pass(600 * MS);
         let order = |end: usize, down: bool| {
-            let which = |t: &Told| if down { matches!(t, Told::Down(_)) } else { matches!(t, Told::Up(_)) };
+            let which =
+                |t: &Report| if down { matches!(t, Report::Down(_)) } else { matches!(t, Report::Up(_)) };
             w.reports[end].iter().filter(|(_, t)| which(t)).map(|(at, _)| *at).next_back().unwrap()
         };
         let last_down = order(0, true).max(order(1, true));
@@ -500,12 +508,12 @@ fn suspect_without_progress_and_a_moving_queue_is_not() {
     w.send(0, 1, Lane::Data, 1);
     w.now += 499 * MS;
     w.timeouts();
-    assert!(!w.told[0].contains(&Told::Suspect));
+    assert!(!w.reported[0].contains(&Report::Suspect));
     w.now += MS;
     w.timeouts();
-    assert_eq!(w.told[0].last(), Some(&Told::Suspect));
+    assert_eq!(w.reported[0].last(), Some(&Report::Suspect));
     w.settle();
-    assert_eq!(w.told[0].last(), Some(&Told::Resumed));
+    assert_eq!(w.reported[0].last(), Some(&Report::Resumed));
     for value in 2..50 {
         w.send(0, 1, Lane::Data, value);
     }
@@ -516,7 +524,7 @@ fn suspect_without_progress_and_a_moving_queue_is_not() {
         w.timeouts();
     }
     assert_eq!(
-        w.told[0].iter().filter(|t| **t == Told::Suspect).count(),
+        w.reported[0].iter().filter(|t| **t == Report::Suspect).count(),
         1,
         "a draining queue is not suspect"
     );
@@ -529,10 +537,10 @@ fn hazard_20_a_peer_that_talks_but_drains_nothing_is_disconnected() {
     w.settle();
     w.send(0, 1, Lane::Data, 1);
     // The frame never arrives, but the peer's control messages keep coming.
-    let frame = w.connections.get_mut(&raw).unwrap().ways[0].packets.pop_front().unwrap();
+    let frame = w.connections.get_mut(&raw).unwrap().directions[0].packets.pop_front().unwrap();
     assert_eq!(frame.lane(), Some(Lane::Data));
     let pong = |w: &mut World| {
-        let alive = packet::encode_word(&Word::Pong { token: 0 });
+        let alive = packet::encode_control(&ControlMessage::Pong { token: 0 });
         w.ends[0].handle_packet(RawId(raw), alive, w.now);
         w.after(0);
     };
@@ -555,13 +563,13 @@ fn mem_16_a_clock_that_goes_back_changes_nothing() {
     w.open(0, 1);
     w.settle();
     w.pass(Duration::from_secs(100));
-    let before = w.told.clone();
+    let before = w.reported.clone();
     w.ends[0].handle_timeout(Duration::ZERO);
     w.ends[1].handle_timeout(Duration::from_secs(5));
     w.after(0);
     w.after(1);
     w.pass(Duration::from_secs(30));
-    assert_eq!(w.told, before, "no peer becomes suspect or down");
+    assert_eq!(w.reported, before, "no peer becomes suspect or down");
 }
 
 #[test]
@@ -571,7 +579,7 @@ fn different_terms_are_refused_and_both_values_named() {
         w.ends[1] = Links::new(peer("b", 2), terms, LinkConfig::default());
         w.open(0, 1);
         w.settle();
-        assert!(w.told.iter().all(Vec::is_empty));
+        assert!(w.reported.iter().all(Vec::is_empty));
         assert!(w.connections.values().all(|c| c.held == [false, false]), "closed at both ends");
         w.refused[0].clone()
     };
@@ -594,7 +602,7 @@ fn different_limits_of_a_frame_are_refused_and_both_named() {
         w.ends[1] = Links::new(peer("b", 2), terms(), limit(theirs));
         w.open(0, 1);
         w.settle();
-        assert!(w.told.iter().all(Vec::is_empty));
+        assert!(w.reported.iter().all(Vec::is_empty));
         assert!(w.connections.values().all(|c| c.held == [false, false]), "closed at both ends");
         let [a, b] = [&w.refused[0][0], &w.refused[1][0]];
         for text in [a.to_string(), b.to_string()] {
@@ -623,7 +631,7 @@ fn strange_input_is_logged_once_for_each_peer_and_cause() {
     tracing::subscriber::with_default(log, || {
         let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
         let head = |bytes: &'static [u8]| Packet { head: bytes.into(), body: Bytes::new() };
-        let never_sent = packet::encode_word(&Word::Ack { received: [0, 9, 0] });
+        let never_sent = packet::encode_control(&ControlMessage::Ack { received: [0, 9, 0] });
         for strange in [head(&[200]), head(&[201]), head(&[7]), head(&[]), never_sent.clone(), never_sent] {
             if w.ends[0].connection(&peer("b", 2).node).is_none() {
                 w.open(0, 1);
@@ -663,7 +671,7 @@ fn nobody_is_expelled_by_its_own_second_connection() {
     w.ends[0].shutdown(w.now);
     w.after(0);
     while w.carry(first, 0) | w.carry(first, 1) {}
-    assert_eq!(w.told[1], [Told::Up(peer("a", 5)), Told::Down(peer("a", 5))]);
+    assert_eq!(w.reported[1], [Report::Up(peer("a", 5)), Report::Down(peer("a", 5))]);
     w.settle();
     assert_eq!(w.superseded, [None, None]);
     assert_eq!(w.refused, [[], []]);
@@ -678,7 +686,7 @@ fn hazard_10_reborn_before_the_old_life_is_missed() {
         w.settle();
         w.send(1, 0, Lane::Data, 1);
         // The old incarnation has died unnoticed, with one frame still in flight.
-        w.connections.get_mut(&old).unwrap().ways[0].dead = true;
+        w.connections.get_mut(&old).unwrap().directions[0].dead = true;
         w.open(0, 2);
         for _ in 0..20 {
             for raw in w.connections.keys().copied().filter(|raw| *raw != old).collect::<Vec<_>>() {
@@ -690,12 +698,12 @@ fn hazard_10_reborn_before_the_old_life_is_missed() {
         w.send(2, 0, Lane::Data, 2);
         w.settle();
         assert_eq!(
-            w.told[0],
+            w.reported[0],
             [
-                Told::Up(peer(reborn, 5)),
-                Told::Down(peer(reborn, 5)),
-                Told::Up(peer(reborn, 6)),
-                Told::Frame(Lane::Data, 2)
+                Report::Up(peer(reborn, 5)),
+                Report::Down(peer(reborn, 5)),
+                Report::Up(peer(reborn, 6)),
+                Report::Frame(Lane::Data, 2)
             ]
         );
     }
@@ -715,11 +723,11 @@ fn hazard_10_reborn_with_a_clock_that_went_back() {
             assert_eq!(w.ends[2].me().incarnation.get(), 6, "raised above the known incarnation 5");
             w.open(0, 2);
             w.pass(10 * MS);
-            let ups: Vec<&Told> =
-                w.told[0].iter().filter(|t| matches!(t, Told::Up(_) | Told::Down(_))).collect();
+            let ups: Vec<&Report> =
+                w.reported[0].iter().filter(|t| matches!(t, Report::Up(_) | Report::Down(_))).collect();
             assert_eq!(
                 ups,
-                [&Told::Up(peer(reborn, 5)), &Told::Down(peer(reborn, 5)), &Told::Up(peer(reborn, 6))],
+                [&Report::Up(peer(reborn, 5)), &Report::Down(peer(reborn, 5)), &Report::Up(peer(reborn, 6))],
                 "{dead}"
             );
         }
@@ -735,7 +743,7 @@ fn hazard_10_a_lower_life_that_others_know_already_is_accepted_as_it_is() {
     w.ends[2].settle();
     w.open(0, 2);
     w.pass(600 * MS);
-    assert_eq!(w.told[0][1..], [Told::Suspect, Told::Down(peer("c", 5)), Told::Up(peer("c", 3))]);
+    assert_eq!(w.reported[0][1..], [Report::Suspect, Report::Down(peer("c", 5)), Report::Up(peer("c", 3))]);
 }
 
 #[test]
@@ -750,7 +758,7 @@ fn hazard_11_two_live_nodes_of_one_name() {
             w.settle();
             w.open(0, 2);
             w.settle();
-            assert_eq!(w.told[0], [Told::Up(peer(twin, 5))], "the live node keeps its session");
+            assert_eq!(w.reported[0], [Report::Up(peer(twin, 5))], "the live node keeps its session");
             assert_eq!(w.superseded[2], Incarnation::new(5), "the newcomer learns the holder's incarnation");
             assert!(w.ends[1].is_up(&peer("b", 1)));
         }
@@ -764,17 +772,17 @@ fn hazard_11_two_live_nodes_of_one_name() {
 
 #[test]
 fn bc_23_a_half_open_connection_does_not_block_the_next() {
-    for who in [0, 1] {
+    for first_to_see in [0, 1] {
         let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
         let old = w.open(0, 1);
         w.settle();
-        w.cut(old, [who == 0, who == 1]);
+        w.cut(old, [first_to_see == 0, first_to_see == 1]);
         w.open(0, 1);
         w.pass(600 * MS);
         assert!(w.send(0, 1, Lane::Data, 1) && w.send(1, 0, Lane::Data, 2));
         w.settle();
         assert_eq!((w.frames(0), w.frames(1)), (vec![2], vec![1]));
-        assert!(!w.told.iter().flatten().any(|t| matches!(t, Told::Down(_))), "the same session");
+        assert!(!w.reported.iter().flatten().any(|t| matches!(t, Report::Down(_))), "the same session");
     }
 }
 
@@ -791,8 +799,8 @@ fn two_connections_at_once_give_one_link() {
         w.pass(600 * MS);
         assert!(w.send(0, 1, Lane::Data, 1));
         w.settle();
-        assert_eq!(w.told[0], [Told::Up(peer("b", 2))], "seed {seed}");
-        assert_eq!(w.told[1], [Told::Up(peer("a", 1)), Told::Frame(Lane::Data, 1)], "seed {seed}");
+        assert_eq!(w.reported[0], [Report::Up(peer("b", 2))], "seed {seed}");
+        assert_eq!(w.reported[1], [Report::Up(peer("a", 1)), Report::Frame(Lane::Data, 1)], "seed {seed}");
         let held = w.connections.values().filter(|c| c.held == [true, true]).count();
         assert_eq!(held, 1, "the redundant connection is closed");
         // A further connection arrives once the link exists.
@@ -800,7 +808,7 @@ fn two_connections_at_once_give_one_link() {
         w.pass(600 * MS);
         assert_eq!(w.superseded, [None, None], "seed {seed}: a node must not supersede itself");
         assert_eq!(w.connections.values().filter(|c| c.held == [true, true]).count(), 1);
-        assert_eq!(w.told[0].len(), 1, "seed {seed}: {:?}", w.told[0]);
+        assert_eq!(w.reported[0].len(), 1, "seed {seed}: {:?}", w.reported[0]);
     }
 }
 
@@ -818,7 +826,7 @@ fn shutdown_writes_what_is_queued_and_says_goodbye() {
     w.after(0);
     w.settle();
     assert_eq!(w.frames(1), [0, 1, 2]);
-    assert_eq!(w.told[1].last(), Some(&Told::Down(peer("a", 1))));
+    assert_eq!(w.reported[1].last(), Some(&Report::Down(peer("a", 1))));
     let late = Frame::new(Lane::Data, "", "");
     assert!(matches!(w.ends[0].try_send(&peer("b", 2), late, w.now), Err(SendError::NoLink(_))));
 }
@@ -912,8 +920,8 @@ fn hazard_22_mutated_packets() {
             let side = (pick & 1) as usize;
             if pick >> 1 & 7 == 0 {
                 let connection = w.connections.get_mut(&raw).unwrap();
-                let way = &mut connection.ways[side];
-                let mut head = way.packets.front().map_or_else(Vec::new, |p| p.head.to_vec());
+                let direction = &mut connection.directions[side];
+                let mut head = direction.packets.front().map_or_else(Vec::new, |p| p.head.to_vec());
                 match pick >> 4 & 3 {
                     0 => head.truncate((pick >> 6) as usize % (head.len() + 1)),
                     1 => head = (0..pick >> 6 & 31).map(|_| rng.next_u64() as u8).collect(),
@@ -925,7 +933,7 @@ fn hazard_22_mutated_packets() {
                         head = (0..12).map(|_| rng.next_u64() as u8 & 15).collect();
                     }
                 }
-                way.packets.push_front(Packet { head: head.into(), body: Bytes::from_static(&[0; 8]) });
+                direction.packets.push_front(Packet { head: head.into(), body: Bytes::from_static(&[0; 8]) });
             }
             w.send(side, 1 - side, Lane::ALL[(pick >> 30) as usize % 3], step);
             w.carry(raw, 1 - side);
@@ -947,7 +955,7 @@ fn hazard_22_mutated_packets() {
         let fresh: Vec<Links> =
             later.iter().map(|p| Links::new(p.clone(), terms(), LinkConfig::default())).collect();
         w.ends.extend(fresh);
-        w.told.resize(4, Vec::new());
+        w.reported.resize(4, Vec::new());
         w.refused.resize(4, Vec::new());
         w.superseded.resize(4, None);
         w.reports.resize(4, Vec::new());
@@ -996,7 +1004,7 @@ fn one_random_run(seed: u64) -> (usize, usize, u64) {
             0..=19 => {
                 let lane = Lane::ALL[(pick >> 32) as usize % 3];
                 value += 1;
-                let session = w.told[side].iter().filter(|t| matches!(t, Told::Up(_))).count();
+                let session = w.reported[side].iter().filter(|t| matches!(t, Report::Up(_))).count();
                 if w.send(side, 1 - side, lane, value) {
                     sent[side].resize(session, Default::default());
                     sent[side][session - 1][lane.index()].push(value);
@@ -1039,56 +1047,56 @@ fn one_random_run(seed: u64) -> (usize, usize, u64) {
     assert!(w.ends[0].is_linked(&w.ends[1].me().node.clone()), "seed {seed}");
     verify(&w, &sent, seed);
     let frames = w.frames(0).len() + w.frames(1).len();
-    let downs = w.told.iter().flatten().filter(|t| matches!(t, Told::Down(_))).count();
+    let downs = w.reported.iter().flatten().filter(|t| matches!(t, Report::Down(_))).count();
     (frames, downs, w.ends[0].stats().resumed)
 }
 
 /// One session as one end saw it: the logical times of `Up` and `Down`, and the frames received per lane.
 #[derive(Default)]
-struct Life {
+struct SessionLog {
     up: u64,
     down: Option<u64>,
     frames: [Vec<u64>; 3],
 }
 
-fn lives(reports: &[(u64, Told)], seed: u64) -> Vec<Life> {
-    let mut lives: Vec<Life> = Vec::new();
+fn session_logs(reports: &[(u64, Report)], seed: u64) -> Vec<SessionLog> {
+    let mut session_logs: Vec<SessionLog> = Vec::new();
     let mut suspect = false;
-    for (at, told) in reports {
-        let open = lives.last().is_some_and(|life| life.down.is_none());
-        match told {
-            Told::Up(_) => {
+    for (at, reported) in reports {
+        let open = session_logs.last().is_some_and(|log| log.down.is_none());
+        match reported {
+            Report::Up(_) => {
                 assert!(!open, "seed {seed}: up twice");
                 suspect = false;
-                lives.push(Life { up: *at, ..Life::default() });
+                session_logs.push(SessionLog { up: *at, ..SessionLog::default() });
             }
-            Told::Down(_) => {
+            Report::Down(_) => {
                 assert!(open, "seed {seed}: down without up");
-                lives.last_mut().unwrap().down = Some(*at);
+                session_logs.last_mut().unwrap().down = Some(*at);
             }
-            Told::Suspect | Told::Resumed => {
-                assert!(open, "seed {seed}: {told:?} outside a session");
-                assert_eq!(suspect, *told == Told::Resumed, "seed {seed}: {told:?} twice");
-                suspect = *told == Told::Suspect;
+            Report::Suspect | Report::Resumed => {
+                assert!(open, "seed {seed}: {reported:?} outside a session");
+                assert_eq!(suspect, *reported == Report::Resumed, "seed {seed}: {reported:?} twice");
+                suspect = *reported == Report::Suspect;
             }
-            Told::Frame(lane, value) => {
+            Report::Frame(lane, value) => {
                 assert!(open, "seed {seed}: a frame outside a session");
-                lives.last_mut().unwrap().frames[lane.index()].push(*value);
+                session_logs.last_mut().unwrap().frames[lane.index()].push(*value);
             }
         }
     }
-    lives
+    session_logs
 }
 
 fn verify(w: &World, sent: &[Vec<[Vec<u64>; 3]>; 2], seed: u64) {
-    let lives = [lives(&w.reports[0], seed), lives(&w.reports[1], seed)];
+    let session_logs = [session_logs(&w.reports[0], seed), session_logs(&w.reports[1], seed)];
     for end in [0, 1] {
         let other = 1 - end;
-        for (index, life) in lives[end].iter().enumerate() {
+        for (index, log) in session_logs[end].iter().enumerate() {
             // Symmetry: a session that the other end had open when this end reported `Down` must end before
             // this end reports `Up` again.
-            let (Some(down), Some(next)) = (life.down, lives[end].get(index + 1)) else { continue };
-            for theirs in &lives[other] {
+            let (Some(down), Some(next)) = (log.down, session_logs[end].get(index + 1)) else { continue };
+            for theirs in &session_logs[other] {
                 if theirs.up < down {
                     assert!(theirs.down.is_some_and(|at| at < next.up), "seed {seed}: not symmetric");
                 }
@@ -1096,22 +1104,22 @@ fn verify(w: &World, sent: &[Vec<[Vec<u64>; 3]>; 2], seed: u64) {
         }
         // The frames received in a session are a prefix of those sent in one session of the other end.
         let mut used = 0;
-        for life in &lives[end] {
-            if life.frames.iter().all(Vec::is_empty) {
+        for log in &session_logs[end] {
+            if log.frames.iter().all(Vec::is_empty) {
                 continue;
             }
             let from = (used..sent[other].len()).find(|session| {
-                life.frames.iter().zip(&sent[other][*session]).all(|(got, sent)| sent.starts_with(got))
+                log.frames.iter().zip(&sent[other][*session]).all(|(got, sent)| sent.starts_with(got))
             });
             let Some(from) = from else {
-                panic!("seed {seed}: {:?} is not a prefix of any of {:?}", life.frames, sent[other]);
+                panic!("seed {seed}: {:?} is not a prefix of any of {:?}", log.frames, sent[other]);
             };
-            if life.down.is_none() {
-                assert_eq!(life.frames, sent[other][from], "seed {seed}: an open session has lost frames");
+            if log.down.is_none() {
+                assert_eq!(log.frames, sent[other][from], "seed {seed}: an open session has lost frames");
             }
             used = from + 1;
         }
-        let last_open = lives[end].last().is_some_and(|life| life.down.is_none());
+        let last_open = session_logs[end].last().is_some_and(|log| log.down.is_none());
         assert!(last_open, "seed {seed}: not linked after healing");
     }
 }

@@ -21,7 +21,7 @@ use crate::types::{NodeId, Peer};
 const WINDOW: usize = 4096;
 
 /// One incarnation of a node, shared between its event loop, its transport and the network.
-pub(super) struct End {
+pub(super) struct NodeState {
     pub(super) peer: Peer,
     pub(super) links: Mutex<Links>,
     pub(super) inbound: Inbound,
@@ -38,7 +38,7 @@ pub(super) struct End {
     pub(super) settled: watch::Receiver<bool>,
     epoch: Instant,
     inbox: Mutex<VecDeque<Arrival>>,
-    pub(super) rooms: Rooms,
+    pub(super) waiters: Rooms,
 }
 
 /// An input for a node's event loop.
@@ -67,7 +67,7 @@ impl Item {
     }
 }
 
-impl End {
+impl NodeState {
     pub(super) fn new(peer: Peer, links: Links, inbound: Inbound, settled: watch::Receiver<bool>) -> Self {
         Self {
             peer,
@@ -81,7 +81,7 @@ impl End {
             settled,
             epoch: Instant::now(),
             inbox: Mutex::default(),
-            rooms: Rooms::default(),
+            waiters: Rooms::default(),
         }
     }
 
@@ -143,22 +143,22 @@ impl End {
         };
         drop(rest);
         self.wake.notify_one();
-        self.rooms.close();
+        self.waiters.close();
     }
 }
 
 /// A raw connection between two nodes. Sides are 0 and 1, and a direction is indexed by its sending side.
 pub(super) struct Connection {
     pub(super) raw: RawId,
-    pub(super) ends: [Arc<End>; 2],
+    pub(super) ends: [Arc<NodeState>; 2],
     /// Once false, written packets are dropped.
     pub(super) open: AtomicBool,
     /// Per direction: packets are dropped silently.
-    pub(super) deaf: [AtomicBool; 2],
-    under_way: [AtomicUsize; 2],
+    pub(super) blackholed: [AtomicBool; 2],
+    in_flight: [AtomicUsize; 2],
     /// Per direction: the sender waits for the window.
     blocked: [AtomicBool; 2],
-    pub(super) late: Mutex<[Late; 2]>,
+    pub(super) order: Mutex<[DeliveryOrder; 2]>,
 }
 
 impl Connection {
@@ -178,15 +178,15 @@ impl Connection {
         other.wake.notify_one();
     }
 
-    pub(super) fn new(raw: RawId, ends: [Arc<End>; 2]) -> Self {
+    pub(super) fn new(raw: RawId, ends: [Arc<NodeState>; 2]) -> Self {
         Self {
             raw,
             ends,
             open: AtomicBool::new(true),
-            deaf: Default::default(),
-            under_way: Default::default(),
+            blackholed: Default::default(),
+            in_flight: Default::default(),
             blocked: Default::default(),
-            late: Mutex::default(),
+            order: Mutex::default(),
         }
     }
 
@@ -195,32 +195,32 @@ impl Connection {
         usize::from(self.ends[0].peer.node != *node)
     }
 
-    pub(super) fn other(&self, side: usize) -> &Arc<End> {
+    pub(super) fn other(&self, side: usize) -> &Arc<NodeState> {
         &self.ends[1 - side]
     }
 
     /// Returns whether `side` may write a frame. If not, its event loop is woken when it may.
-    pub(super) fn has_room(&self, side: usize) -> bool {
-        let room = || {
-            self.under_way[side].load(Ordering::SeqCst) < WINDOW
+    pub(super) fn has_capacity(&self, side: usize) -> bool {
+        let below_window = || {
+            self.in_flight[side].load(Ordering::SeqCst) < WINDOW
                 && !self.other(side).slow.load(Ordering::SeqCst)
         };
-        if room() {
+        if below_window() {
             return true;
         }
         self.blocked[side].store(true, Ordering::SeqCst);
         // Check again: the window may have opened before the flag was set.
-        room()
+        below_window()
     }
 
     pub(super) fn sent(&self, side: usize, packet: &Packet) {
-        self.under_way[side].fetch_add(weight(packet), Ordering::SeqCst);
+        self.in_flight[side].fetch_add(weight(packet), Ordering::SeqCst);
     }
 
     /// Releases the window share of a frame from `side` that has been received or dropped.
-    pub(super) fn taken(&self, side: usize, packet: &Packet) {
+    pub(super) fn release(&self, side: usize, packet: &Packet) {
         let weight = weight(packet);
-        let before = self.under_way[side].fetch_sub(weight, Ordering::SeqCst);
+        let before = self.in_flight[side].fetch_sub(weight, Ordering::SeqCst);
         if before.saturating_sub(weight) < WINDOW / 2 {
             self.unblock(side);
         }
@@ -239,11 +239,11 @@ fn weight(packet: &Packet) -> usize {
 
 /// The latest delivery time on each lane of one direction, which keeps delayed packets in order.
 #[derive(Debug, Default)]
-pub(super) struct Late {
+pub(super) struct DeliveryOrder {
     lanes: [Option<Instant>; 3],
 }
 
-impl Late {
+impl DeliveryOrder {
     /// Returns the earliest delivery time from `at` on that preserves order: within `lane` if one is given,
     /// and across all lanes otherwise.
     pub(super) fn due(&mut self, at: Instant, lane: Option<Lane>) -> Option<Instant> {

@@ -11,7 +11,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::time::Instant;
 
-use super::connection::Late;
+use super::connection::DeliveryOrder;
 use crate::transport::Lane;
 use crate::types::NodeId;
 
@@ -61,7 +61,7 @@ pub(super) struct Faults {
 
 /// The outcome for one packet: how many copies arrive (0 if it is lost), and when.
 #[derive(Debug, Default)]
-pub(super) struct Fate {
+pub(super) struct Outcome {
     pub(super) copies: u8,
     pub(super) due: Option<Instant>,
 }
@@ -97,15 +97,15 @@ impl Faults {
     }
 
     /// Applies the matching rules to one packet. `lane` is `None` for a control message or a close, and
-    /// `late` is the ordering state of this direction of the connection.
-    pub(super) fn fate(
+    /// `order` is the ordering state of this direction of the connection.
+    pub(super) fn apply(
         &mut self,
         (from, to): (&NodeId, &NodeId),
         lane: Option<Lane>,
         acknowledgement: bool,
-        late: &mut Late,
+        order: &mut DeliveryOrder,
         now: Instant,
-    ) -> Fate {
+    ) -> Outcome {
         let mut copies = 1;
         let mut delay = Duration::ZERO;
         let mut reorder = false;
@@ -134,9 +134,9 @@ impl Faults {
             }
         }
         if copies == 0 {
-            return Fate::default();
+            return Outcome::default();
         }
-        Fate { copies, due: late.due(now + delay, lane.filter(|_| reorder)) }
+        Outcome { copies, due: order.due(now + delay, lane.filter(|_| reorder)) }
     }
 }
 

@@ -39,7 +39,7 @@ use super::link::{LinkConfig, LinkStats, Links, RawId};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::sync::Mutex;
 use crate::types::{Incarnation, NameError, NodeId, Peer};
-use connection::{Arrival, Connection, End, Item};
+use connection::{Arrival, Connection, Item, NodeState};
 use faults::Faults;
 pub use faults::{Fault, RuleId};
 
@@ -69,7 +69,7 @@ struct Shared {
 struct State {
     last_incarnation: u64,
     last_raw: u64,
-    nodes: BTreeMap<NodeId, Arc<End>>,
+    nodes: BTreeMap<NodeId, Arc<NodeState>>,
     /// The connection of each pair of nodes, keyed with the lower name first.
     connections: BTreeMap<(NodeId, NodeId), Arc<Connection>>,
     /// The directions that are cut, as (sender, receiver).
@@ -193,7 +193,7 @@ impl Network {
         let (Ok(from), Ok(to)) = (NodeId::new(from), NodeId::new(to)) else { return };
         let mut state = self.0.state.lock();
         if let Some(connection) = state.connections.get(&pair(&from, &to)) {
-            connection.deaf[connection.side(&from)].store(true, Ordering::SeqCst);
+            connection.blackholed[connection.side(&from)].store(true, Ordering::SeqCst);
         }
         state.cuts.insert((from, to));
     }
@@ -287,12 +287,12 @@ fn break_connection(connection: &Connection, seen: [bool; 2]) {
 
 impl State {
     /// Returns `true` if this incarnation is on the network.
-    fn has(&self, end: &Arc<End>) -> bool {
+    fn has(&self, end: &Arc<NodeState>) -> bool {
         self.nodes.get(&end.peer.node).is_some_and(|there| Arc::ptr_eq(there, end))
     }
 
     /// Removes this incarnation and breaks its connections.
-    fn remove(&mut self, end: &Arc<End>) {
+    fn remove(&mut self, end: &Arc<NodeState>) {
         if !self.has(end) {
             return;
         }
@@ -305,7 +305,7 @@ impl State {
     }
 
     /// Connects two nodes, unless they are already connected or either direction is cut.
-    fn connect(&mut self, a: &Arc<End>, b: &Arc<End>) {
+    fn connect(&mut self, a: &Arc<NodeState>, b: &Arc<NodeState>) {
         let key = pair(&a.peer.node, &b.peer.node);
         let cut = self.cuts.contains(&key) || self.cuts.contains(&(key.1.clone(), key.0.clone()));
         // Healing a cut between a node and itself must not connect the node to itself.
@@ -328,7 +328,7 @@ impl Shared {
         node: &NodeId,
         inbound: Inbound,
         settled: watch::Receiver<bool>,
-    ) -> Result<(Arc<End>, BTreeSet<NodeId>), TransportError> {
+    ) -> Result<(Arc<NodeState>, BTreeSet<NodeId>), TransportError> {
         let mut state = self.state.lock();
         if let Some(live) = state.nodes.get(node) {
             return Err(TransportError::Superseded { node: node.clone(), live: live.peer.incarnation });
@@ -341,8 +341,8 @@ impl Shared {
         let peer = Peer::new(node.clone(), incarnation);
         let mut links = Links::new(peer.clone(), inbound.terms().clone(), self.config.clone());
         links.settle();
-        let end = Arc::new(End::new(peer, links, inbound, settled));
-        let others: Vec<Arc<End>> = state.nodes.values().cloned().collect();
+        let end = Arc::new(NodeState::new(peer, links, inbound, settled));
+        let others: Vec<Arc<NodeState>> = state.nodes.values().cloned().collect();
         for other in &others {
             state.connect(&end, other);
         }
@@ -356,13 +356,13 @@ impl Shared {
         Ok((end, untried))
     }
 
-    fn remove(&self, end: &Arc<End>) {
+    fn remove(&self, end: &Arc<NodeState>) {
         self.state.lock().remove(end);
         end.leave();
     }
 
     /// Connects `end` to `node` if possible. Returns whether `node` is running.
-    fn connect(&self, end: &Arc<End>, node: &NodeId) -> bool {
+    fn connect(&self, end: &Arc<NodeState>, node: &NodeId) -> bool {
         let mut state = self.state.lock();
         let Some(other) = state.nodes.get(node).cloned() else { return false };
         // Do not use `is_gone`, which is set only after the connections were broken. A connection made in
@@ -387,8 +387,8 @@ impl Shared {
         let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
         let mut state = self.state.lock();
         if let Some(connection) = state.connections.remove(&pair(&a, &b)) {
-            let turned = connection.side(&a) == 1;
-            break_connection(&connection, if turned { [seen[1], seen[0]] } else { seen });
+            let swapped = connection.side(&a) == 1;
+            break_connection(&connection, if swapped { [seen[1], seen[0]] } else { seen });
         }
         state.cuts.insert((a.clone(), b.clone()));
         state.cuts.insert((b, a));
@@ -402,7 +402,7 @@ impl Shared {
             state.cuts.remove(&cut);
             let (from, to) = &cut;
             if let Some(connection) = state.connections.get(&pair(from, to)) {
-                connection.deaf[connection.side(from)].store(false, Ordering::SeqCst);
+                connection.blackholed[connection.side(from)].store(false, Ordering::SeqCst);
             }
             if let (Some(a), Some(b)) = (state.nodes.get(from).cloned(), state.nodes.get(to).cloned()) {
                 state.connect(&a, &b);
@@ -412,7 +412,8 @@ impl Shared {
 
     /// Delivers the items that `side` has written to the other side, applying the fault rules.
     fn carry(&self, connection: &Connection, side: usize, items: Vec<Item>) {
-        let lost = !connection.open.load(Ordering::SeqCst) || connection.deaf[side].load(Ordering::SeqCst);
+        let lost =
+            !connection.open.load(Ordering::SeqCst) || connection.blackholed[side].load(Ordering::SeqCst);
         if items.is_empty() || lost {
             return;
         }
@@ -424,26 +425,26 @@ impl Shared {
         let names = (&connection.ends[side].peer.node, &other.peer.node);
         let now = Instant::now();
         let mut faults = self.faults.lock();
-        let mut late = connection.late.lock();
+        let mut order = connection.order.lock();
         let mut arrivals = Vec::with_capacity(items.len());
         for item in items {
             let lane = item.lane();
-            let fate = faults.fate(names, lane, item.is_acknowledgement(), &mut late[side], now);
+            let outcome = faults.apply(names, lane, item.is_acknowledgement(), &mut order[side], now);
             let Item::Packet(raw, packet) = item else {
-                arrivals.push(Arrival { due: fate.due, item });
+                arrivals.push(Arrival { due: outcome.due, item });
                 continue;
             };
-            if fate.copies == 0 && lane.is_some() {
-                connection.taken(side, &packet);
+            if outcome.copies == 0 && lane.is_some() {
+                connection.release(side, &packet);
             }
-            for copy in 0..fate.copies {
+            for copy in 0..outcome.copies {
                 if copy > 0 {
                     connection.sent(side, &packet);
                 }
-                arrivals.push(Arrival { due: fate.due, item: Item::Packet(raw, packet.clone()) });
+                arrivals.push(Arrival { due: outcome.due, item: Item::Packet(raw, packet.clone()) });
             }
         }
-        drop((faults, late));
+        drop((faults, order));
         other.push(arrivals);
     }
 }
@@ -460,7 +461,7 @@ pub struct MemoryTransport(Arc<Inner>);
 struct Inner {
     network: Network,
     node: Result<NodeId, NameError>,
-    running: Mutex<Option<Arc<End>>>,
+    running: Mutex<Option<Arc<NodeState>>>,
 }
 
 impl Drop for Inner {
@@ -478,9 +479,9 @@ impl fmt::Debug for MemoryTransport {
 }
 
 /// Removes the node from the network if `start` fails or is cancelled.
-struct Unstarted<'a>(&'a Shared, Option<Arc<End>>);
+struct StartGuard<'a>(&'a Shared, Option<Arc<NodeState>>);
 
-impl Drop for Unstarted<'_> {
+impl Drop for StartGuard<'_> {
     fn drop(&mut self) {
         if let Some(end) = self.1.take() {
             self.0.remove(&end);
@@ -492,10 +493,10 @@ impl Drop for Unstarted<'_> {
 impl Transport for MemoryTransport {
     /// Returns the node's name, or `"?"` if the given name is invalid.
     fn node(&self) -> &NodeId {
-        static NOBODY: std::sync::OnceLock<NodeId> = std::sync::OnceLock::new();
+        static UNNAMED: std::sync::OnceLock<NodeId> = std::sync::OnceLock::new();
         match &self.0.node {
             Ok(node) => node,
-            Err(_) => NOBODY.get_or_init(NodeId::unnamed),
+            Err(_) => UNNAMED.get_or_init(NodeId::unnamed),
         }
     }
 
@@ -524,19 +525,19 @@ impl Transport for MemoryTransport {
             runtime.spawn(seat::Seat::new(shared.clone(), end.clone(), untried, settle).run());
             end
         };
-        let mut unstarted = Unstarted(shared, Some(end.clone()));
+        let mut guard = StartGuard(shared, Some(end.clone()));
         let tried = settled.wait_for(|settled| *settled).await.is_ok();
         if !tried {
             return Err(failed("the node was removed from the network during start-up".into()));
         }
-        unstarted.1 = None;
+        guard.1 = None;
         Ok(end.peer.clone())
     }
 
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let Some(end) = self.end() else { return Err(SendError::NoLink(frame)) };
         // Retry on this incarnation only. The next one has its own waiters.
-        end.rooms.send(to, frame, |to, frame| end.try_send(to, frame)).await
+        end.waiters.send(to, frame, |to, frame| end.try_send(to, frame)).await
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
@@ -563,7 +564,7 @@ impl Transport for MemoryTransport {
 
 impl MemoryTransport {
     /// Returns the running incarnation, if any.
-    fn end(&self) -> Option<Arc<End>> {
+    fn end(&self) -> Option<Arc<NodeState>> {
         self.0.running.lock().as_ref().filter(|end| !end.is_gone()).cloned()
     }
 }

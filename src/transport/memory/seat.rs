@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Shared;
-use super::connection::{Arrival, Connection, End, Item};
+use super::connection::{Arrival, Connection, Item, NodeState};
 use crate::transport::link::{Effect, Output, RawId, Refusal, Time};
 use crate::transport::patience::Patience;
 use crate::types::NodeId;
@@ -24,7 +24,7 @@ const REDIAL_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Seat {
     network: Arc<Shared>,
-    end: Arc<End>,
+    end: Arc<NodeState>,
     connections: BTreeMap<RawId, Arc<Connection>>,
     /// Whose the connections were that are gone; kept until the effects have been carried out.
     closed: BTreeMap<RawId, NodeId>,
@@ -54,7 +54,7 @@ impl Drop for Seat {
 impl Seat {
     pub(super) fn new(
         network: Arc<Shared>,
-        end: Arc<End>,
+        end: Arc<NodeState>,
         untried: BTreeSet<NodeId>,
         settled: watch::Sender<bool>,
     ) -> Self {
@@ -168,7 +168,7 @@ impl Seat {
                 if packet.lane().is_some()
                     && let Some(connection) = self.connections.get(&raw)
                 {
-                    connection.taken(1 - connection.side(&self.end.peer.node), &packet);
+                    connection.release(1 - connection.side(&self.end.peer.node), &packet);
                 }
                 links.handle_packet(raw, packet, now);
             }
@@ -179,7 +179,7 @@ impl Seat {
         }
     }
 
-    fn other<'a>(&self, connection: &'a Connection) -> &'a Arc<End> {
+    fn other<'a>(&self, connection: &'a Connection) -> &'a Arc<NodeState> {
         connection.other(connection.side(&self.end.peer.node))
     }
 
@@ -250,9 +250,9 @@ impl Seat {
             Effect::Down(peer, reason) => {
                 tracing::debug!(me = %self.end.peer, %peer, %reason, "peer down");
                 inbound.peer_down(&peer);
-                self.end.rooms.forget(&peer);
+                self.end.waiters.forget(&peer);
             }
-            Effect::Room(peer) => self.end.rooms.wake(&peer),
+            Effect::Room(peer) => self.end.waiters.wake(&peer),
             Effect::Refused { node: Some(node), refusal, .. } => {
                 tracing::warn!(me = %self.end.peer, %node, %refusal, "link refused");
                 self.untried.remove(&node);
@@ -308,7 +308,7 @@ impl Seat {
         {
             let mut links = self.end.links.lock();
             loop {
-                let room = connection.has_room(side);
+                let room = connection.has_capacity(side);
                 match links.poll_output(raw, room) {
                     Output::Packet(packet) => {
                         if packet.lane().is_some() {

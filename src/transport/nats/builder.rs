@@ -9,8 +9,8 @@ use std::time::Duration;
 use async_nats::{Client, ConnectOptions, Event, ServerAddr};
 
 use super::NatsTransport;
-use super::subject::refuse_prefix;
-use super::wire::LEAST_MESSAGE;
+use super::connection::MIN_MESSAGE;
+use super::subject::prefix_error;
 use crate::transport::link::LinkConfig;
 use crate::types::{NameError, NodeId};
 
@@ -244,8 +244,8 @@ impl NatsBuilder {
     /// Sets a callback for NATS client events, such as disconnects, slow consumers and server errors.
     ///
     /// The callback runs on a task of the client. A panic in it is caught and logged.
-    pub fn on_event(mut self, hear: impl Fn(&Event) + Send + Sync + 'static) -> Self {
-        self.on_event = Some(Arc::new(hear));
+    pub fn on_event(mut self, callback: impl Fn(&Event) + Send + Sync + 'static) -> Self {
+        self.on_event = Some(Arc::new(callback));
         self
     }
 
@@ -296,10 +296,10 @@ impl NatsBuilder {
             (None, true, _) => return Err(NatsConfigError::NoServers),
             (None, false, options) => {
                 let (servers, login) = read_servers(&servers)?;
-                Source::Connect(servers, log_in(options, login)?)
+                Source::Connect(servers, apply_login(options, login)?)
             }
         };
-        if let Some(allowed) = refuse_prefix(&prefix) {
+        if let Some(allowed) = prefix_error(&prefix) {
             return Err(NatsConfigError::Prefix { given: prefix, allowed });
         }
         check(&limits)?;
@@ -359,7 +359,7 @@ fn read_servers(servers: &[String]) -> Result<(Vec<ServerAddr>, Option<Login>), 
 }
 
 /// Moves URL credentials into the client options, because the client ignores them in an address.
-fn log_in(
+fn apply_login(
     options: Option<Box<ConnectOptions>>,
     login: Option<Login>,
 ) -> Result<Box<ConnectOptions>, NatsConfigError> {
@@ -409,7 +409,7 @@ fn range<T: PartialOrd + fmt::Debug>(
 
 fn check(limits: &NatsLimits) -> Result<(), NatsConfigError> {
     range("window", limits.window, 64 << 10..=1 << 30, "64 KiB to 1 GiB")?;
-    range("message", limits.message, LEAST_MESSAGE..=64 << 20, "512 bytes to 64 MiB")?;
+    range("message", limits.message, MIN_MESSAGE..=64 << 20, "512 bytes to 64 MiB")?;
     range("peers", limits.peers, 2..=65_536, "2 to 65,536")?;
     range("presence_interval", limits.presence_interval, 50 * MILLISECOND..=MINUTE, "50 ms to 1 minute")?;
     range("discovery_window", limits.discovery_window, MILLISECOND..=MINUTE, "1 ms to 1 minute")?;
@@ -447,9 +447,9 @@ mod tests {
     use super::*;
 
     /// A user and a password, or a token alone.
-    type Who = Option<(String, Option<String>)>;
+    type Credentials = Option<(String, Option<String>)>;
 
-    fn read(servers: &str) -> Result<(Vec<String>, Who), NatsConfigError> {
+    fn read(servers: &str) -> Result<(Vec<String>, Credentials), NatsConfigError> {
         let NatsBuilder { servers, .. } = NatsTransport::builder("a").servers(servers);
         let (servers, login) = read_servers(&servers)?;
         let servers = servers.iter().map(|server| server.as_url_str().to_owned()).collect();

@@ -23,8 +23,8 @@ use std::time::Duration;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-use super::envelope::{Presence, Word};
-use super::subject::LifeId;
+use super::envelope::{Presence, PresenceKind};
+use super::subject::InstanceId;
 use crate::transport::link::Time;
 use crate::transport::patience::Patience;
 use crate::types::{NodeId, Peer};
@@ -33,11 +33,11 @@ use crate::types::{NodeId, Peer};
 /// [`REDIAL_MAX`].
 const REDIAL: Duration = Duration::from_millis(5);
 const REDIAL_MAX: Duration = Duration::from_secs(1);
-/// The initial timeout for the reply to an `Open`. It doubles with each timeout, up to `try_for`, because the
-/// round trip may exceed any fixed value.
+/// The initial timeout for the reply to an `Open`. It doubles with each timeout, up to `link_timeout`,
+/// because the round trip may exceed any fixed value.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The minimum interval between answers that prompt a lower-named node to dial.
-const REMIND: Duration = Duration::from_millis(500);
+const PROMPT_INTERVAL: Duration = Duration::from_millis(500);
 /// The heartbeat interval per known node. It keeps the rate that each node receives near 50 per second, so
 /// that total traffic grows linearly with the cluster instead of quadratically.
 const BEAT_PER_NODE: Duration = Duration::from_millis(20);
@@ -52,8 +52,8 @@ pub(super) struct DirectoryConfig {
     /// How long a start waits for answers, unless all nodes are known earlier.
     pub(super) window: Duration,
     /// How long a start waits for the link to each discovered node.
-    pub(super) try_for: Duration,
-    pub(super) lives: usize,
+    pub(super) link_timeout: Duration,
+    pub(super) max_instances: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ enum Dial {
 
 /// The state of one remote instance.
 #[derive(Debug)]
-struct Known {
+struct RemoteInstance {
     node: NodeId,
     epoch: u64,
     expires: Time,
@@ -75,19 +75,19 @@ struct Known {
     /// The dialer number of the latest `Open`. Its `Accept` is valid until the next `Open` is sent.
     dialer: Option<u64>,
     /// The timeout for the reply to the next `Open`.
-    patience: Duration,
+    dial_timeout: Duration,
     refused: bool,
     /// True once the instance has been linked or refused, so that the start no longer waits for it.
     tried: bool,
     /// Bounds the start's wait for this instance.
-    trial: Patience,
+    link_wait: Patience,
     /// When the local node last answered this instance.
-    reminded: Option<Time>,
+    answered_at: Option<Time>,
 }
 
 /// The actions that a presence announcement requires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Heard {
+pub(super) struct PresenceActions {
     /// Reply with the local presence.
     pub(super) answer: bool,
     /// The sender has reconnected to NATS, so its earlier raw connection is dead.
@@ -98,22 +98,22 @@ pub(super) struct Heard {
 
 /// The known instances of the scope.
 ///
-/// Inputs: [`Self::heard`], [`Self::opened`], [`Self::closed`], [`Self::linked`], [`Self::refused`],
-/// [`Self::lost`], [`Self::back`]. Outputs: [`Self::due`], [`Self::beat`], [`Self::settled`],
-/// [`Self::timeout`].
+/// Inputs: [`Self::handle_presence`], [`Self::opened`], [`Self::closed`], [`Self::linked`],
+/// [`Self::refused`], [`Self::handle_disconnect`], [`Self::handle_reconnect`]. Outputs: [`Self::due`],
+/// [`Self::beat`], [`Self::settled`], [`Self::timeout`].
 #[derive(Debug)]
 pub(super) struct Directory {
     me: Peer,
-    life: LifeId,
+    instance: InstanceId,
     epoch: u64,
     config: DirectoryConfig,
     rng: SplitMix64,
-    known: BTreeMap<LifeId, Known>,
+    known: BTreeMap<InstanceId, RemoteInstance>,
     online: bool,
     lost_at: Time,
     next_beat: Time,
     /// Bounds the start's wait for answers.
-    patience: Patience,
+    answer_wait: Patience,
     /// The largest cluster size that any answer has reported.
     expected: usize,
     settled: bool,
@@ -121,12 +121,12 @@ pub(super) struct Directory {
 
 // Inputs.
 impl Directory {
-    pub(super) fn new(me: Peer, life: LifeId, config: DirectoryConfig, seed: u64, now: Time) -> Self {
+    pub(super) fn new(me: Peer, instance: InstanceId, config: DirectoryConfig, seed: u64, now: Time) -> Self {
         Self {
             me,
-            life,
+            instance,
             epoch: 0,
-            patience: Patience::new(now, config.window),
+            answer_wait: Patience::new(now, config.window),
             config,
             rng: SplitMix64::seed_from_u64(seed),
             known: BTreeMap::new(),
@@ -144,37 +144,37 @@ impl Directory {
     }
 
     /// Processes a presence announcement.
-    pub(super) fn heard(&mut self, presence: &Presence, now: Time) -> Heard {
+    pub(super) fn handle_presence(&mut self, presence: &Presence, now: Time) -> PresenceActions {
         // Ignore the local node's echo. A name conflict is settled by claims and by the link handshake.
-        if presence.life == self.life || presence.node == self.me.node {
-            return Heard::default();
+        if presence.instance == self.instance || presence.node == self.me.node {
+            return PresenceActions::default();
         }
-        if presence.word == Word::Leaving {
-            self.known.remove(&presence.life);
-            return Heard::default();
+        if presence.kind == PresenceKind::Leaving {
+            self.known.remove(&presence.instance);
+            return PresenceActions::default();
         }
-        if self.known.len() >= self.config.lives && !self.known.contains_key(&presence.life) {
-            return Heard { too_many: true, ..Heard::default() };
+        if self.known.len() >= self.config.max_instances && !self.known.contains_key(&presence.instance) {
+            return PresenceActions { too_many: true, ..PresenceActions::default() };
         }
-        if presence.word == Word::Answer {
+        if presence.kind == PresenceKind::Answer {
             self.expected = self.expected.max(presence.nodes as usize);
         }
         let leads = self.me.node < presence.node;
-        let known = self.known.entry(presence.life).or_insert_with(|| Known {
+        let known = self.known.entry(presence.instance).or_insert_with(|| RemoteInstance {
             node: presence.node.clone(),
             epoch: presence.epoch,
             expires: now,
             dial: if leads { Dial::Due(now) } else { Dial::Idle },
             attempts: 0,
             dialer: None,
-            patience: DIAL_TIMEOUT,
+            dial_timeout: DIAL_TIMEOUT,
             refused: false,
             tried: false,
-            trial: Patience::new(now, self.config.try_for),
-            reminded: None,
+            link_wait: Patience::new(now, self.config.link_timeout),
+            answered_at: None,
         });
-        let every = Duration::from_millis(u64::from(presence.every_ms)).min(LONGEST_BEAT);
-        known.expires = now + every.max(self.config.beat) * SILENT_BEATS;
+        let heartbeat_interval = Duration::from_millis(u64::from(presence.every_ms)).min(LONGEST_BEAT);
+        known.expires = now + heartbeat_interval.max(self.config.beat) * SILENT_BEATS;
         let reopened = known.epoch < presence.epoch;
         if reopened {
             known.epoch = presence.epoch;
@@ -185,27 +185,28 @@ impl Directory {
         let missed = !leads
             && !known.refused
             && known.dial != Dial::Connected
-            && known.reminded.is_none_or(|at| now >= at + REMIND);
-        let answer = presence.word == Word::Hello || (missed && presence.word != Word::Answer);
+            && known.answered_at.is_none_or(|at| now >= at + PROMPT_INTERVAL);
+        let answer =
+            presence.kind == PresenceKind::Hello || (missed && presence.kind != PresenceKind::Answer);
         if answer {
-            known.reminded = Some(now);
+            known.answered_at = Some(now);
         }
-        Heard { answer, reopened, too_many: false }
+        PresenceActions { answer, reopened, too_many: false }
     }
 
     /// Records that a raw connection with this instance is open.
-    pub(super) fn opened(&mut self, life: LifeId) {
-        if let Some(known) = self.known.get_mut(&life) {
+    pub(super) fn opened(&mut self, instance: InstanceId) {
+        if let Some(known) = self.known.get_mut(&instance) {
             (known.dial, known.dialer) = (Dial::Connected, None);
         }
     }
 
     /// Records that the raw connection has closed, and schedules a redial if the local node is the dialer.
-    pub(super) fn closed(&mut self, life: LifeId, now: Time) {
+    pub(super) fn closed(&mut self, instance: InstanceId, now: Time) {
         let jitter = self.random();
         let (online, leads) =
-            (self.online, self.known.get(&life).is_some_and(|known| self.me.node < known.node));
-        let Some(known) = self.known.get_mut(&life).filter(|known| known.dial == Dial::Connected) else {
+            (self.online, self.known.get(&instance).is_some_and(|known| self.me.node < known.node));
+        let Some(known) = self.known.get_mut(&instance).filter(|known| known.dial == Dial::Connected) else {
             return;
         };
         known.dial = if leads && online { Dial::Due(now + known.back_off(jitter)) } else { Dial::Idle };
@@ -215,33 +216,33 @@ impl Directory {
     pub(super) fn linked(&mut self, node: &NodeId) {
         for known in self.known.values_mut().filter(|known| known.node == *node) {
             (known.attempts, known.tried) = (0, true);
-            known.patience = DIAL_TIMEOUT.max(known.patience / 2);
+            known.dial_timeout = DIAL_TIMEOUT.max(known.dial_timeout / 2);
         }
     }
 
     /// Records a refused handshake. The instance is not dialled again until it reconnects to NATS.
-    pub(super) fn refused(&mut self, life: LifeId) {
-        if let Some(known) = self.known.get_mut(&life) {
+    pub(super) fn refused(&mut self, instance: InstanceId) {
+        if let Some(known) = self.known.get_mut(&instance) {
             (known.refused, known.tried) = (true, true);
         }
     }
 
-    pub(super) fn knows(&self, life: LifeId) -> bool {
-        self.known.contains_key(&life)
+    pub(super) fn knows(&self, instance: InstanceId) -> bool {
+        self.known.contains_key(&instance)
     }
 
     /// Returns the name, instance id and epoch of the node whose pending `Open` has this `dialer` number.
-    pub(super) fn asked(&self, dialer: u64) -> Option<(NodeId, LifeId, u64)> {
-        let waits = |known: &Known| matches!(known.dial, Dial::Asked { .. } | Dial::Due(_));
+    pub(super) fn pending_dial(&self, dialer: u64) -> Option<(NodeId, InstanceId, u64)> {
+        let waits = |known: &RemoteInstance| matches!(known.dial, Dial::Asked { .. } | Dial::Due(_));
         self.known
             .iter()
             .find(|(_, known)| known.dialer == Some(dialer) && waits(known))
-            .map(|(life, known)| (known.node.clone(), *life, known.epoch))
+            .map(|(instance, known)| (known.node.clone(), *instance, known.epoch))
     }
 
     /// Records the loss of the NATS connection. Dials and expiry pause, because silence now says nothing
     /// about the peers.
-    pub(super) fn lost(&mut self, now: Time) {
+    pub(super) fn handle_disconnect(&mut self, now: Time) {
         self.online = false;
         self.lost_at = now;
         for known in self.known.values_mut() {
@@ -250,7 +251,7 @@ impl Directory {
     }
 
     /// Records a reconnect to NATS. Begins a new epoch and makes all dials and the heartbeat due immediately.
-    pub(super) fn back(&mut self, now: Time) {
+    pub(super) fn handle_reconnect(&mut self, now: Time) {
         self.online = true;
         self.epoch += 1;
         self.next_beat = now;
@@ -266,38 +267,38 @@ impl Directory {
 // Outputs.
 impl Directory {
     /// Returns the local node's announcement. `linked` is its number of peers.
-    pub(super) fn presence(&self, word: Word, linked: usize) -> Presence {
+    pub(super) fn presence(&self, kind: PresenceKind, linked: usize) -> Presence {
         Presence {
             node: self.me.node.clone(),
-            life: self.life,
+            instance: self.instance,
             incarnation: self.me.incarnation,
             epoch: self.epoch,
-            word,
-            every_ms: u32::try_from(self.every().as_millis()).unwrap_or(u32::MAX),
+            kind,
+            every_ms: u32::try_from(self.heartbeat_interval().as_millis()).unwrap_or(u32::MAX),
             // A node that is still starting does not know the cluster size.
             nodes: if self.settled { u32::try_from(linked + 1).unwrap_or(u32::MAX) } else { 0 },
         }
     }
 
     /// Takes the next instance to dial, with the dialer number for its `Open`.
-    pub(super) fn due(&mut self, now: Time) -> Option<(NodeId, LifeId, u64)> {
+    pub(super) fn due(&mut self, now: Time) -> Option<(NodeId, InstanceId, u64)> {
         if !self.online {
             return None;
         }
         let dialer = self.random();
-        let late = |known: &Known| matches!(known.dial, Dial::Asked { until, .. } if until <= now);
+        let late = |known: &RemoteInstance| matches!(known.dial, Dial::Asked { until, .. } if until <= now);
         if self.known.values().any(late) {
-            let longest = self.config.try_for.max(DIAL_TIMEOUT);
+            let longest = self.config.link_timeout.max(DIAL_TIMEOUT);
             for known in self.known.values_mut().filter(|known| late(known)) {
                 known.dial = Dial::Due(now + known.back_off(dialer));
-                known.patience = longest.min(known.patience * 2);
+                known.dial_timeout = longest.min(known.dial_timeout * 2);
             }
         }
-        let due = |known: &Known| matches!(known.dial, Dial::Due(at) if at <= now) && !known.refused;
-        let (life, known) = self.known.iter_mut().find(|(_, known)| due(known))?;
-        known.dial = Dial::Asked { until: now + known.patience };
+        let due = |known: &RemoteInstance| matches!(known.dial, Dial::Due(at) if at <= now) && !known.refused;
+        let (instance, known) = self.known.iter_mut().find(|(_, known)| due(known))?;
+        known.dial = Dial::Asked { until: now + known.dial_timeout };
         known.dialer = Some(dialer);
-        Some((known.node.clone(), *life, dialer))
+        Some((known.node.clone(), *instance, dialer))
     }
 
     /// Returns whether a heartbeat is due. If so, also forgets the expired instances that have no connection.
@@ -305,21 +306,21 @@ impl Directory {
         if !self.online || now < self.next_beat {
             return false;
         }
-        self.next_beat = now + self.every();
+        self.next_beat = now + self.heartbeat_interval();
         self.known.retain(|_, known| known.dial == Dial::Connected || known.expires > now);
         true
     }
 
     /// Returns `true` exactly once, when initial discovery completes: all nodes are known or the window has
-    /// passed, and each known instance has been linked, refused or tried for `try_for`.
+    /// passed, and each known instance has been linked, refused or tried for `link_timeout`.
     pub(super) fn settled(&mut self, now: Time) -> bool {
         if self.settled || !self.online {
             return false;
         }
-        let over = self.patience.look(now);
+        let over = self.answer_wait.look(now);
         // Do not short-circuit: every timeout must be polled in order to advance.
         let waits = self.known.values_mut().fold(false, |waits, known| {
-            let over = known.trial.look(now);
+            let over = known.link_wait.look(now);
             waits || !(over || known.tried)
         });
         let nodes: BTreeSet<&NodeId> = self.known.values().map(|known| &known.node).collect();
@@ -330,32 +331,33 @@ impl Directory {
 
     /// Returns `true` if NATS was lost during the start and has stayed away for too long. The start must then
     /// fail: it cannot wait forever, and a node that continued would believe that it is alone.
-    pub(super) fn stranded(&self, now: Time) -> bool {
-        self.stranded_at().is_some_and(|at| now >= at)
+    pub(super) fn start_timed_out(&self, now: Time) -> bool {
+        self.start_deadline().is_some_and(|at| now >= at)
     }
 
-    fn stranded_at(&self) -> Option<Time> {
+    fn start_deadline(&self) -> Option<Time> {
         let waits = !self.online && !self.settled;
-        waits.then(|| self.lost_at + self.config.window + self.config.try_for)
+        waits.then(|| self.lost_at + self.config.window + self.config.link_timeout)
     }
 
     /// Returns the next deadline.
     pub(super) fn timeout(&self) -> Option<Time> {
         if !self.online {
-            return self.stranded_at();
+            return self.start_deadline();
         }
         let dials = self.known.values().filter_map(|known| match known.dial {
             Dial::Due(at) if !known.refused => Some(at),
             Dial::Asked { until, .. } => Some(until),
             Dial::Due(_) | Dial::Idle | Dial::Connected => None,
         });
-        let tries = self.known.values().filter(|known| !known.tried).filter_map(|known| known.trial.next());
-        let unsettled = tries.chain(self.patience.next()).filter(|_| !self.settled);
+        let tries =
+            self.known.values().filter(|known| !known.tried).filter_map(|known| known.link_wait.next());
+        let unsettled = tries.chain(self.answer_wait.next()).filter(|_| !self.settled);
         dials.chain([self.next_beat]).chain(unsettled).min()
     }
 
     /// Returns the current heartbeat interval.
-    fn every(&self) -> Duration {
+    fn heartbeat_interval(&self) -> Duration {
         let nodes = u32::try_from(self.known.len()).unwrap_or(u32::MAX);
         self.config.beat.max(BEAT_PER_NODE.saturating_mul(nodes)).min(LONGEST_BEAT)
     }
@@ -367,7 +369,7 @@ impl Directory {
     }
 }
 
-impl Known {
+impl RemoteInstance {
     /// Returns the delay before the next dial: zero after a working link, then growing exponentially.
     fn back_off(&mut self, random: u64) -> Duration {
         let wait = match self.attempts {
@@ -392,8 +394,8 @@ mod tests {
     }
 
     fn directory(name: &str) -> Directory {
-        let config = DirectoryConfig { beat: S, window: S / 2, try_for: 3 * S, lives: 8 };
-        Directory::new(peer(name), LifeId(1000), config, 1, Time::ZERO)
+        let config = DirectoryConfig { beat: S, window: S / 2, link_timeout: 3 * S, max_instances: 8 };
+        Directory::new(peer(name), InstanceId(1000), config, 1, Time::ZERO)
     }
 
     /// Returns whether discovery settles when it is polled regularly between `from` and `to`.
@@ -401,35 +403,58 @@ mod tests {
         (0..=60).any(|n| directory.settled(from + (to - from) * n / 60))
     }
 
-    fn says(name: &str, life: u64, word: Word) -> Presence {
+    fn announcement(name: &str, instance: u64, kind: PresenceKind) -> Presence {
         let Peer { node, incarnation } = peer(name);
-        Presence { node, life: LifeId(life), incarnation, epoch: 0, word, every_ms: 1000, nodes: 1 }
+        Presence {
+            node,
+            instance: InstanceId(instance),
+            incarnation,
+            epoch: 0,
+            kind,
+            every_ms: 1000,
+            nodes: 1,
+        }
     }
 
     #[test]
     fn the_lower_name_dials_and_the_higher_one_answers() {
         let (mut a, mut b) = (directory("a"), directory("b"));
-        a.heard(&says("b", 1, Word::Beat), S);
+        a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S);
         assert_eq!(a.due(S).map(|(node, ..)| node.to_string()).as_deref(), Some("b"));
         assert_eq!(a.due(S), None, "one dial at a time");
-        assert!(b.heard(&says("a", 1, Word::Beat), S).answer, "the answer prompts a to dial");
-        assert!(!b.heard(&says("a", 1, Word::Beat), S).answer, "answers are rate-limited");
-        assert!(!b.heard(&says("a", 1, Word::Answer), 3 * S).answer, "an answer gets no answer");
+        assert!(
+            b.handle_presence(&announcement("a", 1, PresenceKind::Beat), S).answer,
+            "the answer prompts a to dial"
+        );
+        assert!(
+            !b.handle_presence(&announcement("a", 1, PresenceKind::Beat), S).answer,
+            "answers are rate-limited"
+        );
+        assert!(
+            !b.handle_presence(&announcement("a", 1, PresenceKind::Answer), 3 * S).answer,
+            "an answer gets no answer"
+        );
         assert_eq!(b.due(S), None);
-        b.opened(LifeId(1));
-        assert!(!b.heard(&says("a", 1, Word::Beat), 9 * S).answer, "a connected node needs no prompt");
-        assert!(b.heard(&says("a", 1, Word::Hello), 9 * S).answer, "a hello is always answered");
+        b.opened(InstanceId(1));
+        assert!(
+            !b.handle_presence(&announcement("a", 1, PresenceKind::Beat), 9 * S).answer,
+            "a connected node needs no prompt"
+        );
+        assert!(
+            b.handle_presence(&announcement("a", 1, PresenceKind::Hello), 9 * S).answer,
+            "a hello is always answered"
+        );
     }
 
     #[test]
     fn a_dial_without_an_answer_is_tried_again_and_later_each_time() {
         let mut a = directory("a");
-        a.heard(&says("b", 1, Word::Beat), Time::ZERO);
+        a.handle_presence(&announcement("b", 1, PresenceKind::Beat), Time::ZERO);
         let (mut now, mut waits) = (Time::ZERO, Vec::new());
         for _ in 0..12 {
             let asked = now;
             while a.due(now).is_none() {
-                now = a.known[&LifeId(1)].next_dial();
+                now = a.known[&InstanceId(1)].next_dial();
             }
             waits.push(now - asked);
         }
@@ -440,7 +465,7 @@ mod tests {
         assert!(waits[11] > 3 * S + REDIAL_MAX / 2 && waits[11] <= 3 * S + REDIAL_MAX);
     }
 
-    impl Known {
+    impl RemoteInstance {
         fn next_dial(&self) -> Time {
             match self.dial {
                 Dial::Due(at) | Dial::Asked { until: at, .. } => at,
@@ -452,12 +477,12 @@ mod tests {
     #[test]
     fn an_accept_that_is_late_or_of_another_wish_is_not_taken() {
         let mut a = directory("a");
-        a.heard(&says("b", 1, Word::Beat), S);
-        let (_, life, dialer) = a.due(S).unwrap();
-        assert_eq!(a.asked(dialer + 1), None);
-        assert_eq!(a.asked(dialer).map(|(_, life, _)| life), Some(LifeId(1)));
-        a.opened(life);
-        assert_eq!(a.asked(dialer), None, "once");
+        a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S);
+        let (_, instance, dialer) = a.due(S).unwrap();
+        assert_eq!(a.pending_dial(dialer + 1), None);
+        assert_eq!(a.pending_dial(dialer).map(|(_, instance, _)| instance), Some(InstanceId(1)));
+        a.opened(instance);
+        assert_eq!(a.pending_dial(dialer), None, "once");
     }
 
     /// With a fixed 500 ms timeout and a longer round trip, every `Accept` would arrive after the next `Open`
@@ -467,10 +492,13 @@ mod tests {
         for round_trip in [100, 499, 501, 600, 1000, 2500_u32] {
             let round_trip = round_trip * S / 1000;
             let mut a = directory("a");
-            a.heard(&says("b", 1, Word::Beat), Time::ZERO);
+            a.handle_presence(&announcement("b", 1, PresenceKind::Beat), Time::ZERO);
             let mut asked: Vec<(Time, u64)> = Vec::new();
             let mut now = Time::ZERO;
-            while !asked.iter().any(|(at, dialer)| *at + round_trip <= now && a.asked(*dialer).is_some()) {
+            while !asked
+                .iter()
+                .any(|(at, dialer)| *at + round_trip <= now && a.pending_dial(*dialer).is_some())
+            {
                 assert!(now < 10 * S, "a round trip of {round_trip:?}: {} requests", asked.len());
                 // Each reply is examined once, on arrival.
                 asked.retain(|(at, _)| *at + round_trip > now);
@@ -486,100 +514,109 @@ mod tests {
     #[test]
     fn an_answer_that_comes_before_the_next_wish_is_taken() {
         let mut a = directory("a");
-        a.heard(&says("b", 1, Word::Beat), Time::ZERO);
+        a.handle_presence(&announcement("b", 1, PresenceKind::Beat), Time::ZERO);
         let mut now = Time::ZERO;
         let mut last = a.due(now).unwrap().2;
         loop {
-            while a.due(now).is_none() && !matches!(a.known[&LifeId(1)].dial, Dial::Due(at) if at > now) {
+            while a.due(now).is_none() && !matches!(a.known[&InstanceId(1)].dial, Dial::Due(at) if at > now) {
                 now += S / 1000;
             }
-            let known = &a.known[&LifeId(1)];
+            let known = &a.known[&InstanceId(1)];
             if matches!(known.dial, Dial::Due(_)) {
                 break;
             }
             last = known.dialer.unwrap();
         }
-        assert!(a.asked(last).is_some(), "the last request stays valid during the backoff");
+        assert!(a.pending_dial(last).is_some(), "the last request stays valid during the backoff");
         let (.., next) = a.due(now + S).unwrap();
-        assert_eq!(a.asked(last), None, "the next request replaces it");
-        assert!(a.asked(next).is_some());
+        assert_eq!(a.pending_dial(last), None, "the next request replaces it");
+        assert!(a.pending_dial(next).is_some());
     }
 
     /// Without NATS discovery never settles, so the start needs a deadline of its own.
     #[test]
     fn a_start_does_not_wait_for_ever_for_nats() {
         let mut a = directory("a");
-        a.lost(S);
+        a.handle_disconnect(S);
         let end = S + S / 2 + 3 * S;
         assert_eq!(a.timeout(), Some(end));
-        assert!(!a.settled(60 * S) && !a.stranded(end - S / 1000) && a.stranded(end));
-        a.back(2 * S);
-        assert!(!a.stranded(60 * S));
+        assert!(!a.settled(60 * S) && !a.start_timed_out(end - S / 1000) && a.start_timed_out(end));
+        a.handle_reconnect(2 * S);
+        assert!(!a.start_timed_out(60 * S));
         assert!(settles(&mut a, 60 * S, 61 * S));
-        a.lost(61 * S);
-        assert!(!a.stranded(600 * S), "a started node waits indefinitely");
+        a.handle_disconnect(61 * S);
+        assert!(!a.start_timed_out(600 * S), "a started node waits indefinitely");
     }
 
     #[test]
     fn who_starts_itself_does_not_say_how_many_there_are() {
         let (mut a, mut b) = (directory("a"), directory("b"));
-        let answer = Presence { life: LifeId(7), ..a.presence(Word::Answer, 0) };
-        b.heard(&answer, Time::ZERO);
+        let answer = Presence { instance: InstanceId(7), ..a.presence(PresenceKind::Answer, 0) };
+        b.handle_presence(&answer, Time::ZERO);
         b.linked(&NodeId::new("a").unwrap());
         assert!(!b.settled(Time::ZERO), "a starting node cannot report the cluster size");
         assert!(settles(&mut a, Time::ZERO, S / 2));
-        b.heard(&Presence { life: LifeId(7), ..a.presence(Word::Answer, 0) }, S / 10);
+        b.handle_presence(
+            &Presence { instance: InstanceId(7), ..a.presence(PresenceKind::Answer, 0) },
+            S / 10,
+        );
         assert!(b.settled(S / 10), "a started node reports the cluster size");
     }
 
     #[test]
     fn who_was_away_is_dialled_anew() {
         let mut a = directory("a");
-        a.heard(&says("b", 1, Word::Beat), S);
+        a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S);
         a.due(S);
-        a.opened(LifeId(1));
-        assert!(!a.heard(&says("b", 1, Word::Beat), S).reopened);
-        let back = Presence { epoch: 1, ..says("b", 1, Word::Back) };
-        assert!(a.heard(&back, S).reopened);
-        assert!(!a.heard(&back, S).reopened, "once");
+        a.opened(InstanceId(1));
+        assert!(!a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S).reopened);
+        let back = Presence { epoch: 1, ..announcement("b", 1, PresenceKind::Back) };
+        assert!(a.handle_presence(&back, S).reopened);
+        assert!(!a.handle_presence(&back, S).reopened, "once");
         assert!(a.due(S).is_some());
     }
 
     #[test]
     fn while_nats_is_away_nobody_is_dialled_or_forgotten() {
         let mut a = directory("a");
-        a.heard(&says("b", 1, Word::Beat), S);
+        a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S);
         assert!(!a.settled(S) && settles(&mut a, S, 9 * S), "discovery has settled");
-        a.lost(9 * S);
+        a.handle_disconnect(9 * S);
         assert_eq!((a.due(9 * S), a.beat(9 * S), a.timeout()), (None, false, None));
-        a.back(60 * S);
+        a.handle_reconnect(60 * S);
         assert!(a.beat(60 * S));
         assert!(a.due(60 * S).is_some());
-        assert_eq!(a.presence(Word::Beat, 0).epoch, 1);
+        assert_eq!(a.presence(PresenceKind::Beat, 0).epoch, 1);
     }
 
     #[test]
     fn the_silent_and_the_leaving_are_forgotten_and_the_connected_are_not() {
         let mut b = directory("b");
-        for life in 1..=3 {
-            b.heard(&says(["a", "c", "d"][life as usize - 1], life, Word::Beat), Time::ZERO);
+        for instance in 1..=3 {
+            b.handle_presence(
+                &announcement(["a", "c", "d"][instance as usize - 1], instance, PresenceKind::Beat),
+                Time::ZERO,
+            );
         }
-        b.opened(LifeId(1));
-        b.heard(&says("d", 3, Word::Leaving), S);
+        b.opened(InstanceId(1));
+        b.handle_presence(&announcement("d", 3, PresenceKind::Leaving), S);
         assert_eq!(b.known.len(), 2);
         assert!(b.beat(4 * S));
-        assert_eq!(b.known.keys().collect::<Vec<_>>(), [&LifeId(1)]);
+        assert_eq!(b.known.keys().collect::<Vec<_>>(), [&InstanceId(1)]);
     }
 
     #[test]
     fn lives_are_bounded_and_own_names_are_not_dialled() {
         let mut b = directory("b");
-        assert_eq!(b.heard(&says("b", 77, Word::Hello), S), Heard::default());
-        for life in 1..=8 {
-            assert!(!b.heard(&says("c", life, Word::Beat), S).too_many);
+        assert_eq!(
+            b.handle_presence(&announcement("b", 77, PresenceKind::Hello), S),
+            PresenceActions::default()
+        );
+        for instance in 1..=8 {
+            assert!(!b.handle_presence(&announcement("c", instance, PresenceKind::Beat), S).too_many);
         }
-        assert!(b.heard(&says("c", 9, Word::Beat), S).too_many);
-        assert!(b.knows(LifeId(8)) && !b.knows(LifeId(9)) && !b.knows(LifeId(77)));
+        assert!(b.handle_presence(&announcement("c", 9, PresenceKind::Beat), S).too_many);
+        assert!(b.knows(InstanceId(8)) && !b.knows(InstanceId(9)) && !b.knows(InstanceId(77)));
         assert_eq!(b.known.len(), 8);
     }
 
@@ -592,16 +629,16 @@ mod tests {
         assert!(!alone.settled(S), "once");
 
         let mut b = directory("b");
-        b.heard(&Presence { nodes: 2, ..says("a", 1, Word::Answer) }, Time::ZERO);
-        b.heard(&Presence { nodes: 2, ..says("c", 2, Word::Answer) }, Time::ZERO);
+        b.handle_presence(&Presence { nodes: 2, ..announcement("a", 1, PresenceKind::Answer) }, Time::ZERO);
+        b.handle_presence(&Presence { nodes: 2, ..announcement("c", 2, PresenceKind::Answer) }, Time::ZERO);
         assert!(!b.settled(S), "discovered but not yet tried");
         b.linked(&NodeId::new("a").unwrap());
         assert!(!b.settled(S));
-        b.refused(LifeId(2));
+        b.refused(InstanceId(2));
         assert!(b.settled(Time::ZERO), "all are known: no need to wait for the window");
 
         let mut b = directory("b");
-        b.heard(&says("a", 1, Word::Answer), Time::ZERO);
+        b.handle_presence(&announcement("a", 1, PresenceKind::Answer), Time::ZERO);
         assert!(!settles(&mut b, Time::ZERO, 2 * S));
         assert!(settles(&mut b, 2 * S, 3 * S), "the wait is bounded");
     }
@@ -611,7 +648,7 @@ mod tests {
         let mut b = directory("b");
         // Answers arrived during the pause and have not been read yet.
         assert!(!b.settled(100 * S));
-        b.heard(&says("a", 1, Word::Answer), 100 * S);
+        b.handle_presence(&announcement("a", 1, PresenceKind::Answer), 100 * S);
         assert!(!settles(&mut b, 100 * S, 102 * S));
         assert!(!b.settled(200 * S), "a pause does not use up the wait for a link");
         b.linked(&NodeId::new("a").unwrap());

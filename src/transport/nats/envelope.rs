@@ -13,7 +13,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::subject::LifeId;
+use super::subject::InstanceId;
 use crate::types::{Incarnation, NodeId};
 
 const VERSION: u8 = 1;
@@ -41,7 +41,7 @@ pub(super) struct Key {
 
 /// The occasion of a presence announcement. The variant index goes on the wire, so never reorder variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Word {
+pub(super) enum PresenceKind {
     /// The node has just started. Every receiver answers.
     Hello,
     /// The node has reconnected to NATS and has dropped all its earlier raw connections.
@@ -58,11 +58,11 @@ pub(super) enum Word {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Presence {
     pub(super) node: NodeId,
-    pub(super) life: LifeId,
+    pub(super) instance: InstanceId,
     pub(super) incarnation: Incarnation,
     /// The number of times that the node has reconnected to NATS. A raw connection belongs to one epoch.
     pub(super) epoch: u64,
-    pub(super) word: Word,
+    pub(super) kind: PresenceKind,
     /// The sender's heartbeat interval, in milliseconds.
     pub(super) every_ms: u32,
     /// The number of the sender's peers plus one, or 0 while the sender is still starting.
@@ -94,7 +94,7 @@ pub(super) enum Envelope {
         number: u64,
         /// Piggybacked credit, as in `Credit`.
         taken: u64,
-        piece: Bytes,
+        segment: Bytes,
     },
     /// Returns flow-control credit: `taken` is the total cost of the data messages that the sender has
     /// received.
@@ -128,11 +128,11 @@ impl Envelope {
             Envelope::Taken(presence) => fields(&mut out, TAKEN, presence),
             Envelope::Open { from, dialer, window } => fields(&mut out, OPEN, &(from, dialer, window)),
             Envelope::Accept { key, window } => fields(&mut out, ACCEPT, &(key, window)),
-            Envelope::Data { key, number, taken, piece } => {
+            Envelope::Data { key, number, taken, segment } => {
                 put_key(&mut out, DATA, *key);
                 out.put_u64_le(*number);
                 out.put_u64_le(*taken);
-                out.extend_from_slice(piece);
+                out.extend_from_slice(segment);
             }
             Envelope::Credit { key, taken } => {
                 put_key(&mut out, CREDIT, *key);
@@ -157,7 +157,7 @@ impl Envelope {
             ACCEPT => read(&bytes).map(|(key, window)| Envelope::Accept { key, window }),
             DATA => {
                 let (key, number, taken) = (key(&mut bytes)?, number(&mut bytes)?, number(&mut bytes)?);
-                Ok(Envelope::Data { key, number, taken, piece: bytes })
+                Ok(Envelope::Data { key, number, taken, segment: bytes })
             }
             CREDIT => {
                 let (key, taken) = (key(&mut bytes)?, number(&mut bytes)?);
@@ -230,10 +230,10 @@ mod tests {
     fn presence() -> Presence {
         Presence {
             node: NodeId::new("a").unwrap(),
-            life: LifeId(300),
+            instance: InstanceId(300),
             incarnation: Incarnation::new(5).unwrap(),
             epoch: 2,
-            word: Word::Back,
+            kind: PresenceKind::Back,
             every_ms: 1000,
             nodes: 3,
         }
@@ -247,7 +247,7 @@ mod tests {
             Envelope::Taken(presence()),
             Envelope::Open { from: presence(), dialer: 7, window: 65_536 },
             Envelope::Accept { key, window: 65_536 },
-            Envelope::Data { key, number: 9, taken: 10, piece: Bytes::from_static(b"piece") },
+            Envelope::Data { key, number: 9, taken: 10, segment: Bytes::from_static(b"piece") },
             Envelope::Credit { key, taken: 11 },
             Envelope::Close { key },
         ]
@@ -275,10 +275,10 @@ mod tests {
             assert_eq!(hex(&bytes), golden.replace(' ', ""), "{envelope:?}");
             assert_eq!(Envelope::decode(bytes).as_ref(), Ok(envelope));
         }
-        let Envelope::Data { key, number, taken, piece } = all().remove(5) else { unreachable!() };
-        let gathered = encode_data(key, number, taken, piece.len(), |out| out.extend_from_slice(&piece));
+        let Envelope::Data { key, number, taken, segment } = all().remove(5) else { unreachable!() };
+        let gathered = encode_data(key, number, taken, segment.len(), |out| out.extend_from_slice(&segment));
         assert_eq!(gathered, all()[5].encode());
-        assert_eq!(gathered.len(), DATA_PREFIX + piece.len());
+        assert_eq!(gathered.len(), DATA_PREFIX + segment.len());
     }
 
     #[test]

@@ -17,61 +17,62 @@ use tokio::sync::watch;
 
 use super::builder::{Settings, Source};
 use super::directory::{Directory, DirectoryConfig};
-use super::end::{End, Progress, Signals};
-use super::envelope::{Envelope, Key, Presence, Word};
+use super::envelope::{Envelope, Key, Presence, PresenceKind};
 use super::seat::Seat;
-use super::subject::{LifeId, Subjects};
-use super::{Ears, Inner, envelope, failed, wire, within};
+use super::shared::{Progress, Shared, Signals};
+use super::subject::{InstanceId, Subjects};
+use super::{Inner, Subscriptions, connection, envelope, failed, within};
 use crate::transport::link::Links;
 use crate::transport::{Inbound, TransportError};
 use crate::types::{Incarnation, Peer};
 
 /// The limit on messages buffered for the event loop during start-up. The excess is dropped; peers repeat it.
-const EARLY: usize = 4096;
+const MAX_EARLY_MESSAGES: usize = 4096;
 
 impl Inner {
     /// Runs the start-up sequence. Discovery continues in the event loop after this returns.
-    pub(super) async fn join(&self, inbound: Inbound) -> Result<Arc<End>, TransportError> {
+    pub(super) async fn join(&self, inbound: Inbound) -> Result<Arc<Shared>, TransportError> {
         let Settings { node, prefix, limits, link, .. } = &self.settings;
         let signals = Arc::new(Signals { on_event: self.settings.on_event.clone(), ..Signals::default() });
         let client = self.connect(&signals).await?;
-        let least = client.max_payload();
-        if least < wire::LEAST_MESSAGE + envelope::DATA_PREFIX {
-            return Err(failed(format!("the server's max_payload of {least} bytes is too small")));
+        let max_payload = client.max_payload();
+        if max_payload < connection::MIN_MESSAGE + envelope::DATA_PREFIX {
+            return Err(failed(format!("the server's max_payload of {max_payload} bytes is too small")));
         }
-        let (life, seed) = (LifeId(random()?), random()?);
+        let (instance, seed) = (InstanceId(random()?), random()?);
         let subjects = Subjects::new(prefix, &inbound.terms().scope);
         let me = Peer::new(node.clone(), self.incarnation());
         let config = DirectoryConfig {
             beat: limits.presence_interval,
             window: limits.discovery_window,
-            try_for: link.handshake_timeout,
-            lives: limits.peers,
+            link_timeout: link.handshake_timeout,
+            max_instances: limits.peers,
         };
-        let directory = Directory::new(me.clone(), life, config, seed, Duration::ZERO);
-        let mut inbox = client.subscribe(subjects.everything_for(node, life)).await.map_err(failed)?;
+        let directory = Directory::new(me.clone(), instance, config, seed, Duration::ZERO);
+        let mut inbox = client.subscribe(subjects.everything_for(node, instance)).await.map_err(failed)?;
         let mut presence = client.subscribe(subjects.presence()).await.map_err(failed)?;
-        let mut rights = Rights {
+        let mut permissions = PermissionCheck {
             client: &client,
             signals: &signals,
             prefix,
             // Allow the longer timeout, so that a slow server is not mistaken for missing permissions.
-            patience: limits.claim_timeout.max(link.handshake_timeout),
+            timeout: limits.claim_timeout.max(link.handshake_timeout),
             early: VecDeque::new(),
         };
         // The probe closes a connection that never existed, so every receiver ignores it.
-        let mark = Envelope::Close { key: Key { dialer: life.0, acceptor: random()? } }.encode();
-        let [own, ..] = subjects.lanes(node, life);
-        rights.prove(&mut inbox, own, None, &mark).await?;
-        rights.prove(&mut presence, subjects.presence(), None, &mark).await?;
-        let claim = directory.presence(Word::Hello, 0);
-        let name = self.claim(&mut rights, &subjects, &mut inbox, &claim).await?;
-        let early = rights.early;
+        let probe = Envelope::Close { key: Key { dialer: instance.0, acceptor: random()? } }.encode();
+        let [own, ..] = subjects.lanes(node, instance);
+        permissions.verify(&mut inbox, own, None, &probe).await?;
+        permissions.verify(&mut presence, subjects.presence(), None, &probe).await?;
+        let claim = directory.presence(PresenceKind::Hello, 0);
+        let name = self.claim(&mut permissions, &subjects, &mut inbox, &claim).await?;
+        let early = permissions.early;
         let links = Links::new(me, inbound.terms().clone(), link.clone());
         let (started, progress) = watch::channel(Progress::Starting);
-        let end = Arc::new(End::new(links, inbound, signals, progress));
-        let ears = Ears { inbox, presence, name };
-        let seat = Seat::new(end.clone(), client, subjects, (directory, life), ears, limits, started);
+        let end = Arc::new(Shared::new(links, inbound, signals, progress));
+        let subscriptions = Subscriptions { inbox, presence, name };
+        let seat =
+            Seat::new(end.clone(), client, subjects, (directory, instance), subscriptions, limits, started);
         let mut seat = seat.longest_packet(link.max_frame);
         seat.arrived = early;
         self.running.lock().end = Some(end.clone());
@@ -84,11 +85,11 @@ impl Inner {
             Source::Client(client) => Ok(client.clone()),
             Source::Connect(servers, options) => {
                 let signals = signals.clone();
-                let hear = move |event| {
-                    signals.hear(&event);
+                let callback = move |event| {
+                    signals.handle_event(&event);
                     std::future::ready(())
                 };
-                options.clone().event_callback(hear).connect(servers.as_slice()).await.map_err(failed)
+                options.clone().event_callback(callback).connect(servers.as_slice()).await.map_err(failed)
             }
         }
     }
@@ -110,15 +111,15 @@ impl Inner {
     /// subscriber has `claim_timeout` to answer.
     async fn claim(
         &self,
-        rights: &mut Rights<'_>,
+        permissions: &mut PermissionCheck<'_>,
         subjects: &Subjects,
         inbox: &mut Subscriber,
         claim: &Presence,
     ) -> Result<Subscriber, TransportError> {
         let Settings { node, limits, .. } = &self.settings;
-        let client = rights.client;
+        let client = permissions.client;
         let holders = subjects.name(node);
-        let [reply, ..] = subjects.lanes(node, claim.life);
+        let [reply, ..] = subjects.lanes(node, claim.instance);
         let bytes: Bytes = Envelope::Claim(claim.clone()).encode();
         let live = within(limits.claim_timeout, async {
             let asked = client.publish_with_reply(holders.clone(), reply.clone(), bytes.clone());
@@ -142,7 +143,7 @@ impl Inner {
         let mut name = client.subscribe(holders.clone()).await.map_err(failed)?;
         // Two nodes that start simultaneously both find the name free. Each subscribes before it repeats its
         // claim, so at least one receives the other's.
-        rights.prove(&mut name, holders, Some(reply), &bytes).await?;
+        permissions.verify(&mut name, holders, Some(reply), &bytes).await?;
         Ok(name)
     }
 }
@@ -151,36 +152,36 @@ impl Inner {
 ///
 /// A publish or subscribe call succeeds even without permission. Without this check such a node would believe
 /// that it is alone, and its members would miss every remote broadcast.
-struct Rights<'a> {
+struct PermissionCheck<'a> {
     client: &'a Client,
     signals: &'a Signals,
     prefix: &'a str,
-    patience: Duration,
+    timeout: Duration,
     /// Messages from other nodes that arrived during the checks.
     early: VecDeque<Message>,
 }
 
-impl Rights<'_> {
+impl PermissionCheck<'_> {
     /// Publishes `bytes`, which must be unique to this node, and waits for the message to come back.
-    async fn prove(
+    async fn verify(
         &mut self,
-        ear: &mut Subscriber,
+        subscriber: &mut Subscriber,
         subject: Subject,
         reply: Option<Subject>,
         bytes: &Bytes,
     ) -> Result<(), TransportError> {
         let (client, early) = (self.client, &mut self.early);
-        let back = async {
+        let loopback = async {
             match reply {
                 Some(reply) => client.publish_with_reply(subject.clone(), reply, bytes.clone()).await,
                 None => client.publish(subject.clone(), bytes.clone()).await,
             }
             .map_err(failed)?;
-            while let Some(message) = ear.next().await {
+            while let Some(message) = subscriber.next().await {
                 if message.status.is_none() && message.payload == *bytes {
                     return Ok(());
                 }
-                if early.len() < EARLY {
+                if early.len() < MAX_EARLY_MESSAGES {
                     early.push_back(message);
                 }
             }
@@ -188,10 +189,10 @@ impl Rights<'_> {
         };
         let prefix = self.prefix;
         tokio::select! {
-            back = within(self.patience, back) => back.unwrap_or_else(|| Err(failed(format!(
+            loopback = within(self.timeout, loopback) => loopback.unwrap_or_else(|| Err(failed(format!(
                 "a test message to `{subject}` was not received within {:?}: the account may not publish or \
                  subscribe there (it needs `{prefix}.>`), or the client has `no_echo` set",
-                self.patience
+                self.timeout
             )))),
             denial = self.signals.denied() => Err(failed(format!(
                 "{denial}: the account may not publish or subscribe there (it needs `{prefix}.>`)"
@@ -211,7 +212,7 @@ fn verdict(message: &Message, claim: &Presence) -> Option<Option<Incarnation>> {
         return Some(None);
     }
     match Envelope::decode(message.payload.clone()) {
-        Ok(Envelope::Taken(holder)) if holder.node == claim.node && holder.life != claim.life => {
+        Ok(Envelope::Taken(holder)) if holder.node == claim.node && holder.instance != claim.instance => {
             Some(Some(holder.incarnation))
         }
         Ok(_) | Err(_) => None,

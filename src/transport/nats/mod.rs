@@ -47,16 +47,16 @@
 //! Requires a Tokio runtime of either flavour with the time and I/O drivers enabled.
 
 mod builder;
+mod connection;
 mod directory;
-mod end;
 mod envelope;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod join;
 mod seat;
+mod shared;
 mod subject;
 mod traffic;
-mod wire;
 
 use std::fmt;
 use std::future::Future;
@@ -70,13 +70,13 @@ use tokio::sync::Notify;
 
 pub use async_nats;
 pub use builder::{NatsBuilder, NatsConfigError, NatsLimits};
-pub use end::NatsStats;
+pub use shared::NatsStats;
 
 use super::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::sync::Mutex;
 use crate::types::{NodeId, Peer};
 use builder::Settings;
-use end::{End, Progress};
+use shared::{Progress, Shared};
 
 /// The transport of one node over NATS. Clones refer to the same transport. See the [module
 /// documentation](self) for an example.
@@ -100,7 +100,7 @@ struct Inner {
 struct Running {
     /// Present while a start is in progress. Notifying it cancels the start.
     starting: Option<Arc<Notify>>,
-    end: Option<Arc<End>>,
+    end: Option<Arc<Shared>>,
 }
 
 impl Drop for Inner {
@@ -166,9 +166,9 @@ impl NatsTransport {
 }
 
 /// Clears the start-in-progress marker, and stops the event loop if `start` fails or is cancelled.
-struct Unstarted<'a>(&'a Inner, Option<Arc<End>>);
+struct StartGuard<'a>(&'a Inner, Option<Arc<Shared>>);
 
-impl Drop for Unstarted<'_> {
+impl Drop for StartGuard<'_> {
     fn drop(&mut self) {
         self.0.running.lock().starting = None;
         if let Some(end) = &self.1 {
@@ -198,13 +198,13 @@ impl Transport for NatsTransport {
             }
             running.starting = Some(cancelled.clone());
         }
-        let mut unstarted = Unstarted(&self.0, None);
+        let mut guard = StartGuard(&self.0, None);
         let stopped = || TransportError::Failed { reason: "the node was stopped during start-up".to_owned() };
         let end = tokio::select! {
             joined = self.0.join(inbound) => joined?,
             () = cancelled.notified() => return Err(stopped()),
         };
-        unstarted.1 = Some(end.clone());
+        guard.1 = Some(end.clone());
         let mut progress = end.progress.clone();
         let result = match progress.wait_for(|progress| *progress != Progress::Starting).await.as_deref() {
             Ok(Progress::Started) => Ok(end.links.lock().me().clone()),
@@ -215,7 +215,7 @@ impl Transport for NatsTransport {
             Ok(Progress::Starting) | Err(_) => Err(stopped()),
         };
         if result.is_ok() {
-            unstarted.1 = None;
+            guard.1 = None;
         } else {
             end.ended().await;
         }
@@ -226,7 +226,7 @@ impl Transport for NatsTransport {
         let end = self.0.running.lock().end.clone();
         let Some(end) = end else { return Err(SendError::NoLink(frame)) };
         // Retry on this incarnation only. The next one has its own waiters.
-        end.rooms.send(to, frame, |to, frame| end.try_send(to, frame)).await
+        end.waiters.send(to, frame, |to, frame| end.try_send(to, frame)).await
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
@@ -257,12 +257,12 @@ fn failed(error: impl fmt::Display) -> TransportError {
 }
 
 /// The three subscriptions of a node.
-struct Ears {
+struct Subscriptions {
     inbox: Subscriber,
     presence: Subscriber,
     name: Subscriber,
 }
 
-async fn within<T>(time: Duration, what: impl Future<Output = T>) -> Option<T> {
-    tokio::time::timeout(time, what).await.ok()
+async fn within<T>(time: Duration, future: impl Future<Output = T>) -> Option<T> {
+    tokio::time::timeout(time, future).await.ok()
 }

@@ -15,12 +15,12 @@ use futures_sink::Sink;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::connection::RawConnection;
 use super::directory::Directory;
-use super::end::{End, Progress, count};
-use super::envelope::{Envelope, Key, Word};
-use super::subject::{LifeId, Subjects};
-use super::wire::Wire;
-use super::{Ears, NatsLimits, within};
+use super::envelope::{Envelope, Key, PresenceKind};
+use super::shared::{Progress, Shared, count};
+use super::subject::{InstanceId, Subjects};
+use super::{NatsLimits, Subscriptions, within};
 use crate::transport::link::{Effect, Packet, RawId, Refusal, Time};
 use crate::types::{Incarnation, Peer};
 
@@ -32,7 +32,7 @@ const LOOK: Duration = Duration::from_millis(50);
 const PACKET_EXTRA: usize = 4096;
 
 pub(super) struct Connection {
-    pub(super) wire: Wire,
+    pub(super) wire: RawConnection,
     /// Of the other end, by lane.
     pub(super) subjects: [Subject; 3],
     /// Where the server answers if the other end does not listen.
@@ -40,13 +40,13 @@ pub(super) struct Connection {
 }
 
 pub(super) struct Seat {
-    pub(super) end: Arc<End>,
+    pub(super) end: Arc<Shared>,
     pub(super) client: Client,
     pub(super) subjects: Subjects,
     pub(super) directory: Directory,
     /// Where this node is told that a peer is not there.
     pub(super) nobody: String,
-    pub(super) ears: Ears,
+    pub(super) ears: Subscriptions,
     pub(super) arrived: VecDeque<Message>,
     /// A subscription has ended: the client is closed.
     pub(super) deaf: bool,
@@ -58,10 +58,10 @@ pub(super) struct Seat {
     pub(super) last_raw: u64,
     pub(super) connections: BTreeMap<RawId, Connection>,
     pub(super) keys: BTreeMap<Key, RawId>,
-    pub(super) lives: BTreeMap<LifeId, RawId>,
+    pub(super) lives: BTreeMap<InstanceId, RawId>,
     pub(super) graves: BTreeMap<Key, (Subject, Time)>,
     /// How much may be on the way to a life at first, where more was too much.
-    pub(super) slow: BTreeMap<LifeId, u32>,
+    pub(super) slow: BTreeMap<InstanceId, u32>,
     /// Connections with something to write, and no room.
     pub(super) blocked: BTreeSet<RawId>,
     /// Connections of which something was taken.
@@ -86,15 +86,15 @@ impl Drop for Seat {
 // The loop.
 impl Seat {
     pub(super) fn new(
-        end: Arc<End>,
+        end: Arc<Shared>,
         client: Client,
         subjects: Subjects,
-        (directory, life): (Directory, LifeId),
-        ears: Ears,
+        (directory, life): (Directory, InstanceId),
+        ears: Subscriptions,
         limits: &NatsLimits,
         progress: watch::Sender<Progress>,
     ) -> Self {
-        let nobody = subjects.nobody(&end.links.lock().me().node, life);
+        let nobody = subjects.reply_prefix(&end.links.lock().me().node, life);
         Self {
             end,
             client,
@@ -173,7 +173,7 @@ impl Seat {
         if self.deaf {
             return Some("the NATS client was closed during start-up");
         }
-        let stranded = self.directory.stranded(self.end.now());
+        let stranded = self.directory.start_timed_out(self.end.now());
         stranded.then_some("the connection to NATS was lost during start-up and was not restored in time")
     }
 
@@ -277,23 +277,23 @@ impl Seat {
             for raw in self.connections.keys().copied().collect::<Vec<_>>() {
                 self.close(raw, false);
             }
-            self.directory.lost(self.end.now());
+            self.directory.handle_disconnect(self.end.now());
             self.outbox.clear();
             self.outbox_bytes = 0;
         }
         if !self.online && connected {
             self.online = true;
             self.connects = connects;
-            self.directory.back(self.end.now());
+            self.directory.handle_reconnect(self.end.now());
             if self.greeted {
-                self.announce(Word::Back);
+                self.announce(PresenceKind::Back);
             }
         }
         self.end.signals.counters.connected.store(self.online, Ordering::Relaxed);
     }
 
     /// Says to all that this node is there, or that it is not.
-    pub(super) fn announce(&mut self, word: Word) {
+    pub(super) fn announce(&mut self, word: PresenceKind) {
         let presence = self.directory.presence(word, self.linked());
         self.publish(self.subjects.presence(), Envelope::Presence(presence).encode());
     }
@@ -333,9 +333,9 @@ impl Seat {
             Effect::Down(peer, reason) => {
                 tracing::debug!(%peer, %reason, "peer down");
                 inbound.peer_down(&peer);
-                self.end.rooms.forget(&peer);
+                self.end.waiters.forget(&peer);
             }
-            Effect::Room(peer) => self.end.rooms.wake(&peer),
+            Effect::Room(peer) => self.end.waiters.wake(&peer),
             Effect::Refused { raw, refusal, .. } => self.on_refused(raw, &refusal),
             Effect::Superseded { live } => self.superseded = Some(live),
             Effect::Reborn => {
@@ -352,7 +352,7 @@ impl Seat {
         tracing::warn!(node = %connection.wire.node, %refusal, "link refused");
         // after that one it comes back under a higher incarnation
         if !matches!(refusal, Refusal::Known { .. }) {
-            self.directory.refused(connection.wire.life);
+            self.directory.refused(connection.wire.instance);
         }
     }
 
@@ -363,18 +363,18 @@ impl Seat {
             return;
         }
         if !std::mem::replace(&mut self.greeted, true) {
-            self.announce(Word::Hello);
+            self.announce(PresenceKind::Hello);
         }
         while let Some((node, life, dialer)) = self.directory.due(now) {
             count(&self.end.signals.counters.dials, 1);
-            let from = self.directory.presence(Word::Beat, self.linked());
+            let from = self.directory.presence(PresenceKind::Beat, self.linked());
             let (window, _) = self.window(life);
             let [to, ..] = self.subjects.lanes(&node, life);
             self.publish(to, Envelope::Open { from, dialer, window }.encode());
         }
-        self.ask_unlinked(now);
+        self.probe_unlinked(now);
         if self.directory.beat(now) {
-            self.announce(Word::Beat);
+            self.announce(PresenceKind::Beat);
         }
         if self.directory.settled(now) {
             // from now on others know it in this life
@@ -405,7 +405,7 @@ impl Seat {
         }
         for peer in peers {
             self.end.inbound.peer_down(&peer);
-            self.end.rooms.forget(&peer);
+            self.end.waiters.forget(&peer);
         }
         self.goodbye().await;
     }
@@ -428,7 +428,7 @@ impl Seat {
         if !self.online || self.deaf {
             return;
         }
-        self.announce(Word::Leaving);
+        self.announce(PresenceKind::Leaving);
         let said = within(self.limits.shutdown_timeout, async {
             std::future::poll_fn(|context| {
                 self.push(context);

@@ -20,17 +20,17 @@ const MAX_PLAIN: usize = 64;
 /// The maximum prefix length in bytes. It keeps protocol lines below the server's limit of 4096 bytes.
 pub(super) const MAX_PREFIX: usize = 256;
 
-const NOBODY: &str = "nobody-";
+const REPLY_TOKEN: &str = "nobody-";
 
-/// Extracts the connection id from a reply subject built on [`Subjects::nobody`].
-pub(super) fn nobody_at(subject: &str) -> Option<u64> {
-    subject.rsplit('.').next()?.strip_prefix(NOBODY)?.parse().ok()
+/// Extracts the connection id from a reply subject built on [`Subjects::reply_prefix`].
+pub(super) fn connection_of_reply(subject: &str) -> Option<u64> {
+    subject.rsplit('.').next()?.strip_prefix(REPLY_TOKEN)?.parse().ok()
 }
 
 /// The id by which other nodes address one run of a node. It is drawn at random at every start and, unlike
 /// the incarnation, never changes during the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
-pub(super) struct LifeId(pub(super) u64);
+pub(super) struct InstanceId(pub(super) u64);
 
 /// Builds the subjects of one scope.
 #[derive(Clone, Debug)]
@@ -53,13 +53,13 @@ impl Subjects {
 
     /// Returns the wildcard for all traffic to one instance. A single subscription keeps each sender's
     /// messages in order across lanes.
-    pub(super) fn everything_for(&self, node: &NodeId, life: LifeId) -> Subject {
-        format!("{}.*", self.of(node, life)).into()
+    pub(super) fn everything_for(&self, node: &NodeId, instance: InstanceId) -> Subject {
+        format!("{}.*", self.of(node, instance)).into()
     }
 
     /// Returns an instance's subjects, indexed by [`Lane::index`].
-    pub(super) fn lanes(&self, node: &NodeId, life: LifeId) -> [Subject; 3] {
-        let base = self.of(node, life);
+    pub(super) fn lanes(&self, node: &NodeId, instance: InstanceId) -> [Subject; 3] {
+        let base = self.of(node, instance);
         Lane::ALL.map(|lane| {
             let lane = match lane {
                 Lane::Control => "control",
@@ -72,12 +72,12 @@ impl Subjects {
 
     /// Returns the prefix of an instance's reply subjects, to which a connection id is appended. The server
     /// replies there with "no responders" when a message's destination has no subscriber.
-    pub(super) fn nobody(&self, node: &NodeId, life: LifeId) -> String {
-        format!("{}.{NOBODY}", self.of(node, life))
+    pub(super) fn reply_prefix(&self, node: &NodeId, instance: InstanceId) -> String {
+        format!("{}.{REPLY_TOKEN}", self.of(node, instance))
     }
 
-    fn of(&self, node: &NodeId, life: LifeId) -> String {
-        format!("{}.node.{}.{:016x}", self.base, token(node.as_str()), life.0)
+    fn of(&self, node: &NodeId, instance: InstanceId) -> String {
+        format!("{}.node.{}.{:016x}", self.base, token(node.as_str()), instance.0)
     }
 }
 
@@ -91,7 +91,7 @@ fn token(name: &str) -> String {
 }
 
 /// Returns the rule that `prefix` violates, if any.
-pub(super) fn refuse_prefix(prefix: &str) -> Option<&'static str> {
+pub(super) fn prefix_error(prefix: &str) -> Option<&'static str> {
     if prefix.is_empty() || prefix.len() > MAX_PREFIX {
         return Some("expected 1 to 256 bytes");
     }
@@ -121,13 +121,13 @@ mod tests {
         let subjects = Subjects::new("muster", "chat");
         assert_eq!(subjects.presence().as_str(), "muster.chat.presence");
         assert_eq!(subjects.name(&node("a-1")).as_str(), "muster.chat.name.a-1");
-        let lanes = subjects.lanes(&node("a-1"), LifeId(255));
+        let lanes = subjects.lanes(&node("a-1"), InstanceId(255));
         assert_eq!(lanes[0].as_str(), "muster.chat.node.a-1.00000000000000ff.control");
         assert_eq!(lanes[2].as_str(), "muster.chat.node.a-1.00000000000000ff.bulk");
-        let nobody = format!("{}17", subjects.nobody(&node("a-1"), LifeId(255)));
-        assert_eq!(nobody, "muster.chat.node.a-1.00000000000000ff.nobody-17");
-        assert_eq!(nobody_at(&nobody), Some(17));
-        assert_eq!(nobody_at(lanes[0].as_str()), None);
+        let reply = format!("{}17", subjects.reply_prefix(&node("a-1"), InstanceId(255)));
+        assert_eq!(reply, "muster.chat.node.a-1.00000000000000ff.nobody-17");
+        assert_eq!(connection_of_reply(&reply), Some(17));
+        assert_eq!(connection_of_reply(lanes[0].as_str()), None);
     }
 
     #[test]
@@ -141,11 +141,11 @@ mod tests {
     #[test]
     fn prefixes() {
         for fine in ["muster", "team.muster", "a-b.c_d", "~x"] {
-            assert_eq!(refuse_prefix(fine), None, "{fine}");
+            assert_eq!(prefix_error(fine), None, "{fine}");
         }
         let long = "x".repeat(257);
         for bad in ["", ".", "a.", ".a", "a..b", "a b", "a.*", "a.>", "$SYS", "_INBOX", "ä", "a\tb", &long] {
-            assert!(refuse_prefix(bad).is_some(), "{bad}");
+            assert!(prefix_error(bad).is_some(), "{bad}");
         }
     }
 
@@ -156,7 +156,7 @@ mod tests {
             prop_assert!(token.len() <= MAX_PLAIN);
             prop_assert!(token.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'.' | b'*' | b'>')));
             let subjects = Subjects::new("muster", &name);
-            prop_assert!(subjects.everything_for(&NodeId::new(&name).unwrap(), LifeId(1)).is_valid());
+            prop_assert!(subjects.everything_for(&NodeId::new(&name).unwrap(), InstanceId(1)).is_valid());
             prop_assert!(subjects.presence().is_valid());
         }
     }

@@ -11,11 +11,11 @@ use async_nats::message::OutboundMessage;
 use async_nats::{Message, StatusCode, Subject};
 use bytes::Bytes;
 
-use super::end::{Progress, count};
-use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, Word};
+use super::connection::{Broken, MIN_MESSAGE, PROBE, RawConnection};
+use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, PresenceKind};
 use super::seat::{Connection, Seat};
-use super::subject::{LifeId, nobody_at};
-use super::wire::{Broken, LEAST_MESSAGE, PROBE, Wire};
+use super::shared::{Progress, count};
+use super::subject::{InstanceId, connection_of_reply};
 use crate::transport::Lane;
 use crate::transport::link::{Links, Output, RawId, Time};
 use crate::types::NodeId;
@@ -25,9 +25,9 @@ const BATCH: usize = 256;
 /// The limit on bytes that wait for the NATS client. Above it, frames stay in the link layer's queues.
 const OUTBOX: usize = 4 << 20;
 /// The number of closed connections remembered in order to repeat their `Close`.
-const GRAVES: usize = 256;
+const MAX_CLOSED: usize = 256;
 /// The minimum interval between repetitions of a `Close`.
-const TELL: std::time::Duration = std::time::Duration::from_millis(100);
+const CLOSE_REPEAT_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The reason why [`fill`] stopped.
 enum Filled {
@@ -45,7 +45,7 @@ impl Seat {
     pub(super) fn read(&mut self) -> bool {
         for _ in 0..BATCH {
             let Some(message) = self.arrived.pop_front() else { break };
-            self.hear(&message);
+            self.handle_message(&message);
         }
         // Fire timers only after all input, so that a peer whose messages were waiting is not judged silent.
         let more = !self.arrived.is_empty();
@@ -55,11 +55,11 @@ impl Seat {
         more
     }
 
-    fn hear(&mut self, message: &Message) {
+    fn handle_message(&mut self, message: &Message) {
         if let Some(status) = message.status {
             // The peer has exited or lost NATS. Close now instead of waiting for a timeout.
             if status == StatusCode::NO_RESPONDERS
-                && let Some(raw) = nobody_at(&message.subject)
+                && let Some(raw) = connection_of_reply(&message.subject)
             {
                 self.close(RawId(raw), false);
             }
@@ -86,7 +86,7 @@ impl Seat {
             Envelope::Taken(holder) => self.on_taken(&holder),
             Envelope::Open { from, dialer, window } => self.on_open(from, dialer, window),
             Envelope::Accept { key, window } => self.on_accept(key, window),
-            Envelope::Data { key, number, taken, piece } => self.on_data(key, number, taken, piece),
+            Envelope::Data { key, number, taken, segment } => self.on_data(key, number, taken, segment),
             Envelope::Credit { key, taken } => {
                 if let Some(connection) = self.connection(key) {
                     connection.wire.acknowledged(taken);
@@ -105,23 +105,23 @@ impl Seat {
         if self.leaving {
             return;
         }
-        let heard = self.directory.heard(presence, self.end.now());
-        if heard.too_many {
+        let actions = self.directory.handle_presence(presence, self.end.now());
+        if actions.too_many {
             count(&self.end.signals.counters.too_many, 1);
         }
-        if heard.reopened {
-            self.close_old(presence.life, presence.epoch);
+        if actions.reopened {
+            self.close_old(presence.instance, presence.epoch);
         }
-        if heard.answer {
-            let answer = self.directory.presence(Word::Answer, self.linked());
-            let [to, ..] = self.subjects.lanes(&presence.node, presence.life);
+        if actions.answer {
+            let answer = self.directory.presence(PresenceKind::Answer, self.linked());
+            let [to, ..] = self.subjects.lanes(&presence.node, presence.instance);
             self.publish(to, Envelope::Presence(answer).encode());
         }
     }
 
     /// Closes the instance's connection if it dates from before `epoch`.
-    fn close_old(&mut self, life: LifeId, epoch: u64) {
-        let Some(raw) = self.lives.get(&life).copied() else { return };
+    fn close_old(&mut self, instance: InstanceId, epoch: u64) {
+        let Some(raw) = self.lives.get(&instance).copied() else { return };
         if self.connections.get(&raw).is_some_and(|connection| connection.wire.epoch < epoch) {
             self.forget(raw);
             self.end.links.lock().handle_closed(raw, self.end.now());
@@ -130,14 +130,14 @@ impl Seat {
 
     /// Handles another node's claim to the local name.
     fn on_claim(&mut self, claim: &Presence) {
-        let me = self.directory.presence(Word::Answer, 0);
-        if claim.node != me.node || claim.life == me.life || self.leaving {
+        let me = self.directory.presence(PresenceKind::Answer, 0);
+        if claim.node != me.node || claim.instance == me.instance || self.leaving {
             return;
         }
         let started = *self.progress.borrow() != Progress::Starting;
         // A running node keeps its name. Of two starting nodes, the lower incarnation keeps it.
-        if started || (me.incarnation, me.life) < (claim.incarnation, claim.life) {
-            let [to, ..] = self.subjects.lanes(&claim.node, claim.life);
+        if started || (me.incarnation, me.instance) < (claim.incarnation, claim.instance) {
+            let [to, ..] = self.subjects.lanes(&claim.node, claim.instance);
             self.publish(to, Envelope::Taken(me).encode());
         } else {
             self.superseded = Some(claim.incarnation);
@@ -145,8 +145,8 @@ impl Seat {
     }
 
     fn on_taken(&mut self, holder: &Presence) {
-        let me = self.directory.presence(Word::Answer, 0);
-        let ours = holder.node == me.node && holder.life != me.life;
+        let me = self.directory.presence(PresenceKind::Answer, 0);
+        let ours = holder.node == me.node && holder.instance != me.instance;
         // After the start, a late `Taken` is ignored and the link handshake decides which node stays.
         if ours && *self.progress.borrow() == Progress::Starting {
             self.superseded = Some(holder.incarnation);
@@ -155,14 +155,14 @@ impl Seat {
 
     fn on_open(&mut self, from: Presence, dialer: u64, window: u32) {
         let me = self.end.links.lock().me().node.clone();
-        if self.leaving || from.node >= me || from.word == Word::Leaving {
+        if self.leaving || from.node >= me || from.kind == PresenceKind::Leaving {
             return;
         }
         self.on_presence(&from);
-        if !self.directory.knows(from.life) {
+        if !self.directory.knows(from.instance) {
             return;
         }
-        if let Some(old) = self.lives.get(&from.life).copied() {
+        if let Some(old) = self.lives.get(&from.instance).copied() {
             if self.connections.get(&old).is_some_and(|old| old.wire.key.dialer == dialer) {
                 return;
             }
@@ -177,27 +177,27 @@ impl Seat {
             return;
         }
         let key = Key { dialer, acceptor: self.directory.random() };
-        let [to, ..] = self.subjects.lanes(&from.node, from.life);
-        let (ours, _) = self.window(from.life);
+        let [to, ..] = self.subjects.lanes(&from.node, from.instance);
+        let (ours, _) = self.window(from.instance);
         self.publish(to, Envelope::Accept { key, window: ours }.encode());
-        self.open(key, (from.node, from.life), from.epoch, window);
+        self.open(key, (from.node, from.instance), from.epoch, window);
     }
 
     fn on_accept(&mut self, key: Key, window: u32) {
-        let Some((node, life, epoch)) = self.directory.asked(key.dialer) else { return };
+        let Some((node, instance, epoch)) = self.directory.pending_dial(key.dialer) else { return };
         if !self.leaving {
-            self.open(key, (node, life), epoch, window);
+            self.open(key, (node, instance), epoch, window);
         }
     }
 
-    fn on_data(&mut self, key: Key, number: u64, taken: u64, piece: Bytes) {
+    fn on_data(&mut self, key: Key, number: u64, taken: u64, segment: Bytes) {
         let Some(raw) = self.keys.get(&key).copied() else {
-            self.tell_again(key);
+            self.repeat_close(key);
             return;
         };
         let Some(connection) = self.connections.get_mut(&raw) else { return };
         connection.wire.acknowledged(taken);
-        let received = connection.wire.receive(number, piece, &mut self.packets);
+        let received = connection.wire.receive(number, segment, &mut self.packets);
         self.touched.insert(raw);
         if !self.packets.is_empty() {
             let mut links = self.end.links.lock();
@@ -223,28 +223,29 @@ impl Seat {
         self.connections.get_mut(self.keys.get(&key)?)
     }
 
-    fn open(&mut self, key: Key, to: (NodeId, LifeId), epoch: u64, window: u32) {
+    fn open(&mut self, key: Key, to: (NodeId, InstanceId), epoch: u64, window: u32) {
         count(&self.end.signals.counters.opened, 1);
         self.last_raw += 1;
         let raw = RawId(self.last_raw);
         let subjects = self.subjects.lanes(&to.0, to.1);
-        let life = to.1;
-        let mut wire = Wire::new(raw, key, to, epoch, self.longest_packet);
-        let (ours, most) = self.window(life);
-        wire.windows(ours, most, window);
-        self.directory.opened(life);
+        let instance = to.1;
+        let mut wire = RawConnection::new(raw, key, to, epoch, self.longest_packet);
+        let (ours, max_window) = self.window(instance);
+        wire.windows(ours, max_window, window);
+        self.directory.opened(instance);
         self.keys.insert(key, raw);
-        self.lives.insert(life, raw);
+        self.lives.insert(instance, raw);
         let nobody = format!("{}{}", self.nobody, raw.0).into();
         self.connections.insert(raw, Connection { wire, subjects, nobody });
         self.unlinked.insert((self.end.now() + PROBE, raw));
         self.end.links.lock().handle_opened(raw, self.end.now());
     }
 
-    /// Closes a raw connection and informs the link layer. If `tell` is true, also sends `Close` to the peer.
-    pub(super) fn close(&mut self, raw: RawId, tell: bool) {
-        if tell {
-            self.tell(raw);
+    /// Closes a raw connection and informs the link layer. If `notify_peer` is true, also sends `Close` to
+    /// the peer.
+    pub(super) fn close(&mut self, raw: RawId, notify_peer: bool) {
+        if notify_peer {
+            self.send_close(raw);
         }
         self.forget(raw);
         self.end.links.lock().handle_closed(raw, self.end.now());
@@ -257,21 +258,21 @@ impl Seat {
         if self.slow.len() >= self.limits.peers {
             self.slow.clear();
         }
-        self.slow.insert(connection.wire.life, connection.wire.less());
+        self.slow.insert(connection.wire.instance, connection.wire.reduced_window());
     }
 
     /// Returns the initial and the maximum send window for this instance, in bytes.
-    pub(super) fn window(&self, life: LifeId) -> (u32, u32) {
-        let most = u32::try_from(self.limits.window).unwrap_or(u32::MAX);
-        (self.slow.get(&life).copied().unwrap_or(most), most)
+    pub(super) fn window(&self, instance: InstanceId) -> (u32, u32) {
+        let max_window = u32::try_from(self.limits.window).unwrap_or(u32::MAX);
+        (self.slow.get(&instance).copied().unwrap_or(max_window), max_window)
     }
 
     /// Sends `Close`, and remembers the connection so that the message can be repeated.
-    fn tell(&mut self, raw: RawId) {
+    fn send_close(&mut self, raw: RawId) {
         let Some(connection) = self.connections.get(&raw) else { return };
         let (key, [to, ..]) = (connection.wire.key, connection.subjects.clone());
-        if self.graves.len() >= GRAVES {
-            let oldest = self.graves.iter().min_by_key(|(_, (_, told))| *told).map(|(key, _)| *key);
+        if self.graves.len() >= MAX_CLOSED {
+            let oldest = self.graves.iter().min_by_key(|(_, (_, sent_at))| *sent_at).map(|(key, _)| *key);
             oldest.and_then(|oldest| self.graves.remove(&oldest));
         }
         self.graves.insert(key, (to.clone(), self.end.now()));
@@ -279,12 +280,14 @@ impl Seat {
     }
 
     /// Repeats `Close` after data arrived on a closed connection, since the peer may have missed it.
-    fn tell_again(&mut self, key: Key) {
+    fn repeat_close(&mut self, key: Key) {
         let now = self.end.now();
-        let Some((to, told)) = self.graves.get_mut(&key).filter(|(_, told)| now >= *told + TELL) else {
+        let Some((to, sent_at)) =
+            self.graves.get_mut(&key).filter(|(_, sent_at)| now >= *sent_at + CLOSE_REPEAT_INTERVAL)
+        else {
             return;
         };
-        *told = now;
+        *sent_at = now;
         let to = to.clone();
         self.publish(to, Envelope::Close { key }.encode());
     }
@@ -292,12 +295,12 @@ impl Seat {
     fn forget(&mut self, raw: RawId) {
         let Some(Connection { wire, .. }) = self.connections.remove(&raw) else { return };
         self.keys.remove(&wire.key);
-        if self.lives.get(&wire.life) == Some(&raw) {
-            self.lives.remove(&wire.life);
+        if self.lives.get(&wire.instance) == Some(&raw) {
+            self.lives.remove(&wire.instance);
         }
         self.blocked.remove(&raw);
         self.touched.remove(&raw);
-        self.directory.closed(wire.life, self.end.now());
+        self.directory.closed(wire.instance, self.end.now());
     }
 }
 
@@ -333,7 +336,7 @@ impl Seat {
 
     /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
     /// message, and a loss is detected only when a later message arrives.
-    pub(super) fn ask_unlinked(&mut self, now: Time) {
+    pub(super) fn probe_unlinked(&mut self, now: Time) {
         while let Some((_, raw)) = self.unlinked.first().copied().filter(|(at, _)| *at <= now) {
             self.unlinked.pop_first();
             let Some(connection) = self.connections.get_mut(&raw) else { continue };
@@ -344,9 +347,9 @@ impl Seat {
             }
             drop(links);
             self.unlinked.insert((now + PROBE, raw));
-            let (question, nobody) = (connection.wire.ask(), connection.nobody.clone());
+            let (probe, nobody) = (connection.wire.probe_message(), connection.nobody.clone());
             let [to, ..] = connection.subjects.clone();
-            self.publish_with(to, Some(nobody), question);
+            self.publish_with(to, Some(nobody), probe);
         }
     }
 
@@ -362,7 +365,7 @@ impl Seat {
 
     fn write_one(&mut self, raw: RawId) {
         let message = self.limits.message.min(self.client.max_payload().saturating_sub(DATA_PREFIX));
-        let message = message.max(LEAST_MESSAGE);
+        let message = message.max(MIN_MESSAGE);
         loop {
             if self.outbox_bytes >= OUTBOX {
                 self.blocked.insert(raw);
@@ -375,13 +378,13 @@ impl Seat {
             };
             count(&self.end.signals.counters.packets_out, packets);
             let closed = matches!(filled, Filled::Closed);
-            let mut cut: Vec<(Lane, Bytes)> = Vec::new();
-            while let Some(next) = connection.wire.cut(message, closed) {
-                cut.push(next);
+            let mut messages: Vec<(Lane, Bytes)> = Vec::new();
+            while let Some(next) = connection.wire.next_message(message, closed) {
+                messages.push(next);
             }
             let (subjects, nobody) = (connection.subjects.clone(), connection.nobody.clone());
-            let waits = connection.wire.pending() > 0 || !connection.wire.has_room(message);
-            for (lane, bytes) in cut {
+            let waits = connection.wire.pending() > 0 || !connection.wire.has_capacity(message);
+            for (lane, bytes) in messages {
                 let [control, data, bulk] = &subjects;
                 let to = match lane {
                     Lane::Control => control,
@@ -392,7 +395,7 @@ impl Seat {
             }
             match filled {
                 Filled::Closed => {
-                    self.tell(raw);
+                    self.send_close(raw);
                     self.forget(raw);
                     return;
                 }
@@ -409,10 +412,10 @@ impl Seat {
 
 /// Moves packets from the link layer into `wire` until a message is full. Also returns the number of packets
 /// moved.
-fn fill(links: &mut Links, wire: &mut Wire, message: usize, leaving: bool) -> (Filled, usize) {
+fn fill(links: &mut Links, wire: &mut RawConnection, message: usize, leaving: bool) -> (Filled, usize) {
     let mut packets = 0;
     while wire.pending() < message {
-        let room = wire.has_room(message);
+        let room = wire.has_capacity(message);
         // After a shutdown the link layer returns its remaining frames regardless of capacity, so the window
         // has to be enforced here.
         if leaving && !room {

@@ -98,10 +98,10 @@ pub(super) struct Signals {
 const WARNINGS: u64 = 16;
 
 impl Signals {
-    pub(super) fn hear(&self, event: &Event) {
+    pub(super) fn handle_event(&self, event: &Event) {
         match event {
             Event::SlowConsumer(_) => count(&self.counters.slow_consumers, 1),
-            Event::ServerError(error) => self.hear_error(error),
+            Event::ServerError(error) => self.handle_server_error(error),
             Event::ClientError(_) => count(&self.counters.errors, 1),
             Event::Connected
             | Event::Disconnected
@@ -112,14 +112,14 @@ impl Signals {
         // Let the event loop react to a reconnect immediately.
         self.wake.notify_one();
         // An uncaught panic would end the client's event task, and no further events would arrive.
-        if let Some(hear) = &self.on_event
-            && let Err(Panicked(text)) = catch(|| hear(event))
+        if let Some(callback) = &self.on_event
+            && let Err(Panicked(text)) = catch(|| callback(event))
         {
             tracing::error!(panic = text, "the NATS `on_event` callback panicked");
         }
     }
 
-    fn hear_error(&self, error: &ServerError) {
+    fn handle_server_error(&self, error: &ServerError) {
         if self.counters.errors.fetch_add(1, Ordering::Relaxed) < WARNINGS {
             tracing::warn!(%error, "NATS server error; only the first {WARNINGS} errors are logged");
         }
@@ -154,7 +154,7 @@ pub(super) enum Progress {
 }
 
 /// One incarnation of a node on NATS.
-pub(super) struct End {
+pub(super) struct Shared {
     pub(super) links: Mutex<Links>,
     pub(super) inbound: Inbound,
     pub(super) signals: Arc<Signals>,
@@ -167,10 +167,10 @@ pub(super) struct End {
     /// The event loop drops the sender when it exits.
     pub(super) progress: watch::Receiver<Progress>,
     epoch: Instant,
-    pub(super) rooms: Rooms,
+    pub(super) waiters: Rooms,
 }
 
-impl End {
+impl Shared {
     pub(super) fn new(
         links: Links,
         inbound: Inbound,
@@ -186,7 +186,7 @@ impl End {
             gone: AtomicBool::new(false),
             progress,
             epoch: Instant::now(),
-            rooms: Rooms::default(),
+            waiters: Rooms::default(),
         }
     }
 
@@ -235,7 +235,7 @@ impl End {
     pub(super) fn leave(&self) {
         self.gone.store(true, Ordering::Release);
         self.signals.counters.connected.store(false, Ordering::Relaxed);
-        self.rooms.close();
+        self.waiters.close();
     }
 
     /// Waits until the event loop has exited.
@@ -282,7 +282,7 @@ mod tests {
     fn a_callback_that_panics_keeps_nobody_from_hearing() {
         let on_event: OnEvent = Arc::new(|_| panic!("in a callback"));
         let signals = Signals { on_event: Some(on_event), ..Signals::default() };
-        signals.hear(&Event::SlowConsumer(1));
+        signals.handle_event(&Event::SlowConsumer(1));
         assert_eq!(signals.counters.slow_consumers.load(Ordering::Relaxed), 1);
     }
 }

@@ -14,8 +14,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::connection::Connection;
 use super::dials::Dials;
-use super::wire::Wire;
 use crate::sync::Mutex;
 use crate::transport::link::{Links, Packet, RawId, Time};
 use crate::transport::rooms::Rooms;
@@ -34,13 +34,13 @@ pub(super) enum Progress {
 /// How an incarnation stops. A higher value overrides a lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    Goodbye = 1,
+    Graceful = 1,
     Abort = 2,
 }
 
 /// An input for the event loop.
-pub(super) enum Arrival {
-    Opened(Arc<Wire>),
+pub(super) enum Event {
+    Opened(Arc<Connection>),
     /// The permit is the packet's share of the connection's read window. It is released once the packet has
     /// been processed.
     Packet(RawId, Packet, OwnedSemaphorePermit),
@@ -53,20 +53,20 @@ pub(super) enum Arrival {
     Break(NodeId),
 }
 
-pub(super) struct Life {
+pub(super) struct Shared {
     pub(super) node: NodeId,
     pub(super) links: Mutex<Links>,
     pub(super) inbound: Inbound,
     /// Wakes the event loop.
     pub(super) wake: Notify,
     /// The number of open connections.
-    pub(super) carried: AtomicUsize,
-    /// The limit on `carried`.
-    max_carried: usize,
+    pub(super) connections: AtomicUsize,
+    /// The limit on `connections`.
+    max_connections: usize,
     /// The number of connections dropped because of that limit.
     pub(super) turned_away: AtomicU64,
     /// Set to `true` to end all connection tasks immediately.
-    pub(super) over: watch::Sender<bool>,
+    pub(super) stopped: watch::Sender<bool>,
     pub(super) dials: Mutex<Dials>,
     progress: watch::Receiver<Progress>,
     stop: AtomicU8,
@@ -75,19 +75,19 @@ pub(super) struct Life {
     epoch: Instant,
     seed: u64,
     runtime: Handle,
-    inbox: Mutex<VecDeque<Arrival>>,
-    pub(super) rooms: Rooms,
+    inbox: Mutex<VecDeque<Event>>,
+    pub(super) waiters: Rooms,
     /// The transport's tasks, or `None` once the incarnation has stopped.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
-impl Life {
+impl Shared {
     pub(super) fn new(
         links: Links,
         inbound: Inbound,
         runtime: Handle,
         progress: watch::Receiver<Progress>,
-        max_carried: usize,
+        max_connections: usize,
     ) -> Self {
         Self {
             node: links.me().node.clone(),
@@ -95,10 +95,10 @@ impl Life {
             links: Mutex::new(links),
             inbound,
             wake: Notify::new(),
-            carried: AtomicUsize::new(0),
-            max_carried,
+            connections: AtomicUsize::new(0),
+            max_connections,
             turned_away: AtomicU64::new(0),
-            over: watch::Sender::new(false),
+            stopped: watch::Sender::new(false),
             dials: Mutex::default(),
             progress,
             stop: AtomicU8::new(0),
@@ -107,7 +107,7 @@ impl Life {
             epoch: Instant::now(),
             runtime,
             inbox: Mutex::default(),
-            rooms: Rooms::default(),
+            waiters: Rooms::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
         }
     }
@@ -125,13 +125,13 @@ impl Life {
     }
 
     /// Reserves a connection slot. At the limit, counts a rejection and returns `false`.
-    pub(super) fn may_carry(&self) -> bool {
-        let one_more = |carried| (carried < self.max_carried).then_some(carried + 1);
-        let room = self.carried.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).is_ok();
-        if !room {
+    pub(super) fn reserve_connection(&self) -> bool {
+        let one_more = |connections| (connections < self.max_connections).then_some(connections + 1);
+        let reserved = self.connections.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).is_ok();
+        if !reserved {
             self.turned_away.fetch_add(1, Ordering::Relaxed);
         }
-        room
+        reserved
     }
 
     /// Asks the event loop to stop. A graceful stop never overrides an abort.
@@ -143,7 +143,7 @@ impl Life {
     pub(super) fn stopping(&self) -> Option<Stop> {
         match self.stop.load(Ordering::Acquire) {
             0 => None,
-            1 => Some(Stop::Goodbye),
+            1 => Some(Stop::Graceful),
             _ => Some(Stop::Abort),
         }
     }
@@ -158,19 +158,19 @@ impl Life {
         while progress.changed().await.is_ok() {}
     }
 
-    pub(super) fn push(&self, arrival: Arrival) {
+    pub(super) fn push(&self, event: Event) {
         {
             let mut inbox = self.inbox.lock();
             if self.is_gone() {
                 return;
             }
-            inbox.push_back(arrival);
+            inbox.push_back(event);
         }
         self.wake.notify_one();
     }
 
     /// Moves the inbox into `into`, unless `into` still holds events.
-    pub(super) fn take(&self, into: &mut VecDeque<Arrival>) {
+    pub(super) fn take(&self, into: &mut VecDeque<Event>) {
         if into.is_empty() {
             std::mem::swap(&mut *self.inbox.lock(), into);
         }
@@ -192,14 +192,14 @@ impl Life {
             std::mem::take(&mut *inbox)
         };
         drop(rest);
-        self.over.send_replace(true);
-        self.rooms.close();
+        self.stopped.send_replace(true);
+        self.waiters.close();
         self.tasks.lock().take()
     }
 }
 
 // Sending.
-impl Life {
+impl Shared {
     pub(super) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         if self.is_gone() || self.stopping().is_some() {
             return Err(SendError::NoLink(frame));
@@ -210,12 +210,12 @@ impl Life {
     }
 
     pub(super) async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.rooms.send(to, frame, |to, frame| self.try_send(to, frame)).await
+        self.waiters.send(to, frame, |to, frame| self.try_send(to, frame)).await
     }
 }
 
 // Dialling.
-impl Life {
+impl Shared {
     pub(super) fn attempt(&self, node: &NodeId) -> bool {
         let free = *node != self.node
             && !self.is_gone()
@@ -226,6 +226,6 @@ impl Life {
 
     pub(super) fn attempted(&self, node: &NodeId) {
         self.dials.lock().end(node, self.now(), self.seed);
-        self.push(Arrival::Tried(node.clone()));
+        self.push(Event::Tried(node.clone()));
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::envelope::{Envelope, Key, encode_data};
-use super::subject::LifeId;
+use super::subject::InstanceId;
 use crate::transport::Lane;
 use crate::transport::link::{Packet, RawId, Time};
 use crate::types::NodeId;
@@ -24,9 +24,9 @@ use crate::types::NodeId;
 /// The size of the two length fields before each packet.
 const PREFIX: usize = 8;
 /// The minimum cost of a message in bytes, so that the window also bounds the number of messages.
-const LEAST_COST: u64 = 4096;
+const MIN_COST: u64 = 4096;
 /// The smallest supported message size, in bytes.
-pub(super) const LEAST_MESSAGE: usize = 512;
+pub(super) const MIN_MESSAGE: usize = 512;
 
 /// How long a full window or an incomplete handshake may last before the peer is probed.
 pub(super) const PROBE: Duration = Duration::from_millis(200);
@@ -42,11 +42,11 @@ pub(super) enum Broken {
 
 /// One end of a raw connection.
 #[derive(Debug)]
-pub(super) struct Wire {
+pub(super) struct RawConnection {
     pub(super) raw: RawId,
     pub(super) key: Key,
     pub(super) node: NodeId,
-    pub(super) life: LifeId,
+    pub(super) instance: InstanceId,
     /// The peer's epoch when the connection was opened.
     pub(super) epoch: u64,
     out: Outgoing,
@@ -56,10 +56,10 @@ pub(super) struct Wire {
     /// The total cost of the messages received.
     taken: u64,
     /// The value of `taken` that was last reported to the peer.
-    told: u64,
+    reported: u64,
     their_window: u64,
     /// True if the peer has sent a probe that is not yet answered.
-    asked: bool,
+    probed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -77,45 +77,51 @@ struct Outgoing {
     acknowledged: u64,
     window: u64,
     /// The size up to which `window` may grow.
-    most: u64,
+    max_window: u64,
     /// The cost acknowledged since the window last grew.
     grown: u64,
     /// While the window is full and data is pending: when that began, or when the last probe was sent.
-    stuck: Option<Time>,
+    stalled_since: Option<Time>,
 }
 
-impl Wire {
-    pub(super) fn new(raw: RawId, key: Key, (node, life): (NodeId, LifeId), epoch: u64, max: usize) -> Self {
+impl RawConnection {
+    pub(super) fn new(
+        raw: RawId,
+        key: Key,
+        (node, instance): (NodeId, InstanceId),
+        epoch: u64,
+        max: usize,
+    ) -> Self {
         Self {
             raw,
             key,
             node,
-            life,
+            instance,
             epoch,
             out: Outgoing::default(),
             number: 0,
             assembler: Assembler { partial: BytesMut::new(), max },
             taken: 0,
-            told: 0,
+            reported: 0,
             their_window: 1,
-            asked: false,
+            probed: false,
         }
     }
 
     /// Sets the initial and maximum local send window, and the peer's send window, in bytes.
-    pub(super) fn windows(&mut self, ours: u32, most: u32, theirs: u32) {
-        (self.out.window, self.out.most) = (u64::from(ours), u64::from(most));
+    pub(super) fn windows(&mut self, ours: u32, max_window: u32, theirs: u32) {
+        (self.out.window, self.out.max_window) = (u64::from(ours), u64::from(max_window));
         self.their_window = u64::from(theirs).max(1);
     }
 
     /// Returns the initial window for the next connection after a loss. The same window would probably cause
     /// the same loss.
-    pub(super) fn less(&self) -> u32 {
-        u32::try_from((self.out.window / 4).max(LEAST_COST)).unwrap_or(u32::MAX)
+    pub(super) fn reduced_window(&self) -> u32 {
+        u32::try_from((self.out.window / 4).max(MIN_COST)).unwrap_or(u32::MAX)
     }
 
     /// Returns whether a frame may be pushed: the window is open and less than one `message` is buffered.
-    pub(super) fn has_room(&self, message: usize) -> bool {
+    pub(super) fn has_capacity(&self, message: usize) -> bool {
         self.out.bytes < message && !self.out.is_full()
     }
 
@@ -142,14 +148,14 @@ impl Wire {
     ///
     /// Control messages alone ignore the window, because they are few. With `all`, which flushes a closing
     /// connection, frames ignore it too.
-    pub(super) fn cut(&mut self, message: usize, all: bool) -> Option<(Lane, Bytes)> {
+    pub(super) fn next_message(&mut self, message: usize, all: bool) -> Option<(Lane, Bytes)> {
         let out = &mut self.out;
         if out.bytes == 0 || (out.frames && out.is_full() && !all) {
             return None;
         }
         let len = out.bytes.min(message);
         let bytes = encode_data(self.key, out.number, self.taken, len, |to| out.take(len, to));
-        self.told = self.taken;
+        self.reported = self.taken;
         out.number += 1;
         out.sent += cost(len);
         let lane = out.lane.unwrap_or(Lane::Control);
@@ -166,19 +172,19 @@ impl Wire {
     pub(super) fn probe(&mut self, now: Time) -> Option<Bytes> {
         let out = &mut self.out;
         if out.bytes == 0 || !out.is_full() {
-            out.stuck = None;
+            out.stalled_since = None;
             return None;
         }
-        let since = *out.stuck.get_or_insert(now);
+        let since = *out.stalled_since.get_or_insert(now);
         if now < since + PROBE {
             return None;
         }
-        out.stuck = Some(now);
-        Some(self.ask())
+        out.stalled_since = Some(now);
+        Some(self.probe_message())
     }
 
     /// Returns a probe: an empty data message, which makes the peer check for a gap and return credit.
-    pub(super) fn ask(&mut self) -> Bytes {
+    pub(super) fn probe_message(&mut self) -> Bytes {
         let out = &mut self.out;
         let bytes = encode_data(self.key, out.number, self.taken, 0, |_| {});
         out.number += 1;
@@ -188,11 +194,11 @@ impl Wire {
 
     /// Returns a credit message if the peer has probed, or a quarter of its window is unreported.
     pub(super) fn credit(&mut self) -> Option<Envelope> {
-        let asked = std::mem::take(&mut self.asked);
-        if !asked && self.taken - self.told < (self.their_window / 4).max(1) {
+        let probed = std::mem::take(&mut self.probed);
+        if !probed && self.taken - self.reported < (self.their_window / 4).max(1) {
             return None;
         }
-        self.told = self.taken;
+        self.reported = self.taken;
         Some(Envelope::Credit { key: self.key, taken: self.taken })
     }
 
@@ -202,12 +208,12 @@ impl Wire {
         if taken <= out.acknowledged || taken > out.sent {
             return;
         }
-        out.stuck = None;
+        out.stalled_since = None;
         out.grown += taken - out.acknowledged;
         out.acknowledged = taken;
         if out.grown >= out.window {
             out.grown = 0;
-            out.window = (out.window + (out.window / 4).max(LEAST_COST)).min(out.most).max(out.window);
+            out.window = (out.window + (out.window / 4).max(MIN_COST)).min(out.max_window).max(out.window);
         }
     }
 
@@ -215,21 +221,21 @@ impl Wire {
     pub(super) fn receive(
         &mut self,
         number: u64,
-        piece: Bytes,
+        segment: Bytes,
         into: &mut Vec<Packet>,
     ) -> Result<(), Broken> {
         if number != self.number {
             return Err(Broken::Gap);
         }
         self.number += 1;
-        self.taken += cost(piece.len());
-        self.asked |= piece.is_empty();
-        self.assembler.feed(piece, into)
+        self.taken += cost(segment.len());
+        self.probed |= segment.is_empty();
+        self.assembler.feed(segment, into)
     }
 }
 
 fn cost(len: usize) -> u64 {
-    (len as u64).max(LEAST_COST)
+    (len as u64).max(MIN_COST)
 }
 
 impl Outgoing {
@@ -261,36 +267,36 @@ struct Assembler {
 }
 
 impl Assembler {
-    fn feed(&mut self, mut piece: Bytes, into: &mut Vec<Packet>) -> Result<(), Broken> {
-        while !piece.is_empty() {
+    fn feed(&mut self, mut segment: Bytes, into: &mut Vec<Packet>) -> Result<(), Broken> {
+        while !segment.is_empty() {
             if self.partial.is_empty() {
-                if let Some((head, body)) = self.lengths(&piece)?
-                    && piece.len() >= PREFIX + head + body
+                if let Some((head, body)) = self.lengths(&segment)?
+                    && segment.len() >= PREFIX + head + body
                 {
-                    let mut packet = piece.split_to(PREFIX + head + body);
+                    let mut packet = segment.split_to(PREFIX + head + body);
                     packet.advance(PREFIX);
                     into.push(Packet { head: packet.split_to(head), body: packet });
                     continue;
                 }
-                self.partial.extend_from_slice(&piece);
+                self.partial.extend_from_slice(&segment);
                 return Ok(());
             }
             let missing = PREFIX.saturating_sub(self.partial.len());
             if missing > 0 {
-                self.partial.extend_from_slice(&piece.split_to(missing.min(piece.len())));
+                self.partial.extend_from_slice(&segment.split_to(missing.min(segment.len())));
                 continue;
             }
-            self.go_on(&mut piece, into)?;
+            self.extend_partial(&mut segment, into)?;
         }
         // If the segment ended right after the length fields, validate them now.
-        self.go_on(&mut piece, into)
+        self.extend_partial(&mut segment, into)
     }
 
     /// Appends bytes to the partial packet, and emits it once it is complete.
-    fn go_on(&mut self, piece: &mut Bytes, into: &mut Vec<Packet>) -> Result<(), Broken> {
+    fn extend_partial(&mut self, segment: &mut Bytes, into: &mut Vec<Packet>) -> Result<(), Broken> {
         let Some((head, body)) = self.lengths(&self.partial)? else { return Ok(()) };
         let missing = (PREFIX + head + body).saturating_sub(self.partial.len());
-        self.partial.extend_from_slice(&piece.split_to(missing.min(piece.len())));
+        self.partial.extend_from_slice(&segment.split_to(missing.min(segment.len())));
         if self.partial.len() == PREFIX + head + body {
             let mut packet = std::mem::take(&mut self.partial).freeze();
             packet.advance(PREFIX);
@@ -318,9 +324,9 @@ mod tests {
 
     const MAX: usize = 10_000;
 
-    fn wire(window: u32) -> Wire {
-        let to = (NodeId::new("b").unwrap(), LifeId(1));
-        let mut wire = Wire::new(RawId(1), Key { dialer: 1, acceptor: 2 }, to, 0, MAX);
+    fn wire(window: u32) -> RawConnection {
+        let to = (NodeId::new("b").unwrap(), InstanceId(1));
+        let mut wire = RawConnection::new(RawId(1), Key { dialer: 1, acceptor: 2 }, to, 0, MAX);
         wire.windows(window, window, window);
         wire
     }
@@ -333,9 +339,9 @@ mod tests {
         packet(&[0xf0, 1, 0, 0, 0, 0, 0, 0, 0, 0], vec![7; len])
     }
 
-    fn piece(message: Bytes) -> (u64, u64, Bytes) {
+    fn segment(message: Bytes) -> (u64, u64, Bytes) {
         match Envelope::decode(message) {
-            Ok(Envelope::Data { number, taken, piece, .. }) => (number, taken, piece),
+            Ok(Envelope::Data { number, taken, segment, .. }) => (number, taken, segment),
             other => unreachable!("{other:?}"),
         }
     }
@@ -344,12 +350,12 @@ mod tests {
     fn a_lost_word_is_found_by_the_question_behind_it() {
         let (mut a, mut b) = (wire(1 << 20), wire(1 << 20));
         let mut packets = Vec::new();
-        let (number, _, empty) = piece(a.ask());
+        let (number, _, empty) = segment(a.probe_message());
         assert_eq!(b.receive(number, empty, &mut packets), Ok(()), "nothing is missing");
         assert!(matches!(b.credit(), Some(Envelope::Credit { .. })), "a probe is answered");
         a.push(packet(&[6], vec![]));
-        assert!(a.cut(1000, false).is_some(), "this message is lost");
-        let (number, _, empty) = piece(a.ask());
+        assert!(a.next_message(1000, false).is_some(), "this message is lost");
+        let (number, _, empty) = segment(a.probe_message());
         assert_eq!(b.receive(number, empty, &mut packets), Err(Broken::Gap));
         assert_eq!(packets, []);
     }
@@ -361,10 +367,10 @@ mod tests {
         for packet in &sent {
             a.push(packet.clone());
         }
-        let (lane, message) = a.cut(1000, false).unwrap();
+        let (lane, message) = a.next_message(1000, false).unwrap();
         assert_eq!(lane, Lane::Data);
-        assert_eq!(a.cut(1000, false), None);
-        let (number, _, bytes) = piece(message);
+        assert_eq!(a.next_message(1000, false), None);
+        let (number, _, bytes) = segment(message);
         let mut got = Vec::new();
         b.receive(number, bytes, &mut got).unwrap();
         assert_eq!(got, sent);
@@ -375,26 +381,27 @@ mod tests {
         let (mut a, mut b) = (wire(8192), wire(8192));
         let mut got = Vec::new();
         for _ in 0..2 {
-            assert!(a.has_room(1000));
+            assert!(a.has_capacity(1000));
             a.push(frame(10));
-            let (number, _, bytes) = piece(a.cut(1000, false).unwrap().1);
+            let (number, _, bytes) = segment(a.next_message(1000, false).unwrap().1);
             b.receive(number, bytes, &mut got).unwrap();
         }
-        assert!(!a.has_room(1000), "two messages count 4 KiB each");
+        assert!(!a.has_capacity(1000), "two messages count 4 KiB each");
         a.push(packet(&[6], vec![]));
-        let (number, _, bytes) = piece(a.cut(1000, false).expect("a control message ignores the window").1);
+        let (number, _, bytes) =
+            segment(a.next_message(1000, false).expect("a control message ignores the window").1);
         b.receive(number, bytes, &mut got).unwrap();
         a.push(frame(10));
-        assert_eq!(a.cut(1000, false), None);
+        assert_eq!(a.next_message(1000, false), None);
         assert_eq!(a.pending(), 28);
         let Some(Envelope::Credit { taken, .. }) = b.credit() else {
             panic!("a quarter of the window was received")
         };
         assert_eq!(b.credit(), None, "credit is returned once");
         a.acknowledged(u64::MAX);
-        assert_eq!(a.cut(1000, false), None, "impossible credit is ignored");
+        assert_eq!(a.next_message(1000, false), None, "impossible credit is ignored");
         a.acknowledged(taken);
-        let (number, _, bytes) = piece(a.cut(1000, false).expect("credit reopens the window").1);
+        let (number, _, bytes) = segment(a.next_message(1000, false).expect("credit reopens the window").1);
         b.receive(number, bytes, &mut got).unwrap();
         assert_eq!(got.len(), 4);
     }
@@ -404,11 +411,11 @@ mod tests {
         let (mut a, mut b, mut got) = (wire(4096), wire(4096), Vec::new());
         a.push(frame(10));
         assert_eq!(a.probe(Time::ZERO), None, "the window is open");
-        let lost = a.cut(1000, false).expect("the window fits one message");
+        let lost = a.next_message(1000, false).expect("the window fits one message");
         a.push(frame(10));
-        assert_eq!(a.cut(1000, false), None);
+        assert_eq!(a.next_message(1000, false), None);
         assert_eq!(a.probe(Time::ZERO), None, "no probe before the interval");
-        let (number, _, bytes) = piece(a.probe(PROBE).expect("a probe is due"));
+        let (number, _, bytes) = segment(a.probe(PROBE).expect("a probe is due"));
         assert_eq!(a.probe(PROBE), None, "one probe per interval");
         assert_eq!(
             b.receive(number, bytes.clone(), &mut got),
@@ -416,28 +423,28 @@ mod tests {
             "the previous message was dropped"
         );
 
-        let (first, _, frame) = piece(lost.1);
+        let (first, _, frame) = segment(lost.1);
         b = wire(1 << 20);
         assert_eq!(b.receive(first, frame, &mut got), Ok(()));
         assert_eq!(b.credit(), None, "less than a quarter of the window was received");
         assert_eq!(b.receive(number, bytes, &mut got), Ok(()));
         let Some(Envelope::Credit { taken, .. }) = b.credit() else { panic!("a probe is answered") };
         a.acknowledged(taken);
-        assert!(a.cut(1000, false).is_some());
+        assert!(a.next_message(1000, false).is_some());
     }
 
     #[test]
     fn a_window_shrinks_with_a_loss_and_grows_with_what_is_taken() {
         let mut a = wire(1 << 20);
-        assert_eq!(a.less(), 1 << 18);
-        a.windows(a.less(), 1 << 20, 1 << 20);
-        assert_eq!(a.less(), 1 << 16);
-        a.windows(LEAST_COST as u32, 20_000, 1 << 20);
-        assert_eq!(u64::from(a.less()), LEAST_COST, "one message is always allowed");
+        assert_eq!(a.reduced_window(), 1 << 18);
+        a.windows(a.reduced_window(), 1 << 20, 1 << 20);
+        assert_eq!(a.reduced_window(), 1 << 16);
+        a.windows(MIN_COST as u32, 20_000, 1 << 20);
+        assert_eq!(u64::from(a.reduced_window()), MIN_COST, "one message is always allowed");
         for _ in 0..20 {
-            while a.has_room(1000) {
+            while a.has_capacity(1000) {
                 a.push(frame(10));
-                a.cut(1000, false).expect("the window is open");
+                a.next_message(1000, false).expect("the window is open");
             }
             a.acknowledged(a.out.sent);
         }
@@ -481,8 +488,8 @@ mod tests {
                 .collect();
             for packet in &sent { a.push(packet.clone()); }
             let mut got = Vec::new();
-            while let Some((_, bytes)) = a.cut(message, false) {
-                let (number, _, bytes) = piece(bytes);
+            while let Some((_, bytes)) = a.next_message(message, false) {
+                let (number, _, bytes) = segment(bytes);
                 prop_assert!(bytes.len() <= message);
                 prop_assert_eq!(b.receive(number, bytes, &mut got), Ok(()));
             }
@@ -491,10 +498,10 @@ mod tests {
         }
 
         #[test]
-        fn hazard_22_random_streams_never_panic(pieces in prop::collection::vec(prop::collection::vec(0u8..4, 0..30), 0..10)) {
+        fn hazard_22_random_streams_never_panic(segments in prop::collection::vec(prop::collection::vec(0u8..4, 0..30), 0..10)) {
             let (mut b, mut got) = (wire(1 << 20), Vec::new());
-            for (number, piece) in pieces.into_iter().enumerate() {
-                if b.receive(number as u64, piece.into(), &mut got).is_err() { break; }
+            for (number, segment) in segments.into_iter().enumerate() {
+                if b.receive(number as u64, segment.into(), &mut got).is_err() { break; }
             }
         }
     }

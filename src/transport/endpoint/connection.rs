@@ -16,7 +16,7 @@ use futures_core::Stream;
 use futures_sink::Sink;
 use tokio::sync::{Notify, Semaphore};
 
-use super::life::{Arrival, Life};
+use super::shared::{Event, Shared};
 use crate::sync::Mutex;
 use crate::transport::link::{Packet, RawId};
 use crate::types::NodeId;
@@ -24,12 +24,12 @@ use crate::types::NodeId;
 /// The buffer limit of each direction, in units of [`weight`] (about 1 KiB).
 const WINDOW: u32 = 512;
 /// The hard limit of the write buffer. Between [`WINDOW`] and this limit only control messages are queued.
-const STUFFED: u32 = 2 * WINDOW;
+const HARD_LIMIT: u32 = 2 * WINDOW;
 /// How long to keep reading after a graceful close. Dropping a socket with unread input can reset the
 /// connection, which would discard the data still on its way to the peer.
 const LINGER: Duration = Duration::from_secs(1);
 
-pub(super) struct Wire {
+pub(super) struct Connection {
     pub(super) raw: RawId,
     /// The name that the peer must claim, if it was dialled or authenticated.
     pub(super) expected: Option<NodeId>,
@@ -67,22 +67,22 @@ fn weight(packet: &Packet) -> u32 {
 }
 
 // Called by the event loop.
-impl Wire {
+impl Connection {
     /// Returns whether a frame may be queued. If not, the event loop is woken once the buffer is half empty.
-    pub(super) fn has_room(&self) -> bool {
-        let room = || self.out.lock().weight < WINDOW;
-        if room() {
+    pub(super) fn has_capacity(&self) -> bool {
+        let below_window = || self.out.lock().weight < WINDOW;
+        if below_window() {
             return true;
         }
         self.blocked.store(true, Ordering::SeqCst);
         // Check again: the writer may have drained the buffer before the flag was set.
-        room()
+        below_window()
     }
 
-    /// Returns `true` if not even a control message may be queued. Call [`Wire::has_room`] first, which
-    /// arranges the wake-up.
-    pub(super) fn is_stuffed(&self) -> bool {
-        self.out.lock().weight >= STUFFED
+    /// Returns `true` if not even a control message may be queued. Call [`Connection::has_capacity`] first,
+    /// which arranges the wake-up.
+    pub(super) fn is_at_hard_limit(&self) -> bool {
+        self.out.lock().weight >= HARD_LIMIT
     }
 
     pub(super) fn write(&self, packet: Packet) {
@@ -101,7 +101,7 @@ impl Wire {
         self.ready.notify_one();
     }
 
-    pub(super) fn break_off(&self) {
+    pub(super) fn abort(&self) {
         self.out.lock().broken = true;
         self.credit.close();
         self.ready.notify_one();
@@ -109,8 +109,8 @@ impl Wire {
 }
 
 // Called by the reader and the writer.
-impl Wire {
-    fn next(&self, life: &Life) -> Next {
+impl Connection {
+    fn next(&self, shared: &Shared) -> Next {
         let mut out = self.out.lock();
         if out.broken {
             return Next::Break;
@@ -119,51 +119,56 @@ impl Wire {
             return if out.closing { Next::Close } else { Next::Nothing };
         };
         out.weight = out.weight.saturating_sub(weight(&packet));
-        let much = out.weight >= WINDOW / 2;
+        let above_half = out.weight >= WINDOW / 2;
         drop(out);
-        if !much && self.blocked.swap(false, Ordering::SeqCst) {
-            life.wake.notify_one();
+        if !above_half && self.blocked.swap(false, Ordering::SeqCst) {
+            shared.wake.notify_one();
         }
         Next::Packet(packet)
     }
 
     /// Passes a received message to the event loop, waiting for the read window. Returns `false` if the
     /// message is malformed and reading must stop.
-    async fn arrived(&self, life: &Life, bytes: Bytes) -> bool {
+    async fn arrived(&self, shared: &Shared, bytes: Bytes) -> bool {
         let Some(packet) = Packet::from_bytes(bytes) else {
-            life.push(Arrival::Malformed(self.raw));
+            shared.push(Event::Malformed(self.raw));
             return false;
         };
-        if let Ok(room) = self.credit.clone().acquire_many_owned(weight(&packet)).await {
-            life.push(Arrival::Packet(self.raw, packet, room));
+        if let Ok(permit) = self.credit.clone().acquire_many_owned(weight(&packet)).await {
+            shared.push(Event::Packet(self.raw, packet, permit));
         }
         true
     }
 }
 
 /// Notifies the event loop and frees the connection slot, however the connection ends.
-struct Carried<'a>(&'a Life, RawId);
+struct ConnectionGuard<'a>(&'a Shared, RawId);
 
-impl Drop for Carried<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
-        self.0.push(Arrival::Closed(self.1));
-        self.0.carried.fetch_sub(1, Ordering::AcqRel);
+        self.0.push(Event::Closed(self.1));
+        self.0.connections.fetch_sub(1, Ordering::AcqRel);
         self.0.wake.notify_one();
     }
 }
 
 /// Reads and writes one connection until it ends.
-pub(super) async fn carry<R, W, E>(life: &Life, expected: Option<NodeId>, dialled: bool, stream: R, sink: W)
-where
+pub(super) async fn carry<R, W, E>(
+    shared: &Shared,
+    expected: Option<NodeId>,
+    dialled: bool,
+    stream: R,
+    sink: W,
+) where
     R: Stream<Item = Result<Bytes, E>>,
     W: Sink<Bytes>,
 {
-    let mut over = life.over.subscribe();
-    if life.is_gone() || !life.may_carry() {
+    let mut stopped = shared.stopped.subscribe();
+    if shared.is_gone() || !shared.reserve_connection() {
         return;
     }
-    let wire = Arc::new(Wire {
-        raw: life.next_raw(),
+    let connection = Arc::new(Connection {
+        raw: shared.next_raw(),
         expected,
         dialled,
         out: Mutex::default(),
@@ -171,12 +176,12 @@ where
         credit: Arc::new(Semaphore::new(WINDOW as usize)),
         blocked: AtomicBool::new(false),
     });
-    let _carried = Carried(life, wire.raw);
-    life.push(Arrival::Opened(wire.clone()));
+    let _guard = ConnectionGuard(shared, connection.raw);
+    shared.push(Event::Opened(connection.clone()));
     let mut stream = pin!(stream);
     let mut read = pin!(async {
         while let Some(Ok(bytes)) = poll_fn(|context| stream.as_mut().poll_next(context)).await {
-            if !wire.arrived(life, bytes).await {
+            if !connection.arrived(shared, bytes).await {
                 return;
             }
         }
@@ -184,7 +189,7 @@ where
     let both = async {
         tokio::select! {
             () = &mut read => {}
-            closed = write(life, &wire, sink) => {
+            closed = write(shared, &connection, sink) => {
                 if closed.is_some() {
                     let _ = tokio::time::timeout(LINGER, read).await;
                 }
@@ -193,7 +198,7 @@ where
     };
     tokio::select! {
         () = both => {}
-        _ = over.wait_for(|over| *over) => {}
+        _ = stopped.wait_for(|stopped| *stopped) => {}
     }
 }
 
@@ -201,17 +206,17 @@ where
 /// abort.
 ///
 /// The sink is dropped on return, which is how many sinks, such as channels, signal the close to the peer.
-async fn write<W: Sink<Bytes>>(life: &Life, wire: &Wire, sink: W) -> Option<()> {
+async fn write<W: Sink<Bytes>>(shared: &Shared, connection: &Connection, sink: W) -> Option<()> {
     let mut sink = pin!(sink);
     loop {
-        match wire.next(life) {
+        match connection.next(shared) {
             Next::Packet(packet) => {
                 poll_fn(|context| sink.as_mut().poll_ready(context)).await.ok()?;
                 sink.as_mut().start_send(packet.to_bytes()).ok()?;
             }
             Next::Nothing => {
                 poll_fn(|context| sink.as_mut().poll_flush(context)).await.ok()?;
-                wire.ready.notified().await;
+                connection.ready.notified().await;
             }
             Next::Close => return poll_fn(|context| sink.as_mut().poll_close(context)).await.ok(),
             Next::Break => return None,
