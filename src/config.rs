@@ -1,4 +1,7 @@
-//! Every option of a scope: what it means, what is allowed, how to choose.
+//! The options of a scope, and their validation.
+//!
+//! [`Config::validate`] checks the range of each option and then the constraints between options. The cache
+//! configuration reuses the range checks.
 
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
@@ -12,16 +15,20 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long a link may take to give up a peer: `stall_timeout` (10 s), `ping_timeout` (3 s) and
-/// `reconnect_grace` (2 s) one after the other. A tombstone has to outlive whatever is still on a link.
+/// The longest time that a link with default options takes to declare a peer down: `stall_timeout` (10 s)
+/// plus `ping_timeout` (3 s) plus `reconnect_grace` (2 s). A tombstone must outlive any claim that is still
+/// in flight.
 const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 
 /// The options of a scope.
 ///
-/// Start from [`Config::default`], change what you need by the setter of the same name, and let the start
-/// of the scope check it ([`Config::validate`]). From a file, durations are written as in `"30s"` or
-/// `"250ms"`, missing fields take their defaults and unknown ones are refused.
+/// Start from [`Config::default`] and change options with the setters of the same name. Starting a scope
+/// calls [`Config::validate`].
 ///
+/// When a configuration is deserialized, durations are strings such as `"30s"` or `"250ms"`, missing fields
+/// take their defaults, and unknown fields are rejected.
+///
+/// # Examples
 /// ```
 /// use std::time::Duration;
 /// use muster_router::Config;
@@ -33,68 +40,100 @@ const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// Tokens per node on the ring, 1 to 4096 (default 128). **The same on every node**: nodes that differ
-    /// refuse each other. More tokens spread the groups more evenly and make a ring slower to build; with
-    /// 128 the busiest of 50 nodes gets about 1.2 times the mean, seldom more than 1.3 times.
+    /// The number of tokens per node on the consistent-hash ring. Range: 1 to 4096. Default: 128.
+    ///
+    /// **Must be the same on every node**; nodes with different values refuse to connect. More tokens spread
+    /// groups more evenly but make the ring slower to build. With 128 tokens, the busiest of 50 nodes routes
+    /// about 1.2 times the mean, and rarely more than 1.3 times.
     pub vnodes: u32,
-    /// In how many independently locked parts the groups of this node are kept, 1 to 65,536 (default four
-    /// times the available cores). Raise it if joins and leaves wait for one another.
+    /// The number of independently locked shards for this node's groups. Range: 1 to 65,536. Default: four
+    /// times the available cores.
+    ///
+    /// Raise it if joins and leaves contend for locks.
     pub shards: usize,
-    /// How long a group that has lost its last member on this node stays announced, 0 to 1 day (default 30
-    /// s). A member that comes back in this time costs no message; until it is over the node gets
-    /// broadcasts of that group for nobody. Choose it longer than the usual reconnect of your clients.
+    /// How long this node stays registered at a group's router after its last local member has left. Range: 0
+    /// to 1 day. Default: 30 s.
+    ///
+    /// A join during the cooldown needs no network round trip. In exchange, the node keeps receiving the
+    /// group's broadcasts until the cooldown ends. Choose a value above the usual reconnect time of your
+    /// clients.
+    ///
+    /// Groups that this node routes itself skip the cooldown: joining them needs no round trip, so they are
+    /// released as soon as their last member leaves.
     #[serde(with = "humantime_serde")]
     pub vacancy_cooldown: Duration,
-    /// How often groups whose cooldown is over are given back to their routers, in one batch for each
-    /// router, 1 ms to 1 hour (default 5 s). Shorter frees rows sooner, longer makes larger batches.
+    /// How often groups whose cooldown has ended are retracted from their routers, in one batch per router.
+    /// Range: 1 ms to 1 hour. Default: 5 s.
+    ///
+    /// A shorter interval frees routing table rows sooner; a longer one makes larger batches.
     #[serde(with = "humantime_serde")]
     pub flush_interval: Duration,
-    /// How often a node announces its view again and compares digests, 1 ms to 1 hour (default 10 s). This
-    /// is the safety net that repairs what an event should have settled; a cluster is ready within two of
-    /// them after the last fault. The cost is one small message for each pair of nodes.
+    /// How often a node announces its view again and compares digests with its peers. Range: 1 ms to 1 hour.
+    /// Default: 10 s.
+    ///
+    /// This anti-entropy exchange repairs state that the event-driven protocol missed: a cluster is ready
+    /// within two intervals after the last fault. Each interval costs one small message per pair of nodes.
     #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
-    /// How long a node that meets no peer waits before it believes that it is alone, 1 ms to 1 hour
-    /// (default 5 s), and below `join_timeout`: joins wait for this. A transport that knows that it has
-    /// asked every address ends the wait sooner. Choose it longer than your slowest connect, or joins of
-    /// the first moments are unknown to the others until the views have met.
+    /// How long a starting node waits for peers before it forms a cluster of one. Range: 1 ms to 1 hour, and
+    /// below `join_timeout`. Default: 5 s.
+    ///
+    /// Joins wait during this time; broadcasts do not. The wait ends early if the transport reports that
+    /// discovery has finished. Choose a value above your slowest connection setup. Otherwise the other nodes
+    /// do not learn of early joins until the views have merged.
     #[serde(with = "humantime_serde")]
     pub singleton_timeout: Duration,
-    /// How long a request to another node may make no progress, 1 ms to 10 minutes (default 5 s), and below
-    /// `tombstone_ttl`. It bounds silence and not size: a long transfer that moves does not time out.
+    /// How long a request to another node may go without progress. Range: 1 ms to 10 minutes, and below
+    /// `tombstone_ttl`. Default: 5 s.
+    ///
+    /// This is an idle timeout: a long transfer does not time out while it makes progress.
     #[serde(with = "humantime_serde")]
     pub rpc_timeout: Duration,
-    /// How long a join may take in all, 1 ms to 1 hour (default 30 s), and above `singleton_timeout`.
-    /// Choose it longer than a change of the view takes, so that a join can be claimed anew when its router
-    /// dies.
+    /// The total time allowed for a join. Range: 1 ms to 1 hour, and above `singleton_timeout`. Default:
+    /// 30 s.
+    ///
+    /// Choose a value above the duration of a view change, so that a join can be retried at the new router if
+    /// the old one fails.
     #[serde(with = "humantime_serde")]
     pub join_timeout: Duration,
-    /// How long a router remembers that a group was given back, above 15 s (the time in which a link surely
-    /// gives up: stall, ping and reconnect grace) and above `rpc_timeout`, to 1 day (default 25 s). A claim
-    /// that arrives later than this could bring the group back to life. Choose five times `rpc_timeout`.
+    /// How long a router keeps the tombstone of a retracted claim. Range: above 15 s and above `rpc_timeout`,
+    /// up to 1 day. Default: 25 s.
+    ///
+    /// A delayed claim that arrives after the tombstone has expired could resurrect the row. The 15 s minimum
+    /// is the longest time that a link with default options takes to go down (stall timeout, ping timeout and
+    /// reconnect grace). Five times `rpc_timeout` is a good choice.
     #[serde(with = "humantime_serde")]
     pub tombstone_ttl: Duration,
-    /// How often rows that no longer route to this node are removed, 1 ms to 1 day (default 25 s, as
-    /// `tombstone_ttl`). They cost memory and nothing else.
+    /// How often the routing table is swept for groups that this node no longer routes. Range: 1 ms to 1 day.
+    /// Default: 25 s.
+    ///
+    /// Such rows only cost memory.
     #[serde(with = "humantime_serde")]
     pub sweep_interval: Duration,
-    /// The longest group name in bytes, 1 to 65,535 (default 1024). **The same on every node**: a name that
-    /// one node keeps has to be allowed on its router. Each name is held once on its nodes and once on its
-    /// router.
+    /// The maximum length of a group name, in bytes. Range: 1 to 65,535. Default: 1024.
+    ///
+    /// **Must be the same on every node**, because a group's router has to accept every name that its holders
+    /// accept. Each name is stored once on each holder and once on the router.
     pub max_group_len: usize,
-    /// The largest payload of a broadcast in bytes, 1 to 1 GiB (default 1 MiB). **The same on every node.**
-    /// A payload is held in memory until each of its nodes has acknowledged it.
+    /// The maximum size of a broadcast's payload, in bytes. Range: 1 byte to 1 GiB. Default: 1 MiB.
+    ///
+    /// **Must be the same on every node.** A payload stays in memory until every target node has acknowledged
+    /// it.
     pub max_payload_len: usize,
-    /// How many bytes of names, headers and payloads this node's broadcasts may have that are not yet acknowledged, in
-    /// all, from `max_payload_len` to 4 GiB - 1 (default 64 MiB). They are kept, to be sent again if a node on the way
-    /// is lost; beyond it a broadcast waits and a `try_broadcast` says `Busy`. Choose bandwidth times the reconnect
-    /// grace. What waits for one peer is bounded by its transport
-    /// ([`LinkConfig`](crate::transport::link::LinkConfig)).
+    /// The maximum total size of this node's unacknowledged broadcasts (group names, headers and payloads),
+    /// in bytes. Range: `max_payload_len` to 4 GiB - 1. Default: 64 MiB.
+    ///
+    /// These broadcasts are kept for retransmission in case a node on their path fails. At the limit,
+    /// `broadcast` waits and `try_broadcast` returns `Busy`. Choose your bandwidth times the link's reconnect
+    /// grace. The queue to each peer is bounded separately, by the transport's
+    /// [`LinkConfig`](crate::transport::link::LinkConfig).
     pub max_unacknowledged: usize,
-    /// How far this node's broadcasts may run ahead of its oldest open one, twice over: 2 to 67,108,864
-    /// (default 1,048,576). A broadcast beyond half of it waits for room. Receivers tell as many apart as
-    /// any node may have open, whatever they set themselves; their memory grows on demand. Choose twice the
-    /// broadcasts of a node in the time in which a link gives up.
+    /// Twice the distance that this node's broadcast sequence numbers may run ahead of its oldest
+    /// unacknowledged broadcast. Range: 2 to 67,108,864. Default: 1,048,576.
+    ///
+    /// At half this distance, `broadcast` waits and `try_broadcast` returns `Busy`. The option limits only
+    /// the sender: receivers deduplicate over the largest allowed window, and allocate memory on demand.
+    /// Choose twice the number of broadcasts that the node sends in the time that a link takes to go down.
     pub dedupe_window: u64,
 }
 
@@ -124,7 +163,7 @@ const SHARDS: RangeInclusive<usize> = 1..=65_536;
 const GROUP_LEN: RangeInclusive<usize> = 1..=65_535;
 const PAYLOAD_LEN: RangeInclusive<usize> = 1..=1 << 30;
 const KEPT_BYTES: RangeInclusive<usize> = 1..=u32::MAX as usize;
-/// The most that one origin may keep open twice over; receivers tell so many apart, whatever they set.
+/// The largest `dedupe_window`. Receivers always deduplicate over this window, whatever their own setting.
 pub(crate) const MAX_DEDUPE_WINDOW: u64 = 1 << 26;
 const DEDUPE_WINDOW: RangeInclusive<u64> = 2..=MAX_DEDUPE_WINDOW;
 
@@ -132,7 +171,9 @@ macro_rules! setters {
     ($($field:ident: $type:ty),* $(,)?) => {
         impl Config {
             $(
-                #[doc = concat!("Sets [`Config::", stringify!($field), "`](Config#structfield.", stringify!($field), ").")]
+                #[doc = concat!(
+                    "Sets [`Config::", stringify!($field), "`](Config#structfield.", stringify!($field), ")."
+                )]
                 #[must_use]
                 pub fn $field(mut self, $field: $type) -> Self {
                     self.$field = $field;
@@ -161,10 +202,11 @@ setters! {
 }
 
 impl Config {
-    /// Checks every option, then what options ask of one another. Nothing is started or changed.
+    /// Checks the range of each option and the constraints between options.
     ///
     /// # Errors
-    /// [`ConfigError`] for the first option that is not allowed, in the order of the fields.
+    /// Returns a [`ConfigError`] for the first option that is out of range, in field order, or else for the
+    /// first conflict.
     pub fn validate(&self) -> Result<(), ConfigError> {
         within("vnodes", self.vnodes, RingConfig::MIN_VNODES..=RingConfig::MAX_VNODES)?;
         within("shards", self.shards, SHARDS)?;
@@ -187,60 +229,61 @@ impl Config {
         below(
             ("singleton_timeout", self.singleton_timeout),
             ("join_timeout", self.join_timeout),
-            "a join waits until the node has settled, which a lone node has after singleton_timeout",
+            "joins wait for discovery to finish, which takes singleton_timeout on a node without peers",
         )?;
         below(
             ("rpc_timeout", self.rpc_timeout),
             ("tombstone_ttl", self.tombstone_ttl),
-            "a claim that is still under way could bring a group back to life",
+            "a claim that is still in flight could outlive the tombstone and resurrect the group",
         )?;
-        let fits = "a payload of the allowed size would never fit";
+        let fits = "a payload of the maximum size would exceed the limit";
         let payload = ("max_payload_len", self.max_payload_len);
         at_most(payload, ("max_unacknowledged", self.max_unacknowledged), fits)
     }
 
-    /// The parameters of the ring.
+    /// Returns the parameters of the consistent-hash ring.
     pub fn ring(&self) -> RingConfig {
         RingConfig { vnodes: self.vnodes }
     }
 }
 
-/// Which option is not allowed. Nothing was started; correct the option and start again.
+/// An invalid option. The operation that reported it had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The value of one option is outside its range.
+    /// An option is outside its allowed range.
     #[error("option {option} is {given}; {allowed} is allowed")]
     OutOfRange {
-        /// The option.
+        /// The name of the option.
         option: &'static str,
-        /// Its value.
+        /// The rejected value.
         given: String,
-        /// The range, both ends included.
+        /// The allowed values. A range includes both ends.
         allowed: String,
     },
-    /// Two options, each within its range, contradict each other.
+    /// Two options are each within range but conflict with each other.
     #[error(
         "option {option} is {given} and {other} is {other_given}; {option} must be {rule} {other}: {why}"
     )]
     Conflict {
-        /// The option that should be the smaller one.
+        /// The name of the option that must be the smaller one.
         option: &'static str,
-        /// Its value.
+        /// The value of `option`.
         given: String,
-        /// The option that should be the larger one.
+        /// The name of the option that must be the larger one.
         other: &'static str,
-        /// Its value.
+        /// The value of `other`.
         other_given: String,
-        /// How the first has to stand to the second: "below" or "at most".
+        /// The required relation of `option` to `other`: "below" or "at most".
         rule: &'static str,
-        /// What would go wrong.
+        /// The reason for the constraint.
         why: &'static str,
     },
 }
 
 impl ConfigError {
-    /// The option that is not allowed; the first of the two in a conflict.
+    /// Returns the name of the invalid option. For a conflict, this is the option that must be the smaller
+    /// one.
     pub fn option(&self) -> &'static str {
         match self {
             ConfigError::OutOfRange { option, .. } | ConfigError::Conflict { option, .. } => option,
@@ -260,6 +303,7 @@ pub(crate) fn within<T: PartialOrd + Debug>(
     Err(ConfigError::OutOfRange { option, given: format!("{given:?}"), allowed })
 }
 
+/// An option's name and value.
 pub(crate) type Named<T> = (&'static str, T);
 
 fn below<T: PartialOrd + Debug>(
@@ -296,16 +340,18 @@ fn conflict<T: Debug>(
 
 #[cfg(test)]
 mod tests {
+    //! Range checks, conflicts, defaults and the serialized form.
+
     use super::*;
 
     const NANOSECOND: Duration = Duration::from_nanos(1);
 
     fn refused(config: &Config) -> &'static str {
-        config.validate().expect_err("it should be refused").option()
+        config.validate().expect_err("validation should fail").option()
     }
 
-    /// Every bound from both sides: the last value that is allowed and the first that is not. `$with` are
-    /// the options that have to move along so that no pair contradicts.
+    /// Tests each bound from both sides: the last valid value and the first invalid one. `$with` sets other
+    /// options so that the tested values cause no conflict.
     macro_rules! bounds {
         ($($field:ident: $low:expr, $below:expr, $high:expr, $above:expr $(, with $($with:ident = $value:expr),*)?;)*) => {
             $(
@@ -364,7 +410,7 @@ mod tests {
         assert_eq!(refused(&with(MILLISECOND, HOUR + NANOSECOND)), "join_timeout");
     }
 
-    /// Allowed, refused, and the two names that the refusal has to have.
+    /// Asserts that `allowed` is valid and that `not_allowed` is a conflict whose message names both options.
     fn pair(allowed: Config, not_allowed: &Config, option: &str, other: &str) {
         assert_eq!(allowed.validate(), Ok(()));
         let error = not_allowed.validate().expect_err("a conflict");

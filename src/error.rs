@@ -1,7 +1,7 @@
-//! One enum per verb: what happened, whether anything changed, and what the caller can do.
+//! The errors of a scope, one type per operation.
 //!
-//! `is_retryable()` is true where the very same call may succeed later without the caller changing
-//! anything.
+//! Each error documents whether the operation had any effect. `is_retryable()` returns `true` if the same
+//! call may succeed later without any change by the caller.
 
 use std::time::Duration;
 
@@ -9,61 +9,61 @@ use crate::config::ConfigError;
 use crate::transport::TransportError;
 use crate::types::{Group, Incarnation, MemberId, NameError, NodeId, Peer};
 
-/// Why a scope did not start. Nothing runs then.
+/// The error returned by [`MusterBuilder::start`](crate::MusterBuilder::start). Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// An option is not allowed.
+    /// An option is invalid.
     #[error("the scope did not start: {0}")]
     Config(#[from] ConfigError),
-    /// The transport did not start.
+    /// The transport failed to start.
     #[error("the scope did not start: {0}")]
     Transport(#[from] TransportError),
-    /// The name of the scope has to be 1 to `max` bytes long.
+    /// The scope name is empty or longer than `max` bytes.
     #[error("the scope did not start: its name has {given} bytes; 1 to {max} bytes are allowed")]
     ScopeLength {
-        /// How many bytes the name had.
+        /// The length of the name, in bytes.
         given: usize,
-        /// How many are allowed.
+        /// The maximum length, in bytes.
         max: usize,
     },
-    /// The builder was given no transport.
-    #[error("scope {scope:?} did not start: it has no transport; give the builder one with `transport(..)`")]
+    /// No transport was set on the builder.
+    #[error("scope {scope:?} did not start: it has no transport; call `transport(..)` on the builder")]
     MissingTransport {
-        /// The scope.
+        /// The name of the scope.
         scope: String,
     },
-    /// The transport cannot carry the longest frame that the options allow.
+    /// The transport cannot carry the largest frame that the options allow.
     #[error(
-        "the scope did not start: its transport takes frames of {max_frame} bytes, and {needed} are needed \
-         (max_payload_len {max_payload_len}, max_group_len {max_group_len}, 64 KiB for all else); \
-         lower these, or raise its max_frame"
+        "the scope did not start: its transport limits frames to {max_frame} bytes, and {needed} are needed \
+         (max_payload_len {max_payload_len}, max_group_len {max_group_len}, 64 KiB of overhead); \
+         lower these options, or raise the transport's max_frame"
     )]
     FrameLimit {
-        /// What the transport takes, in bytes.
+        /// The transport's frame size limit, in bytes.
         max_frame: usize,
-        /// What the options allow, in bytes.
+        /// The largest frame that the options allow, in bytes.
         needed: usize,
-        /// The option of the scope.
+        /// The configured maximum payload size, in bytes.
         max_payload_len: usize,
-        /// The option of the scope.
+        /// The configured maximum group name length, in bytes.
         max_group_len: usize,
     },
-    /// This node is in the scope already.
+    /// The transport is already running, so this node is already in a scope.
     #[error(
         "scope {scope:?} did not start: node {node} has joined it already; \
          clone the running handle, or shut it down first"
     )]
     AlreadyJoined {
-        /// The scope.
+        /// The name of the scope that failed to start.
         scope: String,
-        /// The node.
+        /// The name of this node.
         node: NodeId,
     },
 }
 
 impl StartError {
-    /// Whether the same start may succeed later.
+    /// Returns `true` if starting again with the same options may succeed.
     pub fn is_retryable(&self) -> bool {
         match self {
             StartError::Transport(error) => match error {
@@ -81,57 +81,58 @@ impl StartError {
     }
 }
 
-/// Why a join failed. The member is not registered then and gets nothing.
+/// The error returned when a join fails. The member is not registered and receives no further messages.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// The router of the group refused the claim or did not answer within `join_timeout`.
-    #[error("no join of group {group}: its router {router} could not be reached in time; join again")]
+    /// The group's router rejected the claim or did not respond within `join_timeout`.
+    #[error("failed to join group {group}: its router {router} could not be reached in time; retry the join")]
     RouterUnreachable {
-        /// The group.
+        /// The group that was being joined.
         group: Group,
-        /// The node that is its router.
+        /// The group's router.
         router: NodeId,
     },
-    /// The node has started and had not settled on a view within `join_timeout`.
-    #[error("no join of group {group}: this node did not settle on a view within {waited:?}; join again")]
+    /// This node's initial discovery did not finish within `join_timeout`.
+    #[error("failed to join group {group}: discovery did not finish within {waited:?}; retry the join")]
     NotSettled {
-        /// The group.
+        /// The group that was being joined.
         group: Group,
         /// How long the join waited.
         waited: Duration,
     },
-    /// This node is on its way out and takes no new members.
-    #[error("no join: this node is draining; join on another node")]
+    /// This node is draining and accepts no new members.
+    #[error("failed to join: this node is draining; join on another node")]
     Draining,
-    /// The scope is stopped.
-    #[error("no join: the scope is stopped; start it again")]
+    /// The scope has stopped.
+    #[error("failed to join: the scope is stopped; start it again")]
     Stopped,
-    /// A later life of this node's name has taken over.
+    /// A newer incarnation of this node has replaced it in the cluster.
     #[error(
-        "no join: node {node} lives elsewhere as incarnation {live}; stop this one or give it another name"
+        "failed to join: node {node} was superseded by incarnation {live}; \
+         stop this instance or rename it"
     )]
     Superseded {
-        /// The name that both use.
+        /// The name that both incarnations use.
         node: NodeId,
-        /// The life that has taken over.
+        /// The incarnation that replaced this one.
         live: Incarnation,
     },
-    /// The name of the group is not allowed.
-    #[error("no join: {0}")]
+    /// The group name is invalid.
+    #[error("failed to join: {0}")]
     Name(#[from] NameError),
-    /// A member can join only on the node that it lives on.
-    #[error("no join: member {member} does not live on this node, which is {here}")]
+    /// The member id belongs to another node, or to another incarnation of this node.
+    #[error("failed to join: member {member} does not belong to this node ({here})")]
     ForeignMember {
-        /// The member.
+        /// The rejected member id.
         member: MemberId,
-        /// This node.
+        /// This node's name and incarnation.
         here: Peer,
     },
 }
 
 impl JoinError {
-    /// Whether the same join may succeed later.
+    /// Returns `true` if the same join may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
             JoinError::RouterUnreachable { .. } | JoinError::NotSettled { .. } => true,
@@ -144,66 +145,74 @@ impl JoinError {
     }
 }
 
-/// Why a broadcast that may wait failed. Unless a variant says otherwise, nothing was sent.
+/// The error returned by [`Muster::broadcast`](crate::Muster::broadcast) and the other sending methods that
+/// wait.
+///
+/// Nothing was sent, except after [`Interrupted`](Self::Interrupted) and [`NodeLost`](Self::NodeLost).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BroadcastError {
-    /// The scope is stopped.
+    /// The scope has stopped.
     #[error("nothing was sent: the scope is stopped; start it again")]
     Stopped,
-    /// The scope was stopped while the broadcast was under way.
-    #[error("the scope was stopped before the broadcast was acknowledged; some members may have it")]
+    /// The scope stopped while the broadcast was in flight. Some members may have received it.
+    #[error("the scope was stopped before the broadcast was acknowledged; some members may have received it")]
     Interrupted,
-    /// The name of the group is not allowed.
+    /// The group name or the node name is invalid.
     #[error("nothing was sent: {0}")]
     Name(#[from] NameError),
     /// The payload is larger than `max_payload_len`.
     #[error("nothing was sent: the payload has {given} bytes; at most {max} are allowed (max_payload_len)")]
     PayloadTooLarge {
-        /// How many bytes it had.
+        /// The size of the payload, in bytes.
         given: usize,
-        /// How many are allowed.
+        /// The maximum size, in bytes.
         max: usize,
     },
-    /// The headers are too large.
+    /// The headers are larger than [`MAX_HEADERS_LEN`](crate::MAX_HEADERS_LEN).
     #[error("nothing was sent: the headers have {given} bytes; at most {max} are allowed")]
     HeadersTooLarge {
-        /// How many bytes they had.
+        /// The total size of the header names and values, in bytes.
         given: usize,
-        /// How many are allowed.
+        /// The maximum size, in bytes.
         max: usize,
     },
-    /// A broadcast from inside a delivery found the queue for such broadcasts full.
-    #[error("nothing was sent: too many broadcasts wait; try again when some have left")]
+    /// The broadcast was made from inside a [`Subscriber`](crate::Subscriber), and the queue for such
+    /// broadcasts is full.
+    #[error("nothing was sent: too many broadcasts are queued; try again later")]
     Busy,
-    /// The node that was named is not connected.
+    /// The destination of [`Muster::send_to_node`](crate::Muster::send_to_node) is not connected.
     #[error("nothing was sent: node {node} is not connected; try again when it is")]
     NoSuchNode {
-        /// The node.
+        /// The destination node.
         node: NodeId,
     },
-    /// The node that was named went away before it acknowledged.
-    #[error("node {node} went away before it acknowledged; its members may have the message or not")]
-    NodeLost {
-        /// The node.
-        node: NodeId,
-    },
-    /// A later life of this node's name has taken over.
+    /// The link to the destination of [`Muster::send_to_node`](crate::Muster::send_to_node) went down during
+    /// the call. Its members may or may not have received the message.
     #[error(
-        "nothing was sent: node {node} lives elsewhere as incarnation {live}; \
-         stop this one or give it another name"
+        "node {node} disconnected before it acknowledged; the message may or may not have been delivered"
+    )]
+    NodeLost {
+        /// The destination node.
+        node: NodeId,
+    },
+    /// A newer incarnation of this node has replaced it in the cluster.
+    #[error(
+        "nothing was sent: node {node} was superseded by incarnation {live}; \
+         stop this instance or rename it"
     )]
     Superseded {
-        /// The name that both use.
+        /// The name that both incarnations use.
         node: NodeId,
-        /// The life that has taken over.
+        /// The incarnation that replaced this one.
         live: Incarnation,
     },
 }
 
 impl BroadcastError {
-    /// Whether the same broadcast may succeed later. After [`BroadcastError::NodeLost`] a second call is a
-    /// second message: members of that node may get both.
+    /// Returns `true` if the same broadcast may succeed later.
+    ///
+    /// A retry after [`BroadcastError::NodeLost`] is a new message, so members on that node may receive both.
     pub fn is_retryable(&self) -> bool {
         match self {
             BroadcastError::Busy | BroadcastError::NoSuchNode { .. } | BroadcastError::NodeLost { .. } => {
@@ -219,51 +228,51 @@ impl BroadcastError {
     }
 }
 
-/// Why a broadcast that never waits failed. Nothing was sent.
+/// The error returned by [`Muster::try_broadcast`](crate::Muster::try_broadcast). Nothing was sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TryBroadcastError {
-    /// A queue on the way is full, or too many broadcasts are unacknowledged; or the group is large, and this node has made a
-    /// million deliveries since its other tasks could run.
-    #[error("nothing was sent: a queue is full; try again when it has moved, or use broadcast, which waits")]
+    /// There is no capacity now: a send queue is full, too many broadcasts are unacknowledged, or the group
+    /// is large and this node has made a million deliveries without yielding to its other tasks.
+    #[error("nothing was sent: a queue is full; try again later, or use broadcast, which waits")]
     Busy,
-    /// The scope is stopped.
+    /// The scope has stopped.
     #[error("nothing was sent: the scope is stopped; start it again")]
     Stopped,
-    /// The name of the group is not allowed.
+    /// The group name is invalid.
     #[error("nothing was sent: {0}")]
     Name(#[from] NameError),
     /// The payload is larger than `max_payload_len`.
     #[error("nothing was sent: the payload has {given} bytes; at most {max} are allowed (max_payload_len)")]
     PayloadTooLarge {
-        /// How many bytes it had.
+        /// The size of the payload, in bytes.
         given: usize,
-        /// How many are allowed.
+        /// The maximum size, in bytes.
         max: usize,
     },
-    /// The headers are too large.
+    /// The headers are larger than [`MAX_HEADERS_LEN`](crate::MAX_HEADERS_LEN).
     #[error("nothing was sent: the headers have {given} bytes; at most {max} are allowed")]
     HeadersTooLarge {
-        /// How many bytes they had.
+        /// The total size of the header names and values, in bytes.
         given: usize,
-        /// How many are allowed.
+        /// The maximum size, in bytes.
         max: usize,
     },
-    /// A later life of this node's name has taken over.
+    /// A newer incarnation of this node has replaced it in the cluster.
     #[error(
-        "nothing was sent: node {node} lives elsewhere as incarnation {live}; \
-         stop this one or give it another name"
+        "nothing was sent: node {node} was superseded by incarnation {live}; \
+         stop this instance or rename it"
     )]
     Superseded {
-        /// The name that both use.
+        /// The name that both incarnations use.
         node: NodeId,
-        /// The life that has taken over.
+        /// The incarnation that replaced this one.
         live: Incarnation,
     },
 }
 
 impl TryBroadcastError {
-    /// Whether the same broadcast may succeed later.
+    /// Returns `true` if the same broadcast may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
             TryBroadcastError::Busy => true,
@@ -293,20 +302,21 @@ impl From<TryBroadcastError> for BroadcastError {
     }
 }
 
-/// Why members were not counted.
+/// The error returned by [`Muster::member_count`](crate::Muster::member_count).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CountError {
-    /// The scope is stopped.
-    #[error("no members were counted: the scope is stopped; start it again")]
+    /// The scope has stopped.
+    #[error("failed to count members: the scope is stopped; start it again")]
     Stopped,
-    /// The name of the group is not allowed.
-    #[error("no members were counted: {0}")]
+    /// The group name is invalid.
+    #[error("failed to count members: {0}")]
     Name(#[from] NameError),
 }
 
 impl CountError {
-    /// Whether the same call may succeed later: never. Nodes that do not answer are no error.
+    /// Always returns `false`. Nodes that do not respond are reported in
+    /// [`MemberCount::missing`](crate::MemberCount::missing), not as an error.
     pub fn is_retryable(&self) -> bool {
         match self {
             CountError::Stopped | CountError::Name(_) => false,
@@ -314,32 +324,36 @@ impl CountError {
     }
 }
 
-/// A drain reached its deadline. The node goes on draining: drain again to wait longer, or shut down and
-/// accept that its members may miss broadcasts of the nodes that are named.
+/// The error returned when a drain does not finish.
+///
+/// Unless [`stopped`](Self::stopped) is set, the node keeps draining. Call `drain` again to keep waiting, or
+/// shut down and accept that local members may miss broadcasts from the listed nodes and that the listed
+/// caches may lose data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the drain is not over: {}", unfinished(.waiting_for, .caches, .without_taker, *.stopped))]
+#[error("the drain did not finish: {}", unfinished(.waiting_for, .caches, .without_taker, *.stopped))]
 #[non_exhaustive]
 pub struct DrainTimeout {
-    /// The nodes that have not confirmed it, sorted.
+    /// The nodes that have not confirmed the drain, sorted.
     pub waiting_for: Vec<NodeId>,
-    /// The caches that have not handed over all of their partitions, sorted.
+    /// The caches that have not handed over all their partitions, sorted.
     pub caches: Vec<String>,
-    /// Those of them that nobody takes over: no other node that has them open stays. Waiting does not help unless one
-    /// comes, so the drain has ended before its time; what they hold goes with this node.
+    /// The subset of `caches` that no remaining node has open. Their data is lost when this node stops.
+    /// Waiting helps only if another node opens them, so the drain may return before its timeout.
     pub without_taker: Vec<String>,
-    /// The scope was stopped, or the cache closed, before it was over: what was not handed over has gone with this node.
+    /// True if the scope stopped or the cache closed during the drain. Data that was not handed over is no
+    /// longer available from this node.
     pub stopped: bool,
 }
 
 impl DrainTimeout {
-    /// A drain that still waits for these nodes.
+    /// Creates an error for a drain that is still waiting for the given nodes.
     pub fn new(mut waiting_for: Vec<NodeId>) -> Self {
         waiting_for.sort_unstable();
         waiting_for.dedup();
         Self { waiting_for, caches: Vec::new(), without_taker: Vec::new(), stopped: false }
     }
 
-    /// One that also waits for these caches.
+    /// Sets the caches that still have data to hand over.
     #[must_use]
     pub fn with_caches(mut self, mut caches: Vec<String>) -> Self {
         caches.sort_unstable();
@@ -347,7 +361,7 @@ impl DrainTimeout {
         self
     }
 
-    /// Nobody takes these of the caches over.
+    /// Sets the caches that no other node can take over ([`without_taker`](Self::without_taker)).
     #[must_use]
     pub fn with_nobody_for(mut self, mut caches: Vec<String>) -> Self {
         caches.sort_unstable();
@@ -355,14 +369,15 @@ impl DrainTimeout {
         self
     }
 
-    /// It ended because the scope was stopped or the cache closed.
+    /// Marks the drain as ended by a stopped scope or a closed cache.
     #[must_use]
     pub fn with_stopped(mut self) -> Self {
         self.stopped = true;
         self
     }
 
-    /// A drain goes on where it was, unless the scope was stopped or the cache closed.
+    /// Returns `true` if calling `drain` again resumes the wait, which it does unless the scope has stopped
+    /// or the cache has closed.
     pub fn is_retryable(&self) -> bool {
         !self.stopped
     }
@@ -383,14 +398,15 @@ fn unfinished(waiting_for: &[NodeId], caches: &[String], alone: &[String], stopp
     let mut text = parts.join(", ");
     if stopped {
         text.push_str(
-            "; the scope was stopped or the cache closed meanwhile: what they hold has gone with this node",
+            "; the scope was stopped or the cache closed during the drain: \
+             data that was not handed over is lost",
         );
     } else if alone.is_empty() {
         text.push_str("; drain again to wait longer");
     } else {
         let alone = alone.join(", ");
         text.push_str(&format!(
-            "; no other node stays that could take over ({alone}): what they hold goes with this node"
+            "; no remaining node can take over ({alone}): their data is lost when this node stops"
         ));
     }
     text
@@ -402,6 +418,8 @@ fn names(nodes: &[NodeId]) -> String {
 
 #[cfg(test)]
 mod tests {
+    //! Error messages, retry classification and conversions.
+
     use super::*;
 
     fn node() -> NodeId {
@@ -421,7 +439,7 @@ mod tests {
         let join = JoinError::RouterUnreachable { group: Group::from("room:1"), router: node() };
         assert_eq!(
             join.to_string(),
-            "no join of group room:1: its router chat-1 could not be reached in time; join again"
+            "failed to join group room:1: its router chat-1 could not be reached in time; retry the join"
         );
         let broadcast = BroadcastError::PayloadTooLarge { given: 9, max: 8 };
         assert_eq!(
@@ -488,13 +506,15 @@ mod tests {
         assert_eq!(timeout.waiting_for, [other, node()]);
         assert_eq!(
             timeout.to_string(),
-            "the drain is not over: 2 of the nodes have not confirmed it (b, chat-1); drain again to wait longer"
+            "the drain did not finish: 2 of the nodes have not confirmed it (b, chat-1); \
+             drain again to wait longer"
         );
         assert!(timeout.is_retryable());
         let caches = DrainTimeout::new(vec![]).with_caches(vec!["b".into(), "a".into()]);
         assert_eq!(
             caches.to_string(),
-            "the drain is not over: 2 of the caches have data to hand over (a, b); drain again to wait longer"
+            "the drain did not finish: 2 of the caches have data to hand over (a, b); \
+             drain again to wait longer"
         );
     }
 }

@@ -1,4 +1,8 @@
-//! How many members a group has in the whole cluster: asked of those who hold it.
+//! Cluster-wide member counts, by scatter-gather.
+//!
+//! The caller asks the group's router for the holders, then queries them in parallel and sums their local
+//! counts. If the router cannot answer, the caller queries every connected peer. Nodes that do not respond
+//! are reported with the result and do not fail it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,14 +33,14 @@ enum Reply {
     Count(u64),
 }
 
-/// How many members a group has.
+/// The result of [`Muster::member_count`](crate::Muster::member_count).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct MemberCount {
-    /// The members on the nodes that answered.
+    /// The total number of members on this node and on the nodes that responded.
     pub count: u64,
-    /// Nodes that may hold members and did not answer: they could not be reached, went down, or were silent for
-    /// `rpc_timeout`. Sorted. Empty: the count is of all nodes that this one knows of.
+    /// The nodes that may hold members but are not counted, sorted: they were unreachable, went down, or
+    /// stayed silent for `rpc_timeout`. If this is empty, `count` covers every node that this node knows of.
     pub missing: Vec<NodeId>,
 }
 

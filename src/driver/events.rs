@@ -1,4 +1,7 @@
-//! What a scope tells those who watch it.
+//! The event stream of a scope.
+//!
+//! Each reader has its own bounded queue. A full queue drops its oldest event and counts it, so a slow reader
+//! never blocks the node. Events are published under one lock, so all readers see them in the same order.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -16,52 +19,57 @@ use crate::view::ViewHash;
 /// How many events wait for a reader; beyond, the oldest are dropped and counted.
 const CAPACITY: usize = 1024;
 
-/// Something that happened to a scope on this node.
+/// An event of a scope on this node. See [`Muster::events`](crate::Muster::events).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A node is connected.
+    /// A link to the peer was established.
     NodeUp(Peer),
-    /// A node is gone.
+    /// The link to the peer went down. Messages that were in flight on it may have been lost.
     NodeDown(Peer),
-    /// A node's link makes no progress; broadcasts do not rely on it now.
+    /// The link to the peer is making no progress. Broadcasts avoid the peer as a router and do not wait for
+    /// its acknowledgements.
     NodeSuspect(Peer),
-    /// A suspect node's link is back; nothing was lost.
+    /// The link to a suspect peer has resumed without losing frames.
     NodeResumed(Peer),
-    /// The status or the view has changed.
+    /// This node's status or committed view has changed.
     Status {
-        /// How sure this node is of its routing table.
+        /// The new status.
         status: Status,
-        /// Its committed view.
+        /// The hash of the committed view.
         view_hash: ViewHash,
     },
-    /// This node has its first member of the group.
+    /// The group gained its first member on this node.
     Occupied(Group),
-    /// This node has lost its last member of the group.
+    /// The group lost its last member on this node.
     Vacant(Group),
-    /// A subscriber took no more or panicked; the member was removed.
+    /// A member was removed because its subscriber returned [`Delivered::Closed`](crate::Delivered::Closed)
+    /// or panicked.
     MemberEnded {
-        /// The member.
+        /// The removed member.
         member: MemberId,
-        /// The group that it was a member of.
+        /// The group that it was removed from.
         group: Group,
     },
-    /// A later life of this node's name is in the cluster; this one takes no part any more.
+    /// A newer incarnation of this node is in the cluster. This instance no longer takes part, and should be
+    /// shut down.
     Superseded {
-        /// The later life.
+        /// The newer incarnation.
         by: Peer,
     },
-    /// `peer` counts on a node to which this one has no link. While that lasts, every broadcast floods: see to it
-    /// that all nodes can connect.
+    /// The view of `peer` contains a node that this node has no link to.
+    ///
+    /// Every broadcast is flooded until this is resolved. Make sure that all nodes can connect to each other.
     Partitioned {
-        /// Who counts on it.
+        /// The peer whose view contains `missing`.
         peer: NodeId,
-        /// The node that cannot be reached from here.
+        /// The node that this node cannot reach.
         missing: NodeId,
     },
-    /// This reader was too slow and has missed so many events.
+    /// This many events were dropped at this point because a queue overflowed, usually because the reader was
+    /// too slow.
     Lagged(u64),
-    /// The scope is stopped; the last event.
+    /// The scope has stopped. This is the last event.
     Stopped,
 }
 
@@ -80,8 +88,11 @@ impl From<NodeEvent> for Event {
     }
 }
 
-/// The events of a scope from now on: a [`Stream`], bounded (1024 wait at most; a reader that is slower gets
-/// [`Event::Lagged`] in their place). It ends after [`Event::Stopped`].
+/// A [`Stream`] of a scope's events, created by [`Muster::events`](crate::Muster::events).
+///
+/// The stream buffers up to 1024 events. If the reader falls further behind, the oldest events are replaced
+/// by [`Event::Lagged`]. The stream ends after [`Event::Stopped`]; it is empty if the scope had already
+/// stopped when it was created.
 pub struct Events(Arc<Queue>);
 
 #[derive(Default)]
@@ -133,12 +144,16 @@ impl Waits {
 }
 
 impl Events {
-    /// The next event; `None` after the scope has stopped and everything was read. Cancel-safe.
+    /// Receives the next event. Returns `None` once the scope has stopped and all events have been read.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If it is used in `tokio::select!` and another branch completes first, no
+    /// event was removed from the stream.
     pub async fn recv(&mut self) -> Option<Event> {
         poll_fn(|context| self.0.poll(context)).await
     }
 
-    /// The next event if one waits.
+    /// Receives the next event without waiting. Returns `None` if no event is buffered.
     pub fn try_recv(&mut self) -> Option<Event> {
         self.0.0.lock().take()
     }

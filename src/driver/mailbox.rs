@@ -1,4 +1,8 @@
-//! A bounded queue between those who bring messages and the one who reads them.
+//! The bounded multi-producer, single-consumer queue behind a subscription.
+//!
+//! Delivery never waits: when the queue is full, the overflow policy drops a message or closes the mailbox.
+//! The number of dropped messages is attached to the message that follows the gap. Wakers and payload
+//! destructors can run user code, so they run outside the lock.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
@@ -6,22 +10,24 @@ use std::task::{Context, Poll, Waker};
 use super::message::{Delivered, Message};
 use crate::sync::Mutex;
 
-/// What happens when a message comes and the mailbox is full.
+/// The policy for a message that arrives while a subscription's mailbox is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Overflow {
-    /// The new message is dropped; what waits stays.
+    /// Drops the new message and keeps the buffered ones.
     #[default]
     DropNewest,
-    /// The oldest waiting message is dropped.
+    /// Drops the oldest buffered message to make space for the new one.
     DropOldest,
-    /// The subscription is closed: what waits can still be read, then it ends with
-    /// [`ClosedReason::Overflow`].
+    /// Drops the new message and closes the subscription with [`ClosedReason::Overflow`]. Buffered messages
+    /// remain readable.
     Disconnect,
 }
 
-/// How a subscription's mailbox behaves.
+/// The capacity and overflow policy of a subscription's mailbox. See
+/// [`Muster::subscribe_with`](crate::Muster::subscribe_with).
 ///
+/// # Examples
 /// ```
 /// use muster_router::{MailboxOptions, Overflow};
 /// let options = MailboxOptions::default().capacity(64).overflow(Overflow::DropOldest);
@@ -30,9 +36,9 @@ pub enum Overflow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct MailboxOptions {
-    /// How many messages may wait, at least 1 (0 counts as 1); 1024 unless said otherwise.
+    /// The maximum number of buffered messages. Defaults to 1024; 0 is treated as 1.
     pub capacity: usize,
-    /// What happens beyond [`Overflow::DropNewest`].
+    /// The policy when the mailbox is full. Defaults to [`Overflow::DropNewest`].
     pub overflow: Overflow,
 }
 
@@ -43,14 +49,14 @@ impl Default for MailboxOptions {
 }
 
 impl MailboxOptions {
-    /// Sets [`MailboxOptions::capacity`].
+    /// Sets the maximum number of buffered messages.
     #[must_use]
     pub fn capacity(mut self, capacity: usize) -> Self {
         self.capacity = capacity;
         self
     }
 
-    /// Sets [`MailboxOptions::overflow`].
+    /// Sets the policy for a full mailbox.
     #[must_use]
     pub fn overflow(mut self, overflow: Overflow) -> Self {
         self.overflow = overflow;
@@ -58,15 +64,15 @@ impl MailboxOptions {
     }
 }
 
-/// Why a subscription gets no more messages.
+/// The reason why a [`Subscription`](crate::Subscription) closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ClosedReason {
-    /// It was full and its policy is [`Overflow::Disconnect`].
+    /// The mailbox overflowed under the [`Overflow::Disconnect`] policy.
     Overflow,
-    /// It was left.
+    /// [`Subscription::close`](crate::Subscription::close) was called.
     Left,
-    /// The scope was stopped.
+    /// The scope stopped.
     Stopped,
 }
 

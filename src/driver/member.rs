@@ -1,4 +1,7 @@
-//! A member as this node holds it: the user's subscriber, wrapped so that it cannot hurt anybody else.
+//! A local member: a subscriber together with its id and group.
+//!
+//! The wrapper isolates user code from the rest of the node. A panic during delivery removes only that
+//! member, a panic in the subscriber's destructor is caught, and slow deliveries are counted and logged.
 
 use std::any::Any;
 use std::fmt;
@@ -43,9 +46,10 @@ impl Target {
     }
 }
 
-/// A member of a group on this node; cheap to clone.
+/// A handle to a member of a group on this node. Cheap to clone.
 ///
-/// Given by [`Muster::local_members`](crate::Muster::local_members) to callers that deliver by themselves.
+/// [`Muster::local_members`](crate::Muster::local_members) returns these handles for applications that
+/// deliver messages themselves.
 #[derive(Clone)]
 pub struct Member(Arc<Inner>);
 
@@ -70,18 +74,20 @@ impl Member {
         Self(Arc::new(Inner { id, group, generation, target, driver }))
     }
 
-    /// Who it is.
+    /// Returns the member's id.
     pub fn id(&self) -> &MemberId {
         &self.0.id
     }
 
-    /// The group that it is a member of.
+    /// Returns the group that the member joined.
     pub fn group(&self) -> &Group {
         &self.0.group
     }
 
-    /// Gives it a message, guarded like every delivery: a panic is caught and ends the member, and one that
-    /// says [`Delivered::Closed`] is removed.
+    /// Delivers `message` to the member's subscriber on the calling thread.
+    ///
+    /// The member is removed from its group if the subscriber returns [`Delivered::Closed`] or panics. A
+    /// panic is caught and reported as `Closed`. This method does not deduplicate messages.
     pub fn deliver(&self, message: &Message) -> Delivered {
         let delivered = nesting::inside(|| self.give(message, &mut None));
         if let Some(driver) = self.0.driver.upgrade() {

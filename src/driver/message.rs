@@ -1,4 +1,7 @@
-//! What a member gets.
+//! The [`Message`] that members receive, and the [`Subscriber`] trait that receives it.
+//!
+//! All local recipients of a broadcast share one reference-counted allocation. Only the `missed` count is
+//! specific to a recipient.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,8 +10,9 @@ use bytes::Bytes;
 
 use crate::types::{BroadcastId, Group, NodeId};
 
-/// A broadcast as it reaches a member. Cloning copies no payload.
+/// A broadcast as a member receives it. Cloning a message does not copy its payload.
 ///
+/// # Examples
 /// ```
 /// # use muster_router::{BroadcastId, Group, Incarnation, Message, NodeId, Peer};
 /// # let origin = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
@@ -32,7 +36,7 @@ struct Shared {
 }
 
 impl Message {
-    /// A message for callers that wire the three hops themselves and deliver to the members of
+    /// Creates a message, for applications that route messages themselves and deliver them to
     /// [`Muster::local_members`](crate::Muster::local_members).
     pub fn new(
         group: impl Into<Group>,
@@ -44,39 +48,45 @@ impl Message {
         Self { shared: Arc::new(shared), missed: 0 }
     }
 
-    /// The group it was sent to.
+    /// Returns the group that the message was sent to.
     pub fn group(&self) -> &Group {
         &self.shared.group
     }
 
-    /// What was sent; compares with `&str` and `&[u8]`.
+    /// Returns the payload, which can be compared directly with `str` and `[u8]`.
     pub fn payload(&self) -> &Bytes {
         &self.shared.payload
     }
 
-    /// The node where it was sent.
+    /// Returns the name of the node that sent the message.
     pub fn origin(&self) -> &NodeId {
         &self.shared.id.origin.node
     }
 
-    /// Its name in the whole cluster. The numbers of one origin rise in the order in which it sent them, so a
-    /// member can tell when a change of the cluster has reordered them.
+    /// Returns the broadcast's cluster-wide id.
+    ///
+    /// The sequence numbers of one origin increase in the order of sending, so a member can detect reordering
+    /// after a view change. They are shared by all groups, so a gap does not indicate loss. Messages from
+    /// [`Muster::broadcast_local`](crate::Muster::broadcast_local) all have number 0.
     pub fn id(&self) -> &BroadcastId {
         &self.shared.id
     }
 
-    /// What the sender put beside the payload, in the sender's order.
+    /// Returns the headers, in the order in which the sender added them.
     pub fn headers(&self) -> &[(String, Bytes)] {
         &self.shared.headers
     }
 
-    /// The first header of this name.
+    /// Returns the value of the first header named `name`. Names are case-sensitive.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         self.shared.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value)
     }
 
-    /// How many messages this mailbox has dropped between the message that was read before and this one,
-    /// because it was full. Always 0 outside a [`Subscription`](crate::Subscription).
+    /// Returns the number of messages that the full mailbox dropped between the previous message and this
+    /// one.
+    ///
+    /// This is always 0 outside a [`Subscription`](crate::Subscription). It does not count messages that were
+    /// lost because a link went down.
     pub fn missed(&self) -> u64 {
         self.missed
     }
@@ -107,35 +117,47 @@ impl fmt::Debug for Message {
     }
 }
 
-/// How a subscriber took a message.
+/// The result of [`Subscriber::deliver`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Delivered {
-    /// It has it.
+    /// The subscriber accepted the message.
     Accepted,
-    /// It had no room and goes on without this one. Counted.
+    /// The subscriber had no capacity and dropped a message. It remains a member, and the drop is counted.
     Dropped,
-    /// It wants no more: the member is removed, as by a leave.
+    /// The subscriber accepts no more messages. The member is removed from its group.
     Closed,
 }
 
-/// So that a closure may return nothing.
+/// Converts to [`Delivered::Accepted`], so that a subscriber closure can return `()`.
 impl From<()> for Delivered {
     fn from((): ()) -> Self {
         Delivered::Accepted
     }
 }
 
-/// Something that messages are given to: a channel's sending end, a closure, a type of yours.
+/// A receiver of a group's messages.
 ///
-/// `deliver` is called on the thread that brought the message or by a task of the scope, for one member after the other, so
-/// it must not block: hand the message over and return. One that takes over 10 ms is counted and logged. A panic in it is
-/// caught (with `panic = "unwind"`), counted, and ends that member only. It may call the library: no lock is
-/// held, leaving and dropping guards take effect at once, and a broadcast is queued (bounded, else `Busy`) and
-/// run when the outermost delivery of this thread is over. It must not wait for one there.
+/// The trait is implemented for the senders of Tokio's `mpsc` and `broadcast` channels. For a closure, use
+/// [`Muster::join_fn`](crate::Muster::join_fn).
 ///
-/// Messages of one origin to one group come in order while the cluster is ready and quiet; two threads may call
-/// `deliver` at the same time for broadcasts of different nodes.
+/// # Blocking
+/// `deliver` **must not block**: hand the message over and return. It is called for one member after another,
+/// on the thread that received or sent the broadcast or on one of the scope's tasks. A call that takes more
+/// than 10 ms is counted and logged.
 ///
+/// # Reentrancy
+/// No lock is held during `deliver`, so it may call into this library. Dropping a membership guard takes
+/// effect immediately. A broadcast is put in a bounded queue (or fails with `Busy`) and starts after the
+/// thread's outermost delivery has ended, so `deliver` must not wait for its result.
+///
+/// # Ordering
+/// Messages from one origin to one group arrive in order while the cluster is ready, no queue is full and no
+/// link is suspect. Broadcasts from different callers may be delivered concurrently on different threads.
+///
+/// # Panics
+/// With `panic = "unwind"`, a panic in `deliver` is caught and counted, and removes only that member.
+///
+/// # Examples
 /// ```
 /// use std::sync::atomic::{AtomicUsize, Ordering};
 /// use muster_router::{Delivered, Message, Subscriber};
@@ -150,11 +172,13 @@ impl From<()> for Delivered {
 /// }
 /// ```
 pub trait Subscriber: Send + Sync + 'static {
-    /// Takes one message; see the trait for what it may do.
+    /// Handles one message. Must not block; see the [trait documentation](Subscriber).
     fn deliver(&self, message: &Message) -> Delivered;
 
-    /// Whether `deliver` only hands over and always returns at once, as the channels here do: such a one is not
-    /// timed, which for a group of a thousand is half of the work. Asked once, when it joins.
+    /// Returns `true` if `deliver` always returns immediately, as a channel send does. Defaults to `false`.
+    ///
+    /// Deliveries to such a subscriber are not timed, which saves about half the work for a group of a
+    /// thousand members. This method is called once, when the subscriber joins.
     fn is_prompt(&self) -> bool {
         false
     }
@@ -178,7 +202,7 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
     }
 }
 
-/// A full channel drops the message; one whose receiver is gone ends the member.
+/// Drops the message if the channel is full, and removes the member if the receiver is closed.
 impl Subscriber for tokio::sync::mpsc::Sender<Message> {
     #[inline]
     fn deliver(&self, message: &Message) -> Delivered {
@@ -194,8 +218,7 @@ impl Subscriber for tokio::sync::mpsc::Sender<Message> {
     }
 }
 
-/// One whose receiver is gone ends the member. Nothing bounds what a receiver that does not read leaves
-/// waiting.
+/// Removes the member if the receiver is closed. Memory use is unbounded if the receiver does not keep up.
 impl Subscriber for tokio::sync::mpsc::UnboundedSender<Message> {
     fn deliver(&self, message: &Message) -> Delivered {
         match self.send(message.clone()) {
@@ -208,7 +231,8 @@ impl Subscriber for tokio::sync::mpsc::UnboundedSender<Message> {
     }
 }
 
-/// Without a receiver the message is dropped: others may subscribe to the sender later.
+/// Drops the message while the channel has no receivers. The member stays, because receivers may subscribe
+/// later.
 impl Subscriber for tokio::sync::broadcast::Sender<Message> {
     fn deliver(&self, message: &Message) -> Delivered {
         match self.send(message.clone()) {

@@ -1,4 +1,7 @@
-//! Broadcasts: what may be said about one, and what comes back.
+//! The broadcast methods of [`Muster`], with their options and receipts.
+//!
+//! Every method validates its arguments before it hands the broadcast to the driver, so a validation error
+//! means that nothing was sent.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -10,24 +13,29 @@ use crate::error::{BroadcastError, TryBroadcastError};
 use crate::node::relay::{Audience, NewCast, Reach, Settled};
 use crate::types::{BroadcastId, Group, MemberId, NodeId};
 
-/// The headers of one broadcast, names and values together, in bytes at most.
+/// The maximum total size of a broadcast's header names and values, in bytes.
 pub const MAX_HEADERS_LEN: usize = 8 * 1024;
 
-/// How sure a broadcast arrives.
+/// The delivery guarantee of a broadcast.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Delivery {
-    /// It is kept until every node that must hear it has acknowledged it, and goes another way when its router
-    /// dies.
+    /// The sending node keeps the broadcast until every target node has acknowledged it, and resends it by
+    /// another route if the router fails.
     #[default]
     Acknowledged,
-    /// It is sent once and forgotten: faster, and lost if a link breaks or a queue is full on the way. It may overtake
-    /// acknowledged ones to a group that this node broadcasts much to, and they it.
+    /// The broadcast is sent once and never resent. It can be lost if the router or a link fails, or if a
+    /// queue on the way is full.
+    ///
+    /// Use this mode to avoid waiting for acknowledgements, not for throughput: these broadcasts are never
+    /// batched, and they measure slower than acknowledged ones. No acknowledgement slows the sender down, so
+    /// it must limit its own rate. Ordering relative to acknowledged broadcasts is not guaranteed.
     AtMostOnce,
 }
 
-/// What may be said about one broadcast.
+/// Options for [`Muster::broadcast_with`] and [`Muster::try_broadcast_with`].
 ///
+/// # Examples
 /// ```
 /// use muster_router::{BroadcastOptions, Delivery};
 /// let options = BroadcastOptions::default()
@@ -38,30 +46,30 @@ pub enum Delivery {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BroadcastOptions {
-    /// A member that must not get it, usually the one that sends.
+    /// A member that does not receive the broadcast, usually the sender.
     pub except: Option<MemberId>,
-    /// How sure it arrives.
+    /// The delivery guarantee. Defaults to [`Delivery::Acknowledged`].
     pub delivery: Delivery,
-    /// Small things beside the payload; [`MAX_HEADERS_LEN`] bytes at most.
+    /// Metadata that is delivered with the payload, at most [`MAX_HEADERS_LEN`] bytes in total.
     pub headers: Vec<(String, Bytes)>,
 }
 
 impl BroadcastOptions {
-    /// Leaves out one member, in whichever node it lives.
+    /// Excludes one member, on any node, from the broadcast. Replaces an earlier exclusion.
     #[must_use]
     pub fn except(mut self, member: MemberId) -> Self {
         self.except = Some(member);
         self
     }
 
-    /// Sets [`BroadcastOptions::delivery`].
+    /// Sets the delivery guarantee.
     #[must_use]
     pub fn delivery(mut self, delivery: Delivery) -> Self {
         self.delivery = delivery;
         self
     }
 
-    /// Adds headers.
+    /// Appends several headers.
     #[must_use]
     pub fn headers<N: Into<String>, V: Into<Bytes>>(
         mut self,
@@ -71,37 +79,43 @@ impl BroadcastOptions {
         self
     }
 
-    /// Adds one header.
+    /// Appends one header. Names need not be unique.
     #[must_use]
     pub fn header(self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers([(name.into(), value.into())])
     }
 }
 
-/// How it was decided who must hear a broadcast.
+/// How the target nodes of a broadcast were chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[non_exhaustive]
 pub enum Decision {
-    /// The router knew which nodes hold the group; only those got it.
+    /// The router's table was valid, so the broadcast was delivered only to the nodes that hold the group.
     Targeted,
-    /// It went to every connected node, because the cluster was changing.
+    /// The broadcast went to every connected node, because the view was changing or the router was
+    /// unreachable.
     Flooded,
-    /// Nobody told: the broadcast was sent [`Delivery::AtMostOnce`].
+    /// The broadcast used [`Delivery::AtMostOnce`], so no acknowledgement reported the decision.
     Unknown,
 }
 
-/// Every node that had to hear a broadcast has it (with [`Delivery::Acknowledged`]), but for *suspect* ones,
-/// whose links make no progress at the moment: theirs is kept for them, and they get it when the link
-/// resumes. If it is given up instead, they have lost the link to the origin and may not get it.
+/// The result of a successful broadcast.
+///
+/// With [`Delivery::Acknowledged`], every target node has handed the broadcast to its subscribers, except for
+/// *suspect* nodes, whose links are currently making no progress. The broadcast stays queued for a suspect
+/// node and is delivered when the link resumes; if the link goes down instead, that node may miss it. A
+/// receipt does not mean that each subscriber had capacity for the message.
+///
+/// With [`Delivery::AtMostOnce`], a receipt only means that the broadcast was started.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
 #[non_exhaustive]
 pub struct Receipt {
-    /// The broadcast, as its members see it in [`Message::id`](crate::Message::id).
+    /// The id that members see in [`Message::id`](crate::Message::id).
     pub id: BroadcastId,
-    /// How it was decided who must hear it.
+    /// How the target nodes were chosen.
     pub decision: Decision,
-    /// How many nodes that was, where it is known: the holders of the group if it was targeted, all that have
-    /// acknowledged it and this one if it was flooded.
+    /// The number of target nodes: the group's holders for a targeted broadcast, or this node plus all that
+    /// acknowledged for a flooded one. `None` with [`Delivery::AtMostOnce`].
     pub nodes: Option<usize>,
 }
 
@@ -120,7 +134,7 @@ impl Receipt {
     }
 }
 
-/// What is checked of every broadcast before anything else happens.
+/// Validates the arguments and the state of the scope, and builds the request for the relay.
 fn new_cast(
     driver: &Driver,
     group: Group,
@@ -155,19 +169,29 @@ fn new_cast(
 }
 
 impl Muster {
-    /// Sends `payload` to every member of `group` in the cluster, and waits until every node that holds some has
-    /// it (a [`Receipt`] does not wait for suspect nodes; they get it when their link resumes). Waits for room where queues
-    /// are full, and for its turn where many speak to large groups of this node ([`growth`](crate::guide::growth)).
+    /// Sends `payload` to every member of `group` in the cluster, and waits for the acknowledgements.
     ///
-    /// A payload made with [`Bytes::from_owner`] may end inside the library: what its owner does when it is dropped must not
-    /// call this scope.
+    /// See the [delivery guarantee](Muster#delivery-guarantee) for the conditions under which a member
+    /// receives it, and [`Receipt`] for the meaning of success. This method does not wait for the cluster to
+    /// form: a broadcast made before this node has connected to its peers succeeds and reaches local members
+    /// only.
     ///
-    /// Cancel-safe: dropped before the broadcast has its id, nothing is sent; dropped later, the library
-    /// finishes it.
+    /// The call applies backpressure. It waits while send queues are full, and while earlier broadcasts to
+    /// large groups on this node are being delivered (see the [growth guide](crate::guide::growth)).
+    ///
+    /// The library may drop the last reference to `payload`. If it was made with [`Bytes::from_owner`], the
+    /// owner's destructor must not call into this scope.
     ///
     /// # Errors
-    /// [`BroadcastError`]; unless it says otherwise, nothing was sent.
+    /// Returns a [`BroadcastError`] if the group name is invalid, the payload is too large, or this node is
+    /// superseded or stopped. Nothing was sent, except after [`BroadcastError::Interrupted`].
     ///
+    /// # Cancel safety
+    /// Dropping the future never leaves a broadcast half sent. If the call was still waiting for capacity,
+    /// nothing is sent; otherwise the broadcast completes in the background. The caller cannot tell which
+    /// happened, so sending again may deliver the payload twice.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Decision, Muster, transport::memory::Network};
     /// # #[tokio::main(flavor = "current_thread")]
@@ -186,11 +210,20 @@ impl Muster {
         self.broadcast_with(group, payload, BroadcastOptions::default()).await
     }
 
-    /// The same with [`BroadcastOptions`].
+    /// Sends `payload` to every member of `group`, like [`Muster::broadcast`], with the given options.
+    ///
+    /// With [`Delivery::AtMostOnce`] the call does not wait for acknowledgements, but may still wait for
+    /// capacity.
     ///
     /// # Errors
-    /// As [`Muster::broadcast`].
+    /// Returns [`BroadcastError::HeadersTooLarge`] if the headers exceed [`MAX_HEADERS_LEN`], and otherwise
+    /// the same errors as [`Muster::broadcast`].
     ///
+    /// # Cancel safety
+    /// As for [`Muster::broadcast`]: if the future is dropped, the broadcast is either not sent or completes
+    /// in the background.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{BroadcastOptions, Decision, Delivery, Muster};
     /// # use muster_router::transport::memory::Network;
@@ -215,14 +248,19 @@ impl Muster {
         Ok(Receipt::of(id, settled))
     }
 
-    /// Sends without ever waiting, and without a receipt; acknowledged delivery goes on in the background. From
-    /// inside a [`Subscriber`](crate::Subscriber) it is queued and made when the delivery is over; where calls to a large
-    /// group wait for their turn, it is queued behind them. What is queued when the scope stops is not sent: await
-    /// [`Muster::broadcast`] for last words.
+    /// Starts a broadcast to `group` without waiting for capacity or for a receipt.
+    ///
+    /// Delivery is still acknowledged and retried in the background. When called from a
+    /// [`Subscriber`](crate::Subscriber), the broadcast is queued and starts after the current delivery. It
+    /// is also queued behind earlier broadcasts that are waiting to be delivered to the same large group.
+    /// Queued broadcasts are discarded when the scope stops, so use [`Muster::broadcast`] for a final message
+    /// before shutdown.
     ///
     /// # Errors
-    /// [`TryBroadcastError`]; nothing was sent.
+    /// Returns [`TryBroadcastError::Busy`] if there is no capacity now, or another [`TryBroadcastError`] if
+    /// an argument is invalid or this node is superseded or stopped. Nothing was sent in either case.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, TryBroadcastError};
     /// # use muster_router::transport::memory::Network;
@@ -231,7 +269,7 @@ impl Muster {
     /// # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
     /// match muster.try_broadcast("room:42", "typing") {
     ///     Ok(()) => {}
-    ///     Err(TryBroadcastError::Busy) => println!("not so important"),
+    ///     Err(TryBroadcastError::Busy) => println!("skipped a typing notification"),
     ///     Err(error) => return Err(error.into()),
     /// }
     /// # Ok(())
@@ -245,10 +283,11 @@ impl Muster {
         self.try_broadcast_with(group, payload, BroadcastOptions::default())
     }
 
-    /// The same with [`BroadcastOptions`].
+    /// Starts a broadcast without waiting, like [`Muster::try_broadcast`], with the given options.
     ///
     /// # Errors
-    /// As [`Muster::try_broadcast`].
+    /// Returns [`TryBroadcastError::HeadersTooLarge`] if the headers exceed [`MAX_HEADERS_LEN`], and
+    /// otherwise the same errors as [`Muster::try_broadcast`].
     pub fn try_broadcast_with(
         &self,
         group: impl Into<Group>,
@@ -260,12 +299,17 @@ impl Muster {
         if driver.try_cast(cast) { Ok(()) } else { Err(TryBroadcastError::Busy) }
     }
 
-    /// Gives `payload` to the members on this node only, now; how many there are. 0 for a name that is not
-    /// allowed and for a payload that is too large. The messages have the number 0.
+    /// Delivers `payload` to the members of `group` on this node only, and returns how many there are.
     ///
-    /// It keeps the calling thread until all have it. Many tasks that speak to a very large group should use
-    /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between.
+    /// Returns 0 and delivers nothing if the group name is invalid, the payload is too large, or this node is
+    /// superseded or stopped. The [id](crate::Message::id) of these messages has sequence number 0.
     ///
+    /// Delivery runs on the calling thread and does not yield. If many tasks send to a very large group, use
+    /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between. When called
+    /// from a [`Subscriber`](crate::Subscriber), the message is queued until the current delivery ends; the
+    /// result is 0 if that queue is full.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;
@@ -286,13 +330,20 @@ impl Muster {
         }
     }
 
-    /// Gives `payload` to the members of `group` on one node, and waits until that node has it. Cancel-safe as
-    /// [`Muster::broadcast`].
+    /// Sends `payload` to the members of `group` on one node, and waits until that node acknowledges it.
+    ///
+    /// `node` may be this node. Unlike [`Muster::broadcast`], this method also waits for a suspect node,
+    /// until its link resumes or goes down.
     ///
     /// # Errors
-    /// [`BroadcastError::NoSuchNode`] if it is not connected, [`BroadcastError::NodeLost`] if it went away before
-    /// it had acknowledged, and as [`Muster::broadcast`].
+    /// Returns [`BroadcastError::NoSuchNode`] if `node` is not connected, and [`BroadcastError::NodeLost`] if
+    /// its link goes down during the call. Otherwise returns the same errors as [`Muster::broadcast`].
     ///
+    /// # Cancel safety
+    /// As for [`Muster::broadcast`]: if the future is dropped, the message is either not sent or delivered in
+    /// the background.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;

@@ -1,4 +1,4 @@
-//! How a scope is started.
+//! [`MusterBuilder`], which validates the options of a scope and starts it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +9,14 @@ use crate::driver::Driver;
 use crate::error::StartError;
 use crate::transport::Transport;
 
-/// The longest name of a scope, in bytes.
+/// Maximum length of a scope name, in bytes.
 const MAX_SCOPE_LEN: usize = 255;
 
-/// Starts a scope: a name, a transport, and options.
+/// Configures and starts a scope. Created by [`Muster::builder`].
 ///
+/// A transport is required. Every other option has a default; see [`Config`].
+///
+/// # Examples
 /// ```
 /// # use std::time::Duration;
 /// # use muster_router::{Muster, StartError, transport::memory::Network};
@@ -28,7 +31,7 @@ const MAX_SCOPE_LEN: usize = 255;
 ///     .join_timeout(Duration::from_secs(10))
 ///     .start()
 ///     .await
-///     .expect("allowed");
+///     .expect("valid options");
 /// # drop(muster);
 /// # }
 /// ```
@@ -52,7 +55,10 @@ impl std::fmt::Debug for MusterBuilder {
 macro_rules! options {
     ($($name:ident: $type:ty),* $(,)?) => {
         $(
-            #[doc = concat!("Sets the option [`", stringify!($name), "`](struct@Config#structfield.", stringify!($name), ").")]
+            #[doc = concat!(
+                "Sets the option [`", stringify!($name),
+                "`](struct@Config#structfield.", stringify!($name), ")."
+            )]
             pub fn $name(mut self, $name: $type) -> Self {
                 self.config.$name = $name;
                 self
@@ -66,13 +72,13 @@ impl MusterBuilder {
         Self { scope, transport: None, config: Config::default() }
     }
 
-    /// The network. One transport value serves one scope at a time.
+    /// Sets the transport that connects this node to its peers. A transport serves one scope at a time.
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.transport = Some(Arc::new(transport));
         self
     }
 
-    /// All options at once; setters that come after it change single ones.
+    /// Replaces all options, including those set by earlier calls. Later setters override single options.
     pub fn config(mut self, config: Config) -> Self {
         self.config = config;
         self
@@ -95,11 +101,18 @@ impl MusterBuilder {
         dedupe_window: u64,
     }
 
-    /// Checks every option, then joins the network. Has to be called on a tokio runtime, which runs the scope's
-    /// tasks from then on.
+    /// Validates the options, starts the transport and returns a handle to the running scope.
+    ///
+    /// This must be called within a Tokio runtime, which then runs the scope's tasks. The node may not have
+    /// met its peers when this returns; see [`Muster::until`].
     ///
     /// # Errors
-    /// [`StartError`]; nothing runs then.
+    /// Returns a [`StartError`] if the scope name or an option is invalid, no transport was set, or the
+    /// transport fails to start. Nothing is left running in that case.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped while the transport is starting, no scope is
+    /// created, and a background task shuts the transport down.
     pub async fn start(self) -> Result<Muster, StartError> {
         let Self { scope, transport, config } = self;
         if scope.is_empty() || scope.len() > MAX_SCOPE_LEN {

@@ -1,4 +1,4 @@
-//! The reader's end of a mailbox.
+//! [`Subscription`], the receiving half of a mailbox.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,11 +12,14 @@ use crate::driver::mailbox::{ClosedReason, Mailbox};
 use crate::driver::message::Message;
 use crate::types::{Group, MemberId};
 
-/// Messages of one group through a bounded mailbox: a [`Stream`] that leaves the group when it is dropped.
+/// A [`Stream`] of one group's messages, buffered in a bounded mailbox.
 ///
-/// Reading is cancel-safe: a `recv` that is dropped has taken no message. A reader that is too slow loses
-/// messages as [`Overflow`](crate::Overflow) says, and learns of it by [`Message::missed`] of the next one.
+/// Created by [`Muster::subscribe`](crate::Muster::subscribe). Dropping the subscription leaves the group.
 ///
+/// A slow reader does not slow down senders. When the mailbox is full, its [`Overflow`](crate::Overflow)
+/// policy drops messages or closes the subscription; [`Message::missed`] reports each gap.
+///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// # #[tokio::main(flavor = "current_thread")]
@@ -39,48 +42,57 @@ impl Subscription {
         Self { mailbox, membership }
     }
 
-    /// The next message, in the order in which they came. `None` when the subscription is closed and everything
-    /// that waited has been read. Cancel-safe.
+    /// Receives the next message, in order of arrival.
+    ///
+    /// Returns `None` once the subscription is closed and the mailbox is empty; see
+    /// [`Subscription::closed_reason`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If it is used in `tokio::select!` and another branch completes first, no
+    /// message was removed from the mailbox.
     pub async fn recv(&mut self) -> Option<Message> {
         poll_fn(|context| self.mailbox.poll(context)).await
     }
 
-    /// The next message if one waits.
+    /// Receives the next message without waiting. Returns `None` if the mailbox is empty.
     pub fn try_recv(&mut self) -> Option<Message> {
         self.mailbox.pop()
     }
 
-    /// Why no more messages come; `None` while they may. Messages that waited can still be read.
+    /// Returns the reason why the subscription closed, or `None` while it is open. Buffered messages remain
+    /// readable after it closes.
     pub fn closed_reason(&self) -> Option<ClosedReason> {
         self.mailbox.closed()
     }
 
-    /// How many messages this mailbox has dropped in all because it was full.
+    /// Returns the total number of messages that were dropped because the mailbox was full.
     pub fn missed(&self) -> u64 {
         self.mailbox.missed_in_all()
     }
 
-    /// How many messages wait.
+    /// Returns the number of buffered messages.
     pub fn len(&self) -> usize {
         self.mailbox.len()
     }
 
-    /// Whether no message waits.
+    /// Returns `true` if no message is buffered.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The member, to leave it out of a broadcast ([`BroadcastOptions::except`](crate::BroadcastOptions::except)).
+    /// Returns the member's id, for example for
+    /// [`BroadcastOptions::except`](crate::BroadcastOptions::except).
     pub fn id(&self) -> &MemberId {
         self.membership.id()
     }
 
-    /// The group.
+    /// Returns the subscribed group.
     pub fn group(&self) -> &Group {
         self.membership.group()
     }
 
-    /// Leaves the group, as dropping does, but keeps what waits readable: the stream ends after that.
+    /// Leaves the group without dropping the subscription. The stream yields the buffered messages and then
+    /// ends.
     pub fn close(&mut self) {
         self.mailbox.close(ClosedReason::Left);
         self.membership.release();

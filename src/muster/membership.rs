@@ -1,4 +1,9 @@
-//! Joining, and the guard that leaves.
+//! The join procedure, and the [`Membership`] guard that leaves the group on drop.
+//!
+//! A join first reserves the (group, member) slot in the registry, then registers the member with the node,
+//! which may have to claim the group at its router. A drop guard undoes both steps, so a join that fails or
+//! is cancelled at any await point leaves no member behind. Concurrent joins of the same member wait for the
+//! first one and then share its slot.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -12,12 +17,14 @@ use crate::error::JoinError;
 use crate::node::{JoinRefused, JoinStart, Ticket};
 use crate::types::{Group, Incarnation, MemberId};
 
-/// A member of a group, for as long as this guard lives.
+/// A guard that keeps a member in its group.
 ///
-/// Leaving is the same as dropping: both are synchronous and take effect at once, and neither spawns anything, so
-/// a guard may be dropped anywhere. Guards of one membership ([`Muster::join_as`](crate::Muster::join_as)) share
-/// it; the last one leaves. A guard does not keep its scope alive.
+/// Dropping the guard leaves the group. This takes effect immediately and neither waits nor spawns a task, so
+/// a guard may be dropped anywhere, even inside a [`Subscriber`](crate::Subscriber). If several guards share
+/// a membership (see [`Muster::join_as`](crate::Muster::join_as)), the member leaves when the last one is
+/// dropped. A guard does not keep its scope running.
 ///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// # #[tokio::main(flavor = "current_thread")]
@@ -41,18 +48,20 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Who the member is, for instance to leave it out of a broadcast
-    /// ([`BroadcastOptions::except`](crate::BroadcastOptions::except)).
+    /// Returns the member's id, for example for
+    /// [`BroadcastOptions::except`](crate::BroadcastOptions::except).
     pub fn id(&self) -> &MemberId {
         &self.id
     }
 
-    /// The group.
+    /// Returns the group that the member joined.
     pub fn group(&self) -> &Group {
         &self.group
     }
 
-    /// Leaves the group. Leaving one whose member has ended already, or whose scope has stopped, does nothing.
+    /// Leaves the group. This is the same as dropping the guard.
+    ///
+    /// Does nothing if the member has already been removed or the scope has stopped.
     pub fn leave(self) {}
 
     pub(super) fn release(&mut self) {
@@ -77,7 +86,7 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// A join under way. Dropped before it is done, it undoes what it did.
+/// A join in progress. Rolls the join back if it is dropped before `done` is set.
 struct Pending<'a> {
     driver: &'a Arc<Driver>,
     member: Member,
@@ -95,14 +104,15 @@ impl Drop for Pending<'_> {
             self.driver.joins.forget(&ticket);
             drop(self.driver.node.cancel_join(group, ticket));
         }
-        // it may have been answered already, and the answer not been read
+        // the node may already have admitted the member, with the result still unread
         drop(self.driver.node.leave(group, number, self.driver.now()));
         self.driver.registry.abandon(&self.member);
         self.driver.pump();
     }
 }
 
-/// A subscriber that did not become a member: its drop may panic, as any member's.
+/// Holds the subscriber until a member takes it. If none does, drops it and catches a panic in its
+/// destructor.
 struct Unused<'a> {
     target: Option<Target>,
     driver: &'a Arc<Driver>,
@@ -114,7 +124,7 @@ impl Drop for Unused<'_> {
     }
 }
 
-/// Makes a member of `group`; `number` is given for a member that may be there already.
+/// Adds a member to `group`. `number` names a member that may already be in it; `None` allocates a new one.
 pub(super) async fn join(
     driver: &Arc<Driver>,
     group: Group,
@@ -143,7 +153,7 @@ pub(super) async fn join(
                 let mut pending = Pending { driver, member, ticket: None, done: false };
                 admit(&mut pending, now, deadline).await?;
                 if !driver.registry.joined(&pending.member) {
-                    return Err(JoinError::Stopped); // and `pending` takes the member out again
+                    return Err(JoinError::Stopped); // dropping `pending` removes the member
                 }
                 pending.done = true;
                 return Ok(guard(pending.member.generation()));
@@ -153,20 +163,21 @@ pub(super) async fn join(
                 if number.is_some() {
                     return Ok(guard);
                 }
-                // somebody has named a member with the number that was to be ours: take the next
+                // a `join_as` with a hand-made id already uses the allocated number: take the next one
             }
             Begin::Wait(mut decided) => {
                 if number.is_some() && timeout_at(deadline, decided.changed()).await.is_err() {
                     return Err(unreachable(driver, &group));
                 }
-                // a claim that this one begins is shared by others, who have all of their time
+                // other joins may share the claim that this one starts, so it must get a full timeout
                 now = Instant::now();
             }
         }
     }
 }
 
-/// Has the member registered by the node. `now` is when the join was called.
+/// Registers the member with the node, and waits for the router if necessary. The timeout of a new claim runs
+/// from `now`; `deadline` bounds the whole join.
 async fn admit(pending: &mut Pending<'_>, mut now: Instant, deadline: Instant) -> Result<(), JoinError> {
     let driver = pending.driver;
     let (group, number) = (pending.member.group().clone(), pending.member.id().number);
@@ -176,7 +187,7 @@ async fn admit(pending: &mut Pending<'_>, mut now: Instant, deadline: Instant) -
         }
         let mut wait = None;
         let (member, since) = (pending.member.clone(), driver.since(now));
-        // most joins are answered at once: only one that waits needs a place for its answer
+        // most joins complete immediately, so allocate a ticket and a channel only on demand
         let ticket = || {
             let ticket = driver.next_ticket();
             wait = Some((ticket, driver.joins.wait_for(ticket)));
@@ -191,7 +202,8 @@ async fn admit(pending: &mut Pending<'_>, mut now: Instant, deadline: Instant) -
             JoinStart::Refused(refused) => return Err(refusal(driver, &group, refused)),
             JoinStart::Waiting => {
                 let answer = answer.flatten().ok_or(JoinError::Stopped)?;
-                // the node keeps the time of a claim itself; this is for a join that has waited before
+                // the node times the claim out itself; this backstop is for a join that used up part of its
+                // timeout before the claim started
                 let late = deadline + driver.node.settings().tick() * 4;
                 return match timeout_at(late, answer).await {
                     Ok(Ok(Ok(()))) => Ok(()),
@@ -202,11 +214,11 @@ async fn admit(pending: &mut Pending<'_>, mut now: Instant, deadline: Instant) -
             }
             JoinStart::Unsettled(handle) => {
                 drop(handle);
-                // it looks at the state as it is first, so nothing that has happened meanwhile is missed
+                // `wait_for` checks the current value first, so a change since `join_with` is not missed
                 let mut state = driver.state.subscribe();
                 let ready = state.wait_for(|s| s.settled || s.draining || s.superseded || s.stopped);
                 match timeout_at(deadline, ready).await {
-                    // the sender is the driver's own: it is not gone
+                    // the driver owns the sender, so the channel cannot have closed
                     Ok(_) => now = Instant::now(),
                     Err(_) => {
                         let waited = driver.config.join_timeout;
@@ -236,10 +248,11 @@ fn unreachable(driver: &Driver, group: &Group) -> JoinError {
     JoinError::RouterUnreachable { group: group.clone(), router }
 }
 
-/// This node's name, and the life that has taken it over.
+/// Returns this node's name and the incarnation that superseded it.
 pub(super) fn superseded(driver: &Driver) -> (crate::types::NodeId, Incarnation) {
     let me = driver.node.me();
-    // the event that names it may still be on its way
+    // the event that names the successor may not be published yet; fall back to the lowest possible
+    // incarnation
     let live = driver.superseded_by().map_or_else(|| me.incarnation.next(), |by| by.incarnation);
     (me.node.clone(), live)
 }

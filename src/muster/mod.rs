@@ -1,4 +1,8 @@
-//! The public handle.
+//! [`Muster`], the public handle of a scope.
+//!
+//! This module validates arguments and forwards calls to the [`Driver`]; the protocol itself is in
+//! [`crate::node`]. Getters read the snapshot that the node last published, so they never wait for a task.
+//! All clones share one `Handle`, whose drop stops the scope.
 
 mod broadcast;
 mod builder;
@@ -35,35 +39,52 @@ pub use summary::{Dump, Summary};
 
 /// A snapshot of the members of one group on this node.
 pub type LocalMembers = crate::node::LocalMembers<Member>;
-/// One of [`LocalMembers`].
+/// An entry of [`LocalMembers`]: a member's number and its [`Member`] handle.
 pub type MemberRef = crate::node::MemberRef<Member>;
 
-/// The status did not become `Ready` in time.
+/// The error returned by [`Muster::until_ready`] and [`Muster::until`] when the timeout elapses or the scope
+/// stops.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not ready after {waited:?}: the scope is {status}{}", if *.stopped { " and stopped" } else { "" })]
 #[non_exhaustive]
 pub struct NotReady {
-    /// The status it has.
+    /// The node's status when the wait ended.
     pub status: Status,
-    /// Whether the scope is stopped: it will never be ready.
+    /// True if the scope has stopped and can never become ready.
     pub stopped: bool,
-    /// How long was waited.
+    /// The timeout that the caller passed. The wait ends earlier if the scope stops.
     pub waited: Duration,
 }
 
 impl NotReady {
-    /// Whether the same call may succeed later.
+    /// Returns `true` unless the scope has stopped.
     pub fn is_retryable(&self) -> bool {
         !self.stopped
     }
 }
 
-/// One scope on one node: members join groups here, and broadcasts begin here.
+/// A handle to one scope on this node, used to join groups and to broadcast to them.
 ///
-/// Cheap to clone. When the last clone is dropped the scope stops, as by [`Muster::shutdown`], which also waits
-/// for it. Calls that read never wait and never visit a task. After the end `Result` calls say `Stopped` and the
-/// others answer as for a scope without nodes and members.
+/// A *scope* is a named cluster of nodes with its own groups. The handle is cheap to clone. Dropping the last
+/// clone stops the scope in the background; [`Muster::shutdown`] stops it and waits. After the scope has
+/// stopped, joins and broadcasts fail with a `Stopped` error, and the routing and membership getters report
+/// an empty cluster.
 ///
+/// # Delivery guarantee
+/// Once a join has returned, the member receives each broadcast that starts afterwards exactly once, even
+/// while other nodes join, leave or crash, under these conditions:
+///
+/// * The sender's node is connected to the member's node when the broadcast starts. Broadcasts are not
+///   stored, so one that is made before the nodes have met reaches local members only. Use [`Muster::until`]
+///   to wait for the expected nodes.
+/// * Both nodes keep running, and the link between them survives. A link resumes without loss after a short
+///   outage, but not after one that outlasts its timeouts (see
+///   [`LinkConfig`](crate::transport::link::LinkConfig), in particular `reconnect_grace`).
+/// * The subscriber has capacity. A full mailbox or channel drops messages (see
+///   [`Overflow`](crate::Overflow)).
+/// * The broadcast uses [`Delivery::Acknowledged`], the default.
+///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// # #[tokio::main(flavor = "current_thread")]
@@ -81,7 +102,7 @@ impl NotReady {
 #[derive(Clone)]
 pub struct Muster(Arc<Handle>);
 
-/// Its drop is the drop of the last clone.
+/// Shared by all clones of a [`Muster`]. Stops the scope when the last clone is dropped.
 struct Handle(Arc<Driver>);
 
 impl Drop for Handle {
@@ -100,9 +121,11 @@ impl fmt::Debug for Muster {
     }
 }
 
-// Start and end.
+// Lifecycle.
 impl Muster {
-    /// A new scope of this name; nodes of one name and one network find each other.
+    /// Creates a builder for the scope named `scope` (1 to 255 bytes).
+    ///
+    /// Nodes form a cluster if they use the same scope name and their transports can reach each other.
     pub fn builder(scope: impl Into<String>) -> MusterBuilder {
         MusterBuilder::new(scope.into())
     }
@@ -115,16 +138,25 @@ impl Muster {
         &self.0.0
     }
 
-    /// Leaves the routing, and the partitions of its caches, to others, and waits until they have taken over: joins are
-    /// refused from now on, while members that are here still get everything, and broadcasts and operations of caches
-    /// still work. It cannot be taken back. Follow it by [`Muster::shutdown`] when your members have moved on.
-    /// Cancel-safe: a drain goes on whether or not it is waited for.
+    /// Hands this node's routing work and cache partitions over to the other nodes, and waits until they have
+    /// taken over.
+    ///
+    /// A draining node rejects new joins. Its existing members keep receiving messages, and broadcasts and
+    /// cache operations keep working. Draining cannot be undone: call [`Muster::shutdown`] once your members
+    /// have moved to other nodes.
+    ///
+    /// This method also returns `Ok` if the scope stops before or during the drain. To be sure that a cache's
+    /// data was handed over, use the cache's own `drain`, which fails in that case.
     ///
     /// # Errors
-    /// [`DrainTimeout`] names the nodes that have not confirmed it, and the caches that have data to hand over, after
-    /// `timeout`; drain again to wait longer. At once if all that is left are caches that no other node takes over. `Ok`
-    /// also if the scope is stopped, before or meanwhile: then there is nothing left to drain.
+    /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`. The error lists the nodes
+    /// that have not confirmed the drain and the caches that still have data to hand over; call `drain` again
+    /// to keep waiting. It is returned early if only caches remain and no other node can take them over.
     ///
+    /// # Cancel safety
+    /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;
@@ -158,7 +190,7 @@ impl Muster {
             if (waiting_for.is_empty() && caches.is_empty()) || driver.is_stopped() {
                 return Ok(());
             }
-            // nobody to wait for, once all that can be handed over has been
+            // only caches that no other node can take over are left, so waiting is pointless
             let in_vain = waiting_for.is_empty() && caches.len() == alone.len();
             if in_vain || tokio::time::timeout_at(deadline, pulse).await.is_err() {
                 return Err(DrainTimeout::new(waiting_for).with_caches(caches).with_nobody_for(alone));
@@ -166,10 +198,17 @@ impl Muster {
         }
     }
 
-    /// Stops the scope: leaves the network, ends every task, ends every subscription
-    /// ([`ClosedReason::Stopped`](crate::ClosedReason::Stopped)). The transport can then be started again. Cancel-safe:
-    /// once begun it goes on.
+    /// Stops the scope and waits until it has stopped.
     ///
+    /// The node leaves the network, the scope's tasks end, its caches close, and every subscription closes
+    /// with [`ClosedReason::Stopped`](crate::ClosedReason::Stopped). The transport can then be started again.
+    /// To hand data over to other nodes, call [`Muster::drain`] first.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. The shutdown starts on the first poll and continues if the future is
+    /// dropped.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{BroadcastError, Muster};
     /// # use muster_router::transport::memory::Network;
@@ -187,20 +226,27 @@ impl Muster {
     }
 }
 
-/// Longer than any process; adding it to a clock does not overflow.
+/// Caps a caller's timeout so that adding it to an `Instant` cannot overflow.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 // Members.
 impl Muster {
-    /// Makes `subscriber` a new member of `group`. When this returns, the member gets every broadcast that begins
-    /// anywhere in the cluster.
+    /// Adds `subscriber` to `group` as a new member.
     ///
-    /// Waits for the group's router to know, at most `join_timeout`. Cancel-safe: dropped before it returns,
-    /// nobody has joined.
+    /// Waits until the group's router has recorded that this node holds the group, for at most
+    /// [`Config::join_timeout`](crate::Config#structfield.join_timeout). From then on the [delivery
+    /// guarantee](Muster#delivery-guarantee) applies to the member, until the returned [`Membership`] is
+    /// dropped.
     ///
     /// # Errors
-    /// [`JoinError`]; the member is not registered then.
+    /// Returns a [`JoinError`] if the group name is invalid, the join times out, or this node is draining,
+    /// superseded or stopped. The member is not registered in that case.
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, the join is undone and
+    /// `subscriber` is dropped. The subscriber may already have received messages by then.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Delivered, Message, Muster, Subscriber, transport::memory::Network};
     /// struct Printer;
@@ -228,11 +274,18 @@ impl Muster {
         self.join_target(group.into(), None, Target::user(subscriber)).await
     }
 
-    /// The same with a closure, which may return nothing or [`Delivered`].
+    /// Adds a closure to `group` as a new member.
+    ///
+    /// The closure returns `()` or [`Delivered`], and must follow the rules for a [`Subscriber`]; above all,
+    /// it must not block. See [`Muster::join`] for details.
     ///
     /// # Errors
-    /// As [`Muster::join`].
+    /// Returns the same errors as [`Muster::join`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, the join is undone.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;
@@ -257,14 +310,23 @@ impl Muster {
         self.join(group, FnSubscriber(deliver)).await
     }
 
-    /// Makes the member `id` a member of `group`: one member may be in many groups, and is left out of a
-    /// broadcast by one id. The same member in the same group again is the same membership, shared: the first
-    /// subscriber stays, this one is dropped, and the last guard leaves. Take ids from [`Muster::new_member`] or
-    /// from an earlier membership.
+    /// Adds the member `id` to `group`.
+    ///
+    /// Use this to put one member in several groups, so that a single id excludes it from a broadcast to any
+    /// of them. Take the id from [`Muster::new_member`] or from an earlier [`Membership`].
+    ///
+    /// If the member is already in `group`, the membership is shared: the first subscriber stays,
+    /// `subscriber` is dropped, and the member leaves when the last guard is dropped.
     ///
     /// # Errors
-    /// [`JoinError::ForeignMember`] if it lives on another node, and as [`Muster::join`].
+    /// Returns [`JoinError::ForeignMember`] if `id` belongs to another node or to another incarnation of this
+    /// node, and otherwise the same errors as [`Muster::join`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, the join is undone. Other
+    /// guards of the same membership are not affected.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{BroadcastOptions, Muster};
     /// # use muster_router::transport::memory::Network;
@@ -275,7 +337,7 @@ impl Muster {
     /// let me = muster.new_member();
     /// let room = muster.join_as("room:42", me.clone(), sender.clone()).await?;
     /// let lobby = muster.join_as("lobby", me.clone(), sender).await?;
-    /// // everybody but the one who speaks
+    /// // exclude the sender
     /// muster.broadcast_with("lobby", "hi", BroadcastOptions::default().except(me)).await?;
     /// assert!(inbox.try_recv().is_err());
     /// # drop((room, lobby));
@@ -294,25 +356,35 @@ impl Muster {
         self.join_target(group.into(), Some(id.number), Target::user(subscriber)).await
     }
 
-    /// An id for a member that joins several groups.
+    /// Allocates a member id for use with [`Muster::join_as`].
     pub fn new_member(&self) -> MemberId {
         MemberId::new(self.peer().clone(), self.driver().node.next_member_number())
     }
 
-    /// Joins with a bounded mailbox of 1024 messages that drops what comes when it is full, and tells
-    /// ([`Message::missed`]).
+    /// Joins `group` and returns a stream of its messages.
+    ///
+    /// The mailbox holds 1024 messages. While it is full, new messages are dropped, and the next message that
+    /// fits reports the gap in [`Message::missed`]. Use [`Muster::subscribe_with`] to change this.
     ///
     /// # Errors
-    /// As [`Muster::join`].
+    /// Returns the same errors as [`Muster::join`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, the join is undone.
     pub async fn subscribe(&self, group: impl Into<Group>) -> Result<Subscription, JoinError> {
         self.subscribe_with(group, MailboxOptions::default()).await
     }
 
-    /// The same with a mailbox of your choice.
+    /// Joins `group` and returns a stream of its messages, with the given mailbox capacity and overflow
+    /// policy.
     ///
     /// # Errors
-    /// As [`Muster::join`].
+    /// Returns the same errors as [`Muster::join`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, the join is undone.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{MailboxOptions, Muster, Overflow};
     /// # use muster_router::transport::memory::Network;
@@ -353,8 +425,12 @@ impl Muster {
         membership::join(driver, group, number, target).await
     }
 
-    /// The members of `group` on this node, as they are now: for callers that deliver by themselves.
+    /// Returns a snapshot of the members of `group` on this node.
     ///
+    /// This is the last hop of manual routing (see [`Muster::router`]): call [`Member::deliver`] on each
+    /// member.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;
@@ -375,20 +451,26 @@ impl Muster {
         }
     }
 
-    /// How many members of `group` are on this node.
+    /// Returns the number of members of `group` on this node.
     pub fn local_member_count(&self, group: impl AsRef<[u8]>) -> usize {
         self.local_members(group).len()
     }
 
-    /// How many members `group` has on all nodes, asked of those that hold it. While members come and go it is the
-    /// sum of answers given at slightly different moments. Cancel-safe.
+    /// Counts the members of `group` in the whole cluster by querying the nodes that hold the group.
     ///
-    /// A node that does not answer is not waited for longer than `rpc_timeout`, nor once its link is down, and is
-    /// named in [`MemberCount::missing`]: the others' answers are not lost.
+    /// The nodes answer at slightly different times, so the count is approximate while members join and
+    /// leave. A node whose link goes down, or that stays silent for
+    /// [`Config::rpc_timeout`](crate::Config#structfield.rpc_timeout), is listed in [`MemberCount::missing`];
+    /// the other nodes are still counted.
     ///
     /// # Errors
-    /// [`CountError`]: the scope is stopped, or the name is not allowed.
+    /// Returns a [`CountError`] if the scope has stopped or the group name is invalid.
     ///
+    /// # Cancel safety
+    /// This method is cancel safe. Dropping the future abandons the outstanding queries, which change no
+    /// state.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;
@@ -411,7 +493,7 @@ impl Muster {
         Ok(driver.member_count(group).await)
     }
 
-    /// Whether this member of `group` is registered on this node.
+    /// Returns `true` if `member` is a member of `group` on this node.
     pub fn is_local_member(&self, group: impl AsRef<[u8]>, member: &MemberId) -> bool {
         member.peer == *self.peer()
             && self.running().is_some_and(|driver| driver.node.is_local_member(group.as_ref(), member.number))
@@ -428,18 +510,38 @@ impl Muster {
         self.running().map(|driver| driver.node.with_published(look))
     }
 
-    /// Where a caller that wires its own hops sends a message to `group`: to the router, or to all while the
-    /// cluster changes. Reads one published value; takes no lock. Tag the hop with [`Muster::sender_hash`].
+    /// Returns the first hop of a message to `group`, for applications that forward messages themselves.
     ///
+    /// * [`Route::Router`] names the group's router, which may be this node. Send it the message together
+    ///   with [`Muster::sender_hash`]; it finds the next hops with [`Muster::targets`].
+    /// * [`Route::Flood`] is returned while the view is changing. It lists the connected peers and **does not
+    ///   include this node**: send the message to each of them, and also deliver it to
+    ///   [`Muster::local_members`].
+    ///
+    /// This method takes no lock.
+    ///
+    /// # Examples
     /// ```
-    /// # use muster_router::{Muster, Route};
+    /// # use muster_router::{BroadcastId, Message, Muster, NodeId, Route, ViewHash};
     /// # use muster_router::transport::memory::Network;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+    /// # fn send_to_router(_: &NodeId, _: ViewHash, _: &Message) {}
+    /// # fn send_to_members_on(_: &NodeId, _: &Message) {}
+    /// # let id = BroadcastId::new(muster.peer().clone(), 1);
+    /// let message = Message::new("room:42", "hello", id, Vec::new());
     /// match muster.router("room:42") {
-    ///     Route::Router(node) => println!("{node} knows who holds it"),
-    ///     Route::Flood(nodes) => println!("nobody can be sure: all of {nodes:?}"),
+    ///     Route::Router(router) => send_to_router(&router, muster.sender_hash(), &message),
+    ///     Route::Flood(peers) => {
+    ///         for peer in peers.iter() {
+    ///             send_to_members_on(peer, &message);
+    ///         }
+    ///         // `peers` does not include this node
+    ///         for member in muster.local_members("room:42").iter() {
+    ///             member.handle.deliver(&message);
+    ///         }
+    ///     }
     /// }
     /// # Ok(())
     /// # }
@@ -451,18 +553,24 @@ impl Muster {
         }
     }
 
-    /// On the router: the nodes that must hear a message to `group` from a caller whose view is `sender`.
+    /// Returns the nodes that must receive a message to `group`. Call this on the group's router.
+    ///
+    /// `sender` is the [`Muster::sender_hash`] of the node that sent the message. The result includes this
+    /// node if it holds the group.
     ///
     /// # Errors
-    /// [`Flood`] if this node cannot be sure; then the message has to go to everybody.
+    /// Returns [`Flood`] if this node is not [`Status::Ready`], has a different view than the sender, is not
+    /// the group's router, or changed its view during the call. The message must then go to every node,
+    /// including this one.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Flood, Muster, ViewHash};
     /// # use muster_router::transport::memory::Network;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
-    /// // a caller that is not ready itself gets no decision
+    /// // a sender that is not ready always has to flood
     /// assert_eq!(muster.targets("room:42", ViewHash::UNSETTLED), Err(Flood));
     /// if let Ok(nodes) = muster.targets("room:42", muster.sender_hash()) {
     ///     assert!(nodes.is_empty());
@@ -474,19 +582,23 @@ impl Muster {
         self.running().ok_or(Flood)?.node.targets(group.as_ref(), sender)
     }
 
-    /// Whether this node would decide for a caller of that view.
+    /// Returns `true` if this node is [`Status::Ready`] and its view hash is `sender`, which
+    /// [`Muster::targets`] requires.
     pub fn can_decide(&self, sender: ViewHash) -> bool {
         self.running().is_some_and(|driver| driver.node.can_decide(sender))
     }
 
-    /// The nodes that this node's table names as holders of `group`, whether or not the table can be trusted now:
-    /// for inspection. Complete only on the group's router.
+    /// Returns the nodes that hold `group` according to this node's routing table.
+    ///
+    /// This is for inspection only. The list is complete only on the group's router, and it may be stale
+    /// while the view is changing.
     pub fn occupancy(&self, group: impl AsRef<[u8]>) -> Vec<NodeId> {
         self.running().map_or_else(Vec::new, |driver| driver.node.occupancy(group.as_ref()))
     }
 
-    /// The ring of the committed view.
+    /// Returns the consistent-hash ring of the committed view.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;
@@ -507,51 +619,58 @@ impl Muster {
 
 // State.
 impl Muster {
-    /// The scope's name.
+    /// Returns the name of the scope.
     pub fn scope(&self) -> &str {
         &self.driver().scope
     }
 
-    /// This node, in this life.
+    /// Returns this node's name and incarnation.
     pub fn peer(&self) -> &Peer {
         self.driver().node.me()
     }
 
-    /// This node's name.
+    /// Returns this node's name.
     pub fn node(&self) -> &NodeId {
         &self.peer().node
     }
 
-    /// The committed view: the peers that this node counts on, itself included.
+    /// Returns the committed view: the nodes of the cluster, including this one.
+    ///
+    /// For the members of a group, see [`Muster::local_members`] and [`Muster::member_count`].
     pub fn members(&self) -> View {
         self.read(|published| published.view.clone()).unwrap_or_else(|| View::new([]))
     }
 
-    /// The peers that the transport has connected, without this node.
+    /// Returns the peers that the transport is connected to, excluding this node.
     pub fn connected(&self) -> Vec<Peer> {
         self.read(|published| published.connected.iter().map(|c| c.peer.clone()).collect())
             .unwrap_or_default()
     }
 
-    /// How sure this node is of its routing table.
+    /// Returns this node's status, which tells whether its routing table can be trusted.
     pub fn status(&self) -> Status {
         self.read(|published| published.status).unwrap_or(Status::Converging)
     }
 
-    /// The hash of the committed view.
+    /// Returns the hash of the committed view.
     pub fn view_hash(&self) -> ViewHash {
         self.read(|published| published.hash).unwrap_or(ViewHash::UNSETTLED)
     }
 
-    /// What a caller tags a hop with: the view's hash while this node is `Ready`, else
-    /// [`ViewHash::UNSETTLED`], for which no router decides.
+    /// Returns the hash to send along with a manually routed message, for [`Muster::targets`].
+    ///
+    /// This is the view hash while this node is [`Status::Ready`]. Otherwise it is [`ViewHash::UNSETTLED`],
+    /// which every router answers with [`Flood`].
     pub fn sender_hash(&self) -> ViewHash {
         self.read(Published::sender_hash).unwrap_or(ViewHash::UNSETTLED)
     }
 
-    /// Status and view as they change. A receiver sees the latest; it may skip what was between. Do not keep a
-    /// `borrow` of it while you call the library: nothing can change while it is borrowed.
+    /// Returns a receiver that watches this node's status and view.
     ///
+    /// The receiver sees the latest state and may skip intermediate ones. A `borrow` of it blocks state
+    /// changes, so calling into this library while holding one can deadlock.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// # #[tokio::main(flavor = "current_thread")]
@@ -571,19 +690,33 @@ impl Muster {
         self.driver().state.subscribe()
     }
 
-    /// Waits until this node is `Ready`. Cancel-safe.
+    /// Waits until this node is [`Status::Ready`].
+    ///
+    /// `Ready` means that all nodes in this node's view agree on it. A node that finds no peers becomes ready
+    /// alone, and its broadcasts reach no other node. To wait for a cluster of a given size, use
+    /// [`Muster::until`].
     ///
     /// # Errors
-    /// [`NotReady`] if that takes longer than `timeout`, or the scope is stopped.
+    /// Returns [`NotReady`] if `timeout` elapses or the scope stops.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
     pub async fn until_ready(&self, timeout: Duration) -> Result<(), NotReady> {
         self.until(timeout, |state| state.status == Status::Ready).await
     }
 
-    /// Waits for a state of your choice, for instance a view of three members that is ready. Cancel-safe.
+    /// Waits until `wanted` returns `true` for the state of the scope.
+    ///
+    /// The predicate is called with the current state and again after changes. It may miss short-lived
+    /// states.
     ///
     /// # Errors
-    /// [`NotReady`] if that takes longer than `timeout`, or the scope is stopped.
+    /// Returns [`NotReady`] if `timeout` elapses or the scope stops.
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
+    ///
+    /// # Examples
     /// ```
     /// # use std::time::Duration;
     /// # use muster_router::{Muster, Status, transport::memory::Network};
@@ -604,7 +737,7 @@ impl Muster {
         let mut changes = self.changes();
         let reached = self::timeout(timeout, async {
             loop {
-                // a copy: the caller's code runs while nothing is borrowed
+                // clone, so that the caller's predicate does not run under the watch channel's lock
                 let state = changes.borrow_and_update().clone();
                 if state.stopped || wanted(&state) || changes.changed().await.is_err() {
                     return !state.stopped;
@@ -618,8 +751,9 @@ impl Muster {
         Err(NotReady { status: self.status(), stopped: self.driver().is_stopped(), waited: timeout })
     }
 
-    /// What happens to this scope on this node, from now on.
+    /// Subscribes to the scope's events on this node. Earlier events are not replayed.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Event, Muster};
     /// # use muster_router::transport::memory::Network;
@@ -641,7 +775,7 @@ impl Muster {
         self.driver().events.subscribe()
     }
 
-    /// The scope in numbers, for monitors.
+    /// Returns the scope's current state and counters, for monitoring.
     pub fn summary(&self) -> Summary {
         let driver = self.driver();
         let published = driver.node.published();
@@ -684,8 +818,9 @@ impl Muster {
         }
     }
 
-    /// Everything, for people.
+    /// Returns a printable snapshot of the scope's internal state, for debugging.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster};
     /// # use muster_router::transport::memory::Network;

@@ -1,4 +1,4 @@
-//! What a scope says of itself: short, for monitors, and long, for people.
+//! Introspection: [`Summary`] for monitoring and [`Dump`] for debugging.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,8 +15,11 @@ use crate::transport::capabilities::Capabilities;
 use crate::types::{Group, NodeId, Peer};
 use crate::view::{View, ViewHash};
 
-/// A scope on this node in numbers. Cheap enough to be asked every second.
+/// The state and counters of a scope on this node, returned by [`Muster::summary`](crate::Muster::summary).
 ///
+/// A summary is cheap enough to take every second. Its fields are not read atomically.
+///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// # #[tokio::main(flavor = "current_thread")]
@@ -30,57 +33,61 @@ use crate::view::{View, ViewHash};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Summary {
-    /// The scope's name.
+    /// The name of the scope.
     pub scope: String,
-    /// This node, in this life.
+    /// This node's name and incarnation.
     pub node: Peer,
-    /// How sure it is of its routing table.
+    /// Whether this node's routing table can be trusted.
     pub status: Status,
-    /// Its committed view.
+    /// The committed view.
     pub view: View,
-    /// The view's hash.
+    /// The hash of `view`.
     pub view_hash: ViewHash,
-    /// The peers that the transport has connected.
+    /// The peers that the transport is connected to.
     pub connected: Vec<Peer>,
-    /// Those of them whose link makes no progress.
+    /// The connected peers whose links are making no progress.
     pub suspect: Vec<Peer>,
     /// The capabilities of each connected peer. A peer appears one round trip after it connects.
     pub capabilities: BTreeMap<NodeId, Capabilities>,
-    /// Whether it has found out if it has peers.
+    /// True once initial discovery has finished. Joins wait for this.
     pub settled: bool,
-    /// Whether it drains.
+    /// True once a drain has started.
     pub draining: bool,
-    /// Whether a later life of its name has taken its place.
+    /// True if a newer incarnation of this node has replaced it.
     pub superseded: bool,
-    /// Whether it is stopped.
+    /// True once the scope has been told to stop.
     pub stopped: bool,
-    /// What it holds.
+    /// The sizes of the node's tables.
     pub holds: Counts,
-    /// Memberships, those that are being joined included.
+    /// Memberships on this node, including joins in progress.
     pub memberships: usize,
-    /// Joins that wait.
+    /// Joins that are waiting for a router.
     pub joins_waiting: usize,
-    /// Requests to other nodes that wait for an answer.
+    /// Requests to other nodes that are waiting for a response.
     pub calls_waiting: usize,
-    /// Its broadcasts that are not acknowledged everywhere.
+    /// This node's broadcasts that are not fully acknowledged.
     pub broadcasts_open: usize,
-    /// Broadcasts of others that it relays as their router.
+    /// Other nodes' broadcasts that this node is relaying as their router.
     pub broadcasts_served: usize,
-    /// Frames of peers and calls on this node that wait for their turn with its members. It grows while more is said to them
-    /// than the node can deliver.
+    /// Incoming frames and local broadcasts that are queued for delivery to local members. This grows while
+    /// messages arrive faster than the node can deliver them.
     pub backlog: usize,
-    /// Tasks that run for it.
+    /// The number of running background tasks.
     pub tasks: usize,
-    /// Frames of peers that broke the protocol.
+    /// The number of received frames that violated the protocol.
     pub violations: u64,
-    /// What it has done since its start.
+    /// Cumulative counters since the scope started.
     pub counters: Counters,
-    /// What each of its open caches has done, by name.
+    /// The counters of each open cache, by name.
     #[cfg(feature = "cache")]
     pub caches: BTreeMap<String, CacheStats>,
 }
 
-/// Everything a scope knows, for people: print it. Takes time and memory in proportion to what it holds.
+/// A snapshot of a scope's groups, routing table and cache partitions, returned by
+/// [`Muster::dump`](crate::Muster::dump).
+///
+/// Print it with `{}`; the format is meant for people, not for parsing. Taking a dump costs time and memory
+/// in proportion to the number of groups and partitions.
 #[derive(Clone, Debug)]
 pub struct Dump {
     pub(super) summary: Summary,
@@ -88,7 +95,7 @@ pub struct Dump {
     pub(super) rows: Vec<(Group, Peer, u64, bool)>,
     pub(super) routers: Vec<Peer>,
     pub(super) drain_waiting_for: Vec<NodeId>,
-    /// The partitions of each open cache.
+    /// The partitions of each open cache, by cache name.
     #[cfg(feature = "cache")]
     pub(super) caches: Vec<(String, Vec<PartitionStatus>)>,
 }
@@ -124,7 +131,8 @@ impl fmt::Display for Dump {
         writeln!(f, "  {:?}", s.holds)?;
         writeln!(
             f,
-            "  memberships {} joins waiting {} calls waiting {} broadcasts open {} served {} backlog {} tasks {} violations {}",
+            "  memberships {} joins waiting {} calls waiting {} \
+             broadcasts open {} served {} backlog {} tasks {} violations {}",
             s.memberships,
             s.joins_waiting,
             s.calls_waiting,
@@ -161,13 +169,13 @@ fn write_partition(f: &mut fmt::Formatter<'_>, status: &PartitionStatus) -> fmt:
     write!(f, "  {}: {:?}", status.partition, status.state)?;
     match &status.epoch {
         Some(epoch) => write!(f, ", epoch {epoch}, owners")?,
-        None => write!(f, ", nobody known to serve, wanted")?,
+        None => write!(f, ", no known primary, wanted owners")?,
     }
     let peers = if status.epoch.is_some() { &status.owners } else { &status.wanted };
     peers.iter().try_for_each(|peer| write!(f, " {peer}"))?;
     write!(f, ", {} records, {} bytes", status.records, status.bytes)?;
     if let Some(lag) = status.lag.filter(|lag| *lag > 0) {
-        write!(f, ", {lag} writes not everywhere")?;
+        write!(f, ", {lag} writes not fully replicated")?;
     }
     writeln!(f)
 }

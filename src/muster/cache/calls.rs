@@ -1,4 +1,8 @@
-//! How operations are carried out: one, or many at once.
+//! Execution of cache operations: on one partition, or on many by scatter-gather.
+//!
+//! Reads first try a synchronous fast path on the local replica. Every response passes through the session,
+//! if there is one, which gives read-your-writes. A multi-partition operation never returns a partial result
+//! as `Ok`, and never reports "nothing changed" if one of its partitions may have changed.
 
 use std::time::Duration;
 
@@ -9,18 +13,18 @@ use crate::cache::{
 };
 use crate::driver::cache::{Answer, Begun};
 
-/// How many partitions are asked at a time.
+/// Maximum number of operations that one call has in flight.
 const WINDOW: usize = 4096;
 
-/// What a partition has said of an operation.
+/// One partition's response to an operation.
 type Said = (PartitionId, Answer);
 
-/// An answer of all partitions is whole or an error.
+/// Returns `found` if no partition is missing, and otherwise wraps it in [`CacheError::Partial`].
 pub(super) fn complete<T>(found: T, missing: Vec<Missing>, name: fn(T) -> Found) -> Result<T, CacheError> {
     if missing.is_empty() { Ok(found) } else { Err(CacheError::Partial { found: name(found), missing }) }
 }
 
-/// The version of a write that was applied, whatever else its answer says.
+/// Returns the version of an applied write, including a delete whose count is unknown.
 fn written(answer: &Answer) -> Option<&Version> {
     match answer {
         Ok(Reply { version, .. }) | Err(CacheError::Uncounted { version, .. }) => version.as_ref(),
@@ -29,7 +33,10 @@ fn written(answer: &Answer) -> Option<&Version> {
 }
 
 impl Cache {
-    /// A handle whose calls do otherwise than the cache's options say. The same session, if this one has one.
+    /// Returns a handle to the same cache whose operations use `options`.
+    ///
+    /// Options that are not set keep this handle's values. If this handle belongs to a session, so does the
+    /// new one.
     #[must_use]
     pub fn with(&self, options: CallOptions) -> Self {
         Self { options: self.options.and(options), ..self.clone() }
@@ -41,7 +48,7 @@ impl Cache {
         Ok(Options { write_mode, read_mode, at_least: Vec::new(), deadline })
     }
 
-    /// A read of a session knows of the session's last writes to its partition.
+    /// Returns the options for one partition. A session's read must see the session's last writes to it.
     fn on(&self, partition: PartitionId, operation: &Operation, options: &Options) -> Options {
         let session = self.session.as_ref().filter(|_| matches!(operation, Operation::Read(_)));
         Options {
@@ -50,7 +57,7 @@ impl Cache {
         }
     }
 
-    /// One operation on one partition.
+    /// Runs one operation on one partition.
     pub(super) async fn call(&self, partition: PartitionId, operation: Operation) -> Answer {
         if let Operation::Read(read) = &operation
             && let Some(answer) = self.read_at_once(partition, read)
@@ -60,9 +67,9 @@ impl Cache {
         self.call_and_wait(partition, operation).await
     }
 
-    /// The answer, if this node can give it now: neither the clock nor a queue is needed for that.
+    /// Answers a read from the local replica if possible, without reading the clock or queueing.
     fn read_at_once(&self, partition: PartitionId, read: &ReadOp) -> Option<Answer> {
-        // what is wrong with the options is told where they are needed
+        // the slow path reports invalid options
         let (write_mode, read_mode, _) = self.options.resolve(self.config()).ok()?;
         if self.driver.is_stopped() {
             return None;
@@ -75,7 +82,7 @@ impl Cache {
         Some(answer)
     }
 
-    /// The records of a key: from this node now if it may, as most reads are; else by whoever may.
+    /// Reads the records of a key: locally if the read mode allows, and otherwise from another owner.
     pub(super) async fn get_in(&self, partition: PartitionId, key: Term) -> Result<Vec<Record>, CacheError> {
         if let Some(found) = self.get_at_once(partition, &key) {
             return Ok(found);
@@ -98,7 +105,8 @@ impl Cache {
         Some(found)
     }
 
-    /// Begins it now. No `async fn`: its future would carry the operation and its options while it waits.
+    /// Starts the operation immediately and returns a future for its response. This is not an `async fn`,
+    /// whose future would store the operation and its options while it waits.
     fn call_and_wait(&self, partition: PartitionId, operation: Operation) -> impl Future<Output = Answer> {
         let is_write = operation.is_write();
         let (asked, begun) = match self.check_open().and_then(|()| self.options()) {
@@ -117,7 +125,7 @@ impl Cache {
         }
     }
 
-    /// Operations on several partitions at once, each with its own answer, in their order.
+    /// Runs operations on several partitions concurrently. Returns their responses in the same order.
     pub(super) async fn call_all(&self, operations: Vec<(PartitionId, Operation)>) -> Vec<Said> {
         match self.check_open().and_then(|()| self.options()) {
             Ok(options) => self.call_all_with(operations, options).await,
@@ -128,8 +136,10 @@ impl Cache {
         }
     }
 
-    /// The same with a deadline that was set before, for what takes several rounds. All at once may be more than waits for
-    /// one peer, or than it gives back: what was refused for that is asked for again, as long as others were answered.
+    /// Like [`Self::call_all`], with a given deadline, so that several rounds can share it.
+    ///
+    /// The operations together may overflow a peer's request or response queue. Those rejected as `Busy` are
+    /// retried as long as each round makes progress.
     pub(super) async fn call_all_with(
         &self,
         operations: Vec<(PartitionId, Operation)>,
@@ -155,14 +165,14 @@ impl Cache {
         said
     }
 
-    /// Each of them once, in their order.
+    /// Runs each operation once, without retries. Returns the responses in order.
     async fn call_each_once(
         &self,
         operations: Vec<(PartitionId, Operation)>,
         options: &Options,
     ) -> Vec<Said> {
         let mut said = Vec::with_capacity(operations.len());
-        // more than may be under way at once would be refused as busy
+        // operations beyond `max_pending` would be rejected as busy
         let at_once = WINDOW.min(self.config().max_pending).max(1);
         let mut operations = operations.into_iter().peekable();
         while operations.peek().is_some() {
@@ -184,7 +194,7 @@ impl Cache {
         said
     }
 
-    /// The same question to all partitions that may hold what fits.
+    /// Runs a pattern operation on every selected partition that can hold a matching record.
     pub(super) async fn ask(
         &self,
         partition: Partition,
@@ -202,7 +212,7 @@ impl Cache {
         sort_out(self.call_all(operations.collect()).await)
     }
 
-    /// What the session knows by this answer.
+    /// Updates the session from a response. `asked` are the versions that a read was required to see.
     fn remember(&self, partition: PartitionId, asked: &[Version], is_write: bool, answer: &Answer) {
         let Some(session) = &self.session else { return };
         if let Some(version) = written(answer).filter(|_| is_write) {
@@ -222,8 +232,8 @@ impl Cache {
         Ok(pattern)
     }
 
-    /// A key and the partition of a term; `None` where the key is the partition field and another term: then no record
-    /// has both.
+    /// Validates a key and maps `partition_term` to its partition. Returns `None` if no record can match,
+    /// because the key field is also the partition field and the two terms differ.
     pub(super) fn named(
         &self,
         key: Term,
@@ -251,29 +261,32 @@ impl Cache {
         }
     }
 
-    /// A node has answered another question than was asked.
+    /// Returns the error for a response whose type does not match the request.
     pub(super) fn nonsense(&self) -> CacheError {
         let node = self.peer().node.clone();
-        CacheError::Malformed { node, reason: "the answer is not to the question".into() }
+        CacheError::Malformed { node, reason: "unexpected response type".into() }
     }
 }
 
-/// A partition that gave no answer, and why.
+/// A partition that failed, and its error.
 pub(super) type Missing = (PartitionId, CacheError);
 
-/// What the partitions have said to one question.
+/// The responses of all partitions to one operation.
 #[derive(Debug, Default)]
 pub(super) struct Sorted {
-    /// The good answers.
+    /// The successful responses.
     pub(super) answers: Vec<Reply>,
-    /// Those that gave none.
+    /// The partitions that failed.
     pub(super) missing: Vec<Missing>,
-    /// A delete was applied, and its count may be too low.
+    /// True if a delete was applied but its count may be too low.
     pub(super) uncounted: bool,
 }
 
-/// The good answers and the partitions that gave none. What makes no sense for any partition is an error of the whole,
-/// unless one has given another answer and may have changed something: that the pattern has another arity than the records counts only if no partition has records of its arity.
+/// Splits the responses into successes and failed partitions.
+///
+/// An error that is not specific to a partition (such as `Stopped`) fails the whole operation, unless another
+/// partition may have changed data; then it is reported per partition. An arity mismatch is an error only if
+/// every partition responded and none has records of the pattern's arity.
 pub(super) fn sort_out(said: Vec<Said>) -> Result<Sorted, CacheError> {
     let (mut answers, mut missing, mut refused) = (Vec::new(), Vec::new(), Vec::new());
     let mut uncounted = false;
@@ -306,7 +319,7 @@ pub(super) fn sort_out(said: Vec<Said>) -> Result<Sorted, CacheError> {
             }
         }
     }
-    // of a delete that a part of the partitions has carried out nobody may say that nothing has changed
+    // a whole-operation error would claim that nothing changed, which is false after a partial delete
     let changed = |reply: &Reply| matches!(reply.outcome, Outcome::Written(_) | Outcome::Removed(_));
     match whole {
         Some(error) if !unsure && !answers.iter().any(changed) => return Err(error),
@@ -324,7 +337,8 @@ pub(super) fn sort_out(said: Vec<Said>) -> Result<Sorted, CacheError> {
     }
 }
 
-/// Whether a partition that says so has records of the pattern's arity. A delete that has removed nothing does not tell.
+/// Whether the outcome shows that the partition has records of the pattern's arity. A delete that removed
+/// nothing does not show it.
 fn has_the_arity(outcome: &Outcome) -> bool {
     match outcome {
         Outcome::Written(count) | Outcome::Removed(count) => *count > 0,
@@ -335,13 +349,15 @@ fn has_the_arity(outcome: &Outcome) -> bool {
 
 #[cfg(test)]
 mod tests {
+    //! Merging the responses of several partitions.
+
     use super::*;
 
     fn reply(outcome: Outcome) -> Answer {
         Ok(Reply { outcome, version: None })
     }
 
-    // caught by: one partition that was stopped speaks for all
+    // catches: one stopped partition failing the whole operation
     #[test]
     fn of_a_delete_that_was_carried_out_in_part_nobody_says_that_nothing_has_changed() {
         let place = PartitionId::new;
@@ -351,13 +367,13 @@ mod tests {
         let unknown = Err(CacheError::Timeout { applied: Applied::Unknown });
         let missing = sort_out(vec![(place(0), unknown), (place(1), stopped())]).unwrap().missing;
         assert_eq!(missing.iter().map(|(partition, _)| *partition).collect::<Vec<_>>(), [place(0), place(1)]);
-        // nothing was, or it was a read
+        // no partition changed, or the operation was a read
         let both = sort_out(vec![(place(0), stopped()), (place(1), Err(CacheError::Busy))]);
         assert_eq!(both.unwrap_err(), CacheError::Stopped);
         let read = sort_out(vec![(place(0), reply(Outcome::Records(Vec::new()))), (place(1), stopped())]);
         assert_eq!(read.unwrap_err(), CacheError::Stopped);
     }
-    // caught by: a delete that was applied counted among those that failed
+    // catches: an applied delete being listed among the failed partitions
     #[test]
     fn a_delete_without_its_count_is_an_answer_and_not_missing() {
         let place = PartitionId::new;

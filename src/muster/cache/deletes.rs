@@ -1,17 +1,24 @@
-//! Deletes: by key, by pattern, and of everything.
+//! The delete operations of [`Cache`]: by key, by pattern, and of all records.
 
 use super::calls::{Sorted, complete, sort_out};
 use super::{Cache, Partition, key_and_partition};
 use crate::cache::{CacheError, Found, Operation, PartitionId, Record, RecordPattern, Term, WriteOp};
 
 impl Cache {
-    /// Deletes all records of a record's key, in its partition; how many went. Only its key and its partition field
-    /// are looked at.
+    /// Deletes all records that have the same key as `record` in its partition, and returns their number.
+    ///
+    /// Only the key field and the partition field of `record` are used. Deleting a missing key returns 0.
     ///
     /// # Errors
-    /// [`CacheError`]; never because there was nothing to delete. [`CacheError::Uncounted`] if it is done, and its count
-    /// is not known because it may have been carried out twice.
+    /// Returns [`CacheError::Uncounted`] if the delete was applied, but its count is unknown because a retry
+    /// may have run it twice. For any other [`CacheError`], [`CacheError::applied`] tells whether the delete
+    /// took effect.
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
+    /// not be applied.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::CacheConfig, record};
@@ -29,11 +36,16 @@ impl Cache {
         self.delete_in(partition, key.clone()).await
     }
 
-    /// Deletes all records of a key, where the partition field holds `partition_term`; how many went.
+    /// Deletes all records of `key` in the partition of `partition_term`, and returns their number.
     ///
     /// # Errors
-    /// As [`Cache::delete`].
+    /// Returns the same errors as [`Cache::delete`].
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
+    /// not be applied.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::CacheConfig, record};
@@ -57,11 +69,18 @@ impl Cache {
         }
     }
 
-    /// Deletes all records of a key, where the key is the partition field; how many went.
+    /// Deletes all records of `key`, and returns their number. The key field must also be the partition
+    /// field.
     ///
     /// # Errors
-    /// [`CacheError::KeyIsNotPartition`] where it is not, and as [`Cache::delete`].
+    /// Returns [`CacheError::KeyIsNotPartition`] if the cache is partitioned by another field, and otherwise
+    /// the same errors as [`Cache::delete`].
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
+    /// not be applied.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::CacheConfig, record};
@@ -86,13 +105,21 @@ impl Cache {
         self.removed(&reply)
     }
 
-    /// Deletes the records that fit the pattern; how many went. The primary of each partition decides which, and its
-    /// replicas remove just those. In a set the key of a record that fits goes with it.
+    /// Deletes the records that match `pattern`, and returns their number.
+    ///
+    /// Each partition's primary selects the records, and its replicas remove exactly those. In a set,
+    /// deleting a matching record deletes its key. The operation is not atomic across partitions.
     ///
     /// # Errors
-    /// As [`Cache::get_by_match`]; after [`CacheError::Partial`] the partitions that are missing may have deleted or
-    /// not. [`CacheError::Uncounted`] as for [`Cache::delete`].
+    /// Returns the same errors as [`Cache::get_by_match`], and [`CacheError::Uncounted`] as for
+    /// [`Cache::delete`]. After [`CacheError::Partial`], the missing partitions may or may not have applied
+    /// the delete.
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the operation may be
+    /// applied to all, some or none of the partitions.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::{CacheConfig, Partition}, pattern, record};
@@ -113,7 +140,7 @@ impl Cache {
         let pattern = self.pattern(pattern)?;
         let delete = |pattern| Operation::Write(WriteOp::DeleteMatch(pattern));
         match self.ask(partition.clone(), pattern.clone(), delete).await {
-            // nothing went; whether no record can fit, or none does, is what a question tells
+            // nothing was deleted; a read distinguishes a wrong arity from a pattern that matches no record
             Err(CacheError::Pattern(_)) => match self.match_objects(partition, pattern).await {
                 Err(error @ CacheError::Pattern(_)) => Err(error),
                 _ => Ok(0),
@@ -122,13 +149,20 @@ impl Cache {
         }
     }
 
-    /// Deletes everything, partition by partition and not as one step; how many records went. Writes that come after
-    /// it stay, also where copies of earlier ones arrive late.
+    /// Deletes all records, and returns their number.
+    ///
+    /// Each partition is cleared separately, so the operation is not atomic. Later writes are kept, and
+    /// earlier writes stay deleted even if their replication messages arrive late.
     ///
     /// # Errors
-    /// [`CacheError::Partial`] if partitions did not answer: they may have deleted or not. [`CacheError::Uncounted`] as
-    /// for [`Cache::delete`].
+    /// Returns [`CacheError::Partial`] if some partitions did not respond; they may or may not have been
+    /// cleared. Returns [`CacheError::Uncounted`] as for [`Cache::delete`].
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the operation may be
+    /// applied to all, some or none of the partitions.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::CacheConfig, record};

@@ -1,4 +1,7 @@
-//! The typed face: keys and values of one's own.
+//! [`KeyValue`], a typed map on top of a cache.
+//!
+//! An entry is stored as the two-field record `[(namespace, key), value]`, with key and value converted to
+//! terms by serde. The namespace is part of the record's key, so namespaces cannot collide.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,14 +18,16 @@ use crate::cache::{
 };
 use crate::config::ConfigError;
 
-/// Values by key, with types of your own that serde can write and read.
+/// A typed map in a [`Cache`], for keys and values that implement serde's traits.
 ///
-/// Several namespaces live in one cache and are kept apart: a key is the pair of the namespace and your key. Make one
-/// with [`Cache::keyvalue`], or [`KeyValue::within`] a session. Cheap to clone.
+/// Created by [`Cache::keyvalue`]; use [`KeyValue::within`] to access it through a session. The handle is
+/// cheap to clone. Maps with different namespaces share a cache without seeing each other's entries.
 ///
-/// How values become terms, [`term`](crate::cache::term) says. A type may change as serde allows it (a new field with a
-/// default); a value that cannot be read as `V` is an error, not a missing one.
+/// The [`term`](crate::cache::term) module describes how values are encoded. A type may evolve as serde
+/// allows, for example by gaining a field with a default. A stored value that cannot be deserialized as `V`
+/// is an error, not a missing entry.
 ///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// use muster_router::cache::{CacheConfig, KeyValue};
@@ -47,7 +52,8 @@ pub struct KeyValue<K, V> {
     types: PhantomData<fn(K) -> V>,
 }
 
-/// A cache that has records of other lengths only has no pairs yet.
+/// Maps an arity mismatch to an empty result: a cache that holds only records of other lengths has no
+/// entries.
 fn unless_strangers<T: Default>(result: Result<T, CacheError>) -> Result<T, CacheError> {
     match result {
         Err(CacheError::Pattern(PatternError::Arity { .. })) => Ok(T::default()),
@@ -68,11 +74,11 @@ impl<K, V> fmt::Debug for KeyValue<K, V> {
 }
 
 impl Cache {
-    /// Values by key under a name of your choice in this cache.
+    /// Returns the typed map named `namespace` in this cache.
     ///
     /// # Errors
-    /// [`CacheError::Config`] unless the cache is a set of pairs: `table` is `set` or `ordered_set`, `key_field` and
-    /// `partition_field` are 0, and `arity` is 2 or none.
+    /// Returns [`CacheError::Config`] unless the cache is a set of pairs: `table` must be `set` or
+    /// `ordered_set`, `key_field` and `partition_field` must be 0, and `arity` must be 2 or unset.
     pub fn keyvalue<K, V>(&self, namespace: impl Into<Arc<str>>) -> Result<KeyValue<K, V>, CacheError>
     where
         K: Serialize + DeserializeOwned,
@@ -83,16 +89,16 @@ impl Cache {
             Err(CacheError::Config(ConfigError::OutOfRange { option, given, allowed: allowed.into() }))
         };
         if !config.table.is_set() {
-            return refuse("table", config.table.to_string(), "set, ordered_set (for values by key)");
+            return refuse("table", config.table.to_string(), "set, ordered_set (for KeyValue)");
         }
         if config.key_field != 0 {
-            return refuse("key_field", config.key_field.to_string(), "0 (for values by key)");
+            return refuse("key_field", config.key_field.to_string(), "0 (for KeyValue)");
         }
         if config.partition_field != 0 {
-            return refuse("partition_field", config.partition_field.to_string(), "0 (for values by key)");
+            return refuse("partition_field", config.partition_field.to_string(), "0 (for KeyValue)");
         }
         if let Some(arity) = config.arity.filter(|arity| *arity != 2) {
-            return refuse("arity", arity.to_string(), "2 or none (for values by key)");
+            return refuse("arity", arity.to_string(), "2 or none (for KeyValue)");
         }
         let namespace: Arc<str> = namespace.into();
         Ok(KeyValue { cache: self.clone(), namespace: namespace.into(), types: PhantomData })
@@ -105,32 +111,33 @@ impl<K, V> KeyValue<K, V> {
         Self { cache, namespace: self.namespace.clone(), types: PhantomData }
     }
 
-    /// The name of the namespace.
+    /// Returns the namespace of this map.
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
 
-    /// The cache that it is in.
+    /// Returns the underlying cache.
     pub fn cache(&self) -> &Cache {
         &self.cache
     }
 
-    /// The same values, by calls that do otherwise than the cache's options say.
+    /// Returns a handle to the same map whose operations use `options`. See [`Cache::with`].
     #[must_use]
     pub fn with(&self, options: CallOptions) -> Self {
         self.of(self.cache.with(options))
     }
 
-    /// The same values, by calls of a session, which read its own writes.
+    /// Returns a handle to the same map whose operations go through `session`, and so read the session's
+    /// writes.
     ///
     /// # Errors
-    /// [`CacheError::Token`] if the session is of another cache.
+    /// Returns [`CacheError::Token`] if the session belongs to another cache.
     pub fn within(&self, session: &Session) -> Result<Self, CacheError> {
         if session.name() == self.cache.name() {
             Ok(self.of(session.with(self.cache.options).into_cache()))
         } else {
             let reason =
-                format!("the session is of cache {:?}, and this is {:?}", session.name(), self.cache.name());
+                format!("the session belongs to cache {:?}, not {:?}", session.name(), self.cache.name());
             Err(CacheError::Token { reason })
         }
     }
@@ -155,11 +162,16 @@ where
         Ok(from_term(record.get(1).ok_or_else(missing)?)?)
     }
 
-    /// The value of a key, if it has one.
+    /// Returns the value of `key`, or `None` if there is none.
     ///
     /// # Errors
-    /// Those of [`Cache::get`], and [`CacheError::Term`] for a key that is no term and a value that is no `V`.
+    /// Returns [`CacheError::Term`] if the key cannot be serialized or the value cannot be deserialized as
+    /// `V`, and otherwise the same errors as [`Cache::get`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::{CacheConfig, KeyValue};
@@ -179,11 +191,19 @@ where
         records.first().map(Self::value).transpose()
     }
 
-    /// The values of many keys, asked for at once, in their order.
+    /// Reads several keys concurrently, and returns their values in the order of `keys`.
+    ///
+    /// The reads are independent and do not form a snapshot.
     ///
     /// # Errors
-    /// [`CacheError::Partial`] if partitions did not answer, with the records (key and value) of those that did;
-    /// [`CacheError::Term`] as for [`KeyValue::get`]; [`CacheError::TooLarge`] for more than `max_batch_records` keys.
+    /// * [`CacheError::Partial`] if some partitions did not respond. It carries the raw records from the
+    ///   others.
+    /// * [`CacheError::Term`] as for [`KeyValue::get`].
+    /// * [`CacheError::TooLarge`] if there are more than `max_batch_records` keys.
+    /// * [`CacheError::Stopped`] or [`CacheError::ConfigMismatch`], which fail the whole call.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
     pub async fn get_many<'a>(
         &self,
         keys: impl IntoIterator<Item = &'a K>,
@@ -195,7 +215,7 @@ where
         let max = self.cache.config().max_batch_records;
         for key in keys {
             if operations.len() == max {
-                return Err(self.cache.too_many("the keys"));
+                return Err(self.cache.too_many("the number of keys"));
             }
             let key = self.key(key)?;
             key.check()?;
@@ -207,7 +227,7 @@ where
         for (partition, answer) in self.cache.call_all(operations).await {
             match answer {
                 Ok(reply) => found.push(self.cache.records(reply)?.into_iter().next()),
-                // of no partition more than of another
+                // these errors are not specific to a partition
                 Err(error @ (CacheError::Stopped | CacheError::ConfigMismatch { .. })) => return Err(error),
                 Err(error) => drop(missing.entry(partition).or_insert(error)),
             }
@@ -219,27 +239,44 @@ where
         found.iter().map(|record| record.as_ref().map(Self::value).transpose()).collect()
     }
 
-    /// Whether a key has a value.
+    /// Returns `true` if `key` has a value. The value is fetched but not deserialized.
     ///
     /// # Errors
-    /// Those of [`Cache::get`].
+    /// Returns [`CacheError::Term`] if the key cannot be serialized, and otherwise the same errors as
+    /// [`Cache::get`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
     pub async fn contains(&self, key: &K) -> Result<bool, CacheError> {
         Ok(!self.cache.get_key(self.key(key)?).await?.is_empty())
     }
 
-    /// Gives a key a value, in place of the one that it had.
+    /// Sets the value of `key`, replacing any previous value.
     ///
     /// # Errors
-    /// Those of [`Cache::put`], and [`CacheError::Term`] for a key or a value that is no term.
+    /// Returns [`CacheError::Term`] if the key or the value cannot be serialized, and otherwise the same
+    /// errors as [`Cache::put`].
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
+    /// not be applied.
     pub async fn put(&self, key: &K, value: &V) -> Result<(), CacheError> {
         self.cache.put(self.record(key, value)?).await
     }
 
-    /// Gives many keys their values, all partitions at once; how many were put.
+    /// Sets the values of several keys, and returns the number written.
+    ///
+    /// Partitions are written concurrently; the operation is not atomic.
     ///
     /// # Errors
-    /// Those of [`Cache::put_batch`]. A key or a value that is no term is among the refused ones.
+    /// Returns the same errors as [`Cache::put_batch`]. A pair that cannot be serialized is listed among the
+    /// refused records of [`CacheError::Batch`], by its index in `pairs`.
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, all, some or none of
+    /// the pairs may be written.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::{CacheConfig, KeyValue};
@@ -264,11 +301,11 @@ where
     {
         let mut records = Vec::new();
         let max = self.cache.config().max_batch_records;
-        // the places of those that are sent, among all
+        // maps an index in `records` to its index in `pairs`
         let (mut places, mut refused) = (Vec::new(), Vec::new());
         for (index, (key, value)) in (0u64..).zip(pairs) {
             if records.len() + refused.len() == max {
-                return Err(self.cache.too_many("the batch in records"));
+                return Err(self.cache.too_many("the number of records in the batch"));
             }
             match self.record(key, value) {
                 Ok(record) => {
@@ -297,12 +334,18 @@ where
         Err(CacheError::Batch { applied, refused, failed })
     }
 
-    /// Takes a key's value away; whether it had one.
+    /// Removes `key`, and returns `true` if it had a value.
     ///
     /// # Errors
-    /// Those of [`Cache::delete`], and [`CacheError::Term`] for a key that is no term. After
-    /// [`CacheError::Uncounted`] the key has no value, and nobody knows whether it had one.
+    /// Returns [`CacheError::Term`] if the key cannot be serialized, and otherwise the same errors as
+    /// [`Cache::delete`]. After [`CacheError::Uncounted`] the key is removed, but it is unknown whether it
+    /// had a value.
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
+    /// not be applied.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::{CacheConfig, KeyValue};
@@ -313,7 +356,7 @@ where
     /// let ages: KeyValue<String, u32> = cache.keyvalue("ages")?;
     /// ages.put(&"ada".into(), &36).await?;
     /// assert!(ages.remove(&"ada".into()).await?);
-    /// assert!(!ages.remove(&"ada".into()).await?, "it was not there");
+    /// assert!(!ages.remove(&"ada".into()).await?, "already removed");
     /// # Ok(())
     /// # }
     /// ```
@@ -321,19 +364,26 @@ where
         Ok(self.cache.delete_key(self.key(key)?).await? > 0)
     }
 
-    /// Takes all values of this namespace away, and of no other; how many there were.
+    /// Removes all entries of this namespace, and returns their number. Other namespaces are not affected.
     ///
     /// # Errors
-    /// Those of [`Cache::delete_match`].
+    /// Returns the same errors as [`Cache::delete_match`].
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the operation may be
+    /// applied to all, some or none of the partitions.
     pub async fn clear(&self) -> Result<u64, CacheError> {
         unless_strangers(self.cache.delete_match(Partition::All, self.pattern()).await)
     }
 
-    /// All pairs of this namespace, asked of every partition.
+    /// Returns all entries of this namespace. This queries every partition, and is not a snapshot.
     ///
     /// # Errors
-    /// Those of [`Cache::get_by_match_object`], and [`CacheError::Term`] for a key that is no `K` or a value that is no
-    /// `V`.
+    /// Returns [`CacheError::Term`] if a key cannot be deserialized as `K` or a value as `V`, and otherwise
+    /// the same errors as [`Cache::get_by_match_object`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
     pub async fn entries(&self) -> Result<Vec<(K, V)>, CacheError> {
         let records = unless_strangers(self.cache.get_by_match_object(Partition::All, self.pattern()).await)?;
         let pair = |record: &Record| {

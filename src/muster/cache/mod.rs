@@ -1,4 +1,7 @@
-//! The public face of the cache.
+//! [`Cache`], the public handle of a cache, with its lifecycle and status methods.
+//!
+//! The handle validates arguments, maps each operation to its partitions and passes it to the driver.
+//! Replication is implemented in [`crate::cache`].
 
 mod calls;
 mod deletes;
@@ -31,18 +34,22 @@ use session::Remembered;
 pub use session::Session;
 pub use token::SessionToken;
 
-/// A partitioned, replicated in-memory cache on a scope, as this node sees it. Cheap to clone; [`Muster::cache`]
-/// opens it, and every node that opens a cache of one name shares its data.
+/// A handle to a partitioned, replicated in-memory cache.
 ///
-/// Operations can be called on any node: they go to the primary of their partition, or are answered here when this
-/// node may. What each mode promises stands in the first table of the [guide](crate::guide::cache). "Not found" is
-/// never an error, and no error means "not found". An operation ends after `operation_timeout` at the latest.
+/// Created by [`Muster::cache`]. All nodes of a scope that open a cache of the same name share its data. The
+/// handle is cheap to clone. The cache runs until [`Cache::close`] is called or its scope stops; handles keep
+/// neither the cache nor the scope running.
 ///
-/// All operations are cancel-safe in this sense: dropped before it returns, a read has done nothing, and a write may
-/// be applied or not.
+/// Any node accepts any operation. It forwards the operation to the partition's primary, or answers a read
+/// locally if the read mode allows. The [cache guide](crate::guide::cache) gives the guarantees of each read
+/// and write mode. A missing key is an empty result, never an error. An operation times out after the cache's
+/// `operation_timeout`, or the [timeout of the handle](CallOptions::timeout).
 ///
-/// The cache runs until its scope stops or [`Cache::close`] is called, whether or not a handle is kept.
+/// # Cancel safety
+/// Dropping the future of a read has no effect. Dropping the future of a write does not undo it: the write
+/// may or may not be applied, and a [`Session`] does not record it.
 ///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// use muster_router::{cache::{CacheConfig, Partition, var}, pattern, record};
@@ -77,51 +84,65 @@ impl fmt::Debug for Cache {
     }
 }
 
-/// A cache did not become ready in time.
+/// The error returned by [`Cache::until_ready`] and [`Cache::until`] when the timeout elapses or the cache
+/// closes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not ready after {waited:?}: {} of {} partitions have all their owners{}{}", .readiness.complete, .readiness.partitions, who(.readiness), if *.closed { ", and the cache is closed" } else { "" })]
+#[error(
+    "not ready after {waited:?}: {} of {} partitions have all their owners{}{}",
+    .readiness.complete,
+    .readiness.partitions,
+    who(.readiness),
+    if *.closed { ", and the cache is closed" } else { "" }
+)]
 #[non_exhaustive]
 pub struct CacheNotReady {
-    /// How far it was.
+    /// The readiness at the last check.
     pub readiness: Readiness,
-    /// Whether the cache is closed: it will never be ready.
+    /// True if the cache is closed and can never become ready.
     pub closed: bool,
-    /// How long was waited.
+    /// The timeout that the caller passed. The wait ends earlier if the cache closes.
     pub waited: Duration,
 }
 
-/// The nodes for which it waits, or from which it differs.
+/// Describes the peers that prevent readiness, for the error message.
 fn who(readiness: &Readiness) -> String {
     let named = |what: &str, peers: &[Peer]| match peers {
         [] => String::new(),
         [first] => format!(", {what} {first}"),
         [first, rest @ ..] => format!(", {what} {first} and {} more", rest.len()),
     };
-    named("nothing was heard from", &readiness.unknown)
-        + &named("no sign of life comes from", &readiness.suspect)
+    named("no response from", &readiness.unknown)
+        + &named("no progress on the link to", &readiness.suspect)
         + &named("the options differ from those of", &readiness.differs)
 }
 
 impl CacheNotReady {
-    /// Whether the same call may succeed later.
+    /// Returns `true` unless the cache is closed.
     pub fn is_retryable(&self) -> bool {
         !self.closed
     }
 }
 
 impl Muster {
-    /// Opens the cache of this name on this node, which takes its part of the data from then on. Nodes that open it
-    /// with other values of options that have to be equal take no part in each other's data; an event names the option.
-    /// Opened again with the same options it is the same cache.
+    /// Opens a cache on this node, which then takes its share of the partitions.
     ///
-    /// Returns at once: until the partitions have moved, operations are forwarded to those who have the data. Wait for
-    /// [`Cache::until_ready`] before you take another node away.
+    /// Opening a cache again with the same options returns a handle to the same cache. Nodes that disagree on
+    /// an option that must be equal across the cluster do not share data; a cache event names the option.
+    ///
+    /// This method does not wait for partitions to move. Until they have, operations are forwarded to the
+    /// nodes that hold the data. Wait for [`Cache::until_ready`] before you remove another node.
     ///
     /// # Errors
-    /// [`CacheError::Config`] for an option that is not allowed, or that the scope's transport cannot carry; [`CacheError::AlreadyOpen`] with other options;
-    /// [`CacheError::Closed`] if it was closed in this life of the scope; [`CacheError::Busy`] beyond 1024 caches;
-    /// [`CacheError::Draining`], [`CacheError::Stopped`].
+    /// * [`CacheError::Config`] if an option is invalid or needs larger frames than the transport allows.
+    /// * [`CacheError::AlreadyOpen`] if the cache is open on this node with different options.
+    /// * [`CacheError::Closed`] if the cache was closed on this node since the scope started.
+    /// * [`CacheError::TooLarge`] if 1024 caches have been opened on this node since the scope started.
+    /// * [`CacheError::Draining`] or [`CacheError::Stopped`] if the scope is draining or has stopped.
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: it completes on its first poll.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::{CacheConfig, CacheError};
@@ -130,7 +151,7 @@ impl Muster {
     /// # let muster = Muster::builder("shop").transport(Network::new().node("a")).start().await?;
     /// let config = CacheConfig::new("baskets").replicas(3);
     /// let baskets = muster.cache(config.clone()).await?;
-    /// assert!(muster.cache(config.clone()).await.is_ok(), "the same one");
+    /// assert!(muster.cache(config.clone()).await.is_ok(), "the same cache");
     /// let other = muster.cache(config.replicas(2)).await;
     /// assert!(matches!(other, Err(CacheError::AlreadyOpen { .. })));
     /// # drop(baskets);
@@ -145,33 +166,35 @@ impl Muster {
     }
 }
 
-// Its state.
+// Status and lifecycle.
 impl Cache {
-    /// Its name.
+    /// Returns the name of the cache.
     pub fn name(&self) -> &str {
         &self.hosted.config.name
     }
 
-    /// The options that it was opened with.
+    /// Returns the options that the cache was opened with.
     pub fn config(&self) -> &CacheConfig {
         &self.hosted.config
     }
 
-    /// This node, in this life.
+    /// Returns this node's name and incarnation.
     pub fn peer(&self) -> &Peer {
         self.driver.node.me()
     }
 
-    /// The partition of a term of the partition field.
+    /// Returns the partition of the records whose partition field equals `term`.
     pub fn partition_of(&self, term: impl Into<Term>) -> PartitionId {
         self.hosted.config.partition_of(&term.into())
     }
 
-    /// Whether every partition has its full number of active owners, as this node knows it: the answer to a readiness
-    /// probe. A node that dies is noticed when its connection breaks, one that falls silent after half a second
-    /// ([`LinkConfig::suspect_after`](crate::transport::link::LinkConfig::suspect_after)). Visits every partition; ask every
-    /// second, not for every request.
+    /// Reports whether every partition has its full number of active owners, as far as this node knows.
     ///
+    /// Use this for a readiness probe. A crashed node is detected when its connection breaks, and a silent
+    /// one after [`LinkConfig::suspect_after`](crate::transport::link::LinkConfig::suspect_after) (500 ms by
+    /// default). The method visits every partition, so call it about once a second, not for every request.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, cache::CacheConfig, transport::memory::Network};
     /// # #[tokio::main(flavor = "current_thread")]
@@ -189,11 +212,15 @@ impl Cache {
         shards.into_iter().fold(Readiness::default(), Readiness::and)
     }
 
-    /// Waits until every partition has its full number of active owners. Cancel-safe.
+    /// Waits until [`Readiness::is_ready`] holds: every partition has its full number of active owners.
     ///
     /// # Errors
-    /// [`CacheNotReady`] if that takes longer than `timeout`, or the cache is closed.
+    /// Returns [`CacheNotReady`] if `timeout` elapses or the cache is closed.
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::CacheConfig;
@@ -209,10 +236,13 @@ impl Cache {
         self.until(timeout, Readiness::is_ready).await
     }
 
-    /// Waits for a readiness of your choice. Cancel-safe.
+    /// Waits until `wanted` returns `true` for the cache's [readiness](Cache::readiness).
     ///
     /// # Errors
-    /// [`CacheNotReady`] if that takes longer than `timeout`, or the cache is closed.
+    /// Returns [`CacheNotReady`] if `timeout` elapses or the cache is closed.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
     pub async fn until(
         &self,
         timeout: Duration,
@@ -222,7 +252,7 @@ impl Cache {
         loop {
             let changed = self.hosted.events.changed.notified();
             tokio::pin!(changed);
-            // from here on no change is missed
+            // register before reading the state, so that no change is missed
             changed.as_mut().enable();
             let readiness = self.readiness();
             let closed = self.is_closed();
@@ -235,8 +265,9 @@ impl Cache {
         }
     }
 
-    /// One partition, as this node sees it. `None` if the cache has no such partition.
+    /// Returns this node's view of one partition, or `None` if `partition` is out of range.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::CacheConfig;
@@ -255,19 +286,22 @@ impl Cache {
             .then(|| self.hosted.look(partition, |node| node.status(partition)))
     }
 
-    /// What it has done on this node.
+    /// Returns the cache's counters on this node.
     pub fn stats(&self) -> CacheStats {
         self.hosted.read_stats()
     }
 
-    /// Whether it is closed here, or its scope stopped.
+    /// Returns `true` if the cache is closed on this node or its scope has stopped.
     pub fn is_closed(&self) -> bool {
         self.hosted.is_closed() || self.driver.is_stopped()
     }
 
-    /// What happens to it on this node, from now on: conflicts after a split, partitions that change their primary or
-    /// their state here, peers with other options.
+    /// Subscribes to the cache's events on this node. Earlier events are not replayed.
     ///
+    /// Events report conflicts after a network split, changes of a partition's primary or local state, and
+    /// peers with different options.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::CacheConfig;
@@ -288,11 +322,14 @@ impl Cache {
         self.hosted.events.subscribe()
     }
 
-    /// Calls `callback` for each write that lost when two sides of a split came together, on the node that serves its
-    /// partition. It runs in a task of the scope and must not block; a panic in it is counted
-    /// ([`CacheStats::panics`]) and harms nothing. 65,536 conflicts wait for it at most; beyond, the newest are
-    /// dropped and counted ([`CacheStats::events_missed`]).
+    /// Registers a callback for writes that lose a conflict when a network split heals.
     ///
+    /// The callback is called on the node that serves the write's partition, so register it on every node. It
+    /// runs in a task of the scope and must not block. A panic in it is caught and counted in
+    /// [`CacheStats::panics`]. At most 65,536 conflicts are queued for it; further ones are dropped and
+    /// counted in [`CacheStats::events_missed`].
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, cache::CacheConfig, transport::memory::Network};
     /// # #[tokio::main(flavor = "current_thread")]
@@ -308,14 +345,19 @@ impl Cache {
         self.driver.spawn_reply(report(conflicts, self.hosted.clone(), callback));
     }
 
-    /// An operator's decision: what only dead nodes may have had of this partition is given up, and it goes on with
-    /// what is there, if need be with nothing. For a partition that an event or [`Cache::status`] shows as stalled,
-    /// when its other owners will not come back.
+    /// Resumes a stalled partition by giving up the writes that only its unreachable owners have.
+    ///
+    /// **This can lose data**: the partition continues from the replicas that remain, or empty if there are
+    /// none. It is an operator's decision, for a partition that an event or [`Cache::status`] reports as
+    /// stalled and whose other owners will not return.
     ///
     /// # Errors
-    /// [`CacheError::TooLarge`] if the cache has no such partition; [`CacheError::NoQuorum`] in write mode `Strong` if the
-    /// group of this node cannot decide it now, so that nothing will come of it; [`CacheError::Stopped`].
+    /// * [`CacheError::TooLarge`] if `partition` is out of range.
+    /// * [`CacheError::NoQuorum`] in write mode `Strong`, if this node's consensus group cannot decide now.
+    ///   The call has no effect.
+    /// * [`CacheError::Stopped`] if the cache is closed.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::cache::CacheConfig;
@@ -323,7 +365,7 @@ impl Cache {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let muster = Muster::builder("shop").transport(Network::new().node("a")).start().await?;
     /// let cache = muster.cache(CacheConfig::new("users")).await?;
-    /// // the operator was told by an event that it is stalled, and knows that its other owners will not come back
+    /// // an event reported this partition as stalled, and its other owners will not return
     /// let partition = cache.partition_of("ada");
     /// cache.accept_loss(partition)?;
     /// # Ok(())
@@ -335,15 +377,21 @@ impl Cache {
         self.hosted.accept_loss(&self.driver, partition)
     }
 
-    /// Hands the partitions of this node over to others, and waits until they have them. This node accepts operations
-    /// all the while, and forwards them. It cannot be taken back; follow it by [`Cache::close`]. [`Muster::drain`]
-    /// does it for all caches. Cancel-safe: it goes on whether or not it is waited for.
+    /// Hands this node's partitions over to other nodes, and waits until the handover is complete.
+    ///
+    /// `Ok` means that other nodes have all the data. This node keeps accepting operations and forwards them.
+    /// Draining cannot be undone; call [`Cache::close`] afterwards. [`Muster::drain`] drains all caches of
+    /// the scope.
     ///
     /// # Errors
-    /// [`DrainTimeout`] if that takes longer than `timeout`, or at once if no other node stays that has it open, or if the
-    /// scope is stopped or the cache closed before it is over ([`DrainTimeout::stopped`]). So `Ok` always means that
-    /// others have everything.
+    /// Returns [`DrainTimeout`] if `timeout` elapses. It is returned early if no remaining node has the cache
+    /// open ([`DrainTimeout::without_taker`]), or if the scope stops or the cache closes first
+    /// ([`DrainTimeout::stopped`]).
     ///
+    /// # Cancel safety
+    /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
+    ///
+    /// # Examples
     /// ```
     /// # use std::time::Duration;
     /// # use muster_router::{Muster, transport::memory::Network};
@@ -385,11 +433,14 @@ impl Cache {
         }
     }
 
-    /// Closes the cache on this node: it serves nothing any more, the others take its partitions over as if it had
-    /// died, and operations here end with [`CacheError::Stopped`] (writes that were under way with
-    /// [`CacheError::Interrupted`]). To lose no write that only this node has, [`Cache::drain`] first. A cache of
-    /// this name can be opened here again when the scope has been started anew: until then the others would take a new
-    /// copy, which has forgotten what it promised, for the old one.
+    /// Closes the cache on this node, for all handles.
+    ///
+    /// The other nodes take over its partitions as if this node had crashed, so writes that only this node
+    /// has are lost; call [`Cache::drain`] first to avoid that. Operations on this node then fail with
+    /// [`CacheError::Stopped`], and writes in flight with [`CacheError::Interrupted`].
+    ///
+    /// The cache cannot be reopened on this node until the scope is restarted. Under the same incarnation,
+    /// peers would mistake the new, empty replica for the old one and rely on promises that it has forgotten.
     pub fn close(&self) {
         self.driver.close_cache(&self.hosted);
     }
@@ -408,7 +459,7 @@ impl Cache {
     }
 }
 
-/// A record of just the fields that decide where it is: for lookups.
+/// Extracts and validates the key and the partition of a lookup record. Other fields are ignored.
 fn key_and_partition<'a>(
     config: &CacheConfig,
     record: &'a Record,

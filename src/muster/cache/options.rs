@@ -1,12 +1,16 @@
-//! How one call differs from what the cache does by itself, and which partitions it is about.
+//! Per-handle overrides of a cache's options, and the partition selector of pattern operations.
 
 use std::time::Duration;
 
 use crate::cache::{CacheConfig, CacheError, PartitionId, ReadMode, Term, WriteMode};
 use crate::config::{ConfigError, within};
 
-/// What calls of a handle do otherwise than the cache's options say; see [`Cache::with`](super::Cache::with).
+/// Overrides of a cache's write mode, read mode and timeout. See [`Cache::with`](super::Cache::with).
 ///
+/// The overrides are validated when an operation uses them; an invalid one fails the operation with
+/// [`CacheError::Config`].
+///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// use std::time::Duration;
@@ -31,34 +35,36 @@ pub struct CallOptions {
 }
 
 impl CallOptions {
-    /// As the cache's options say.
+    /// Creates options that override nothing.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// When a write is answered. `Strong` is a property of a whole cache: a cache of another mode does not give it to
-    /// one call, and one of that mode gives no call less.
+    /// Sets the write mode, which determines when a write is acknowledged.
+    ///
+    /// `Strong` is a property of the whole cache. It cannot be requested from a cache of another mode, and a
+    /// `Strong` cache allows no weaker mode.
     #[must_use]
     pub fn write_mode(mut self, mode: WriteMode) -> Self {
         self.write_mode = Some(mode);
         self
     }
 
-    /// Who answers a read.
+    /// Sets the read mode, which determines the replicas that may answer a read.
     #[must_use]
     pub fn read_mode(mut self, mode: ReadMode) -> Self {
         self.read_mode = Some(mode);
         self
     }
 
-    /// How long an operation may take, forwards and retries included, 1 ms to 10 min.
+    /// Sets the timeout of each operation, including forwarding and retries. Range: 1 ms to 10 minutes.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// With what `later` says otherwise.
+    /// Merges two sets of overrides; those in `later` win.
     pub(super) fn and(self, later: Self) -> Self {
         Self {
             write_mode: later.write_mode.or(self.write_mode),
@@ -67,13 +73,14 @@ impl CallOptions {
         }
     }
 
-    /// Who answers a read, if nothing in the options has to be looked at closer, as [`Self::resolve`] does.
+    /// Returns the read mode for the fast path, or `None` if other overrides need validation by
+    /// [`Self::resolve`].
     pub(super) fn read_mode_at_once(&self, config: &CacheConfig) -> Option<ReadMode> {
         let plain = self.write_mode.is_none() && self.timeout.is_none();
         plain.then(|| self.read_mode.unwrap_or(config.read_mode))
     }
 
-    /// What holds for a call of a cache.
+    /// Validates the overrides and returns the effective write mode, read mode and timeout.
     pub(super) fn resolve(
         &self,
         config: &CacheConfig,
@@ -84,7 +91,7 @@ impl CallOptions {
             return Err(CacheError::Config(ConfigError::OutOfRange {
                 option: "write_mode",
                 given: format!("{write_mode} for one call"),
-                allowed: if strong[1] { "strong, as the cache is" } else { "async, sync" }.into(),
+                allowed: if strong[1] { "strong (the mode of the cache)" } else { "async, sync" }.into(),
             }));
         }
         let read_mode = self.read_mode.unwrap_or(config.read_mode);
@@ -95,19 +102,22 @@ impl CallOptions {
     }
 }
 
-/// Which partitions an operation by pattern is about.
+/// The partitions that a pattern operation or a scan visits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Partition {
-    /// The one that holds the records whose partition field is this term, with whatever else lies in it.
+    /// The partition of the records whose partition field equals this term.
+    ///
+    /// This selects a partition and is not a filter: other records in the same partition are visited too.
     Of(Term),
-    /// All of them. If one does not answer, the operation fails with [`CacheError::Partial`], which has what the
-    /// others found.
+    /// All partitions. If some do not respond, the operation fails with [`CacheError::Partial`], which
+    /// carries the results of the others.
     All,
 }
 
 impl Partition {
-    /// The one that holds the records whose partition field is this term.
+    /// Selects the partition of the records whose partition field equals `term`.
     ///
+    /// # Examples
     /// ```
     /// use muster_router::cache::{Partition, Term};
     /// assert_eq!(Partition::of("London"), Partition::Of(Term::from("London")));
@@ -116,7 +126,8 @@ impl Partition {
         Self::Of(term.into())
     }
 
-    /// Those that can hold a record whose partition field is `exact`, if that is given.
+    /// Returns the selected partitions. If the pattern fixes the partition field to `exact`, only that term's
+    /// partition can match, so the others are left out.
     pub(super) fn places(
         &self,
         config: &CacheConfig,

@@ -1,4 +1,7 @@
-//! Puts: one record, and many.
+//! The put operations of [`Cache`]: single records and batches.
+//!
+//! A batch is grouped by partition and split into chunks of bounded size. Each partition has one chunk in
+//! flight at a time, which keeps its records in order.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +10,20 @@ use crate::cache::{CacheError, Operation, Options, Outcome, PartitionId, Record,
 use crate::driver::cache::BATCH_BYTES;
 
 impl Cache {
-    /// Puts one record: in a set it replaces the record of its key, in a bag it joins the others.
+    /// Writes one record. In a set it replaces the record with the same key; in a bag it is added to that
+    /// key's records.
     ///
     /// # Errors
-    /// Before anything is sent: [`CacheError::RecordTooShort`], [`CacheError::Arity`], [`CacheError::Term`],
-    /// [`CacheError::TooLarge`], [`CacheError::Config`] for a mode that the cache does not allow. Then those of the
-    /// write mode; [`CacheError::applied`] says of each whether anything has changed.
+    /// An invalid call fails before anything is sent, with [`CacheError::RecordTooShort`],
+    /// [`CacheError::Arity`], [`CacheError::Term`], [`CacheError::TooLarge`], or [`CacheError::Config`] for a
+    /// write mode that the cache does not allow. Later errors depend on the write mode;
+    /// [`CacheError::applied`] tells whether the write took effect.
     ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
+    /// not be applied.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, cache::CacheConfig, record, transport::memory::Network};
     /// # #[tokio::main(flavor = "current_thread")]
@@ -21,7 +31,7 @@ impl Cache {
     /// # let muster = Muster::builder("shop").transport(Network::new().node("a")).start().await?;
     /// let cache = muster.cache(CacheConfig::new("users").arity(Some(2))).await?;
     /// cache.put(record!["ada", 36]).await?;
-    /// assert!(cache.put(record!["ada"]).await.is_err(), "an arity was agreed on");
+    /// assert!(cache.put(record!["ada"]).await.is_err(), "records must have two fields");
     /// # Ok(())
     /// # }
     /// ```
@@ -30,14 +40,24 @@ impl Cache {
         self.call(partition, Operation::Write(WriteOp::Put(vec![record]))).await.map(drop)
     }
 
-    /// Puts many records, all partitions at once; how many were put. Two records of one key come in their order.
+    /// Writes several records, and returns the number written.
+    ///
+    /// Partitions are written concurrently; the batch is not atomic. Records with the same key are applied in
+    /// the given order.
     ///
     /// # Errors
-    /// [`CacheError::Batch`] if a part failed: records that are not allowed are left out and named by their place,
-    /// partitions that failed are named with the reason, and the rest is applied. Of a partition that failed a part
-    /// may be applied: [`CacheError::applied`]. [`CacheError::TooLarge`] for more than `max_batch_records`, and
-    /// nothing was sent.
+    /// Returns [`CacheError::Batch`] if part of the batch failed. The error lists invalid records by index
+    /// and failed partitions with their errors; all other records were written. A failed partition may have
+    /// applied some of its records; see [`CacheError::applied`].
     ///
+    /// Nothing is sent if there are more than `max_batch_records` records ([`CacheError::TooLarge`]), the
+    /// call options are invalid, or the cache is closed.
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, all, some or none of
+    /// the records may be written.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, cache::{CacheConfig, CacheError}, record, transport::memory::Network};
     /// # #[tokio::main(flavor = "current_thread")]
@@ -57,7 +77,7 @@ impl Cache {
         let max = config.max_batch_records;
         let records: Vec<Record> = records.into_iter().take(max.saturating_add(1)).collect();
         if records.len() > max {
-            return Err(self.too_many("the batch in records"));
+            return Err(self.too_many("the number of records in the batch"));
         }
         let options = self.check_open().and_then(|()| self.options())?;
         let mut refused = Vec::new();
@@ -76,14 +96,16 @@ impl Cache {
         }
     }
 
-    /// More than one call may name: the rest is not looked at.
+    /// Returns the error for a call with too many items. It reports the limit plus one, because the rest of
+    /// the iterator is not consumed.
     pub(super) fn too_many(&self, what: &str) -> CacheError {
         let max = self.config().max_batch_records as u64;
         let (what, option) = (what.into(), "max_batch_records".into());
         CacheError::TooLarge { what, given: max.saturating_add(1), max, option }
     }
 
-    /// Each partition in pieces, one after the other so that their order stays; all partitions at once.
+    /// Writes all partitions concurrently, in rounds of one chunk per partition. Returns the number of
+    /// records written and the partitions that failed.
     async fn put_groups(
         &self,
         groups: BTreeMap<PartitionId, Vec<Record>>,
@@ -104,7 +126,7 @@ impl Cache {
                     Err(error) => failed.push((partition, error)),
                 }
             }
-            // what follows a piece that failed is not sent
+            // after a failed chunk, the partition's remaining chunks are not sent
             pieces.retain(|(partition, pieces)| {
                 pieces.len() > 0 && !failed.iter().any(|(failed, _)| failed == partition)
             });
@@ -114,7 +136,7 @@ impl Cache {
     }
 }
 
-/// Of bounded size each, in order.
+/// Splits records into chunks of at most [`BATCH_BYTES`], in order. A larger record gets a chunk of its own.
 fn in_pieces(records: Vec<Record>) -> std::vec::IntoIter<Vec<Record>> {
     let (mut pieces, mut piece, mut bytes) = (Vec::new(), Vec::new(), 0);
     for record in records {

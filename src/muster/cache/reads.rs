@@ -1,29 +1,37 @@
-//! Reads: by key, by pattern, and what this node holds itself.
+//! The read operations of [`Cache`]: by key, by pattern, and scans of the local replicas.
 
 use super::calls::{Sorted, complete};
 use super::{Cache, Partition, key_and_partition};
 use crate::cache::store::{Cursor, Entry};
 use crate::cache::{CacheError, Found, Operation, Outcome, ReadOp, Record, RecordPattern, Table, Term};
 
-/// How many bytes of records are copied at a time for a scan.
+/// Bytes of records that a scan copies per acquisition of the shard's lock.
 const SCAN_BYTES: usize = 128 << 10;
 
-/// What a scan of this node's own records gave.
+/// The result of [`Cache::scan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalScan<A> {
-    /// What the fold gave.
+    /// The final value of the fold.
     pub value: A,
-    /// Whether this node was an active owner of every partition that was asked for, from beginning to end. If not, the
-    /// scan has left something out.
+    /// True if this node was an active owner of each selected partition while it was scanned. If false, the
+    /// scan may have missed records.
     pub complete: bool,
 }
 
 impl Cache {
-    /// The records of a record's key, in its partition. Only its key and its partition field are looked at.
+    /// Returns the records that have the same key as `record` in its partition.
+    ///
+    /// Only the key field and the partition field of `record` are used. A missing key gives an empty result.
+    /// In a bag, a key's records are returned in value order, not in insertion order.
     ///
     /// # Errors
-    /// [`CacheError`]; never because there are none.
+    /// Returns a [`CacheError`] if the key is invalid, the cache is closed, or no suitable replica responds
+    /// in time.
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::CacheConfig, record};
@@ -41,11 +49,15 @@ impl Cache {
         self.get_in(partition, key.clone()).await
     }
 
-    /// The records of a key, where the partition field holds `partition_term`.
+    /// Returns the records of `key` in the partition of `partition_term`.
     ///
     /// # Errors
-    /// As [`Cache::get`].
+    /// Returns the same errors as [`Cache::get`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, cache::CacheConfig, record, transport::memory::Network};
     /// # #[tokio::main(flavor = "current_thread")]
@@ -68,11 +80,16 @@ impl Cache {
         }
     }
 
-    /// The records of a key, where the key is the partition field.
+    /// Returns the records of `key`. The key field must also be the partition field.
     ///
     /// # Errors
-    /// [`CacheError::KeyIsNotPartition`] where it is not, and as [`Cache::get`].
+    /// Returns [`CacheError::KeyIsNotPartition`] if the cache is partitioned by another field, and otherwise
+    /// the same errors as [`Cache::get`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::CacheConfig, record};
@@ -82,7 +99,7 @@ impl Cache {
     /// let cache = muster.cache(CacheConfig::new("users")).await?;
     /// cache.put(record!["ada", 36]).await?;
     /// assert_eq!(cache.get_key("ada").await?, [record!["ada", 36]]);
-    /// assert!(cache.get_key("bob").await?.is_empty(), "which is no error");
+    /// assert!(cache.get_key("bob").await?.is_empty(), "a missing key is not an error");
     /// # Ok(())
     /// # }
     /// ```
@@ -93,15 +110,21 @@ impl Cache {
         self.get_in(partition, key).await
     }
 
-    /// For each record that fits the pattern, the values of its variables in their numeric order. By partition, and
-    /// within one in the order of keys; from an `OrderedSet` all in the order of keys.
+    /// Returns the bindings of the pattern's variables for each matching record, ordered by variable number.
     ///
-    /// A pattern that names the partition field's term exactly asks that partition only.
+    /// Results are ordered by partition and then by key; for a [`Table::OrderedSet`] they are ordered by key
+    /// across all partitions. If the pattern fixes the partition field to an exact term, only that partition
+    /// is queried. Partitions are read independently, so the result is not a snapshot.
     ///
     /// # Errors
-    /// [`CacheError::Pattern`] for a pattern that is not allowed, or that no record can fit because all of them have
-    /// another arity; [`CacheError::Partial`] if partitions did not answer; else as [`Cache::get`].
+    /// * [`CacheError::Pattern`] if the pattern is invalid, or if all stored records have a different arity.
+    /// * [`CacheError::Partial`] if the query spans several partitions and some of them fail.
+    /// * Otherwise the same errors as [`Cache::get`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::{CacheConfig, Partition, var}, pattern, record};
@@ -126,7 +149,7 @@ impl Cache {
     {
         let pattern = self.pattern(pattern)?;
         if self.config().table == Table::OrderedSet && partition == Partition::All {
-            // bindings have no key to sort by
+            // bindings may not include the key, so fetch and sort whole records
             return match self.match_objects(partition, pattern.clone()).await {
                 Ok(records) => Ok(bindings(&pattern, &records)),
                 Err(CacheError::Partial { found: Found::Records(records), missing }) => {
@@ -149,11 +172,15 @@ impl Cache {
         complete(found, missing, Found::Bindings)
     }
 
-    /// The records that fit the pattern, in the order that [`Cache::get_by_match`] has.
+    /// Returns the records that match `pattern`, in the same order as [`Cache::get_by_match`].
     ///
     /// # Errors
-    /// As [`Cache::get_by_match`].
+    /// Returns the same errors as [`Cache::get_by_match`].
     ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::{CacheConfig, Partition}, pattern, record};
@@ -194,22 +221,25 @@ impl Cache {
         }
         if self.config().table == Table::OrderedSet {
             let key_field = self.config().key_field;
-            // stable: equal keys stay in the order of partitions
+            // a stable sort keeps equal keys in partition order
             found.sort_by(|a, b| a.get(key_field).cmp(&b.get(key_field)));
         }
         complete(found, missing, Found::Records)
     }
 
-    /// Folds the records that this node holds itself, whether as primary or as replica: nothing is asked of other
-    /// nodes, and [`LocalScan::complete`] says whether this node had all that was wanted. Records that are written
-    /// meanwhile are met or not. In the order of partitions, and within one in the order of keys.
+    /// Folds the records that this node stores, as primary or as replica, without contacting other nodes.
     ///
-    /// `fold` runs while no lock is held. This blocks for as long as it takes: give up to other tasks by scanning one
-    /// partition at a time.
+    /// Records are visited by partition and then by key. Concurrent writes may or may not be seen.
+    /// [`LocalScan::complete`] tells whether this node owned all selected partitions.
+    ///
+    /// No lock is held while `fold` runs. The scan blocks the calling thread until it is done; on a large
+    /// cache, scan one partition at a time or use `tokio::task::spawn_blocking`.
     ///
     /// # Errors
-    /// [`CacheError::Stopped`]; [`CacheError::Term`] for a partition that no record can have.
+    /// Returns [`CacheError::Stopped`] if the cache is closed, and [`CacheError::Term`] if `partition` holds
+    /// an invalid term.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::{CacheConfig, Partition}, record};
@@ -218,8 +248,8 @@ impl Cache {
     /// # let muster = Muster::builder("shop").transport(Network::new().node("a")).start().await?;
     /// let cache = muster.cache(CacheConfig::new("users")).await?;
     /// cache.put_batch([record!["ada", 36], record!["bob", 7]]).await?;
-    /// let here = cache.scan(Partition::All, 0, |sum, record| sum + record.get(1).unwrap().as_int().unwrap())?;
-    /// assert_eq!((here.value, here.complete), (43, true), "one node holds all");
+    /// let ages = cache.scan(Partition::All, 0, |sum, user| sum + user.get(1).unwrap().as_int().unwrap())?;
+    /// assert_eq!((ages.value, ages.complete), (43, true), "a single node owns every partition");
     /// # Ok(())
     /// # }
     /// ```

@@ -1,4 +1,7 @@
-//! Sessions: whoever writes through one reads what it has written, on any node.
+//! Sessions, which give read-your-writes consistency on any node.
+//!
+//! A session records the version of its last write to each partition and attaches it to reads as a lower
+//! bound. Only a replica whose history contains that version may answer.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,20 +12,23 @@ use super::{Cache, CallOptions, SessionToken};
 use crate::cache::{CacheError, PartitionId, Version};
 use crate::sync::Mutex;
 
-/// The last writes of a session to each partition that it has written to, one of each epoch: the epochs of two sides of a
-/// split may not know of each other, and the higher one need not be the one that stays.
+/// The versions of a session's last writes: per partition, one for each epoch, in ascending order.
+///
+/// Keeping only the highest version is not enough. After a network split, the epochs of the two sides may not
+/// contain each other's writes, and the higher epoch is not necessarily the one that survives.
 #[derive(Debug, Default)]
 pub(super) struct Remembered(Mutex<BTreeMap<PartitionId, Vec<Version>>>);
 
 impl Remembered {
-    /// So many epochs are remembered of one partition; of more, the lowest is forgotten.
+    /// Maximum number of epochs kept per partition. Beyond it, the lowest is dropped.
     pub(super) const EPOCHS: usize = 4;
 
     pub(super) fn get(&self, partition: PartitionId) -> Vec<Version> {
         self.0.lock().get(&partition).cloned().unwrap_or_default()
     }
 
-    /// In one epoch the highest stays: writes that were under way together may be answered in any order.
+    /// Records a write. Within an epoch the highest version is kept, because concurrent writes may complete
+    /// in any order.
     pub(super) fn remember(&self, partition: PartitionId, version: &Version) {
         let mut all = self.0.lock();
         let versions = all.entry(partition).or_default();
@@ -39,7 +45,9 @@ impl Remembered {
         }
     }
 
-    /// One copy knew of all of these: then the last of them is in a history with the others, and stands for them.
+    /// Records that one replica had all the versions in `seen`. They are then part of one history, so the
+    /// last one implies the others, which are dropped. Does nothing if the session has written since the read
+    /// began.
     pub(super) fn seen_together(&self, partition: PartitionId, seen: &[Version]) {
         if seen.len() < 2 {
             return;
@@ -51,22 +59,26 @@ impl Remembered {
     }
 }
 
-/// Operations on a cache that read their own writes.
+/// A cache handle that reads its own writes.
 ///
-/// It has all operations of [`Cache`]. A write through it is remembered by the version of its partition; a read through
-/// it is answered only by a copy that has that write, the primary's if need be, in every read mode. Writes of others
-/// are seen as without a session. Cloning gives the same session; it may be used by many tasks.
+/// Created by [`Cache::session`]. A session dereferences to [`Cache`] and has all its operations. It records
+/// the version of each write, and in every read mode its reads are answered only by a replica that has those
+/// writes, falling back to the primary. Other clients' writes are seen as without a session. Clones share the
+/// session and may be used from several tasks. [`Session::token`] carries it to another node.
 ///
-/// It remembers the last write to each partition that it has written to: one, until the next read one for each of the
-/// epochs in which it wrote, at most four. It forgets none by itself, not even one that all owners have: a node that was cut off before may still
-/// have an older copy and take itself for an owner, and the session is what tells it that it is behind.
+/// # Memory
+/// The session keeps one version for each partition that it has written to. If it wrote in several epochs, it
+/// keeps one per epoch, up to four, until the next read of that partition. Versions never expire, even when
+/// all owners have the write: a node that was cut off may still serve an older replica, and only the
+/// session's version reveals that it is behind.
 ///
-/// [`Session::token`] carries it to another node: the next request of the same user reads its own writes there, too.
-///
-/// If a write of the session was lost (its primary died, and it was not on enough owners), reads of that partition fail
-/// with [`CacheError::WriteLost`] until [`Session::forget`]: never silently. A write that failed is not remembered, unless it is known to be applied
+/// # Lost writes
+/// If one of the session's writes is lost, because its primary crashed before enough owners had it, reads of
+/// that partition fail with [`CacheError::WriteLost`] until you call [`Session::forget`]. A cancelled write
+/// is not recorded, and neither is a failed one, unless it is known to have been applied
 /// ([`CacheError::Uncounted`]).
 ///
+/// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};
 /// use muster_router::{cache::{CacheConfig, CallOptions, ReadMode, SessionToken}, record};
@@ -75,12 +87,13 @@ impl Remembered {
 /// # let network = Network::new();
 /// # let a = Muster::builder("shop").transport(network.node("a")).start().await?;
 /// # let b = Muster::builder("shop").transport(network.node("b")).start().await?;
-/// let (here, there) = (a.cache(CacheConfig::new("users")).await?, b.cache(CacheConfig::new("users")).await?);
+/// let here = a.cache(CacheConfig::new("users")).await?;
+/// let there = b.cache(CacheConfig::new("users")).await?;
 /// let session = here.session();
 /// session.put(record!["ada", 36]).await?;
 /// let cookie = session.token().to_string();
 ///
-/// // the next request comes to the other node
+/// // the next request arrives at the other node
 /// let session = there.session_from(&cookie.parse::<SessionToken>()?)?;
 /// let any_owner = session.with(CallOptions::new().read_mode(ReadMode::Local));
 /// assert_eq!(any_owner.get_key("ada").await?, [record!["ada", 36]]);
@@ -102,7 +115,7 @@ impl fmt::Debug for Session {
     }
 }
 
-/// The operations are the cache's.
+/// Operations called through this reference use the session.
 impl Deref for Session {
     type Target = Cache;
     fn deref(&self) -> &Cache {
@@ -111,8 +124,9 @@ impl Deref for Session {
 }
 
 impl Cache {
-    /// A session that has written nothing yet.
+    /// Starts a new session, which reads its own writes.
     ///
+    /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};
     /// use muster_router::{cache::{CacheConfig, SessionToken}, record};
@@ -134,18 +148,19 @@ impl Cache {
         Session { cache: Self { session: Some(remembered.clone()), ..self.clone() }, remembered }
     }
 
-    /// The session that the token is of, continued on this node.
+    /// Resumes a session on this node from its [token](Session::token).
     ///
     /// # Errors
-    /// [`CacheError::Token`] if the token is of another cache, or names partitions that this one has not.
+    /// Returns [`CacheError::Token`] if the token belongs to another cache or names a partition that is out
+    /// of range.
     pub fn session_from(&self, token: &SessionToken) -> Result<Session, CacheError> {
         let refused = |reason| Err(CacheError::Token { reason });
         if token.cache() != self.name() {
-            return refused(format!("it is of cache {:?}, and this is {:?}", token.cache(), self.name()));
+            return refused(format!("it belongs to cache {:?}, not {:?}", token.cache(), self.name()));
         }
         let partitions = self.config().partitions;
         if let Some(last) = token.versions().keys().next_back().filter(|last| last.get() >= partitions) {
-            return refused(format!("it names partition {last}, and there are {partitions}"));
+            return refused(format!("it names partition {last}, but the cache has {partitions} partitions"));
         }
         let session = self.session();
         *session.remembered.0.lock() = token.versions().clone();
@@ -154,14 +169,16 @@ impl Cache {
 }
 
 impl Session {
-    /// What another node needs to continue this session: small, and safe to give to a user's browser as far as it
-    /// shows the names of nodes and nothing of the data. It grows by about ten bytes with each partition that the
-    /// session has written to (up to four times that where the primary was replaced in between).
+    /// Returns a token with which any node can resume this session, using [`Cache::session_from`].
+    ///
+    /// The token covers the writes that have completed so far. It reveals the cache's name, node names and
+    /// write versions, but no keys or values. It grows by about ten bytes for each partition that the session
+    /// has written to, and by up to four times that if the partition's primary changed between writes.
     pub fn token(&self) -> SessionToken {
         SessionToken::new(self.name(), self.remembered.0.lock().clone())
     }
 
-    /// The same session, whose calls do otherwise than the cache's options say.
+    /// Returns a handle to the same session whose operations use `options`. See [`Cache::with`].
     #[must_use]
     pub fn with(&self, options: CallOptions) -> Self {
         Self { cache: self.cache.with(options), remembered: self.remembered.clone() }
@@ -171,16 +188,19 @@ impl Session {
         self.cache
     }
 
-    /// Ends the session, on this handle. The cache stays open: [`Cache::close`] is the cache's own.
+    /// Drops this handle. The cache stays open, and clones of the session keep working.
+    ///
+    /// This method shadows [`Cache::close`], so that closing a session cannot close the cache by accident.
     pub fn close(self) {}
 
-    /// Forgets what was written to a partition: after [`CacheError::WriteLost`], when the user has been told.
+    /// Forgets the session's writes to `partition`. Call this after handling [`CacheError::WriteLost`], to
+    /// read the partition again.
     pub fn forget(&self, partition: PartitionId) {
         let forgotten = self.remembered.0.lock().remove(&partition);
         drop(forgotten);
     }
 
-    /// The last write to a partition that the session remembers, by its version.
+    /// Returns the version of the session's last recorded write to `partition`, if any.
     pub fn last_write(&self, partition: PartitionId) -> Option<Version> {
         self.remembered.get(partition).pop()
     }
@@ -188,6 +208,8 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
+    //! Tracking of write versions across epochs.
+
     use super::*;
     use crate::cache::Epoch;
     use crate::types::{Incarnation, NodeId, Peer};
@@ -206,7 +228,7 @@ mod tests {
         assert_eq!(all.get(partition), both);
         all.remember(partition, &version(7, "b", 6));
         all.seen_together(partition, &both);
-        assert_eq!(all.get(partition).len(), 2, "it has written since that read began");
+        assert_eq!(all.get(partition).len(), 2, "the session wrote after that read began");
         all.seen_together(partition, &[version(6, "a", 101), version(7, "b", 6)]);
         assert_eq!(all.get(partition), [version(7, "b", 6)]);
         (8..20).for_each(|counter| all.remember(partition, &version(counter, "a", 1)));

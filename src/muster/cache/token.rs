@@ -1,4 +1,8 @@
-//! A session as a small value that travels: in a cookie, a header, a message.
+//! [`SessionToken`], the serialized form of a session.
+//!
+//! A token is one format byte followed by a postcard-encoded [`Body`]; its text form is unpadded URL-safe
+//! base64. Clients keep tokens across server upgrades, so the format must stay readable. Tokens are untrusted
+//! input: decoding checks the size limits and the order that a session relies on.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,20 +14,25 @@ use super::session::Remembered;
 use crate::cache::{CacheError, Epoch, PartitionId, Version};
 use crate::types::Peer;
 
-/// The form of tokens that this release writes, and the only one that it reads.
+/// The format version, written as the first byte. No other version is accepted.
 const FORM: u8 = 1;
-/// The longest token, in bytes before it becomes text.
+/// Maximum size of a token before base64 encoding.
 const MAX_BYTES: usize = 1 << 20;
-/// The most partitions of a cache.
+/// Maximum number of partitions in a cache.
 const MAX_PARTITIONS: usize = 65_536;
 
-/// The last writes of a [`Session`](super::Session), by partition. As text ([`fmt::Display`], [`FromStr`], serde) it has
-/// only letters, digits, `-` and `_`. Reading one never panics and never holds more than a small multiple of its length;
-/// whether it is of a cache, [`Cache::session_from`](super::Cache::session_from) says.
+/// The versions of a [`Session`](super::Session)'s last writes, in a form that fits a cookie or a header.
 ///
-/// It is not signed: who changes it changes what its own reads wait for. One that names a write that has never been can make each
-/// of them wait for its whole timeout, so hand tokens to those only whom you let read as often as they like.
+/// The text form ([`fmt::Display`], [`FromStr`] and serde) contains only ASCII letters, digits, `-` and `_`.
+/// Parsing never panics and allocates at most a small multiple of the input's length.
+/// [`Cache::session_from`](super::Cache::session_from) checks that a token belongs to a given cache.
 ///
+/// # Security
+/// Tokens are not signed. A client that edits its token changes which writes its own reads wait for, and a
+/// token that names a nonexistent write can make each read wait for its full timeout. Accept tokens only from
+/// clients that you allow to read without a rate limit.
+///
+/// # Examples
 /// ```
 /// use muster_router::cache::SessionToken;
 /// assert!("no token".parse::<SessionToken>().is_err());
@@ -34,8 +43,11 @@ pub struct SessionToken {
     versions: BTreeMap<PartitionId, Vec<Version>>,
 }
 
-/// What is written after the form: peers once, each with the lowest counter of its epochs, for these begin from the
-/// clock and have long numbers; writes with the place of their primary among them, and how far their epoch is above.
+/// The encoded token after the format byte.
+///
+/// Epoch counters start from the clock and are large, so they are delta-encoded: `peers` lists each primary
+/// once with its lowest counter, and each write stores an index into `peers` and the offset from that
+/// counter.
 #[derive(Serialize, Deserialize)]
 struct Body {
     cache: String,
@@ -60,17 +72,17 @@ impl SessionToken {
         Self { cache: cache.into(), versions }
     }
 
-    /// The name of its cache.
+    /// Returns the name of the cache that the token belongs to.
     pub fn cache(&self) -> &str {
         &self.cache
     }
 
-    /// The last writes to each partition, rising, one of each epoch.
+    /// Returns the session's last writes to each partition: one version per epoch, in ascending order.
     pub fn versions(&self) -> &BTreeMap<PartitionId, Vec<Version>> {
         &self.versions
     }
 
-    /// As bytes, for those who carry bytes.
+    /// Encodes the token as bytes, which is more compact than the text form.
     pub fn encode(&self) -> Vec<u8> {
         let mut lowest: BTreeMap<&Peer, u64> = BTreeMap::new();
         for Version { epoch, .. } in self.versions.values().flatten() {
@@ -91,14 +103,14 @@ impl SessionToken {
             .flat_map(|(partition, versions)| versions.iter().map(move |v| (partition, v)));
         let writes = all.map(write).collect();
         let body = Body { cache: self.cache.clone(), peers, writes };
-        // text and numbers always have an encoding
+        // encoding strings and integers into a `Vec` cannot fail
         postcard::to_extend(&body, vec![FORM]).unwrap_or_default()
     }
 
-    /// From [`SessionToken::encode`].
+    /// Decodes a token from the output of [`SessionToken::encode`].
     ///
     /// # Errors
-    /// [`CacheError::Token`] for what is none.
+    /// Returns [`CacheError::Token`] if `bytes` is not a valid token.
     pub fn decode(bytes: &[u8]) -> Result<Self, CacheError> {
         if bytes.len() > MAX_BYTES {
             return Err(refused("it is too long"));
@@ -106,7 +118,9 @@ impl SessionToken {
         let body = match bytes.split_first() {
             Some((&FORM, body)) => body,
             Some((form, _)) => {
-                return Err(CacheError::Token { reason: format!("it has the unknown form {form}") });
+                return Err(CacheError::Token {
+                    reason: format!("it has the unknown format version {form}"),
+                });
             }
             None => return Err(refused("it is empty")),
         };
@@ -119,7 +133,7 @@ impl SessionToken {
         let mut versions: BTreeMap<PartitionId, Vec<Version>> = BTreeMap::new();
         for Write { partition, above, primary, seq } in writes {
             let (primary, lowest) =
-                peers.get(primary as usize).ok_or_else(|| refused("it names a node that it has not"))?;
+                peers.get(primary as usize).ok_or_else(|| refused("a write refers to an unlisted node"))?;
             let counter = lowest.checked_add(above).ok_or_else(|| refused("it is malformed"))?;
             let version = Version::new(Epoch::new(counter, primary.clone()), seq);
             let rises = versions.last_key_value().is_none_or(|(last, of)| {
@@ -128,7 +142,7 @@ impl SessionToken {
                 *last < partition || (*last == partition && more)
             });
             if !rises {
-                return Err(refused("its partitions or epochs do not rise"));
+                return Err(refused("its partitions or epochs are not in ascending order"));
             }
             versions.entry(partition).or_default().push(version);
         }
@@ -138,7 +152,7 @@ impl SessionToken {
 
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// Base64 for URLs, without padding.
+/// Formats the token as unpadded URL-safe base64.
 impl fmt::Display for SessionToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut text = String::new();
@@ -166,8 +180,7 @@ impl FromStr for SessionToken {
             let mut bits = 0u32;
             for digit in four {
                 let place = DIGITS.iter().position(|known| known == digit);
-                bits =
-                    bits << 6 | place.ok_or_else(|| refused("it has a character that no token has"))? as u32;
+                bits = bits << 6 | place.ok_or_else(|| refused("it contains an invalid character"))? as u32;
             }
             bits <<= 6 * (4 - four.len());
             let [_, a, b, c] = bits.to_be_bytes();
@@ -175,9 +188,9 @@ impl FromStr for SessionToken {
                 4 => ([a, b, c].to_vec(), 0),
                 3 => (vec![a, b], c),
                 2 => (vec![a], b | c),
-                _ => return Err(refused("it is cut off")),
+                _ => return Err(refused("it is truncated")),
             };
-            // one token has one text
+            // reject non-zero trailing bits, so that each byte string has exactly one text form
             if rest != 0 {
                 return Err(refused("it is malformed"));
             }
@@ -202,6 +215,8 @@ impl<'de> Deserialize<'de> for SessionToken {
 
 #[cfg(test)]
 mod tests {
+    //! Round trips, format stability, size, and rejection of invalid tokens.
+
     use super::*;
     use crate::types::{Incarnation, NodeId};
     use proptest::prelude::*;
@@ -235,7 +250,7 @@ mod tests {
         }
     }
 
-    /// Tokens are kept by browsers while servers are replaced: a change here needs another form.
+    /// Browsers keep tokens across server upgrades, so a change here requires a new format version.
     #[test]
     fn golden_token() {
         let text = "AQV1c2VycwEBYQEBAgMIAKwCCAAAAg";
@@ -244,12 +259,12 @@ mod tests {
 
     #[test]
     fn a_token_of_many_writes_stays_small() {
-        // epochs that begin from a clock, within some seconds
+        // clock-based epochs that started within a few seconds of each other
         let counter = |id| 1_800_000_000_000_000 + u64::from(id) * 9_000;
         let write = |id| (id, counter(id), ["shop-1", "shop-2"][id as usize % 2], 100_000);
         let length = token(&(0..256).map(write).collect::<Vec<_>>()).to_string().len();
-        assert!(length < 3300, "{length} bytes do not fit a cookie with others");
-        // the largest that a cache can have is read again
+        assert!(length < 3300, "{length} bytes leave too little space in a cookie");
+        // a token that covers the maximum number of partitions still parses
         let large = token(&(0..65_536).map(write).collect::<Vec<_>>());
         assert_eq!(large.to_string().parse::<SessionToken>().unwrap(), large);
     }
@@ -258,11 +273,11 @@ mod tests {
     fn what_is_no_token_is_refused_by_name() {
         let reason = |text: &str| text.parse::<SessionToken>().unwrap_err().to_string();
         assert!(reason("").contains("empty"));
-        assert!(reason("A").contains("cut off"));
-        assert!(reason("Ag").contains("unknown form 2"));
+        assert!(reason("A").contains("truncated"));
+        assert!(reason("Ag").contains("unknown format version 2"));
         assert!(reason("AQ").contains("malformed"));
         assert!(reason("AQ==").contains("character"));
-        assert!(reason("AR").contains("malformed"), "bits that no text has");
+        assert!(reason("AR").contains("malformed"), "non-zero trailing bits");
         let bytes = token(&[(3, 9, "a", 300)]).encode();
         for end in 0..bytes.len() {
             assert!(SessionToken::decode(&bytes[..end]).is_err(), "cut at {end}");
@@ -276,10 +291,10 @@ mod tests {
                 .into(),
         };
         let bytes = postcard::to_extend(&twice, vec![FORM]).unwrap();
-        assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("do not rise"));
+        assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("ascending order"));
         let stranger = Body { peers: vec![], ..twice };
         let bytes = postcard::to_extend(&stranger, vec![FORM]).unwrap();
-        assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("names a node"));
+        assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("unlisted node"));
         let peers = vec![(Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN), u64::MAX)];
         let bytes = postcard::to_extend(&Body { peers, ..stranger }, vec![FORM]).unwrap();
         assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("malformed"));

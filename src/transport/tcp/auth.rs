@@ -1,20 +1,25 @@
-//! Who is at the other end: the exchange of preambles and proofs, sans-IO.
+//! Mutual authentication by challenge-response, as a sans-IO state machine.
 //!
 //! ```text
 //!   dialler                                     acceptor
-//!   preamble{node, scope, nonce, mode} ───────▶           checks it; has written nothing so far
+//!   preamble{node, scope, nonce, mode} ───────▶           validates it; has sent nothing so far
 //!             ◀─────── preamble{node, scope, nonce, mode}
-//!   checks it;  proof ────────────────────────▶           checks it: knows now who dials
+//!   validates it; proof ──────────────────────▶           verifies it: the dialler is authenticated
 //!             ◀─────────────────────────── proof
-//!   checks it: knows now whom it has dialled; records follow
+//!   verifies it: the acceptor is authenticated; records follow
 //! ```
 //!
-//! A proof is HMAC-SHA-256, under the secret, of the prover's role, both preambles as they went over the wire
-//! (with both nonces) and, under TLS, of keying material that only the two ends of this TLS connection have. So
-//! it is of no use on another connection (replay), in the other direction (reflection), after a change of either
-//! preamble, or through a relay that ends TLS. Without a secret the proofs are empty, and with TLS the
-//! certificates prove who speaks. The dialler proves first: a stranger who connects learns nothing that it could
-//! try guesses on.
+//! A proof is an HMAC-SHA-256, keyed with the secret, over:
+//!
+//! * the prover's role, so that it cannot be reflected back to its sender;
+//! * both preambles as sent, including both nonces, so that it cannot be replayed on another connection and
+//!   neither preamble can be altered;
+//! * under TLS, keying material exported from the TLS session (channel binding), so that it cannot be relayed
+//!   by a proxy that terminates TLS.
+//!
+//! The dialler proves first, so an unauthenticated peer that connects obtains no proof for an offline
+//! guessing attack. Without a secret the proofs are empty; under TLS the certificates then authenticate the
+//! nodes.
 
 use std::fmt;
 use std::io::Read;
@@ -29,37 +34,39 @@ use subtle::ConstantTimeEq;
 use super::preamble::{self, Foreign, Mode, Opening, Preamble, Said};
 use crate::types::NodeId;
 
-/// The shortest secret, in bytes.
+/// Minimum length of a secret, in bytes.
 const MIN_SECRET: usize = 16;
-/// The longest file that is read as a secret, in bytes.
+/// Maximum length of a secret, in bytes.
 const MAX_SECRET: usize = 64 << 10;
 
-/// Why a secret was not taken.
+/// The error returned when a [`Secret`] cannot be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {
-    /// It has to be long enough that nobody can try all of them.
+    /// The secret is shorter than 16 bytes or longer than 64 KiB.
     #[error(
-        "a secret of {given} bytes was given; {MIN_SECRET} to {MAX_SECRET} bytes are allowed (openssl rand -hex 32)"
+        "a secret of {given} bytes was given; {MIN_SECRET} to {MAX_SECRET} bytes are allowed \
+         (openssl rand -hex 32)"
     )]
     Length {
-        /// How many bytes it had, a newline at the end of a file not counted.
+        /// The length in bytes, excluding a file's trailing newlines.
         given: usize,
     },
     /// The file could not be read.
     #[error("the secret could not be read from {}: {error}", path.display())]
     Read {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
 }
 
-/// What all nodes of a scope know and nobody else: it proves that a node belongs to them, and never travels.
+/// A secret that all nodes of a scope share to authenticate each other. It is never sent over the network.
 ///
-/// Everybody who has it can take any node's name. Without TLS it does not hide or protect what nodes say to each
-/// other; see the guide on security.
+/// A holder of the secret can claim any node's name. The secret authenticates only the handshake: without
+/// TLS, later traffic is neither encrypted nor protected against tampering. See the [security
+/// guide](crate::guide::security).
 #[derive(Clone)]
 pub struct Secret {
     bytes: Arc<[u8]>,
@@ -67,10 +74,10 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// Takes 16 bytes or more, from a random generator.
+    /// Creates a secret from at least 16 bytes, which should come from a secure random generator.
     ///
     /// # Errors
-    /// [`SecretError::Length`].
+    /// Returns [`SecretError::Length`] if `bytes` is shorter than 16 bytes or longer than 64 KiB.
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<Self, SecretError> {
         let bytes = bytes.as_ref();
         if !(MIN_SECRET..=MAX_SECRET).contains(&bytes.len()) {
@@ -79,10 +86,11 @@ impl Secret {
         Ok(Self { bytes: bytes.into(), also: Vec::new() })
     }
 
-    /// Reads it from a file. Newlines at its end do not count; everything else does.
+    /// Reads a secret from a file. Trailing `\n` and `\r` bytes are removed; all other bytes are significant.
     ///
     /// # Errors
-    /// [`SecretError`].
+    /// Returns [`SecretError::Read`] if the file cannot be read, and [`SecretError::Length`] as for
+    /// [`Secret::new`].
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, SecretError> {
         let path = path.as_ref();
         let mut bytes = Vec::new();
@@ -94,8 +102,10 @@ impl Secret {
         Self::new(bytes)
     }
 
-    /// Takes proofs of another secret too, while this one stays the one that is proved. For a change of secret
-    /// without a pause: roll out `old.accept(new)`, then `new.accept(old)`, then `new`.
+    /// Also accepts incoming connections that prove `other`. Outgoing connections still use this secret.
+    ///
+    /// To rotate the secret without downtime, roll out `old.accept(new)`, then `new.accept(old)`, then `new`.
+    /// Secrets that `other` itself accepts are not included.
     #[must_use]
     pub fn accept(mut self, other: Secret) -> Self {
         self.also.push(other.bytes);
@@ -109,52 +119,56 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Why a connection became no link, for counting. A cause of the peer's refusal counts as the same cause here.
+/// The reason why a connection was refused. See [`TcpStats::refused`](super::TcpStats::refused).
+///
+/// A refusal that the peer reports is counted under the peer's cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum RefusalCause {
-    /// Another scope.
+    /// The peer belongs to another scope.
     Scope,
-    /// Another major version of the TCP transport.
+    /// The peer uses another version of the TCP transport's protocol.
     Version,
-    /// A node that has dialled itself; an own address among the seeds is no fault.
+    /// The node dialled itself. This is harmless, and expected if one of the seeds leads to this node.
     Itself,
-    /// Another node of our name.
+    /// The peer has the same name as this node.
     SameName,
-    /// One end wants a secret or TLS, the other one does not.
+    /// The two ends disagree on the use of TLS or of a secret.
     Mode,
-    /// The secret was not proved.
+    /// The proof of the secret was wrong.
     Secret,
-    /// A certificate of another authority, expired, not valid yet, or not fit for its use.
+    /// A certificate was from an untrusted authority, outside its validity period, or not valid for this use.
     Certificate,
-    /// A certificate that does not name the node.
+    /// A certificate did not name the node that presented it.
     CertificateName,
-    /// TLS failed in another way.
+    /// TLS failed for another reason.
     Tls,
-    /// An HTTP client or server.
+    /// The peer is an HTTP client or server.
     Http,
-    /// TLS where none is spoken.
+    /// The peer speaks TLS, but this node does not.
     TlsForeign,
-    /// Bytes that mean nothing.
+    /// The peer sent a malformed message or speaks an unknown protocol.
     Malformed,
-    /// A length above the limit.
+    /// A handshake message exceeded the size limit.
     TooLarge,
-    /// The connection ended during the handshake: a port scanner, a health check.
+    /// The connection closed during the handshake, as with a port scanner or a health check.
     Closed,
-    /// The handshake took too long.
+    /// The handshake timed out.
     Deadline,
-    /// Too many handshakes were going on.
+    /// A limit on pending handshakes or on connections was reached. See [`TcpLimits`](super::TcpLimits).
     TooMany,
-    /// The link's own handshake refused: ring parameters, protocol version, the same name twice.
+    /// The link-layer handshake failed, for example on different ring parameters, another protocol version or
+    /// a duplicate node name.
     Link,
-    /// The link's hello named another node than the preamble.
+    /// The link-layer hello named a different node than the preamble. This release counts that case as
+    /// [`Link`](Self::Link).
     OtherNode,
-    /// A cause that a newer node gave.
+    /// The peer reported a cause that this release does not know.
     Other,
 }
 
 impl RefusalCause {
-    /// All causes, in a fixed order.
+    /// All causes, in declaration order.
     pub const ALL: [RefusalCause; 19] = [
         RefusalCause::Scope,
         RefusalCause::Version,
@@ -177,12 +191,12 @@ impl RefusalCause {
         RefusalCause::Other,
     ];
 
-    /// Its place in [`RefusalCause::ALL`].
+    /// Returns the index of this cause in [`RefusalCause::ALL`].
     pub const fn index(self) -> usize {
         self as usize
     }
 
-    /// A short name, for a label of a metric.
+    /// Returns a short snake-case name, suitable as a metric label.
     pub const fn name(self) -> &'static str {
         match self {
             RefusalCause::Scope => "scope",
@@ -207,7 +221,8 @@ impl RefusalCause {
         }
     }
 
-    /// On the wire a cause is its place: add new ones before `Other` only together with a new number here.
+    /// Encodes the cause as its index, and `Other` as 255. Existing numbers are part of the wire format, so a
+    /// new cause needs an unused one.
     pub(crate) fn to_wire(self) -> u8 {
         match self {
             RefusalCause::Other => u8::MAX,
@@ -226,8 +241,8 @@ impl fmt::Display for RefusalCause {
     }
 }
 
-/// Why a connection was refused. Nothing has changed but a counter. Names come from ends that may have proved
-/// nothing, so they are written escaped.
+/// The detailed reason for a failed handshake. Names may come from unauthenticated peers, so the messages
+/// print them escaped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Reject {
     #[error("node {node:?} of scope {theirs:?} was refused by a node of scope {ours:?}")]
@@ -237,20 +252,20 @@ pub(crate) enum Reject {
     #[error("the node has dialled itself")]
     Itself,
     #[error(
-        "two live nodes are named {node:?}: one at {theirs:?} was refused by one at {ours:?}; each needs a name \
-         of its own"
+        "two live nodes are named {node:?}: one at {theirs:?} was refused by one at {ours:?}; \
+         node names must be unique"
     )]
     SameName { node: NodeId, theirs: String, ours: String },
     #[error("node {node:?}, which uses {theirs}, was refused by node {us:?}, which uses {ours}")]
     Mode { node: NodeId, theirs: Mode, us: NodeId, ours: Mode },
-    /// A plain preamble came where TLS is spoken; it was not read further, so nobody is named.
+    /// A plaintext preamble arrived on a TLS port. It is not parsed, so the node's name is unknown.
     #[error("a connection without TLS was refused by a node that uses TLS")]
     PlainForTls,
     #[error("node {node:?} at {address:?} did not prove the secret that node {us:?} uses")]
     Secret { node: NodeId, address: String, us: NodeId },
     #[error("the certificate of node {node:?} names {names}, not that node")]
     CertificateName { node: NodeId, names: String },
-    /// A certificate is not to be trusted; the words name both sides' values.
+    /// A certificate was not trusted. The text gives the relevant values of both sides.
     #[error("{words}")]
     Certificate { words: String },
     #[error("TLS failed: {words}")]
@@ -261,17 +276,17 @@ pub(crate) enum Reject {
     Malformed { what: &'static str },
     #[error("a handshake message of {length} bytes was sent; {max} are allowed")]
     TooLarge { length: usize, max: usize },
-    /// The other end said so.
+    /// The peer sent a refusal.
     #[error("refused by the other end: {words}")]
     Refused { cause: RefusalCause, words: String },
     #[error("the connection ended during the handshake")]
     Closed,
-    #[error("the handshake was not done in time")]
+    #[error("the handshake timed out")]
     Deadline,
 }
 
 impl Reject {
-    /// Under which name it is counted.
+    /// Returns the cause under which this failure is counted.
     pub(crate) fn cause(&self) -> RefusalCause {
         match self {
             Reject::Scope { .. } => RefusalCause::Scope,
@@ -293,7 +308,7 @@ impl Reject {
         }
     }
 
-    /// The node that is refused, as far as it has said its name.
+    /// Returns the name that the refused node claimed, if the error has one.
     pub(crate) fn node(&self) -> Option<&NodeId> {
         match self {
             Reject::Scope { node, .. }
@@ -315,8 +330,8 @@ impl Reject {
         }
     }
 
-    /// Whether a short refusal ([`Reject::encode`]) may be written before closing: the other end has shown that
-    /// it speaks our protocol, and it did not refuse first.
+    /// Whether to send the peer a refusal ([`Reject::encode`]) before closing. This is true only if the peer
+    /// speaks this protocol and did not refuse first.
     pub(crate) fn is_ours_to_say(&self) -> bool {
         match self {
             Reject::Scope { .. }
@@ -338,13 +353,13 @@ impl Reject {
         }
     }
 
-    /// The refusal as it goes over the wire.
+    /// Encodes the refusal message for the peer.
     pub(crate) fn encode(&self) -> Bytes {
         preamble::encode_refused(self.cause(), &self.to_string())
     }
 }
 
-/// Which end of the connection this is.
+/// This node's side of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     Dialer,
@@ -367,39 +382,39 @@ impl Role {
     }
 }
 
-/// What TLS has found out about the other end.
+/// The results of the TLS handshake that authentication needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TlsPeer {
-    /// Keying material that only the two ends of this TLS connection have.
+    /// Keying material exported from the TLS session, known only to its two ends.
     pub(crate) binding: [u8; 32],
-    /// The nodes that its certificate names.
+    /// The node names in the peer's certificate.
     pub(crate) names: Vec<String>,
 }
 
-/// What to do next.
+/// The caller's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Write this, then call again.
+    /// Write these bytes, then call again.
     Send(Bytes),
-    /// Read more, then call again.
+    /// Read more bytes, then call again.
     NeedMore,
-    /// The other end is who it says; what is left of the input is records.
+    /// The peer is authenticated. The remaining input consists of records.
     Done { peer: Preamble },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
-    /// The dialler has said nothing yet.
+    /// The dialler has not sent its preamble yet.
     Begin,
     AwaitPreamble,
     AwaitProof,
-    /// The acceptor has proved itself.
+    /// The peer's proof is verified.
     Finished,
     Failed(Reject),
 }
 
-/// One handshake of one connection. Input: [`Handshake::handle`], called until it is done or refuses. The caller
-/// bounds the time.
+/// The handshake of one connection. Call [`Handshake::handle`] until it returns [`Step::Done`] or an error.
+/// The caller enforces the timeout.
 pub(crate) struct Handshake {
     role: Role,
     ours: Opening,
@@ -407,9 +422,9 @@ pub(crate) struct Handshake {
     tls: Option<TlsPeer>,
     state: State,
     peer: Option<Opening>,
-    /// Both preambles as they are on the wire, by role.
+    /// The raw preambles of the dialler and the acceptor, in that order.
     said: [Bytes; 2],
-    /// Under which of the accepted secrets the dialler has proved itself; the acceptor answers with the same.
+    /// The secret that the peer proved. The acceptor uses it for its own proof, which allows secret rotation.
     proved: Option<Arc<[u8]>>,
 }
 
@@ -424,7 +439,7 @@ impl fmt::Debug for Handshake {
 }
 
 impl Handshake {
-    /// `nonce`: random, never used twice.
+    /// Creates a handshake. `nonce` must be random and never reused.
     pub(crate) fn new(role: Role, ours: Preamble, secret: Option<&Secret>, nonce: [u8; 32]) -> Self {
         let mode = Mode { secret: secret.is_some(), tls: false };
         let state = match role {
@@ -443,24 +458,25 @@ impl Handshake {
         }
     }
 
-    /// The connection is a TLS one: the certificate has to name the node of the preamble, and proofs hold on this
-    /// connection only.
+    /// Marks the connection as TLS: the peer's certificate must name the node in its preamble, and the proofs
+    /// are bound to this TLS session.
     pub(crate) fn over_tls(mut self, peer: TlsPeer) -> Self {
         self.ours.mode.tls = true;
         self.tls = Some(peer);
         self
     }
 
-    /// Who the other end says it is, once it has; for logs of a handshake that failed.
+    /// Returns the identity in the peer's preamble, once received. It is unverified until the handshake is
+    /// done.
     pub(crate) fn claimed(&self) -> Option<&Preamble> {
         self.peer.as_ref().map(|opening| &opening.preamble)
     }
 
-    /// Takes what it can off the front of `bytes`.
+    /// Consumes at most one message from the front of `bytes`, and returns the next action.
     ///
     /// # Errors
-    /// A [`Reject`], and the same one ever after: close the connection, after writing [`Reject::encode`] if
-    /// [`Reject::is_ours_to_say`].
+    /// Returns a [`Reject`], and the same one on every later call. The caller must close the connection,
+    /// after writing [`Reject::encode`] if [`Reject::is_ours_to_say`] is true.
     pub(crate) fn handle(&mut self, bytes: &mut BytesMut) -> Result<Step, Reject> {
         let step = self.step(bytes);
         if let Err(reject) = &step {
@@ -503,7 +519,7 @@ impl Handshake {
         Ok(Step::Send(bytes))
     }
 
-    /// The other end's preamble has come.
+    /// Validates the peer's preamble, and replies with a proof (dialler) or a preamble (acceptor).
     fn greeted(&mut self, theirs: Opening, raw: Bytes) -> Result<Step, Reject> {
         self.hear(self.role.other(), raw);
         let checked = self.check(&theirs);
@@ -553,7 +569,7 @@ impl Handshake {
     }
 
     fn mac(&self, secret: &[u8], role: Role) -> Option<Hmac<Sha256>> {
-        // any length of key will do for HMAC
+        // cannot fail: HMAC accepts keys of any length
         let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(secret).ok()?;
         mac.update(role.label());
         for raw in &self.said {
@@ -582,10 +598,10 @@ impl Handshake {
         let Some(secret) = &self.secret else {
             return match proof {
                 [] => Ok(()),
-                _ => Err(Reject::Malformed { what: "a proof where none is used" }),
+                _ => Err(Reject::Malformed { what: "a proof although no secret is in use" }),
             };
         };
-        // the acceptor answers with the secret that the dialler has proved: the dialler's first one
+        // the acceptor answers with the secret that the dialler proved, so the dialler needs no alternatives
         let also = match self.role {
             Role::Dialer => [].as_slice(),
             Role::Acceptor => secret.also.as_slice(),
@@ -613,7 +629,7 @@ impl Handshake {
     }
 }
 
-/// For an error: the names of a certificate, some of them if they are many.
+/// Formats up to four of a certificate's names for an error message.
 pub(crate) fn named(names: &[String]) -> String {
     match names {
         [] => "no node".into(),

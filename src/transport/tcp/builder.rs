@@ -1,4 +1,7 @@
-//! What a TCP transport is told, and what it refuses to be told.
+//! The options of a TCP transport, and their validation.
+//!
+//! [`Settings`] exists only after validation. The builder refuses to listen on a non-loopback address without
+//! authentication, unless the caller opts out.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -13,84 +16,85 @@ use super::tls::TlsOptions;
 use crate::transport::link::LinkConfig;
 use crate::types::{Incarnation, NameError, NodeId};
 
-/// The longest frame that its length prefix can carry.
+/// The largest frame that a record's 32-bit length can describe, leaving space for headers.
 const MAX_FRAME: usize = u32::MAX as usize - (1 << 16);
 
-/// The longest piece of a frame, in bytes: what is more urgent waits no longer than this takes to write.
+/// Maximum fragment size, in bytes. A higher-priority frame can be written between two fragments.
 const PIECE: usize = 64 << 10;
 
-/// A wrong option of [`TcpTransport::builder`]; nothing was started. The text names the option, what was given
-/// and what is allowed.
+/// The error returned by [`TcpBuilder::build`] for an invalid option.
+///
+/// The message names the option, the given value and the allowed values.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TcpConfigError {
-    /// The node's name is none.
+    /// The node name is invalid.
     #[error("node: {0}")]
     Node(#[from] NameError),
-    /// An option has to be given and was not.
+    /// A required option is missing.
     #[error("{option} is missing: {why}")]
     Missing {
-        /// The builder's method.
+        /// The name of the builder method.
         option: &'static str,
-        /// Why it has to be given.
+        /// The reason why the option is required.
         why: &'static str,
     },
-    /// An option has a value that it may not have.
-    #[error("{option} is {given}; allowed is {allowed}")]
+    /// An option has an invalid value.
+    #[error("{option} is {given}; expected {allowed}")]
     Value {
-        /// The builder's method, or the field of its argument.
+        /// The name of the builder method, or of a field of its argument.
         option: &'static str,
-        /// What was given.
+        /// The rejected value.
         given: String,
-        /// What is allowed.
+        /// The allowed values.
         allowed: &'static str,
     },
-    /// Two options contradict each other.
+    /// Two options conflict with each other.
     #[error("{option} is {given} and {other} is {other_given}: {rule}")]
     Conflict {
-        /// One option.
+        /// The name of the first option.
         option: &'static str,
-        /// Its value.
+        /// The value of `option`.
         given: String,
-        /// The other option.
+        /// The name of the second option.
         other: &'static str,
-        /// Its value.
+        /// The value of `other`.
         other_given: String,
-        /// What must hold.
+        /// The violated constraint.
         rule: &'static str,
     },
-    /// The certificate is not for this node.
+    /// The TLS certificate does not name this node.
     #[error("tls: {reason}")]
     Tls {
-        /// The name of the node, and what the certificate names.
+        /// A description with the node's name and the names in the certificate.
         reason: String,
     },
-    /// The options of discovery contradict each other.
+    /// The [`DiscoveryOptions`] are invalid.
     #[error("discovery: {rule}")]
     Discovery {
-        /// What must hold, with the values.
+        /// The violated constraint, with the given values.
         rule: String,
     },
-    /// The options of gossip make no sense.
+    /// The gossip options are invalid.
     #[error("gossip: {rule}")]
     Gossip {
-        /// What must hold, with the values.
+        /// The violated constraint, with the given values.
         rule: String,
     },
-    /// Others could connect, and nothing would tell them from members of the cluster.
+    /// The listen address is reachable from other machines, but peers would not be authenticated.
     #[error(
-        "listen is {listen}, which can be reached from outside this machine, with neither .tls() nor .secret(): \
-         give one of them, listen on a loopback address, or call .insecure() if the network itself keeps \
-         strangers out"
+        "listen is {listen}, which can be reached from outside this machine, with neither .tls() nor \
+         .secret(): set one of them, listen on a loopback address, or call .insecure() if only trusted \
+         hosts can connect"
     )]
     Exposed {
-        /// Where it was to listen.
+        /// The listen address.
         listen: String,
     },
 }
 
 impl TcpConfigError {
-    /// The option that is wrong: the builder's method, or the field of its argument.
+    /// Returns the name of the invalid option: a builder method, or a field of its argument.
     pub fn option(&self) -> &'static str {
         match self {
             TcpConfigError::Node(_) => "node",
@@ -105,20 +109,22 @@ impl TcpConfigError {
     }
 }
 
-/// The bounds of what strangers can cost, and of how many peers there may be.
+/// Limits on connections and on the resources that unauthenticated peers can use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpLimits {
-    /// How many connections may be in their handshake at once (256; 1 to 65 536). More are closed at once and
-    /// counted.
+    /// The maximum number of incoming connections in their handshake. Range: 1 to 65,536. Default: 256.
+    ///
+    /// Further connections are closed immediately and counted.
     pub pending_handshakes: usize,
-    /// How many of these may come from one IP address (64; 1 to 65 536).
+    /// The maximum number of those that come from one IP address. Range: 1 to 65,536. Default: 64.
     pub pending_per_ip: usize,
-    /// How long a handshake may take, from the connection to the end of the authentication (5 s; 10 ms to
-    /// 60 s).
+    /// The time allowed for TLS and authentication on a new connection. Range: 10 ms to 60 s. Default: 5 s.
     pub handshake_timeout: Duration,
-    /// How long a dial may wait for a connection (3 s; 10 ms to 60 s).
+    /// The time allowed for a TCP connect, and for a name lookup. Range: 10 ms to 60 s. Default: 3 s.
     pub connect_timeout: Duration,
-    /// How many connections there may be at once (8192; 1 to 1 048 576). A peer has one, and for moments two.
+    /// The maximum number of authenticated connections. Range: 1 to 1,048,576. Default: 8192.
+    ///
+    /// Each peer uses one connection, and briefly two.
     pub connections: usize,
 }
 
@@ -134,12 +140,12 @@ impl Default for TcpLimits {
     }
 }
 
-/// A host and a port, as they were given.
+/// A syntactically valid, unresolved `host:port`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct HostPort(Arc<str>);
 
 impl HostPort {
-    /// `host:port`; an IPv6 address stands in brackets.
+    /// Parses `host:port`. An IPv6 address must be in brackets.
     pub(super) fn parse(text: &str) -> Option<Self> {
         if text.parse::<SocketAddr>().is_ok() {
             return Some(Self(text.into()));
@@ -165,7 +171,8 @@ impl HostPort {
         self.0.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
     }
 
-    /// Whether only this machine can reach it, as far as the text says.
+    /// Whether this is a loopback IP address or `localhost`. Names are not resolved here; `start` checks the
+    /// resolved addresses again.
     fn is_loopback(&self) -> bool {
         match self.ip() {
             Some(ip) => ip.is_loopback(),
@@ -180,12 +187,12 @@ impl fmt::Debug for HostPort {
     }
 }
 
-/// Everything that was told, found to be right.
+/// The validated options.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) node: NodeId,
     pub(super) listen: HostPort,
-    /// In the place of the clock.
+    /// Replaces the clock as the source of incarnation numbers.
     pub(super) incarnation: Option<Incarnation>,
     pub(super) advertise: Option<HostPort>,
     pub(super) seeds: Vec<Endpoint>,
@@ -195,15 +202,17 @@ pub(super) struct Settings {
     pub(super) resolver: Resolver,
     pub(super) secret: Option<Secret>,
     pub(super) tls: Option<TlsOptions>,
-    /// Whether strangers may be able to connect.
+    /// Whether the listener may bind a non-loopback address.
     pub(super) exposed: bool,
     pub(super) link: LinkConfig,
     pub(super) limits: TcpLimits,
 }
 
-/// Makes a [`TcpTransport`]. Nothing is checked before [`TcpBuilder::build`].
+/// Configures a [`TcpTransport`]. Created by [`TcpTransport::builder`].
+///
+/// Options are validated by [`TcpBuilder::build`].
 #[derive(Clone, Debug)]
-#[must_use = "build() makes the transport"]
+#[must_use = "call `build` to create the transport"]
 pub struct TcpBuilder {
     node: String,
     incarnation: Option<Incarnation>,
@@ -241,49 +250,56 @@ impl TcpBuilder {
         }
     }
 
-    /// The incarnation that the clock would give: for tests of clocks that were set back.
+    /// Uses `incarnation` instead of the clock's value, to test a clock that was set back.
     #[doc(hidden)]
     pub fn incarnation(mut self, incarnation: Incarnation) -> Self {
         self.incarnation = Some(incarnation);
         self
     }
 
-    /// Where to take connections: `host:port`, port 0 for any. Required.
+    /// Sets the `host:port` to listen on. Port 0 picks a free port. This option is required.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
         self
     }
 
-    /// Where the others reach this node: `host:port`. The address that was bound, if not given; required if
-    /// that is an unspecified one such as `0.0.0.0`.
+    /// Sets the `host:port` at which other nodes can reach this one. A host name is resolved once, at start.
+    ///
+    /// Defaults to the bound address. Required if the listen address is unspecified, such as `0.0.0.0`.
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
         self.advertise = Some(address.into());
         self
     }
 
-    /// A node to begin with: `host:port`, resolved at every dial. The own address may be among the seeds, so
-    /// that all nodes can be given the same list.
+    /// Adds the `host:port` of a seed, a node through which this one finds the cluster.
+    ///
+    /// A host name is resolved again, with backoff, while no node behind it is linked. The seeds may include
+    /// this node's own address, so all nodes can use the same list.
     pub fn seed(mut self, address: impl Into<String>) -> Self {
         self.seeds.push(address.into());
         self
     }
 
-    /// Several of them.
+    /// Adds several seeds. See [`TcpBuilder::seed`].
     pub fn seeds<S: Into<String>>(mut self, addresses: impl IntoIterator<Item = S>) -> Self {
         self.seeds.extend(addresses.into_iter().map(Into::into));
         self
     }
 
-    /// A name that stands for all nodes, such as a headless service: `host:port`, resolved again every so often
-    /// (100 ms to 1 day).
+    /// Adds a `host:port` whose name resolves to all nodes, such as a Kubernetes headless service.
+    ///
+    /// The name is resolved again at the interval `every`, which must be between 100 ms and 1 day.
     pub fn dns(mut self, name: impl Into<String>, every: Duration) -> Self {
         self.dns.push((name.into(), every));
         self
     }
 
-    /// Looks up the names of seeds and of [`TcpBuilder::dns`], `host:port`, instead of the system's resolver. A
-    /// look-up may take [`TcpLimits::connect_timeout`]; an answer without addresses is one that failed.
+    /// Replaces the system resolver for the names of seeds and of [`TcpBuilder::dns`].
     ///
+    /// The resolver is called with `host:port`. A lookup counts as failed if it returns an error or no
+    /// addresses, panics, or takes longer than [`TcpLimits::connect_timeout`].
+    ///
+    /// # Examples
     /// ```
     /// # use muster_router::transport::tcp::TcpTransport;
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -307,56 +323,59 @@ impl TcpBuilder {
         self
     }
 
-    /// Members find each other, and find out who is dead, by gossip over the links. See the
-    /// [guide](crate::guide::discovery).
+    /// Enables SWIM gossip, by which nodes discover each other and tell a dead node from a broken link.
+    ///
+    /// See the [discovery guide](crate::guide::discovery).
     #[cfg(feature = "gossip")]
     pub fn gossip(mut self, options: GossipOptions) -> Self {
         self.gossip = Some(options);
         self
     }
 
-    /// The times and bounds of discovery.
+    /// Sets the timeouts and limits of discovery.
     pub fn discovery(mut self, options: DiscoveryOptions) -> Self {
         self.discovery = options;
         self
     }
 
-    /// What all nodes know and nobody else: each end proves it to the other, and it never travels.
+    /// Authenticates peers with a shared secret. Both ends prove that they know it, without sending it.
     pub fn secret(mut self, secret: Secret) -> Self {
         self.secret = Some(secret);
         self
     }
 
-    /// Mutual TLS: every connection is encrypted, and each end's certificate has to name its node.
+    /// Enables mutual TLS. Every connection is encrypted, and each end's certificate must name its node.
     pub fn tls(mut self, tls: TlsOptions) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Allows an address that others can reach without TLS and without a secret. Whoever can connect is a
-    /// member then: only for networks that keep strangers out by themselves.
+    /// Allows listening on a non-loopback address without TLS or a secret.
+    ///
+    /// Any host that can connect can then join the cluster, so use this only on a trusted network.
     pub fn insecure(mut self) -> Self {
         self.insecure = true;
         self
     }
 
-    /// The times and bounds of links; the same on all nodes. Frames travel in pieces of at most 64 KiB here, so
-    /// that a large one holds nothing else up.
+    /// Sets the timeouts and queue limits of links. Use the same values on all nodes.
+    ///
+    /// `piece_bytes` is capped at 64 KiB, so that a large frame does not block other frames.
     pub fn link(mut self, link: LinkConfig) -> Self {
         self.link = link;
         self
     }
 
-    /// The bounds of what strangers can cost.
+    /// Sets the limits on connections and handshakes.
     pub fn limits(mut self, limits: TcpLimits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// Checks everything and makes the transport. Nothing is bound before it starts.
+    /// Validates the options and creates the transport. No socket is bound until the transport starts.
     ///
     /// # Errors
-    /// [`TcpConfigError`] names the option that is wrong.
+    /// Returns a [`TcpConfigError`] that names the invalid option.
     pub fn build(self) -> Result<TcpTransport, TcpConfigError> {
         Ok(TcpTransport::new(self.checked()?))
     }
@@ -366,7 +385,7 @@ impl TcpBuilder {
         let Some(listen) = self.listen else {
             return Err(TcpConfigError::Missing {
                 option: "listen",
-                why: "give the host:port where others connect, such as 127.0.0.1:7001",
+                why: "set the host:port that peers connect to, such as 127.0.0.1:7001",
             });
         };
         let listen = host_port("listen", &listen)?;
@@ -440,11 +459,11 @@ fn check_advertise(listen: &HostPort, advertise: Option<&HostPort>) -> Result<()
         Some(address) if unspecified(address) || address.port() == 0 => Err(TcpConfigError::Value {
             option: "advertise",
             given: format!("{:?}", address.as_str()),
-            allowed: "an address that others can connect to, and a port from 1 to 65535",
+            allowed: "an address that peers can connect to, and a port from 1 to 65535",
         }),
         None if unspecified(listen) => Err(TcpConfigError::Missing {
             option: "advertise",
-            why: "listen is an unspecified address, which tells the others nothing",
+            why: "listen is an unspecified address, which peers cannot dial",
         }),
         Some(_) | None => Ok(()),
     }
@@ -500,7 +519,7 @@ fn check_link(link: &LinkConfig) -> Result<(), TcpConfigError> {
         return Err(TcpConfigError::Value {
             option: "link.ping_interval",
             given: "None".to_owned(),
-            allowed: "a time: a TCP connection to a machine that is gone is not reported by itself",
+            allowed: "an interval, because TCP does not detect a dead host on an idle connection",
         });
     };
     if link.ping_timeout <= interval {
@@ -509,7 +528,7 @@ fn check_link(link: &LinkConfig) -> Result<(), TcpConfigError> {
             given: format!("{:?}", link.ping_timeout),
             other: "link.ping_interval",
             other_given: format!("{interval:?}"),
-            rule: "the timeout has to be longer, or an idle peer is down before it is asked",
+            rule: "the timeout must be longer, or an idle peer is declared down before it is pinged",
         });
     }
     for (option, given) in [
@@ -533,15 +552,17 @@ fn check_link(link: &LinkConfig) -> Result<(), TcpConfigError> {
 
 #[cfg(test)]
 mod tests {
+    //! Validation of the builder's options.
+
     use super::*;
 
     fn builder() -> TcpBuilder {
         TcpBuilder::new("a".to_owned()).listen("127.0.0.1:7001")
     }
 
-    /// The option and the text of the refusal.
+    /// Returns the option name and the message of the expected error.
     fn refused(builder: TcpBuilder) -> (&'static str, String) {
-        let error = builder.checked().expect_err("it should be refused");
+        let error = builder.checked().expect_err("validation should fail");
         (error.option(), error.to_string())
     }
 

@@ -1,4 +1,8 @@
-//! The two tasks of a connection: one reads, one writes.
+//! The reader and writer tasks of an authenticated connection.
+//!
+//! The reader decodes records and waits until the mesh has handled them, which applies backpressure to the
+//! peer. The writer drains the link's output into vectored writes. Both tasks end by a shared deadline, which
+//! is set when the connection starts to close and can only move earlier.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -20,32 +24,34 @@ use crate::transport::link::RawId;
 use crate::turn::Turn;
 use crate::types::NodeId;
 
-/// How much is read at once, in bytes, if that much has come.
+/// Minimum free space in the buffer before each read, in bytes.
 const READ: usize = 64 << 10;
-/// A long record makes the buffer grow by no more than this before its bytes have come.
+/// Maximum space reserved per read, so that a length prefix alone cannot cause a large allocation.
 const GROWTH: usize = 1 << 20;
-/// How long a connection that is to be closed may take to write its last words, and the other end to close it.
+/// Time allowed for a closing connection to write its remaining output and for the peer to close its side.
 const LINGER: Duration = Duration::from_secs(1);
-/// A connection that has rested for less is busy: what it writes next waits until the tasks that are ready have run.
+/// A writer that was idle for less than this is considered busy, and yields before it writes again so that
+/// more frames share the write.
 const BUSY: Duration = Duration::from_micros(100);
-/// How many messages of the mesh may wait to be written; more are dropped and counted.
+/// Maximum number of queued discovery messages. Further ones are dropped and counted.
 const MAX_MESSAGES: usize = 256;
 
 pub(super) type Reading = Box<dyn AsyncRead + Send + Unpin>;
 pub(super) type Writing = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// A connection whose other end has proved its name.
+/// The state that an authenticated connection's two tasks share with the mesh.
 pub(super) struct Connection {
     pub(super) raw: RawId,
     pub(super) node: NodeId,
-    /// Where it says that others reach it.
+    /// The address that the peer advertises.
     pub(super) advertise: SocketAddr,
-    /// Wakes the one who writes.
+    /// Wakes the writer.
     pub(super) wake: Notify,
-    /// It was woken for what the links have, and has not looked since. Touched under the lock of the links only.
+    /// True if the writer was woken for link output and has not polled since. Accessed only under the mesh's
+    /// lock.
     pub(super) woken: AtomicBool,
     messages: Mutex<VecDeque<Bytes>>,
-    /// When its tasks have to end.
+    /// The time by which both tasks must end; `None` until the connection starts to close.
     deadline: watch::Sender<Option<Instant>>,
 }
 
@@ -62,7 +68,7 @@ impl Connection {
         }
     }
 
-    /// It is to be closed: its tasks end when they are done, or after a while.
+    /// Starts a graceful close: the tasks end when they are done, or after [`LINGER`].
     pub(super) fn end_soon(&self) {
         self.end_at(Instant::now() + LINGER);
     }
@@ -81,7 +87,7 @@ impl Connection {
         });
     }
 
-    /// Puts a message of the mesh on its way; `false`: dropped, as too many wait.
+    /// Queues a discovery message. Returns `false`, dropping it, if the queue is full.
     pub(super) fn tell(&self, message: Bytes) -> bool {
         let mut messages = self.messages.lock();
         let room = messages.len() < MAX_MESSAGES;
@@ -100,7 +106,7 @@ impl Connection {
     }
 }
 
-/// Starts both tasks. `rest`: what has been read already.
+/// Spawns the reader and the writer. `rest` holds the bytes that were read beyond the handshake.
 pub(super) fn spawn(
     mesh: &Arc<Mesh>,
     alive: &Alive,
@@ -122,7 +128,7 @@ pub(super) fn spawn(
     });
 }
 
-/// Returns at the deadline.
+/// Completes when the connection's deadline has passed.
 async fn overdue(deadline: &mut watch::Receiver<Option<Instant>>) {
     loop {
         let at = *deadline.borrow_and_update();
@@ -131,7 +137,7 @@ async fn overdue(deadline: &mut watch::Receiver<Option<Instant>>) {
             None => Ok(deadline.changed().await),
         };
         match changed {
-            // the connection itself is gone
+            // the deadline has passed, or the connection was dropped
             Err(_) | Ok(Err(_)) => return,
             Ok(Ok(())) => {}
         }
@@ -145,7 +151,7 @@ struct Reader {
     buffer: BytesMut,
 }
 
-/// Also when the runtime ends the task, or a report panics.
+/// Reports the connection as closed, even if the task is aborted or a receiver callback panics.
 impl Drop for Reader {
     fn drop(&mut self) {
         self.mesh.closed(&self.connection);
@@ -157,7 +163,7 @@ impl Reader {
         let mut deadline = self.connection.deadline.subscribe();
         let mut read = Read::default();
         loop {
-            // also before the first read: the handshake may have read more than its own
+            // decode before the first read too: the handshake may have read past its last message
             if let Err(error) = self.decode(&mut read) {
                 self.mesh.counted.malformed();
                 self.log(&error);
@@ -189,19 +195,19 @@ impl Reader {
                 Record::Message(message) => read.messages.push_back(message),
                 Record::Unknown => {
                     self.mesh.counted.unknown_record();
-                    self.log(&"a record of a kind that is unknown here");
+                    self.log(&"a record of an unknown kind");
                 }
             }
         }
         Ok(())
     }
 
-    /// Once for each peer and cause.
+    /// Logs invalid input once per peer and cause.
     fn log(&self, strange: &dyn Display) {
         let (mesh, node) = (&self.mesh, &self.connection.node);
         if mesh.counted.is_news(node.as_str(), strange) {
             let me = &mesh.settings.node;
-            tracing::warn!(%me, %node, %strange, "strange input; more of this sort is counted only");
+            tracing::warn!(%me, %node, %strange, "unexpected input from a peer; repeats are only counted");
         }
     }
 }
@@ -216,7 +222,7 @@ impl Writer {
     async fn run(mut self) {
         let mut deadline = self.connection.deadline.subscribe();
         if self.write_all(&mut deadline).await.is_err() {
-            // what the other end has said before may still be there to be read
+            // give the reader time for data that the peer sent before the failure
             self.connection.end_soon();
         }
     }
@@ -225,7 +231,8 @@ impl Writer {
         let mut batch = Batch::default();
         let mut turn = Turn::new();
         loop {
-            // taken before and written after: the word that makes a link must not come behind the first message
+            // take the messages before polling the link but write them after its output, so that none
+            // overtakes the packet that establishes the link
             let messages = std::mem::take(&mut *self.connection.messages.lock());
             let polled = self.mesh.output(&self.connection, &mut batch);
             if polled == Polled::Later {
@@ -237,8 +244,8 @@ impl Writer {
             match polled {
                 Polled::More => {}
                 Polled::Closed => {
-                    // the end of the stream comes after the last words; the other task reads on until the other
-                    // end has closed too, or what it has not read would take the last words with it
+                    // half-close after the final records. The reader continues until the peer closes too:
+                    // closing with unread input would reset the connection and could discard those records
                     return tokio::select! {
                         biased;
                         done = self.io.shutdown() => done,
@@ -253,7 +260,7 @@ impl Writer {
                         () = overdue(deadline) => return Ok(()),
                     }
                     if rest.elapsed() < BUSY {
-                        // others are about to add to what is to be written: it shall be one write
+                        // other tasks are likely to queue more frames; yield so that they share one write
                         turn.give_way().await;
                     }
                 }
@@ -280,7 +287,7 @@ impl Writer {
             self.mesh.counted.written(written);
             batch.written(written);
         }
-        // over TLS a write may still lie in a buffer
+        // TLS may have buffered the data
         tokio::select! {
             biased;
             flushed = self.io.flush() => flushed,

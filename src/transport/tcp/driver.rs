@@ -1,4 +1,7 @@
-//! The task of the mesh: timers, discovery, dials, and the end.
+//! The mesh's background task. It runs the link timers, drives discovery, and shuts the mesh down.
+//!
+//! Dials and name lookups run in tasks of their own, each with a timeout, and report back through a channel.
+//! Due timers are handled on every iteration, so a stream of messages cannot starve them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,14 +19,15 @@ use super::preamble::Preamble;
 use crate::transport::link::{RawId, Time};
 use crate::types::NodeId;
 
-/// A timer that is so late shows that this process has been standing still.
+/// A timer that is later than this indicates that the process was paused.
 const STOOD_STILL: Duration = Duration::from_millis(100);
-/// Then so much time is given to what has arrived meanwhile, before silence is held against anybody.
+/// After a pause, the readers get this long to process buffered input before peers are timed out.
 const CATCH_UP: Duration = Duration::from_millis(20);
-/// A life that has had to take a higher incarnation has begun anew; so long it may take to link.
+/// After the node takes a higher incarnation, settling is delayed by up to this long so that it can link
+/// again.
 const REBORN: Duration = Duration::from_millis(500);
 
-/// What a task that was started here has brought about.
+/// The result of a dial or lookup task.
 enum Done {
     Dialled(SocketAddr, Outcome),
     Resolved(String, Vec<SocketAddr>),
@@ -35,16 +39,17 @@ pub(super) struct Driver {
     ours: Preamble,
     book: Book,
     done: (mpsc::UnboundedSender<Done>, mpsc::UnboundedReceiver<Done>),
-    /// Discovery has settled, but this life has just begun anew.
+    /// When to report that discovery has settled. Delayed if the incarnation has just changed.
     settles: Option<Time>,
+    /// When the node took a higher incarnation, if it has not linked since.
     reborn: Option<Time>,
-    /// On which connection each linked node was told whom we know.
+    /// The connection on which each linked node was last sent the full peer list.
     told: BTreeMap<NodeId, RawId>,
 }
 
 impl Driver {
     pub(super) fn new(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, book: Book) -> Self {
-        // bounded by what the book asks for at once
+        // bounded in practice by the number of concurrent dials and lookups
         let done = mpsc::unbounded_channel();
         Self { mesh, alive, ours, book, done, settles: None, reborn: None, told: BTreeMap::new() }
     }
@@ -75,8 +80,8 @@ impl Driver {
             tokio::select! {
                 biased;
                 () = mesh.stopped() => {}
-                // before the wake, which a peer that never pauses gives in every turn; of these there are only as many
-                // as were asked for
+                // poll before `wake`, which a busy peer can signal on every iteration; results are limited to
+                // the requests made, so they cannot starve `wake`
                 Some(done) = self.done.1.recv() => self.done(done),
                 () = mesh.wake.notified() => {}
                 () = timer => {}
@@ -84,18 +89,18 @@ impl Driver {
         }
     }
 
-    /// In every turn in which one is due, and not when nothing else is to be done: a peer that always has something
-    /// to say would put off the timers of all others.
+    /// Fires the link timers. This runs whenever one is due, not only when the task is idle: otherwise one
+    /// busy peer would delay the timeouts of all others.
     async fn timers(&self, due: Time) {
         if self.mesh.now() > due + STOOD_STILL {
             tokio::time::sleep(CATCH_UP).await;
         }
         self.mesh.input(|state, now| state.links.handle_timeout(now));
-        // something that is due and stays so must not take the thread for itself
+        // a timer that stays due must not monopolize the thread
         tokio::task::yield_now().await;
     }
 
-    /// Does what is due; when to come back.
+    /// Handles pending events and discovery actions. Returns the time of the next timer.
     fn turn(&mut self) -> Option<Time> {
         for event in self.mesh.take_events() {
             self.event(event);
@@ -135,11 +140,11 @@ impl Driver {
                         self.reborn = None;
                         self.book.handle_linked(&node, advertise, now);
                         if self.told.insert(node.clone(), raw).is_some_and(|told| told != raw) {
-                            // what was on its way on the connection before may be lost
+                            // discovery messages on the previous connection may have been lost
                             self.book.handle_reconnected(&node, now);
                         }
                     }
-                    // one is on its way, or on its way out: then there is another look when it is gone
+                    // a connection is opening or closing; another check follows when it links or closes
                     None if held => {}
                     None => {
                         self.told.remove(&node);
@@ -149,7 +154,10 @@ impl Driver {
             }
             Event::Message(node, message) => self.book.handle_message(&node, &message, now),
             Event::Reborn => {
-                tracing::info!(me = %self.mesh.settings.node, "known already: going on under a higher incarnation");
+                tracing::info!(
+                    me = %self.mesh.settings.node,
+                    "a peer knows this incarnation or a later one; continuing with a higher one"
+                );
                 self.reborn = Some(now);
                 let me = self.mesh.state.lock().links.me().clone();
                 self.book.handle_reborn(me, now);
@@ -157,7 +165,7 @@ impl Driver {
         }
     }
 
-    /// What the book has to say before the connections say goodbye.
+    /// Queues discovery's leave messages, before the connections close.
     fn leave(&mut self) {
         self.book.handle_leaving(self.mesh.now());
         while let Some(action) = self.book.poll_action() {
@@ -192,7 +200,7 @@ impl Driver {
                     Outcome::Failed => None,
                 };
                 self.book.handle_dialled(address, outcome, now);
-                // the connection may have led to a link, or to none, before its dial was told
+                // the link may have come up or failed before discovery learned the dial's result
                 if let Some(node) = answered.filter(|node| *node != self.mesh.settings.node) {
                     self.event(Event::Check(node));
                 }
@@ -215,7 +223,7 @@ impl Driver {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(error)) => {
                     if mesh.counted.is_news(&name, &error) {
-                        tracing::warn!(me = %mesh.settings.node, name, %error, "a name was not resolved");
+                        tracing::warn!(me = %mesh.settings.node, name, %error, "name lookup failed");
                     }
                     Vec::new()
                 }
@@ -247,7 +255,7 @@ async fn dial(mesh: &Arc<Mesh>, alive: &Alive, ours: &Preamble, target: &Target)
     let stream = match connect.await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::debug!(me = %mesh.settings.node, %address, %error, "nobody answers");
+            tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
             mesh.counted.failed_dial();
             return Outcome::Failed;
         }
@@ -276,6 +284,8 @@ async fn dial(mesh: &Arc<Mesh>, alive: &Alive, ours: &Preamble, target: &Target)
 
 #[cfg(test)]
 mod tests {
+    //! Timer fairness, and the bound on queued discovery messages.
+
     use std::sync::Weak;
 
     use super::super::TcpTransport;
@@ -284,7 +294,7 @@ mod tests {
     use crate::transport::{Frame, Inbound, Receiver, Terms};
     use crate::types::Peer;
 
-    /// A router that nobody tells anything.
+    /// A receiver that ignores everything.
     struct Nobody;
 
     impl Receiver for Nobody {
@@ -320,8 +330,7 @@ mod tests {
         (transport, mesh, driver)
     }
 
-    /// Timers had their turn only when nothing else was to be done. A peer that sent messages of the mesh without a
-    /// pause put off the deadlines of all others.
+    /// A continuous stream of input must not delay the link timers.
     #[tokio::test(start_paused = true)]
     async fn a_flood_does_not_put_off_timers() {
         let (_transport, mesh, driver) = driver();
@@ -329,14 +338,14 @@ mod tests {
         let flood = driver.done.0.clone();
         let task = tokio::spawn(driver.run());
         tokio::task::yield_now().await;
-        // far more than is taken while this task waits for its turn below
+        // far more than the driver can handle during the yields below
         for _ in 0..200_000 {
             assert!(flood.send(Done::Resolved(String::new(), Vec::new())).is_ok());
         }
         assert!(!mesh.state.lock().links.is_closing(quiet.raw));
         tokio::time::advance(mesh.settings.link.handshake_timeout).await;
         tokio::task::yield_now().await;
-        assert!(mesh.state.lock().links.is_closing(quiet.raw), "nobody has said hello there in time");
+        assert!(mesh.state.lock().links.is_closing(quiet.raw), "the link handshake should have timed out");
         mesh.stop();
         task.await.unwrap();
     }

@@ -1,14 +1,17 @@
-//! Who may come in: the socket that is listened on, and what a stranger can cost before it is known.
+//! The accept loop, admission control, and the I/O side of the handshake for both roles.
 //!
 //! ```text
-//!   accept ──▶ gate: too many pending, or from this address? ──▶ closed, counted
+//!   accept ──▶ too many handshakes, in total or from this IP? ──▶ closed, counted
 //!                │
-//!                ▼  within the deadline
+//!                ▼  within the handshake timeout
 //!              preamble, proof ──▶ refused, counted by cause
 //!                │
 //!                ▼
-//!              a connection
+//!              authenticated connection
 //! ```
+//!
+//! An incoming connection holds a permit for its whole handshake. Together with the timeout and the message
+//! size limit, this bounds the resources that unauthenticated peers can use.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -28,12 +31,12 @@ use super::tls::TlsOptions;
 use crate::sync::Mutex;
 use crate::types::NodeId;
 
-/// After an accept that failed (no file descriptors, mostly), how long before the next one.
+/// Delay after a failed accept, whose usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// How long a refused end may take to read why.
+/// Time allowed for a refused peer to read the refusal.
 const LAST_WORDS: Duration = Duration::from_millis(500);
 
-/// Counts who is in a handshake.
+/// Limits the number of concurrent incoming handshakes, in total and per IP address.
 #[derive(Debug)]
 pub(super) struct Gate {
     total: usize,
@@ -47,7 +50,7 @@ struct Pending {
     by_ip: BTreeMap<IpAddr, usize>,
 }
 
-/// One handshake that may go on.
+/// Permission for one handshake, released on drop.
 #[derive(Debug)]
 pub(super) struct Pass {
     gate: Arc<Gate>,
@@ -60,7 +63,7 @@ impl Gate {
         Arc::new(Self { total, per_ip, pending: Mutex::default() })
     }
 
-    /// `None`: too many already.
+    /// Returns a permit, or `None` if a limit is reached. IPv4-mapped addresses count as their IPv4 address.
     pub(super) fn enter(self: &Arc<Self>, ip: IpAddr) -> Option<Pass> {
         let ip = ip.to_canonical();
         let mut pending = self.pending.lock();
@@ -90,7 +93,7 @@ impl Drop for Pass {
     }
 }
 
-/// Takes connections until this life ends.
+/// Accepts connections until the mesh stops.
 pub(super) async fn listen(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, listener: TcpListener) {
     let gate = Gate::new(&mesh.settings.limits);
     loop {
@@ -130,7 +133,8 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, listen
     }
 }
 
-/// Counts a refusal, and logs it once for each end and cause. `who`: an address, since a name proves nothing yet.
+/// Counts a refusal, and logs it once per peer and cause. The peer is identified by its address, because the
+/// name that it claims is unverified.
 pub(super) fn refused(mesh: &Mesh, who: &str, reject: &Reject) {
     mesh.counted.refused(reject.cause());
     if matches!(reject, Reject::Itself) {
@@ -141,17 +145,18 @@ pub(super) fn refused(mesh: &Mesh, who: &str, reject: &Reject) {
     }
 }
 
-/// An authenticated connection, and what was read beyond the handshake.
+/// An authenticated stream, and the bytes that were read beyond the handshake.
 pub(super) struct Greeted {
     pub(super) peer: Preamble,
     io: (Reading, Writing),
     rest: BytesMut,
 }
 
-/// Makes a connection of it; `false` if there may be no more.
+/// Registers the connection with the mesh and spawns its tasks. At the connection limit, closes it and counts
+/// a refusal.
 pub(super) fn open(mesh: &Arc<Mesh>, alive: &Alive, greeted: Greeted) {
     let Greeted { peer, io, rest } = greeted;
-    // what cannot be dialled is no news for anybody
+    // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
     let advertise = peer.advertise.parse().unwrap_or(nowhere);
     match mesh.open(peer.node, advertise) {
@@ -160,10 +165,10 @@ pub(super) fn open(mesh: &Arc<Mesh>, alive: &Alive, greeted: Greeted) {
     }
 }
 
-/// Brings a connection through its handshake, within the deadline.
+/// Runs TLS, if configured, and the handshake within the handshake timeout.
 ///
 /// # Errors
-/// Why it was refused; the other end has been told, if it may know.
+/// Returns the reason for the failure. The peer has been sent a refusal if it is entitled to one.
 pub(super) async fn greet(
     mesh: &Mesh,
     role: Role,
@@ -180,7 +185,8 @@ pub(super) async fn greet(
 
 async fn shake(mesh: &Mesh, role: Role, ours: &Preamble, stream: TcpStream) -> Result<Greeted, Reject> {
     let mut nonce = [0; 32];
-    getrandom::fill(&mut nonce).map_err(|_| Reject::Malformed { what: "no random number here" })?;
+    getrandom::fill(&mut nonce)
+        .map_err(|_| Reject::Malformed { what: "nothing invalid, but the local random generator failed" })?;
     let settings = &mesh.settings;
     let machine = Handshake::new(role, ours.clone(), settings.secret.as_ref(), nonce);
     let Some(tls) = &settings.tls else {
@@ -206,7 +212,7 @@ async fn exchange(
     loop {
         match machine.handle(&mut bytes) {
             Ok(Step::Send(words)) => {
-                // if that fails, the end of the input says so, and before it may come the reason
+                // ignore a write error: the next read reports the closed connection, or the peer's refusal
                 if writing.write_all(&words).await.is_ok() {
                     let _ = writing.flush().await;
                 }
@@ -227,7 +233,8 @@ async fn exchange(
     }
 }
 
-/// Says why, and waits until the other end has heard it: closed too early, the words would be lost.
+/// Sends the refusal and reads until the peer closes. Closing earlier could reset the connection and discard
+/// the refusal.
 async fn say(reject: &Reject, reading: &mut Reading, writing: &mut Writing) -> std::io::Result<()> {
     writing.write_all(&reject.encode()).await?;
     writing.shutdown().await?;
@@ -236,7 +243,7 @@ async fn say(reject: &Reject, reading: &mut Reading, writing: &mut Writing) -> s
     Ok(())
 }
 
-/// For a log: who was dialled.
+/// Describes a dial target for a log line.
 pub(super) fn name(node: Option<&NodeId>, address: SocketAddr) -> String {
     match node {
         Some(node) => format!("{node} at {address}"),
@@ -246,6 +253,8 @@ pub(super) fn name(node: Option<&NodeId>, address: SocketAddr) -> String {
 
 #[cfg(test)]
 mod tests {
+    //! The limits on concurrent handshakes.
+
     use super::*;
 
     #[test]
@@ -254,16 +263,16 @@ mod tests {
         let gate = Gate::new(&limits);
         let ip = |last: u8| IpAddr::from([10, 0, 0, last]);
         let mapped: IpAddr = "::ffff:10.0.0.1".parse().unwrap();
-        let first = gate.enter(ip(1)).expect("nobody is there");
+        let first = gate.enter(ip(1)).expect("no handshake is pending");
         let second = gate.enter(mapped).expect("two are allowed from one address");
-        assert!(gate.enter(ip(1)).is_none(), "a third from that address, written in either way");
+        assert!(gate.enter(ip(1)).is_none(), "the limit per address covers both notations");
         let _third = gate.enter(ip(2)).expect("another address");
-        assert!(gate.enter(ip(3)).is_none(), "three in all");
+        assert!(gate.enter(ip(3)).is_none(), "the total limit is three");
         drop(second);
-        let _fourth = gate.enter(ip(1)).expect("one has left");
+        let _fourth = gate.enter(ip(1)).expect("one permit was released");
         drop(first);
         drop((_third, _fourth));
         let pending = gate.pending.lock();
-        assert_eq!((pending.total, pending.by_ip.len()), (0, 0), "nothing is kept of who has left");
+        assert_eq!((pending.total, pending.by_ip.len()), (0, 0), "released permits leave no state");
     }
 }

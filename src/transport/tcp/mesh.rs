@@ -302,7 +302,7 @@ impl Mesh {
         drop(state);
         // the router takes no further part, instead of believing that it is alone
         self.inbound.peer_up(Peer::new(me, live));
-        tracing::error!(me = %self.settings.node, %live, "a live node of this name is on the network: leaving");
+        tracing::error!(me = %self.settings.node, %live, "another live node has this name; shutting down");
         self.wake.notify_one();
     }
 
@@ -525,7 +525,7 @@ impl Mesh {
         match self.phase.borrow().clone() {
             Phase::Superseded(live) => TransportError::Superseded { node, live },
             Phase::Starting | Phase::Running => {
-                TransportError::Failed { reason: "it was shut down while it started".to_owned() }
+                TransportError::Failed { reason: "the transport was shut down during startup".to_owned() }
             }
         }
     }

@@ -1,29 +1,33 @@
-//! A full mesh over TCP, with TLS or a shared secret: one connection for each pair of nodes.
+//! A full-mesh TCP transport, with one connection per pair of nodes, secured by mutual TLS or a shared
+//! secret.
 //!
 //! ```text
-//!   try_send ─▶ links ─▶ writer ─▶ ┌───────────────┐ ─▶ reader ─▶ links ─▶ router
-//!               queues,  one task, │ TLS, if any   │    one task, each once,
-//!               acks,    many      │ TCP, no delay │    bytes are in order,
-//!               resume   frames a  └───────────────┘    not      acknowledged
-//!                        write                          copied
+//!   try_send ─▶ links ──▶ writer ──▶ ┌─────────────────┐ ─▶ reader ──▶ links ──▶ scope
+//!               queue,    batches    │ TLS (optional)  │    decodes    deduplicate,
+//!               number,   frames     │ TCP, no delay   │    without    order,
+//!               resend               └─────────────────┘    copying    acknowledge
 //!
-//!   listener ─▶ gate ─▶ preamble, proof ─┐       one task for timers, dials and discovery:
-//!               bounded handshakes       ├─▶ connection   book: seeds, DNS, what peers tell, gossip
-//!   dial ────────────▶ preamble, proof ──┘
+//!   listener ─▶ handshake ─▶ preamble, proof ─┐                one task runs timers, dials and discovery
+//!               limit                         ├─▶ connection   (seeds, DNS, peer exchange, gossip)
+//!   dial ──────────────────▶ preamble, proof ─┘
 //! ```
 //!
-//! * **A short break loses nothing.** [`link`](crate::transport::link) numbers frames and writes them again on the next
-//!   connection. Two that dial each other at once keep one of their connections, and an old one that is half open
-//!   does not block a new one.
-//! * **Urgent first.** Control goes before data, data before bulk. A frame of more than 64 KiB travels in pieces, so
-//!   that nothing waits for all of it, and many short frames are one write.
-//! * **Dead or slow.** A peer that acknowledges nothing is suspect, then down: [`LinkConfig`](super::link::LinkConfig)
-//!   has the times. The queues to it are bounded, so whoever sends is told or waits.
-//! * **Dialled for ever.** Whoever lost everybody finds them again: see the guide
-//!   [on discovery](crate::guide::discovery).
-//! * **Strangers are bounded** in bytes, time and number, counted by cause, and told no more than they may know: see
-//!   the guide [on security](crate::guide::security). A loopback address needs neither TLS nor a secret; others do.
+//! * **Session resumption.** The [`link`](crate::transport::link) layer numbers frames and retransmits
+//!   unacknowledged ones on the next connection, so an outage that ends within the link's timeouts loses
+//!   nothing. If two nodes dial each other at the same time, they keep one of the connections. A half-open
+//!   connection does not block a new one.
+//! * **Priorities.** Control frames are written before data, and data before bulk. Frames over 64 KiB are
+//!   fragmented so that they do not block others, and small frames are coalesced into one write.
+//! * **Failure detection and backpressure.** A peer that stops acknowledging becomes suspect and then down;
+//!   [`LinkConfig`](super::link::LinkConfig) sets the timeouts. Send queues are bounded, so a sender waits or
+//!   gets `Busy`.
+//! * **Reconnection.** Seeds are redialled indefinitely, so an isolated node finds the cluster again. See the
+//!   [discovery guide](crate::guide::discovery).
+//! * **Limits on unauthenticated peers.** Handshakes are limited in size, duration and number, and refusals
+//!   are counted by cause. Listening on a non-loopback address requires TLS, a secret or
+//!   [`TcpBuilder::insecure`]. See the [security guide](crate::guide::security).
 //!
+//! # Examples
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -32,7 +36,7 @@
 //!
 //! let a = Arc::new(TcpTransport::builder("a").listen("127.0.0.1:0").build()?);
 //! let rooms_at_a = Muster::builder("rooms").transport(a.clone()).start().await?;
-//! let seed = a.local_addr().ok_or("it has not started")?;
+//! let seed = a.local_addr().ok_or("not started")?;
 //!
 //! let b = TcpTransport::builder("b").listen("127.0.0.1:0").seed(seed.to_string()).build()?;
 //! let rooms_at_b = Muster::builder("rooms").transport(b).start().await?;
@@ -87,18 +91,19 @@ pub use discovery::{DiscoveryOptions, DiscoveryStats, MemberInfo, MemberState};
 pub use stats::TcpStats;
 pub use tls::{TlsError, TlsOptions};
 
-/// One node of a mesh over TCP. See the [module](self).
+/// One node of a TCP mesh. See the [module documentation](self).
 pub struct TcpTransport {
     settings: Arc<Settings>,
     counted: Arc<Counted>,
-    /// The present life, or one that has ended. Written under the lock of `last`, read without: by every frame.
+    /// The current or most recent incarnation. Written under the `last` lock; every send reads it without
+    /// locking.
     mesh: ArcSwapOption<Mesh>,
-    /// The highest incarnation so far.
+    /// The highest incarnation number used so far.
     last: Mutex<u64>,
 }
 
 impl TcpTransport {
-    /// A transport for the node of this name, which is checked in [`TcpBuilder::build`] with everything else.
+    /// Creates a builder for the node named `node`. The name is validated by [`TcpBuilder::build`].
     pub fn builder(node: impl Into<String>) -> TcpBuilder {
         TcpBuilder::new(node.into())
     }
@@ -108,18 +113,20 @@ impl TcpTransport {
         Self { settings, counted: Arc::default(), mesh: ArcSwapOption::empty(), last: Mutex::default() }
     }
 
-    /// Where it takes connections; `None` while it is not started.
+    /// Returns the address that the transport listens on, or `None` if it is not running.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.mesh()?.local.get().copied()
     }
 
-    /// Everybody else whom this node knows of, ordered by name, and how they are as seen from here; empty while it
-    /// is not started. What is said of those that are not linked is the word of others, and may be late.
+    /// Returns the other nodes that this node knows of and their states, ordered by name.
+    ///
+    /// The list is empty if the transport is not running. The state of a node that is not linked comes from
+    /// other nodes and may be out of date.
     pub fn members(&self) -> Vec<MemberInfo> {
         self.mesh().map_or_else(Vec::new, |mesh| mesh.members.lock().to_vec())
     }
 
-    /// What happened so far.
+    /// Returns a snapshot of the transport's counters.
     pub fn stats(&self) -> TcpStats {
         let mut stats = self.counted.stats();
         if let Some(mesh) = self.mesh() {
@@ -130,7 +137,7 @@ impl TcpTransport {
         stats
     }
 
-    /// The life that has not ended.
+    /// Returns the current incarnation, unless all its tasks have ended.
     fn mesh(&self) -> Option<Arc<Mesh>> {
         self.mesh.load_full().filter(|mesh| !mesh.has_ended())
     }
@@ -143,7 +150,7 @@ impl TcpTransport {
         let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let clock = u64::try_from(clock).unwrap_or(u64::MAX);
         let clock = self.settings.incarnation.map_or(clock, Incarnation::get);
-        // above every earlier life of this value, also when the clock went back
+        // exceed every earlier incarnation of this transport, even if the clock went back
         *last = clock.max(last.saturating_add(1));
         let incarnation = Incarnation::new(*last).unwrap_or(Incarnation::MIN);
         let (mesh, alive) = Mesh::new(self.settings.clone(), self.counted.clone(), inbound, incarnation);
@@ -169,7 +176,7 @@ impl Drop for TcpTransport {
     }
 }
 
-/// A start that was given up, by an error or by whoever waited for it.
+/// Stops the mesh if `start` fails or is cancelled.
 struct Unstarted(Option<Arc<Mesh>>);
 
 impl Drop for Unstarted {
@@ -190,8 +197,12 @@ impl Transport for TcpTransport {
         self.settings.link.max_frame
     }
 
-    /// Binds the address and returns when every seed has been tried once, or after
-    /// [`DiscoveryOptions::settle_within`].
+    /// Binds the listen address, and returns when every known address has been tried once or
+    /// [`DiscoveryOptions::settle_within`] has elapsed.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the transport stops in the background. It can be started again once it has
+    /// stopped.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         let failed = |reason: String| TransportError::Failed { reason };
         tokio::runtime::Handle::try_current().map_err(|error| failed(error.to_string()))?;
@@ -217,6 +228,10 @@ impl Transport for TcpTransport {
         Ok(me)
     }
 
+    /// Queues a frame for `to`, waiting for capacity if the queue is full.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, the frame was not queued.
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let Some(mesh) = self.mesh() else { return Err(SendError::NoLink(frame)) };
         mesh.rooms.send(to, frame, |to, frame| mesh.try_send(to, frame)).await
@@ -229,10 +244,15 @@ impl Transport for TcpTransport {
         }
     }
 
+    /// Closes all connections and waits for the transport's tasks to end.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. The shutdown starts on the first poll and continues if the future is
+    /// dropped.
     async fn shutdown(&self) {
         let Some(mesh) = self.mesh.load_full() else { return };
         mesh.stop();
-        // the last sender is dropped when the last task has ended
+        // every task holds the sender, so the channel closes when the last task ends
         let mut phase = mesh.phase.clone();
         while phase.changed().await.is_ok() {}
         let _last = self.last.lock();
@@ -246,16 +266,16 @@ async fn resolve(option: &str, address: &HostPort) -> Result<Vec<SocketAddr>, St
     let text = address.as_str();
     let found: Vec<SocketAddr> = match tokio::net::lookup_host(text).await {
         Ok(found) => found.collect(),
-        Err(error) => return Err(format!("{option} {text} was not resolved: {error}")),
+        Err(error) => return Err(format!("{option} {text} could not be resolved: {error}")),
     };
-    if found.is_empty() { Err(format!("{option} {text} has no address")) } else { Ok(found) }
+    if found.is_empty() { Err(format!("{option} {text} resolved to no address")) } else { Ok(found) }
 }
 
 async fn bind(settings: &Settings) -> Result<TcpListener, String> {
     let addresses = resolve("listen", &settings.listen).await?;
     if let Some(open) = addresses.iter().find(|address| !address.ip().is_loopback() && !settings.exposed) {
         return Err(format!(
-            "listen {:?} stands for {open}, which others can reach, with neither TLS nor a secret",
+            "listen {:?} resolves to the non-loopback address {open}, with neither TLS nor a secret",
             settings.listen
         ));
     }
@@ -264,14 +284,15 @@ async fn bind(settings: &Settings) -> Result<TcpListener, String> {
         .map_err(|error| format!("could not listen on {:?}: {error}", settings.listen))
 }
 
-/// Starts the tasks of a life.
+/// Spawns the listener and the driver task of a new incarnation.
 fn launch(
     mesh: &Arc<Mesh>,
     alive: Alive,
     listener: TcpListener,
     advertise: SocketAddr,
 ) -> Result<(), String> {
-    let random = || getrandom::u64().map_err(|error| format!("no random numbers: {error}"));
+    let random =
+        || getrandom::u64().map_err(|error| format!("the system's random generator failed: {error}"));
     let settings = &mesh.settings;
     let ours = Preamble {
         node: settings.node.clone(),

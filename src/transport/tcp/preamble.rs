@@ -1,14 +1,17 @@
-//! What the two ends of a connection say before they trust each other, in bytes; and what is no such thing.
+//! The wire format of the handshake messages, and detection of foreign protocols.
 //!
 //! ```text
-//! | 8f "MSTR" 0a | version: u8 | kind: u8 | length: u16 LE | body |        1 KiB at most, all in all
-//!   kind 1  preamble: node, scope, advertised address, instance, nonce, wanted authentication (postcard)
-//!   kind 2  proof: 32 bytes, or none where no secret is used
-//!   kind 3  refused: cause: u8, words (postcard); read the same in all versions
+//! | 8f "MSTR" 0a | version: u8 | kind: u8 | length: u16 LE | body |        1 KiB at most in total
+//!   kind 1  preamble: node, scope, advertised address, instance, nonce, authentication mode (postcard)
+//!   kind 2  proof: 32 bytes, or empty if no secret is used
+//!   kind 3  refused: cause: u8, reason (postcard); the same in all versions
 //! ```
 //!
-//! Bytes may stand behind the fields of a body: a later minor version may add some. The first byte is neither
-//! text nor TLS, so a stranger is known by its first bytes.
+//! Bytes after the known fields of a preamble or a refusal are ignored, so a later release can add fields.
+//! The first byte is neither ASCII nor a TLS record type, so other protocols are recognized immediately.
+//!
+//! The input comes from unauthenticated peers. The parser never panics, and rejects an oversized message from
+//! its header alone.
 
 use std::fmt;
 
@@ -18,11 +21,11 @@ use serde::{Deserialize, Serialize};
 use super::auth::{RefusalCause, Reject};
 use crate::types::NodeId;
 
-/// Of the preamble and the records; ends of different ones refuse each other.
+/// The version of the handshake and record formats. Nodes with different versions refuse each other.
 pub(crate) const TCP_VERSION: u8 = 1;
-/// The longest message before a peer is trusted, in bytes.
+/// Maximum size of a handshake message, including its header, in bytes.
 pub(crate) const MAX_MESSAGE: usize = 1024;
-/// The longest advertised address, in bytes: a DNS name and a port.
+/// Maximum length of an advertised address (a DNS name and a port), in bytes.
 pub(crate) const MAX_ADVERTISE: usize = 270;
 
 const MAGIC: [u8; 6] = *b"\x8fMSTR\n";
@@ -30,24 +33,23 @@ const HEADER: usize = 10;
 const PREAMBLE: u8 = 1;
 const PROOF: u8 = 2;
 const REFUSED: u8 = 3;
-/// The longest words of a refusal, in bytes.
+/// Maximum length of a refusal's reason, in bytes.
 const MAX_WORDS: usize = 900;
 
-/// Who a node says that it is, before anything is proved.
+/// The identity that a node claims. It is unverified until the handshake completes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Preamble {
-    /// Its name.
     pub(crate) node: NodeId,
-    /// The name of its scope, 255 bytes at most.
+    /// The scope name, at most 255 bytes.
     pub(crate) scope: String,
-    /// Where others may dial it: `host:port`, [`MAX_ADVERTISE`] bytes at most.
+    /// The `host:port` at which other nodes can dial it, at most [`MAX_ADVERTISE`] bytes.
     pub(crate) advertise: String,
-    /// A random number of this start of the transport: tells a node that has dialled itself from two nodes of
-    /// one name.
+    /// A random number chosen at each start. It distinguishes a node that dialled itself from two nodes with
+    /// the same name.
     pub(crate) instance: u64,
 }
 
-/// How an end wants to be sure of the other one.
+/// The authentication that a node uses. Both ends must use the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mode {
     pub(crate) secret: bool,
@@ -65,7 +67,7 @@ impl fmt::Display for Mode {
     }
 }
 
-/// The body of a preamble.
+/// The body of a preamble message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Opening {
     pub(crate) preamble: Preamble,
@@ -73,7 +75,7 @@ pub(crate) struct Opening {
     pub(crate) mode: Mode,
 }
 
-/// Something that is not ours, known by its first bytes.
+/// Another protocol, recognized by its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Foreign {
     Http,
@@ -85,23 +87,23 @@ impl fmt::Display for Foreign {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Foreign::Http => "HTTP",
-            Foreign::Tls => "TLS, and this node has no TLS on that port",
-            Foreign::Unknown => "something that is no message of this library",
+            Foreign::Tls => "TLS, but this node does not use TLS on this port",
+            Foreign::Unknown => "an unknown protocol",
         })
     }
 }
 
-/// What first bytes say about a connection.
+/// The protocol of a connection, judged by its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sniffed {
-    /// Ours, as far as can be seen.
+    /// The bytes so far match this protocol's magic.
     Ours,
-    /// Too few bytes to know.
+    /// More bytes are needed to decide.
     Open,
     Foreign(Foreign),
 }
 
-/// Looks at the first bytes of a connection; eight of them always decide.
+/// Classifies a connection by its first bytes. Eight bytes are always enough.
 pub(crate) fn sniff(bytes: &[u8]) -> Sniffed {
     const HTTP: [&[u8]; 11] = [
         b"GET ",
@@ -116,7 +118,7 @@ pub(crate) fn sniff(bytes: &[u8]) -> Sniffed {
         b"PRI * ",
         b"HTTP/",
     ];
-    // a handshake, or an alert: the answer of a TLS server to what it did not understand
+    // a handshake record, or the alert with which a TLS server answers non-TLS input
     const TLS: [&[u8]; 2] = [&[0x16, 3], &[0x15, 3]];
     let begins = |whole: &[u8]| whole.iter().zip(bytes).all(|(a, b)| a == b);
     let known = |whole: &&[u8]| begins(whole) && bytes.len() >= whole.len();
@@ -135,10 +137,10 @@ pub(crate) fn sniff(bytes: &[u8]) -> Sniffed {
     Sniffed::Foreign(Foreign::Unknown)
 }
 
-/// One message, whole.
+/// A decoded handshake message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Said {
-    /// Also as it came, for the transcript.
+    /// The decoded body and the raw message, which the proofs cover.
     Preamble(Box<Opening>, Bytes),
     Proof(Bytes),
     Refused {
@@ -147,10 +149,11 @@ pub(crate) enum Said {
     },
 }
 
-/// Takes one message off the front of `bytes`, or `None` if it is not whole yet; no more than its own bytes.
+/// Removes one message from the front of `bytes`. Returns `None`, consuming nothing, if it is incomplete.
 ///
 /// # Errors
-/// A [`Reject`] as soon as the bytes cannot become a message: before the rest has come.
+/// Returns a [`Reject`] for a foreign protocol, another version or an excessive length without waiting for
+/// the body, and for a malformed body once it is complete.
 pub(crate) fn take(bytes: &mut BytesMut) -> Result<Option<Said>, Reject> {
     match sniff(bytes) {
         Sniffed::Ours => {}
@@ -161,7 +164,7 @@ pub(crate) fn take(bytes: &mut BytesMut) -> Result<Option<Said>, Reject> {
         return Ok(None);
     };
     let length = usize::from(u16::from_le_bytes([low, high]));
-    // refusals are read in all versions: an older or newer node says why there is no link
+    // refusals are accepted from any version, so that an older or newer node can report its reason
     if version != TCP_VERSION && kind != REFUSED {
         return Err(Reject::Version { theirs: version, ours: TCP_VERSION });
     }
@@ -184,7 +187,7 @@ pub(crate) fn take(bytes: &mut BytesMut) -> Result<Option<Said>, Reject> {
 
 fn opening(body: &[u8]) -> Result<Opening, Reject> {
     let Ok((opening, _later)) = postcard::take_from_bytes::<Opening>(body) else {
-        return Err(Reject::Malformed { what: "a preamble whose fields make no sense" });
+        return Err(Reject::Malformed { what: "a malformed preamble" });
     };
     if opening.preamble.advertise.len() > MAX_ADVERTISE {
         return Err(Reject::Malformed { what: "an advertised address that is too long" });
@@ -194,9 +197,9 @@ fn opening(body: &[u8]) -> Result<Opening, Reject> {
 
 fn refused(body: &[u8]) -> Result<Said, Reject> {
     let Ok(((cause, words), _later)) = postcard::take_from_bytes::<(u8, &str)>(body) else {
-        return Err(Reject::Malformed { what: "a refusal whose fields make no sense" });
+        return Err(Reject::Malformed { what: "a malformed refusal" });
     };
-    // it ends in a log, and whoever wrote it has proved nothing
+    // the text comes from an unauthenticated peer and is logged, so prevent log injection
     let words = words.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     Ok(Said::Refused { cause: RefusalCause::from_wire(cause), words })
 }
@@ -211,8 +214,10 @@ fn message(kind: u8, body: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
+/// Encodes a preamble message.
+///
 /// # Errors
-/// [`Reject::TooLarge`] if it could not be sent; names and addresses that were checked always fit.
+/// Returns [`Reject::TooLarge`] if it exceeds [`MAX_MESSAGE`]. Validated names and addresses always fit.
 pub(crate) fn encode_opening(opening: &Opening) -> Result<Bytes, Reject> {
     let body = postcard::to_allocvec(opening).unwrap_or_default();
     if body.is_empty() || HEADER + body.len() > MAX_MESSAGE {
@@ -236,6 +241,8 @@ pub(crate) fn encode_refused(cause: RefusalCause, words: &str) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    //! Golden bytes, size limits, protocol detection and malformed input.
+
     use super::*;
     use proptest::prelude::*;
 
@@ -260,7 +267,7 @@ mod tests {
         take(&mut BytesMut::from(bytes))
     }
 
-    /// A change here is a change of the wire: nodes of two releases would not understand each other.
+    /// A change here breaks the wire format between releases.
     #[test]
     fn golden_bytes_of_every_message() {
         let opening = an_opening("a");
@@ -332,7 +339,7 @@ mod tests {
     fn long_words_of_a_refusal_are_cut_at_a_character() {
         let bytes = encode_refused(RefusalCause::Secret, &"ä".repeat(2000));
         assert!(bytes.len() <= MAX_MESSAGE);
-        let Ok(Some(Said::Refused { words, .. })) = taken(&bytes) else { panic!("no refusal") };
+        let Ok(Some(Said::Refused { words, .. })) = taken(&bytes) else { panic!("expected a refusal") };
         assert_eq!(words, "ä".repeat(450));
     }
 

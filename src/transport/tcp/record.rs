@@ -1,12 +1,13 @@
-//! How packets lie on a byte stream, and how many of them become one write.
+//! Length-prefixed framing of the byte stream after the handshake, and write coalescing.
 //!
 //! ```text
-//!   | len: u32, little-endian | kind: u8 | ...          len counts from the kind on
-//!   kind 0: | head length: u32, little-endian | head | body     a packet of the link layer
-//!   kind 1: | bytes                                             a message of the mesh itself
+//!   | len: u32, little-endian | kind: u8 | ...          len includes the kind, not itself
+//!   kind 0: | head length: u32, little-endian | head | body     a link-layer packet
+//!   kind 1: | bytes                                             a discovery message
 //! ```
 //!
-//! An unknown kind is skipped and counted, so that a later version may say more.
+//! Records of an unknown kind are skipped and counted, so a later release can add kinds. A record's length is
+//! checked against the limit of its kind before the record is buffered. Decoding does not copy.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -21,35 +22,35 @@ use crate::transport::link::pieces::Piece;
 const LENGTH: usize = 4;
 const PACKET: u8 = 0;
 const MESSAGE: u8 = 1;
-/// Kind and head length.
+/// Size of a packet record's kind and head length.
 const PACKET_PREFIX: usize = 5;
-/// The longest message of the mesh, in bytes.
+/// Maximum length of a record other than a packet, including its kind byte.
 pub(super) const MAX_MESSAGE: usize = 64 << 10;
-/// A part this long is written from where it lies; a shorter one is cheaper to copy than to point at.
+/// Parts below this size are copied into a block, which is cheaper than a separate `IoSlice`.
 const COPY_BELOW: usize = 4 << 10;
-/// Short parts are copied into blocks of this size.
+/// Size of the blocks that small parts are copied into.
 const BLOCK: usize = 32 << 10;
-/// How many parts one write may have.
+/// Maximum number of slices per vectored write.
 const MAX_SLICES: usize = 64;
-/// What a link packet may need besides head and body of its frame.
+/// Upper bound on the bytes that the link layer adds to a frame.
 const LINK_PREFIX: usize = 64;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Packet(Packet),
     Message(Bytes),
-    /// A kind that this version does not have.
+    /// A record of a kind that this release does not know.
     Unknown,
 }
 
-/// The bytes make no sense, or announce more than is allowed.
+/// A record is invalid or exceeds its size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a record is malformed or too long")]
 pub(super) struct Malformed;
 
-/// Takes the records that are whole off the buffer, without copying them.
+/// Splits all complete records off the front of `buffer`, without copying.
 ///
-/// `max_frame`: the longest frame, head and body, in bytes.
+/// `max_frame` is the maximum size of a frame's head and body together, in bytes.
 pub(super) fn split_whole(buffer: &mut BytesMut, max_frame: usize) -> Result<Bytes, Malformed> {
     let mut end = 0;
     while let Some((length, rest)) = buffer.get(end..).and_then(|rest| rest.split_first_chunk::<LENGTH>()) {
@@ -73,7 +74,7 @@ pub(super) fn split_whole(buffer: &mut BytesMut, max_frame: usize) -> Result<Byt
     Ok(buffer.split_to(end).freeze())
 }
 
-/// Takes the next record off those that are whole; `None` after the last.
+/// Removes the next record from the output of [`split_whole`]. Returns `None` after the last one.
 pub(super) fn decode(whole: &mut Bytes) -> Result<Option<Record>, Malformed> {
     let Some((length, rest)) = whole.split_first_chunk::<LENGTH>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
@@ -99,7 +100,7 @@ pub(super) fn decode(whole: &mut Bytes) -> Result<Option<Record>, Malformed> {
     Ok(Some(Record::Packet(packet)))
 }
 
-/// How many bytes are missing until the next record is whole, as far as can be told.
+/// Returns how many more bytes the next record needs, or the size of the length prefix if that is incomplete.
 pub(super) fn missing(buffer: &BytesMut) -> usize {
     match buffer.split_first_chunk::<LENGTH>() {
         Some((length, rest)) => (u32::from_le_bytes(*length) as usize).saturating_sub(rest.len()),
@@ -107,7 +108,8 @@ pub(super) fn missing(buffer: &BytesMut) -> usize {
     }
 }
 
-/// Records on their way into one vectored write.
+/// Encoded records that are waiting for a vectored write. Small parts are copied into `tail`; large ones are
+/// referenced.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     parts: VecDeque<Bytes>,
@@ -122,7 +124,7 @@ impl Batch {
         }
     }
 
-    /// The packet that this would be.
+    /// Appends a frame fragment. The bytes are the same as for its encoded [`Packet`], which is not built.
     pub(super) fn piece(&mut self, number: u64, piece: &Piece) {
         let Frame { head, body, .. } = &piece.part;
         if self.packet_prefix(FRAME_PREFIX + head.len(), body.len()) {
@@ -133,10 +135,10 @@ impl Batch {
         }
     }
 
-    /// Whether it may be written at all.
+    /// Appends a packet record's prefix. Returns `false`, appending nothing, if the length overflows a `u32`.
     fn packet_prefix(&mut self, head: usize, body: usize) -> bool {
         let (Ok(length), Ok(head)) = (u32::try_from(PACKET_PREFIX + head + body), u32::try_from(head)) else {
-            // the builder does not allow frames of 4 GiB
+            // unreachable: the builder limits frames to less than 4 GiB
             return false;
         };
         self.room(LENGTH + PACKET_PREFIX);
@@ -145,7 +147,7 @@ impl Batch {
         true
     }
 
-    /// A message that is too long is left out.
+    /// Appends a discovery message, or drops it if it exceeds [`MAX_MESSAGE`].
     pub(super) fn message(&mut self, message: Bytes) {
         let Some(length) = u32::try_from(message.len() + 1).ok().filter(|n| *n as usize <= MAX_MESSAGE)
         else {
@@ -159,7 +161,7 @@ impl Batch {
 
     fn room(&mut self, bytes: usize) {
         if self.tail.capacity() - self.tail.len() < bytes {
-            // another block, because a larger one would have to be filled again
+            // start a new block, because growing this one would copy its contents
             self.seal();
             self.tail.reserve(bytes.max(BLOCK));
         }
@@ -181,7 +183,8 @@ impl Batch {
         }
     }
 
-    /// What to write next. Call it until it is empty, each time followed by [`Batch::written`].
+    /// Collects the slices for the next write. Report the bytes written with [`Batch::written`], and repeat
+    /// until the batch is empty.
     pub(super) fn slices<'a>(&'a mut self, slices: &mut Vec<IoSlice<'a>>) {
         self.seal();
         slices.extend(self.parts.iter().take(MAX_SLICES).map(|part| IoSlice::new(part)));
@@ -205,6 +208,8 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
+    //! Golden bytes, zero-copy behaviour, arbitrary read and write boundaries, and malformed input.
+
     use super::*;
     use crate::transport::Lane;
     use crate::transport::link::packet::encode_piece;
@@ -219,13 +224,13 @@ mod tests {
     fn decode(buffer: &mut BytesMut, max_frame: usize) -> Result<Option<Record>, Malformed> {
         let mut whole = split_whole(buffer, max_frame)?;
         let first = super::decode(&mut whole)?;
-        // what is left is put back
+        // put the remaining records back
         let rest = std::mem::replace(buffer, BytesMut::from(&whole[..]));
         buffer.extend_from_slice(&rest);
         Ok(first)
     }
 
-    /// Writes everything, so much at a time.
+    /// Drains the batch in writes of at most `at_once` bytes.
     fn written(batch: &mut Batch, at_once: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
         while !batch.is_empty() {
@@ -238,7 +243,7 @@ mod tests {
         bytes
     }
 
-    /// A change here is a change of the wire.
+    /// A change here breaks the wire format between releases.
     #[test]
     fn golden_bytes() {
         let mut batch = Batch::default();
@@ -275,7 +280,7 @@ mod tests {
         assert!(slices.len() <= 8, "{} slices for 502 records", slices.len());
         assert!(
             slices.iter().any(|slice| slice.as_ptr() == long.body.as_ptr()),
-            "the body lies where it lay"
+            "the large body must not be copied"
         );
     }
 
@@ -298,7 +303,7 @@ mod tests {
         refused(&[2, 0, 0, 0, PACKET, 0]);
         refused(&[6, 0, 0, 0, PACKET, 9, 0, 0, 0, 0]);
         let later = decode(&mut BytesMut::from(&[3, 0, 0, 0, 77, 1, 2][..]), MAX);
-        assert_eq!(later, Ok(Some(Record::Unknown)), "a kind of a later version is left out");
+        assert_eq!(later, Ok(Some(Record::Unknown)), "an unknown kind is skipped");
         let mut cut = BytesMut::from(&[9, 0, 0, 0, PACKET][..]);
         assert_eq!((decode(&mut cut, MAX), missing(&cut)), (Ok(None), 8));
     }

@@ -1,4 +1,4 @@
-//! How names become addresses.
+//! Name resolution for discovery, through the system resolver or one supplied by the user.
 
 use std::fmt;
 use std::future::Future;
@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use crate::panics::{Panicked, catch_future};
 
-/// A look-up that is underway.
+/// A lookup in progress.
 type Lookup = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
-/// Looks up `host:port`. The system's resolver, or one that the user has given.
+/// Resolves `host:port` to socket addresses.
 #[derive(Clone)]
 pub(super) struct Resolver(Arc<dyn Fn(String) -> Lookup + Send + Sync>);
 
@@ -25,7 +25,8 @@ impl Resolver {
         Self(Arc::new(move |name| Box::pin(resolver(name))))
     }
 
-    /// One that panics has failed: nobody would ask for this name again if its answer never came.
+    /// Resolves `name`. A panic in the resolver becomes an error: discovery does not look a name up again
+    /// until the previous lookup has reported a result.
     pub(super) async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         let looked_up = catch_future(|| (self.0)(name.to_owned())).await;
         looked_up
@@ -47,9 +48,11 @@ impl fmt::Debug for Resolver {
 
 #[cfg(test)]
 mod tests {
+    //! Panics in a user's resolver.
+
     use super::*;
 
-    // caught by: a look-up whose panic ends the task that was to tell its end
+    // catches: a panicking lookup ending the task that must report its result
     #[tokio::test]
     async fn a_resolver_that_panics_has_failed() {
         let at_once = Resolver::new(|_| -> std::future::Ready<_> { panic!("at once") });

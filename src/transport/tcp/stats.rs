@@ -1,4 +1,7 @@
-//! What happened so far, in numbers.
+//! The transport's counters, and deduplication of its log lines.
+//!
+//! A fault that recurs on every dial is counted each time but logged once. The set of logged faults is
+//! bounded, and so is the number of names that one address can add to it.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -10,58 +13,59 @@ use crate::sync::Mutex;
 use crate::transport::link::LinkStats;
 use crate::types::NodeId;
 
-/// How many different pieces of news are remembered; when there are more, all are news again.
+/// Maximum number of logged faults that are remembered. When the set is full it is cleared.
 const NEWS: usize = 4096;
-/// How many of them may be about names that one address claims.
+/// Maximum number of remembered faults about names claimed from one address.
 const NEWS_OF_ADDRESS: usize = 64;
 
-/// What a [`TcpTransport`](super::TcpTransport) has been through since it was made. Links and discovery count
-/// anew with each start.
+/// The counters of a [`TcpTransport`](super::TcpTransport) since it was built.
+///
+/// The `link` and `discovery` counters are reset each time the transport starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TcpStats {
-    /// Connections that others have made.
+    /// Incoming TCP connections, including those that were then refused.
     pub accepted: u64,
-    /// Connections that were made to others.
+    /// Outgoing connection attempts, including those that failed.
     pub dialled: u64,
-    /// Dials that nobody answered, or that were refused.
+    /// Outgoing attempts that failed to connect or to authenticate.
     pub failed_dials: u64,
-    /// Connections that are open now and have passed authentication.
+    /// Authenticated connections that are currently open.
     pub connections: usize,
-    /// Connections of authenticated peers that brought bytes which make no sense; each was closed.
+    /// Authenticated connections that were closed because of a malformed record.
     pub malformed: u64,
-    /// Records of kinds that this version does not know; ignored.
+    /// Records that were skipped because this release does not know their kind.
     pub unknown_records: u64,
-    /// Messages of the mesh, from peers or to them, that were dropped because too many waited.
+    /// Incoming or outgoing discovery messages that were dropped because a queue was full.
     pub dropped_messages: u64,
-    /// Bytes read from peers, before TLS is added.
+    /// Bytes read from authenticated peers, excluding handshakes and TLS overhead.
     pub bytes_in: u64,
-    /// Bytes written to peers, before TLS is added.
+    /// Bytes written to authenticated peers, excluding handshakes and TLS overhead.
     pub bytes_out: u64,
-    /// Reads; without TLS each is one system call.
+    /// Successful reads. Without TLS, each is one system call.
     pub reads: u64,
-    /// Writes; without TLS each is one system call.
+    /// Successful writes. Without TLS, each is one system call.
     pub writes: u64,
-    /// What the links have been through.
+    /// The counters of the link layer.
     pub link: LinkStats,
-    /// What discovery has been through.
+    /// The counters of discovery.
     pub discovery: DiscoveryStats,
     pub(super) refused: [u64; RefusalCause::ALL.len()],
 }
 
 impl TcpStats {
-    /// How many connections were refused for this cause, by this node or by the other end.
+    /// Returns the number of connections that this node or its peer refused for `cause`.
     pub fn refused(&self, cause: RefusalCause) -> u64 {
         self.refused.get(cause.index()).copied().unwrap_or(0)
     }
 
-    /// How many were refused at all.
+    /// Returns the number of refused connections over all causes.
     pub fn all_refused(&self) -> u64 {
         self.refused.iter().sum()
     }
 }
 
-/// Counts, from any thread.
+/// The live, thread-safe counters behind [`TcpStats`].
 #[derive(Debug, Default)]
 pub(super) struct Counted {
     accepted: AtomicU64,
@@ -144,7 +148,7 @@ impl Counted {
         }
     }
 
-    /// Whether this has not been said about that one yet: a fault that comes back with every dial is logged once.
+    /// Returns `true` the first time that fault `what` is reported for subject `about`.
     pub(super) fn is_news(&self, about: &str, what: &dyn Display) -> bool {
         let mut news = self.news.lock();
         if news.len() >= NEWS {
@@ -153,8 +157,8 @@ impl Counted {
         news.insert((about.to_owned(), what.to_string()))
     }
 
-    /// The same for a stranger at this address, which may claim one name after the other: of each address some
-    /// names are news, and then no more.
+    /// Like [`Self::is_news`], for an unauthenticated peer. It can claim any number of names, so only
+    /// [`NEWS_OF_ADDRESS`] faults with a name are logged per address.
     pub(super) fn is_news_from(&self, address: &str, claimed: Option<&NodeId>, what: &dyn Display) -> bool {
         let Some(node) = claimed else { return self.is_news(address, what) };
         let here = format!("{address} ");
@@ -169,6 +173,8 @@ impl Counted {
 
 #[cfg(test)]
 mod tests {
+    //! The bound on log lines per address.
+
     use super::*;
 
     #[test]

@@ -1,15 +1,15 @@
-//! Mutual TLS: both ends show a certificate of the cluster's own authority that names the node.
+//! Mutual TLS: each end presents a certificate that is signed by the cluster's authority and names its node.
 //!
-//! TLS 1.3 only, with the *ring* provider, whatever default the process has installed. A dialler does not know
-//! whom it dials before the preamble, so the two checks are made one after the other: while TLS is set up, that
-//! the certificate chains to the authority, is valid now and may be used so; and with the preamble, that it names
-//! the node which the preamble names. Sessions are never resumed, so each connection is checked against what is
-//! loaded then.
+//! Only TLS 1.3 is used, with the *ring* provider regardless of the process's default. A dialler does not
+//! know the peer's name before the preamble, so verification has two steps:
 //!
-//! # Which names count
-//! Subject alternative names of two kinds, compared byte by byte: a DNS name that equals the node's id, or the
-//! URI `muster://` and the id, percent-encoded where a URI cannot hold it (a percent sign always is). The common
-//! name does not count, wildcards stand for nothing, and a certificate may name several nodes.
+//! 1. During the TLS handshake: the certificate chains to a trusted authority, is currently valid, and allows
+//!    this use.
+//! 2. On receiving the preamble (in [`super::auth`]): the certificate names the node that the preamble
+//!    claims.
+//!
+//! Session resumption is disabled, so every connection is verified against the currently loaded authorities.
+//! [`TlsOptions`] documents which names count.
 
 use std::fmt;
 use std::io;
@@ -40,41 +40,42 @@ use super::preamble::{Foreign, Sniffed, sniff};
 use crate::sync::Mutex;
 use crate::types::NodeId;
 
-/// Of the keying material that a proof of the secret is bound to.
+/// The exporter label of the channel binding for the secret's proofs.
 const BINDING_LABEL: &[u8] = b"EXPORTER-muster-router-tcp";
-/// Before the id in a name of the URI kind.
+/// The prefix of a URI subject alternative name that identifies a node.
 const URI_SCHEME: &str = "muster://";
-/// The longest PEM file, in bytes.
+/// Maximum size of a PEM file, in bytes.
 const MAX_PEM: u64 = 1 << 20;
-/// How long an end whose certificate is refused may take to read the alert.
+/// Time allowed for a refused peer to read the alert.
 const LAST_WORDS: Duration = Duration::from_millis(500);
 
-/// Why certificates were not taken. What was in use before still is.
+/// The error returned when certificates cannot be loaded. Any certificates that were loaded before stay in
+/// use.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// A file could not be read.
     #[error("{} could not be read: {error}", path.display())]
     Read {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// It is no PEM, or no certificate or key that can be used.
+    /// An input is not valid PEM, or contains no usable certificate or key.
     #[error("{what}: {reason}")]
     Pem {
-        /// `ca`, `cert` or `key`.
+        /// The invalid input: `ca`, `cert` or `key`.
         what: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// The certificate is of another key.
-    #[error("the certificate, which names {names}, is not of the private key that was given: {reason}")]
+    /// The certificate does not match the private key.
+    #[error("the certificate, which names {names}, does not match the private key: {reason}")]
     KeyMismatch {
-        /// The nodes that it names.
+        /// The node names in the certificate.
         names: String,
-        /// In the words of the TLS library.
+        /// The TLS library's error message.
         reason: String,
     },
     /// The certificate does not name the node that uses it.
@@ -83,28 +84,39 @@ pub enum TlsError {
          URI:{URI_SCHEME}{node}"
     )]
     Name {
-        /// The node.
+        /// The name of the node.
         node: NodeId,
-        /// The nodes that it names.
+        /// The node names in the certificate.
         names: String,
     },
-    /// A certificate that has expired or is not valid yet was given to [`TlsOptions::reload`].
-    #[error("the certificate is valid {valid}, and now it is {now}")]
+    /// The certificate given to [`TlsOptions::reload`] or [`TlsOptions::replace_pem`] has expired or is not
+    /// yet valid.
+    #[error("the certificate is valid {valid}, but the local time is {now}")]
     Time {
-        /// From when to when.
+        /// The certificate's validity period.
         valid: String,
-        /// This machine's time.
+        /// The current time on this machine.
         now: String,
     },
-    /// The options are from [`TlsOptions::from_pem`], so there is nothing to read again.
-    #[error("these certificates came from memory: give the new ones to replace_pem")]
+    /// [`TlsOptions::reload`] was called on options created by [`TlsOptions::from_pem`], which have no
+    /// directory.
+    #[error("the certificates were not loaded from a directory; use replace_pem")]
     NoDirectory,
 }
 
-/// The certificates of a node: its own, with its private key, and the authority's, which has signed all nodes'.
+/// A node's certificate and private key, and the authorities that it trusts.
 ///
-/// Clones share what is loaded, so a clone that was kept can [`reload`](TlsOptions::reload) the certificates of a
-/// transport that runs.
+/// Clones share the loaded certificates, so you can keep a clone to [`reload`](TlsOptions::reload) them while
+/// the transport runs.
+///
+/// # Node names
+/// A certificate names a node by a subject alternative name of one of two kinds, compared byte by byte:
+///
+/// * a DNS name that equals the node's name;
+/// * the URI `muster://` followed by the node's name, percent-encoded where a URI requires it. A percent sign
+///   must always be encoded.
+///
+/// The common name is ignored, and wildcards are not expanded. A certificate may name several nodes.
 #[derive(Clone)]
 pub struct TlsOptions {
     shared: Arc<Shared>,
@@ -113,22 +125,23 @@ pub struct TlsOptions {
 struct Shared {
     directory: Option<PathBuf>,
     loaded: ArcSwap<Loaded>,
-    /// Who uses it; new certificates have to name them too. Held while certificates are changed.
+    /// The nodes that use these options; a new certificate must name all of them. The lock also serializes
+    /// replacements.
     users: Mutex<Vec<NodeId>>,
 }
 
-/// What was read, checked and made ready.
+/// A parsed and validated set of certificates.
 struct Loaded {
     provider: Arc<CryptoProvider>,
     key: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
     own: Described,
-    /// The authorities, for errors.
+    /// The subjects of the trusted authorities, for error messages.
     trusted: String,
 }
 
-/// What errors say about a certificate.
+/// The fields of a certificate that name checks, validity checks and error messages use.
 #[derive(Clone, Debug)]
 struct Described {
     names: Vec<String>,
@@ -138,23 +151,28 @@ struct Described {
 }
 
 impl TlsOptions {
-    /// Reads `ca.pem` (one authority or more), `cert.pem` (the node's certificate, then intermediate ones, if
-    /// any) and `key.pem` (its private key) from a directory.
+    /// Loads the certificates from three files in `directory`.
     ///
-    /// A certificate that has expired is taken with a warning: it is the other nodes that refuse it.
+    /// * `ca.pem`: one or more trusted authorities.
+    /// * `cert.pem`: the node's certificate, followed by any intermediate certificates.
+    /// * `key.pem`: the node's private key.
+    ///
+    /// A certificate outside its validity period is accepted with a warning, but peers will refuse it.
     ///
     /// # Errors
-    /// [`TlsError`], which names the file.
+    /// Returns a [`TlsError`] if a file is unreadable, larger than 1 MiB or invalid, or if the key does not
+    /// match the certificate.
     pub fn from_dir(directory: impl Into<PathBuf>) -> Result<Self, TlsError> {
         let directory = directory.into();
         let loaded = Loaded::read(&directory)?;
         Ok(Self::new(Some(directory), loaded))
     }
 
-    /// Takes the same three as PEM text.
+    /// Loads the certificates from PEM text. The arguments correspond to the files of
+    /// [`TlsOptions::from_dir`].
     ///
     /// # Errors
-    /// [`TlsError`], which names the argument.
+    /// Returns a [`TlsError`] if an argument is invalid or the key does not match the certificate.
     pub fn from_pem(
         ca: impl AsRef<[u8]>,
         cert: impl AsRef<[u8]>,
@@ -165,28 +183,30 @@ impl TlsOptions {
 
     fn new(directory: Option<PathBuf>, loaded: Loaded) -> Self {
         if let Err(error) = loaded.own.check_time(now()) {
-            tracing::warn!(%error, names = named(&loaded.own.names), "the other nodes will refuse this certificate");
+            tracing::warn!(%error, names = named(&loaded.own.names), "peers will refuse this certificate");
         }
         let loaded = ArcSwap::from_pointee(loaded);
         Self { shared: Arc::new(Shared { directory, loaded, users: Mutex::default() }) }
     }
 
-    /// Reads the directory again; connections that are made from now on use what is there. Links that exist stay.
-    /// Nothing calls this by itself: call it when the files have changed, for example on SIGHUP.
+    /// Reads the directory again. New connections use the new certificates; existing ones are not affected.
     ///
-    /// Reads files, so it blocks for a moment.
+    /// The files are not watched, so call this when they change, for example on `SIGHUP`. This method does
+    /// blocking file I/O.
     ///
     /// # Errors
-    /// [`TlsError`]; then the old certificates stay in use.
+    /// Returns a [`TlsError`] if the files cannot be loaded, or if the new certificate is outside its
+    /// validity period or does not name every node that uses these options. The old certificates then stay in
+    /// use.
     pub fn reload(&self) -> Result<(), TlsError> {
         let Some(directory) = &self.shared.directory else { return Err(TlsError::NoDirectory) };
         self.replace(|| Loaded::read(directory))
     }
 
-    /// As [`reload`](TlsOptions::reload), with new PEM text.
+    /// Replaces the certificates with new PEM text, like [`reload`](TlsOptions::reload).
     ///
     /// # Errors
-    /// [`TlsError`]; then the old certificates stay in use.
+    /// Returns a [`TlsError`] if the new certificates are invalid. The old certificates then stay in use.
     pub fn replace_pem(
         &self,
         ca: impl AsRef<[u8]>,
@@ -197,7 +217,7 @@ impl TlsOptions {
     }
 
     fn replace(&self, load: impl FnOnce() -> Result<Loaded, TlsError>) -> Result<(), TlsError> {
-        // two at once must not end with the older one in use
+        // load under the lock, so that concurrent reloads cannot leave the older files in use
         let users = self.shared.users.lock();
         let loaded = load()?;
         loaded.own.check_time(now())?;
@@ -206,10 +226,10 @@ impl TlsOptions {
         Ok(())
     }
 
-    /// From now on this node uses the certificate.
+    /// Registers `node` as a user of these options.
     ///
     /// # Errors
-    /// [`TlsError::Name`].
+    /// Returns [`TlsError::Name`] if the certificate does not name `node`.
     pub(crate) fn use_for(&self, node: &NodeId) -> Result<(), TlsError> {
         let mut users = self.shared.users.lock();
         self.shared.loaded.load().own.check_name(node)?;
@@ -233,16 +253,17 @@ impl fmt::Debug for TlsOptions {
 
 // Connections.
 impl TlsOptions {
-    /// Sets TLS up on a connection that was dialled. The caller bounds the time.
+    /// Runs the client side of the TLS handshake. The caller enforces the timeout.
     ///
     /// # Errors
-    /// A [`Reject`]; the other end has had its alert.
+    /// Returns a [`Reject`], after giving the peer time to read the TLS alert.
     pub(crate) async fn connect(&self, stream: TcpStream) -> Result<(TlsStream<TcpStream>, TlsPeer), Reject> {
         let loaded = self.shared.loaded.load_full();
         let verifier = Arc::new(Verifier::new(loaded.clone()));
         let config = client_config(&loaded, verifier.clone()).map_err(|error| loaded.reject(&error))?;
-        // the name is not sent, and what is checked instead is the preamble's
-        let name = ServerName::try_from("muster").map_err(|_| Reject::Tls { words: "no name".into() })?;
+        // a placeholder: SNI is disabled, and the certificate is checked against the preamble instead
+        let name = ServerName::try_from("muster")
+            .map_err(|_| Reject::Tls { words: "invalid server name".into() })?;
         let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).into_fallible().await;
         match connected {
             Ok(stream) => peer_of(stream.get_ref().1).map(|peer| (stream.into(), peer)),
@@ -253,10 +274,11 @@ impl TlsOptions {
         }
     }
 
-    /// Sets TLS up on a connection that was taken. The caller bounds the time.
+    /// Runs the server side of the TLS handshake. The caller enforces the timeout.
     ///
     /// # Errors
-    /// A [`Reject`]; the other end has had its alert, or, if it speaks our protocol without TLS, the refusal.
+    /// Returns a [`Reject`], after giving the peer time to read the TLS alert. A peer that speaks this
+    /// protocol without TLS gets a plaintext refusal instead.
     pub(crate) async fn accept(
         &self,
         mut stream: TcpStream,
@@ -280,8 +302,8 @@ impl TlsOptions {
         }
     }
 
-    /// What an error of a TLS connection means. In TLS 1.3 a dialler hears only after its own handshake that its
-    /// certificate was refused, so errors of the first reads have to come here too.
+    /// Translates an I/O error on a TLS stream. In TLS 1.3 a client learns that its certificate was refused
+    /// only after its own handshake has completed, so errors from the first reads must be translated too.
     pub(crate) fn reject_of(&self, error: &io::Error) -> Reject {
         match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
             Some(error) => self.shared.loaded.load().reject(error),
@@ -290,7 +312,7 @@ impl TlsOptions {
     }
 }
 
-/// Looks at the first bytes without taking them.
+/// Checks that the peer starts a TLS handshake, without consuming any bytes.
 async fn is_tls(stream: &TcpStream) -> Result<(), Reject> {
     let mut first = [0; 8];
     let length = stream.peek(&mut first).await.map_err(|_| Reject::Closed)?;
@@ -299,7 +321,7 @@ async fn is_tls(stream: &TcpStream) -> Result<(), Reject> {
         Some([0x16, ..]) => Ok(()),
         Some(bytes) => Err(match sniff(bytes) {
             Sniffed::Ours => Reject::PlainForTls,
-            // cut within the name of a method
+            // an incomplete HTTP method name
             Sniffed::Open => Reject::Foreign { what: Foreign::Http },
             Sniffed::Foreign(Foreign::Tls) => Reject::Foreign { what: Foreign::Unknown },
             Sniffed::Foreign(what) => Reject::Foreign { what },
@@ -307,8 +329,8 @@ async fn is_tls(stream: &TcpStream) -> Result<(), Reject> {
     }
 }
 
-/// Closes a connection so that the other end can read what was written last: with bytes of it unread, a close
-/// would be a reset, which overtakes them.
+/// Half-closes the connection and drains it, so that the peer can read the last bytes written. Closing with
+/// unread input would send a reset, which can discard them.
 async fn linger(mut stream: TcpStream) {
     let drained = async {
         stream.shutdown().await?;
@@ -402,11 +424,12 @@ impl Loaded {
         }
     }
 
-    /// What it says about our certificate is all that the other end can say.
+    /// Describes the peer's refusal of our certificate. An alert carries no details, so they come from our
+    /// own certificate.
     fn refused_by_alert(&self, alert: AlertDescription) -> Reject {
         let why = match alert {
             AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-                "its authority is not trusted there"
+                "the peer does not trust its authority"
             }
             AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
             AlertDescription::BadCertificate
@@ -414,22 +437,22 @@ impl Loaded {
             | AlertDescription::UnsupportedCertificate
             | AlertDescription::CertificateRevoked
             | AlertDescription::CertificateRequired
-            | AlertDescription::AccessDenied => "it is not fit for this",
+            | AlertDescription::AccessDenied => "it is not valid for this use",
             alert => {
-                return Reject::Tls { words: format!("the other end has ended it with the alert {alert:?}") };
+                return Reject::Tls { words: format!("the other end sent the alert {alert:?}") };
             }
         };
         let Described { names, issuer, .. } = &self.own;
         let (names, valid) = (named(names), self.own.valid());
         Reject::Certificate {
             words: format!(
-                "our certificate for {names}, issued by {issuer:?} and valid {valid}, was refused by the other \
-                 end: {why} ({alert:?})"
+                "our certificate for {names}, issued by {issuer:?} and valid {valid}, was refused by the \
+                 other end: {why} ({alert:?})"
             ),
         }
     }
 
-    /// Why a certificate is refused here.
+    /// Describes why this node refused the peer's certificate.
     fn distrust(&self, der: &CertificateDer<'_>, at: UnixTime, error: &Error) -> Reject {
         let Some(theirs) = Described::of(der) else {
             return Reject::Certificate {
@@ -443,8 +466,8 @@ impl Loaded {
                 | CertificateError::BadSignature
                 | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
             ) => format!(
-                "a certificate for {names} was refused: it was issued by {:?}, and this node trusts only {:?} (by \
-                 key, not by name)",
+                "a certificate for {names} was refused: it was issued by {:?}, and this node trusts \
+                 only {:?} (by key, not by name)",
                 theirs.issuer, self.trusted
             ),
             Error::InvalidCertificate(
@@ -453,7 +476,7 @@ impl Loaded {
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. },
             ) => format!(
-                "a certificate for {names} was refused: it is valid {}, and here it is {}",
+                "a certificate for {names} was refused: it is valid {}, but the local time is {}",
                 theirs.valid(),
                 time(i64::try_from(at.as_secs()).unwrap_or(i64::MAX))
             ),
@@ -470,7 +493,7 @@ fn pem_error(what: &'static str, reason: impl ToString) -> TlsError {
 fn certificates(what: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
-        Ok(found) if found.is_empty() => Err(pem_error(what, "there is no certificate in it")),
+        Ok(found) if found.is_empty() => Err(pem_error(what, "no certificate found")),
         Ok(found) => Ok(found),
         Err(error) => Err(pem_error(what, error)),
     }
@@ -529,7 +552,7 @@ impl Described {
     }
 }
 
-/// `None` if it is not well formed: then it names nobody.
+/// Percent-decodes a node name. Returns `None` if it is malformed, empty or not UTF-8.
 fn decode_percent(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -546,7 +569,7 @@ fn decode_percent(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok().filter(|name| !name.is_empty())
 }
 
-/// Checks the other end's certificate of one connection, and keeps why it was refused.
+/// Verifies the peer's certificate on one connection, and records the detailed reason if it is refused.
 struct Verifier {
     loaded: Arc<Loaded>,
     found: Mutex<Option<Reject>>,
@@ -578,7 +601,7 @@ impl Verifier {
     }
 }
 
-/// Not reached: only TLS 1.3 is spoken.
+/// Fails a TLS 1.2 signature check. Unreachable, because only TLS 1.3 is enabled.
 fn no_tls12() -> Result<HandshakeSignatureValid, Error> {
     Err(Error::PeerMisbehaved(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme))
 }

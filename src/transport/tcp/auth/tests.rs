@@ -1,4 +1,5 @@
-//! The handshake of two ends, and of one end with somebody who should not get in.
+//! Tests of the handshake: between matching ends, between mismatched ends, and with replayed, reflected,
+//! relayed or malformed input.
 
 use proptest::prelude::*;
 
@@ -28,7 +29,7 @@ fn tls(binding: u8, names: &[&str]) -> TlsPeer {
     TlsPeer { binding: [binding; 32], names: names.iter().map(|name| (*name).to_owned()).collect() }
 }
 
-/// What an end does with these bytes: what it writes, then how it stands.
+/// Feeds `input` to one end. Returns the messages that it sent and its outcome so far.
 fn drive(end: &mut Handshake, input: &mut BytesMut) -> (Vec<Bytes>, Result<Option<Preamble>, Reject>) {
     let mut sent = Vec::new();
     loop {
@@ -43,7 +44,7 @@ fn drive(end: &mut Handshake, input: &mut BytesMut) -> (Vec<Bytes>, Result<Optio
 
 type Outcome = Result<Option<Preamble>, Reject>;
 
-/// Runs two ends against each other, as connections would: a refusal that may be said is said.
+/// Runs two ends against each other, and passes on refusals as a real connection would.
 fn meet(mut one: Handshake, mut other: Handshake) -> (Outcome, Outcome) {
     let (mut to_one, mut to_other) = (BytesMut::new(), BytesMut::new());
     let (mut at_one, mut at_other) = (Ok(None), Ok(None));
@@ -69,11 +70,11 @@ fn both_know_each_other(one: Handshake, other: Handshake) {
     assert_eq!(meet(one, other), (Ok(Some(preamble("b"))), Ok(Some(preamble("a")))));
 }
 
-/// The refusing end gives its reject; the other one has heard of the same cause, in words with `values`.
+/// Asserts that both ends fail with `cause`, and that both messages contain all `values`.
 fn refused(one: Handshake, other: Handshake, cause: RefusalCause, values: &[&str]) {
     let (at_one, at_other) = meet(one, other);
     for outcome in [at_one, at_other] {
-        let reject = outcome.expect_err("one end took it");
+        let reject = outcome.expect_err("both ends should fail");
         assert_eq!(reject.cause(), cause, "{reject}");
         for value in values {
             assert!(reject.to_string().contains(value), "{reject} does not name {value}");
@@ -142,10 +143,10 @@ fn a_wrong_secret_is_refused_by_name_and_the_dialler_proves_first() {
     let (mut other, secret) = (acceptor(Some(&wrong)), secret());
     let (sent, _) = drive(&mut dialer(Some(&secret)), &mut BytesMut::new());
     let (sent, _) = drive(&mut other, &mut BytesMut::from(&sent[0][..]));
-    assert_eq!(sent.len(), 1, "the preamble, and no proof to guess on");
+    assert_eq!(sent.len(), 1, "the acceptor sends its preamble but no proof");
 }
 
-/// An acceptor that knows no secret and says yes to every proof.
+/// Simulates an acceptor that does not know the secret and accepts any proof.
 #[test]
 fn an_acceptor_that_proves_nothing_is_refused() {
     let secret = secret();
@@ -162,12 +163,12 @@ fn an_acceptor_that_proves_nothing_is_refused() {
 #[test]
 fn a_proof_that_is_reflected_is_refused() {
     let secret = secret();
-    // the attacker answers with what the dialler says
+    // the attacker echoes the dialler's preamble
     let mut one = dialer(Some(&secret));
     let (sent, _) = drive(&mut one, &mut BytesMut::new());
     let (_, outcome) = drive(&mut one, &mut BytesMut::from(&sent[0][..]));
     assert_eq!(outcome, Err(Reject::Malformed { what: "our own preamble" }));
-    // or it has a preamble of its own, and sends the dialler's proof back
+    // or it sends its own preamble and echoes the dialler's proof
     let mut one = dialer(Some(&secret));
     assert_eq!(drive(&mut one, &mut BytesMut::new()).1, Ok(None));
     let opening =
@@ -191,14 +192,14 @@ fn a_proof_that_is_replayed_is_refused() {
         assert!(outcome.is_ok());
         input = BytesMut::from(&sent[0][..]);
     }
-    // the same words to the same node, which has another nonce this time
+    // replay the messages to the same node, which now has a different nonce
     let mut later = Handshake::new(Role::Acceptor, preamble("b"), Some(&secret), [3; 32]);
     assert_eq!(drive(&mut later, &mut BytesMut::from(&recorded[0][..])).1, Ok(None));
     let (_, outcome) = drive(&mut later, &mut BytesMut::from(&recorded[1][..]));
     assert_eq!(outcome.map_err(|reject| reject.cause()), Err(RefusalCause::Secret));
 }
 
-/// Somebody between the two ends, with a TLS connection to each.
+/// A man in the middle has a separate TLS session with each end, so the channel bindings differ.
 #[test]
 fn a_relay_that_ends_tls_is_refused() {
     let secret = secret();
@@ -207,7 +208,7 @@ fn a_relay_that_ends_tls_is_refused() {
     refused(one, other, RefusalCause::Secret, &["\"a\""]);
 }
 
-/// Whatever is changed on the way, no end takes the other for what it is not.
+/// Flipping a bit in any byte of the dialler's preamble prevents authentication.
 #[test]
 fn no_byte_of_a_preamble_can_be_changed_on_the_way() {
     let secret = secret();
@@ -225,7 +226,7 @@ fn no_byte_of_a_preamble_can_be_changed_on_the_way() {
         assert_eq!(outcome.map_err(|reject| reject.cause()), Err(RefusalCause::Secret), "byte {at}");
         proofs += 1;
     }
-    assert!(proofs >= 32, "the nonce at least may be any");
+    assert!(proofs >= 32, "at least the changed nonces must reach the proof check");
 }
 
 #[test]
@@ -254,7 +255,7 @@ fn a_certificate_has_to_name_the_node() {
     let one = dialer(None).over_tls(tls(7, &["b"]));
     let other = acceptor(None).over_tls(tls(7, &["c", "d"]));
     refused(one, other, RefusalCause::CertificateName, &["\"a\"", "\"c\", \"d\""]);
-    // the dialler looks as well
+    // the dialler checks the certificate too
     let one = dialer(None).over_tls(tls(7, &[]));
     let other = acceptor(None).over_tls(tls(7, &["a"]));
     refused(one, other, RefusalCause::CertificateName, &["\"b\"", "no node"]);
@@ -266,13 +267,13 @@ fn another_major_version_is_refused_and_told_so() {
     let mut newer = sent[0].to_vec();
     newer[6] = 9;
     let (sent, outcome) = drive(&mut acceptor(None), &mut BytesMut::from(&newer[..]));
-    let Err(reject) = outcome else { panic!("it was taken") };
+    let Err(reject) = outcome else { panic!("expected a refusal") };
     assert_eq!((sent.len(), &reject), (0, &Reject::Version { theirs: 9, ours: 1 }));
     assert!(reject.is_ours_to_say());
     let mut one = dialer(None);
     assert_eq!(drive(&mut one, &mut BytesMut::new()).1, Ok(None));
     let (_, outcome) = drive(&mut one, &mut BytesMut::from(&reject.encode()[..]));
-    let Err(heard) = outcome else { panic!("it was taken") };
+    let Err(heard) = outcome else { panic!("expected a refusal") };
     assert_eq!(heard.cause(), RefusalCause::Version);
     assert!(heard.to_string().contains("version 9") && heard.to_string().contains("version 1"), "{heard}");
 }
@@ -289,9 +290,9 @@ fn strangers_get_no_answer() {
     for (input, cause) in inputs {
         let mut other = acceptor(Some(&secret()));
         let (sent, outcome) = drive(&mut other, &mut BytesMut::from(input));
-        let Err(reject) = outcome else { panic!("it was taken") };
+        let Err(reject) = outcome else { panic!("expected a refusal") };
         assert_eq!((sent.len(), reject.cause(), reject.is_ours_to_say()), (0, cause, false), "{reject}");
-        // and it stays refused, whatever comes later
+        // the failure is permanent, even if valid input follows
         let (good, _) = drive(&mut dialer(Some(&secret())), &mut BytesMut::new());
         assert_eq!(drive(&mut other, &mut BytesMut::from(&good[0][..])), (vec![], Err(reject)));
     }
@@ -301,7 +302,7 @@ fn strangers_get_no_answer() {
 fn a_secret_is_changed_without_a_pause() {
     let (old, new) = (secret(), Secret::new(b"the secret of next year").unwrap());
     let steps = [old.clone(), old.clone().accept(new.clone()), new.clone().accept(old.clone()), new.clone()];
-    // nodes at neighbouring steps link in both directions, at the far ends they do not
+    // nodes at adjacent steps connect in both directions; the first and the last step do not
     for pair in steps.windows(2) {
         both_know_each_other(dialer(Some(&pair[0])), acceptor(Some(&pair[1])));
         both_know_each_other(dialer(Some(&pair[1])), acceptor(Some(&pair[0])));
@@ -316,7 +317,7 @@ fn secrets_are_long_enough_and_never_shown() {
     assert_eq!(format!("{:?}", Secret::new([b'x'; 16]).unwrap()), "Secret(..)");
     let shown = format!("{:?}", dialer(Some(&secret())));
     assert!(!shown.contains("sixteen"), "{shown}");
-    // nor does it travel
+    // the secret is not in the preamble either
     let (sent, _) = drive(&mut dialer(Some(&secret())), &mut BytesMut::new());
     assert!(!sent[0].windows(16).any(|window| window == &SECRET[..16]));
 }
@@ -332,7 +333,7 @@ fn a_secret_of_a_file_ends_before_its_newline() {
     std::fs::write(&path, vec![b'x'; MAX_SECRET + 1]).unwrap();
     assert!(matches!(Secret::from_file(&path), Err(SecretError::Length { .. })));
     std::fs::remove_file(&path).unwrap();
-    let Err(error) = Secret::from_file(&path) else { panic!("there is no file") };
+    let Err(error) = Secret::from_file(&path) else { panic!("expected an error for a missing file") };
     assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
 }
 

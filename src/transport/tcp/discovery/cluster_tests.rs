@@ -1,4 +1,5 @@
-//! Many books together.
+//! Simulated clusters without gossip: mesh formation, recovery from crashes and network splits, address
+//! changes and DNS.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -7,7 +8,7 @@ use super::*;
 
 const SEEDS: std::ops::Range<u64> = 0..10;
 
-/// Everybody knows machine 0.
+/// Makes machine 0 the only seed.
 fn one_seed(_: usize, config: &mut Config) {
     config.seeds = vec![Endpoint::Address(place(0))];
 }
@@ -33,7 +34,7 @@ fn twenty_nodes_up_at_once_with_one_seed_are_a_mesh_and_settle_in_it() {
         world.run(secs(5));
         let dials: u64 = world.machines.iter().flat_map(|m| m.dialled.values()).sum();
         assert!(dials < 2 * 190, "{dials} dials for 190 links");
-        assert_eq!(world.machines[0].dialled.get(&place(0)), None, "it is its own seed");
+        assert_eq!(world.machines[0].dialled.get(&place(0)), None, "the seed must not dial itself");
         world.machines.iter().for_each(|m| assert!(m.settled.unwrap() < secs(2)));
         let sent: u64 = world.machines.iter().map(|m| m.sent).sum();
         world.run(secs(600));
@@ -79,7 +80,7 @@ fn mem_10_seeds_that_are_all_dead_and_come_back_are_found() {
         world.kill(0, true);
         world.kill(1, false);
         world.run(secs(3600));
-        assert!(mesh(&world), "the others stay");
+        assert!(mesh(&world), "the other nodes stay linked");
         world.start(0);
         world.until(secs(6), "a mesh with one seed", mesh);
         world.start(1);
@@ -142,7 +143,7 @@ fn mem_05_restarts_leave_nothing_behind() {
         assert_eq!(world.book(i).entries.len(), usize::from(i == 0) + usize::from(i == 1));
         let dials: u64 = world.machines[i].dialled.values().sum();
         world.run(secs(600));
-        assert_eq!(dials, world.machines[i].dialled.values().sum::<u64>(), "nobody is dialled any more");
+        assert_eq!(dials, world.machines[i].dialled.values().sum::<u64>(), "dialling should have stopped");
     }
 }
 
@@ -153,12 +154,12 @@ fn mem_09_a_dead_node_is_not_taught_back() {
         world.start_all();
         world.until(secs(2), "a mesh", mesh);
         world.kill(3, true);
-        // two who forget at different times, and one who hears of it all for the first time
+        // two nodes that forget the dead one at different times, and a restarted node that never knew it
         world.run(secs(300));
         world.kill(2, false);
         world.start(2);
         world.until(secs(8), "a mesh", mesh);
-        assert_eq!(world.state(2, 3), None, "a newcomer does not hear of the dead");
+        assert_eq!(world.state(2, 3), None, "a dead node is not reported to a new one");
         world.run(secs(320));
         for _ in 0..10 {
             for i in 0..3 {
@@ -196,14 +197,14 @@ fn one_bad_link_is_told_apart_from_a_dead_node() {
         let mut world = World::new(seed, 5, one_seed);
         world.start_all();
         world.until(secs(2), "a mesh", mesh);
-        // one way is enough: a link is up for both or for none
+        // a cut in one direction takes the link down at both ends
         world.cut(1, 2);
         world.run(LINK_TIMEOUT + secs(1));
         assert_eq!(world.state(1, 2), Some(MemberState::Unreachable));
         assert_eq!(world.state(2, 1), Some(MemberState::Unreachable));
         assert_eq!(world.state(3, 1), Some(MemberState::Linked));
         world.run(secs(3600));
-        assert_eq!(world.state(1, 2), Some(MemberState::Unreachable), "as long as others vouch for it");
+        assert_eq!(world.state(1, 2), Some(MemberState::Unreachable), "peers still report it");
         world.heal();
         world.until(secs(6), "a mesh", mesh);
     }
@@ -233,27 +234,27 @@ fn a_dns_name_makes_a_mesh_and_follows_its_answers() {
         let mut world = World::new(seed, 6, |_, config| {
             config.dns = vec![(Endpoint::parse("all.internal:7000").unwrap(), secs(10))];
         });
-        // the service lists who is there; to begin with, two
+        // the service lists the running nodes, initially two
         world.dns.insert("all.internal:7000".into(), vec![place(0), place(1)]);
         (0..2).for_each(|i| world.start(i));
         world.until(secs(2), "a mesh of two", mesh);
-        // a third that is in no answer yet finds them, and the fourth is only found by DNS
+        // a third node finds them before it is listed; a fourth is listed when it starts
         world.start(2);
         world.until(secs(2), "a mesh of three", mesh);
         world.dns.insert("all.internal:7000".into(), vec![place(1), place(3)]);
         world.start(3);
         world.until(secs(15), "a mesh of four", mesh);
-        // mem-13: those missing from the answer stay
+        // mem-13: nodes that are missing from the answer stay linked
         world.run(secs(1200));
         assert!(mesh(&world));
-        // a dead one is dialled while DNS has it, and forgotten some time after it has not
+        // a dead node is dialled while DNS lists it, and forgotten `forget_after` after it is delisted
         world.kill(3, false);
         world.run(secs(1200));
         assert!(world.book(0).entries.contains_key(&place(3)));
         world.dns.insert("all.internal:7000".into(), vec![place(1)]);
         world.run(secs(10) + DiscoveryOptions::default().forget_after + secs(10));
         assert!(!world.book(0).entries.contains_key(&place(3)));
-        // an outage of DNS takes nothing away
+        // a DNS outage removes no address
         world.dns.clear();
         world.run(secs(1200));
         assert!(mesh(&world));
@@ -278,7 +279,7 @@ fn a_seed_by_name_is_resolved_until_it_is_linked_and_again_when_it_is_lost() {
         world.dns.insert("first.internal:7000".into(), vec![place(0)]);
         world.start(0);
         world.until(secs(6), "a mesh", mesh);
-        // it moves
+        // the seed moves to a new address
         world.kill(0, true);
         world.move_to(0, place(50));
         world.dns.insert("first.internal:7000".into(), vec![place(50)]);

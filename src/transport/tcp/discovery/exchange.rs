@@ -1,11 +1,13 @@
-//! What nodes tell each other below the router: messages over a link that are not frames.
+//! The wire format of discovery messages. They share a connection with frames, but are neither acknowledged
+//! nor retransmitted.
 //!
 //! ```text
 //! | version: u8 | kind: u8 | fields, in postcard |
 //! ```
 //!
-//! Kind 0 is a [`Notice`], kind 1 is gossip. Another version or kind is ignored and counted: a newer node may say more than we
-//! understand. Decoding never panics and allocates no more than a small multiple of the message's own length.
+//! Kind 0 is a [`Notice`], and kind 1 is gossip. Other versions and kinds are ignored and counted, so a later
+//! release can add them. Decoding never panics, and allocates at most a small multiple of the message's
+//! length.
 
 use std::net::SocketAddr;
 
@@ -14,59 +16,61 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::NodeId;
 
-/// The version of these messages.
 const VERSION: u8 = 1;
 const NOTICE: u8 = 0;
 const GOSSIP: u8 = 1;
 
-/// No message is longer; a longer one is dropped and counted.
+/// Maximum size of a message. Longer ones are dropped and counted.
 pub(crate) const MAX_MESSAGE_LEN: usize = 64 * 1024;
-/// No notice says more, so that it is never longer: a name has at most 255 bytes, an address about 20.
+/// Maximum number of entries in a notice. With names of up to 255 bytes and addresses of about 20, a full
+/// notice fits in [`MAX_MESSAGE_LEN`].
 pub(super) const MAX_NOTICE_ENTRIES: usize = 200;
 
-/// To whom the sender is linked.
+/// An update of the sender's list of linked peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Notice {
-    /// Forget what I told before: it begins anew.
+    /// If true, this notice replaces the sender's earlier reports.
     pub(super) first: bool,
-    /// These are linked, under the addresses that they advertise.
+    /// Linked nodes, with their advertised addresses.
     pub(super) linked: Vec<(NodeId, SocketAddr)>,
-    /// These are no longer.
+    /// Nodes that are no longer linked.
     pub(super) gone: Vec<NodeId>,
 }
 
-/// What a message says.
+/// A decoded discovery message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Heard<'a> {
     Notice(Notice),
     Gossip(&'a [u8]),
 }
 
-/// Why a message was not understood.
+/// The reason why a message was ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ignored {
-    /// Of a version or a kind that this version does not have.
+    /// This release does not know the version or the kind.
     Unknown,
-    /// It makes no sense, or is longer or says more than is allowed.
+    /// The message is invalid or exceeds a size limit.
     Malformed,
-    /// It names more nodes than there is room for.
-    #[cfg_attr(not(feature = "gossip"), allow(dead_code, reason = "only gossip is refused whole"))]
+    /// Accepting the message would exceed the limit on known nodes.
+    #[cfg_attr(
+        not(feature = "gossip"),
+        allow(dead_code, reason = "only gossip messages are rejected as a whole")
+    )]
     Overflow,
 }
 
 impl Notice {
-    /// The message; `None` if it cannot be encoded, which no notice within the bounds is.
+    /// Encodes the notice. This does not fail in practice; the caller enforces [`MAX_NOTICE_ENTRIES`].
     pub(super) fn encode(&self) -> Option<Bytes> {
         postcard::to_extend(self, vec![VERSION, NOTICE]).ok().map(Bytes::from)
     }
 }
 
-/// A message of gossip.
+/// Wraps a gossip payload in a discovery message.
 pub(super) fn gossip(data: &[u8]) -> Bytes {
     [&[VERSION, GOSSIP], data].concat().into()
 }
 
-/// What the message says.
 pub(super) fn decode(message: &[u8]) -> Result<Heard<'_>, Ignored> {
     if message.len() > MAX_MESSAGE_LEN {
         return Err(Ignored::Malformed);

@@ -1,13 +1,15 @@
-//! Membership by gossip (SWIM, by foca), over the links.
+//! SWIM membership over the links, implemented by the `foca` crate.
 //!
-//! Each node probes one other after the other. Who does not answer is probed through others as well, so one bad link
-//! is told apart from a dead node; who answers nobody is suspected, and down if it does not object in time. What is
-//! found out spreads with the probes. Gossip decides who is dialled and what is reported, never whether a link is up:
-//! that is first-hand knowledge of both its ends.
+//! Each node probes the members in turn. A member that does not answer is probed indirectly through others,
+//! which distinguishes one broken link from a dead node. If that fails too, it becomes suspect, and is
+//! declared down unless it refutes the suspicion in time. Updates are piggybacked on probes.
 //!
-//! A node is its name, its incarnation (higher with each start) and its address. Of two lives of one name the higher
-//! incarnation stays. One that was declared down although it lives takes a new identity of the same incarnation and
-//! is back.
+//! Gossip decides only which nodes are dialled and how they are reported. It never takes a link down, because
+//! the two ends know the link's state first-hand.
+//!
+//! An identity consists of a name, an incarnation, a renewal count and an address. Of two identities with the
+//! same name, the higher incarnation wins. A node that is wrongly declared down rejoins by incrementing its
+//! renewal count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,37 +28,43 @@ use super::members::MemberState;
 use super::options::unusable;
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// The longest message; the same on all nodes, since a longer one is refused.
+/// Maximum size of a gossip message. It must be the same on all nodes, because foca rejects longer ones.
 const MAX_PACKET: usize = 16 * 1024;
 const _: () = assert!(MAX_PACKET < MAX_MESSAGE_LEN);
 
-/// The times of gossip. [`GossipOptions::lan`] is the default; all nodes should use the same.
+/// The timing of SWIM gossip. Defaults to [`GossipOptions::lan`]. Use the same values on all nodes.
 ///
-/// A dead node is known to be down everywhere after about one `probe_interval`, `suspicion` and a few
-/// `gossip_interval`s.
+/// Once a dead node is probed, all nodes learn that it is down after about `probe_interval` plus `suspicion`
+/// plus a few `gossip_interval`s.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipOptions {
-    /// How often another member is probed (1 s; 100 ms to 1 min).
+    /// The interval between probes; each probe targets one member. Range: 100 ms to 1 minute. Default: 1 s.
     pub probe_interval: Duration,
-    /// How long a member may take to answer before others are asked to probe it (400 ms): more than the slowest
-    /// round trip, and at most half of `probe_interval`, because the answers through others need that time too.
+    /// The time to wait for a direct answer before probing indirectly. Range: 1 ms to half of
+    /// `probe_interval`, which leaves time for the indirect probes. Default: 400 ms.
+    ///
+    /// Choose a value above your slowest round trip.
     pub probe_timeout: Duration,
-    /// How many others are asked (3; 1 to 16).
+    /// The number of members that are asked to probe indirectly. Range: 1 to 16. Default: 3.
     pub indirect_probes: usize,
-    /// How long a suspected member may take to object before it is down (4 s; at least `probe_interval`). Longer:
-    /// fewer false alarms when machines are slow. Shorter: deaths are known sooner.
+    /// The time that a suspect member has to refute the suspicion before it is declared down. Range:
+    /// `probe_interval` to 1 hour. Default: 4 s.
+    ///
+    /// A longer time gives fewer false positives on slow machines; a shorter one detects failures sooner.
     pub suspicion: Duration,
-    /// How often news are passed on besides those that travel with probes (200 ms; 10 ms to 1 min).
+    /// The interval at which updates are sent in addition to those piggybacked on probes. Range: 10 ms to 1
+    /// minute. Default: 200 ms.
     pub gossip_interval: Duration,
-    /// To how many members each time (3; 1 to 16).
+    /// The number of members that each such update is sent to. Range: 1 to 16. Default: 3.
     pub gossip_fanout: usize,
-    /// How often a member is asked for all that it knows (30 s), and those that are down whether they really are (a
-    /// sixth of it); 1 s to 1 h.
+    /// The interval at which one member is asked for its member list. Range: 1 s to 1 hour. Default: 30 s.
+    ///
+    /// Members that are down are contacted six times as often, to heal a network split.
     pub sync_interval: Duration,
 }
 
 impl GossipOptions {
-    /// For nodes of one network or region.
+    /// Returns the defaults, which suit nodes in one network or region.
     pub fn lan() -> Self {
         Self {
             probe_interval: Duration::from_secs(1),
@@ -69,7 +77,7 @@ impl GossipOptions {
         }
     }
 
-    /// For nodes of different regions: slower to judge, and quieter.
+    /// Returns options for nodes in different regions, with slower failure detection and less traffic.
     pub fn wan() -> Self {
         Self {
             probe_interval: Duration::from_secs(5),
@@ -82,11 +90,11 @@ impl GossipOptions {
         }
     }
 
-    /// Says which option makes no sense, and why.
+    /// Validates the options. The error names the invalid option and its range.
     pub(crate) fn check(&self) -> Result<(), String> {
         let within = |option: &str, given: Duration, low: Duration, high: Duration| {
             if given < low || given > high {
-                return Err(format!("{option} is {given:?}; allowed is {low:?} to {high:?}"));
+                return Err(format!("{option} is {given:?}; expected {low:?} to {high:?}"));
             }
             Ok(())
         };
@@ -100,7 +108,7 @@ impl GossipOptions {
             [("indirect_probes", self.indirect_probes), ("gossip_fanout", self.gossip_fanout)]
         {
             if !(1..=16).contains(&given) {
-                return Err(format!("{option} is {given}; allowed is 1 to 16"));
+                return Err(format!("{option} is {given}; expected 1 to 16"));
             }
         }
         Ok(())
@@ -113,7 +121,7 @@ impl GossipOptions {
             probe_period: self.probe_interval,
             probe_rtt: self.probe_timeout,
             num_indirect_probes: count(self.indirect_probes),
-            // enough for about 300 members; more only hear of news a little later
+            // enough for about 300 members; in a larger cluster, updates spread slightly more slowly
             max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
             suspect_to_down_after: self.suspicion,
             remove_down_after: Some(forget_after),
@@ -132,12 +140,12 @@ impl Default for GossipOptions {
     }
 }
 
-/// One life of a node at one address.
+/// One incarnation of a node at one address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     node: NodeId,
     incarnation: Incarnation,
-    /// How often it was declared down in this life, and was not.
+    /// The number of times that this incarnation rejoined after being declared down, or changed its address.
     renewals: u32,
     address: SocketAddr,
 }
@@ -164,12 +172,12 @@ impl foca::Identity for Identity {
     }
 }
 
-/// What an input has led to.
+/// The effects of foca's inputs, collected through its [`Runtime`] trait.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// To whom, if linked.
+    /// Messages to send. Those to unlinked nodes are dropped.
     pub(super) sends: Vec<(NodeId, Bytes)>,
-    /// Whether [`Gossip::standings`] may be others than before.
+    /// Whether [`Gossip::standings`] may have changed.
     pub(super) changed: bool,
     timers: Vec<(Duration, Timer<Identity>)>,
 }
@@ -193,7 +201,7 @@ impl Runtime<Identity> for Output {
     }
 }
 
-/// See the module. Everything that it leads to is in [`Gossip::take_output`].
+/// A sans-IO wrapper around foca that keeps its timers. Effects accumulate until [`Gossip::take_output`].
 pub(super) struct Gossip {
     foca: Foca<Identity, PostcardCodec, StdRng, foca::NoCustomBroadcast>,
     max_members: usize,
@@ -231,7 +239,8 @@ impl Gossip {
         }
     }
 
-    /// Everybody who is known, with the latest address.
+    /// Returns all known members with their latest addresses. Live members are reported as `Unreachable`; the
+    /// address book overrides that for linked nodes.
     pub(super) fn standings(&self) -> impl Iterator<Item = (&NodeId, SocketAddr, MemberState)> {
         self.foca.iter_membership_state().map(|member| {
             let state = match member.state() {
@@ -247,17 +256,18 @@ impl Gossip {
         self.foca.iter_members().any(|member| member.id().node == *node)
     }
 
-    /// A link is there: whoever is not known to live is asked what it knows.
+    /// Announces this node to a newly linked peer that is not an active member. The peer replies with its
+    /// member list.
     pub(super) fn handle_linked(&mut self, node: &NodeId, address: SocketAddr, now: Time) {
         if self.is_active(node) {
             return;
         }
-        // only the name matters here: who it is now, it says itself
+        // only the name matters for an announce; the reply carries the peer's real identity
         let there = Identity { node: node.clone(), incarnation: Incarnation::MIN, renewals: 0, address };
         self.run(now, |foca, output| foca.announce(there, output));
     }
 
-    /// A message of a linked node.
+    /// Handles a gossip message from an authenticated node.
     pub(super) fn handle_message(&mut self, from: &NodeId, data: &[u8], now: Time) -> Result<(), Ignored> {
         self.admit(from, data)?;
         match self.run(now, |foca, output| foca.handle_data(data, output)) {
@@ -266,7 +276,7 @@ impl Gossip {
         }
     }
 
-    /// This node has another incarnation or another address.
+    /// Handles a change of this node's incarnation or address.
     pub(super) fn handle_identity(&mut self, me: &Peer, address: SocketAddr, now: Time) {
         let Peer { node, incarnation } = me.clone();
         let current = self.foca.identity();
@@ -279,7 +289,7 @@ impl Gossip {
         self.run(now, |foca, output| foca.change_identity(identity, output));
     }
 
-    /// This node is about to end: the others need not find out by themselves.
+    /// Announces that this node is leaving, so that peers need not detect its failure.
     pub(super) fn handle_leaving(&mut self, now: Time) {
         self.run(now, |foca, output| foca.leave_cluster(output));
         self.timers.clear();
@@ -301,7 +311,8 @@ impl Gossip {
         std::mem::take(&mut self.output)
     }
 
-    /// Whether the message is of its sender and leaves the list of members within its bound.
+    /// Checks that the message's source is the authenticated sender, and that its updates would keep the
+    /// member list within `max_members`.
     fn admit(&self, from: &NodeId, data: &[u8]) -> Result<(), Ignored> {
         let malformed = |_| Ignored::Malformed;
         let (header, rest) = postcard::take_from_bytes::<Header<Identity>>(data).map_err(malformed)?;
@@ -324,7 +335,7 @@ impl Gossip {
         if known.len() > self.max_members { Err(Ignored::Overflow) } else { Ok(()) }
     }
 
-    /// Gives foca an input; the error, if that was one.
+    /// Passes an input to foca and schedules the resulting timers. Returns foca's error, if any.
     fn run(
         &mut self,
         now: Time,
@@ -340,7 +351,7 @@ impl Gossip {
             self.timers.insert((self.now.saturating_add(after), self.ticket), timer);
         }
         let error = result.err()?;
-        tracing::debug!(me = %self.foca.identity().node, %error, "gossip");
+        tracing::debug!(me = %self.foca.identity().node, %error, "gossip input failed");
         Some(error)
     }
 }

@@ -1,4 +1,5 @@
-//! Many books that gossip.
+//! Simulated clusters with gossip: convergence, failure detection, restarts, network splits and invalid
+//! input.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -8,7 +9,7 @@ use crate::types::Incarnation;
 
 const SEEDS: std::ops::Range<u64> = 0..3;
 const FORGET_AFTER: Duration = Duration::from_secs(60);
-/// One round over twenty members may pass before the first one is probed; news spread while it is suspected.
+/// Detection bound in seconds: a probe round over twenty members, the suspicion timeout, and dissemination.
 const DETECTION: u64 = 20 + 4 + 3;
 
 fn world(seed: u64, count: usize) -> World {
@@ -27,13 +28,13 @@ fn mesh(world: &World) -> bool {
     world.is_mesh(&running(world))
 }
 
-/// What gossip itself says of this one.
+/// Returns the gossip state of node `of` on node `i`, ignoring links.
 fn word(world: &World, i: usize, of: usize) -> Option<MemberState> {
     let gossip = world.book(i).gossip.as_ref().unwrap();
     gossip.standings().find(|(node, ..)| **node == name(of)).map(|(_, _, state)| state)
 }
 
-/// Whether gossip says on every node that all who run live, and nobody else.
+/// Whether every running node's gossip considers exactly the running nodes alive.
 fn agree(world: &World) -> bool {
     let running = running(world);
     running.iter().all(|i| {
@@ -52,7 +53,7 @@ fn twenty_learn_of_all_from_one_seed() {
         world.until(secs(2), "a mesh", mesh);
         world.until(secs(10), "agreement", agree);
         world.run(secs(60));
-        assert!(agree(&world) && mesh(&world), "and it stays so");
+        assert!(agree(&world) && mesh(&world), "the cluster should stay converged");
     }
 }
 
@@ -64,7 +65,7 @@ fn messages_are_bounded() {
     let before: Vec<(u64, u64)> = world.machines.iter().map(|m| (m.sent, m.sent_bytes)).collect();
     world.run(secs(100));
     for (machine, (sent, bytes)) in world.machines.iter().zip(before) {
-        // a probe and its answer, sent and answered, each second; now and then a list of all
+        // per second: one probe sent and one answered; occasionally a full member list
         assert!(machine.sent - sent < 400, "{} messages in 100 s", machine.sent - sent);
         assert!(machine.sent_bytes - bytes < 100_000, "{} bytes in 100 s", machine.sent_bytes - bytes);
     }
@@ -80,7 +81,7 @@ fn a_dead_node_is_down_everywhere_within_a_bound_and_forgotten_after_another() {
         world.until(secs(DETECTION), "down everywhere", |w| {
             (0..20).filter(|i| *i != 7).all(|i| w.state(i, 7) == Some(MemberState::Down))
         });
-        assert!(agree(&world), "nobody else is suspected");
+        assert!(agree(&world), "no other node should be suspected");
         let dials: u64 = world.machines.iter().filter_map(|m| m.dialled.get(&place(7))).sum();
         world.run(secs(20));
         let more = world.machines.iter().filter_map(|m| m.dialled.get(&place(7))).sum::<u64>() - dials;
@@ -156,7 +157,7 @@ fn one_way_loss_is_one_bad_link_and_no_dead_node() {
         world.run(LINK_TIMEOUT + secs(1));
         for _ in 0..120 {
             world.run(secs(1));
-            assert!(agree(&world), "all live, by everybody's word");
+            assert!(agree(&world), "all nodes should be considered alive");
             assert_eq!(world.state(1, 2), Some(MemberState::Unreachable));
             assert_eq!(world.state(2, 1), Some(MemberState::Unreachable));
         }
@@ -192,7 +193,7 @@ fn a_split_is_seen_by_both_sides_and_heals() {
         for (a, b) in (0..5).flat_map(|a| (5..10).map(move |b| (a, b))) {
             world.cut_both(a, b);
         }
-        world.until(secs(60), "each side knows", |w| {
+        world.until(secs(60), "each side sees the other as down", |w| {
             (0..5).all(|a| (5..10).all(|b| word(w, a, b) == Some(MemberState::Down)))
                 && (5..10).all(|a| (0..5).all(|b| word(w, a, b) == Some(MemberState::Down)))
         });
@@ -217,7 +218,7 @@ fn mem_10_zero_members_recover_through_the_seeds() {
         world.heal();
         world.until(secs(8), "a mesh", mesh);
         world.until(secs(15), "agreement", agree);
-        // all seeds dead, then back
+        // the only seed dies and comes back
         world.kill(0, true);
         world.run(secs(300));
         world.start(0);
@@ -245,10 +246,10 @@ fn the_last_words_of_a_link_are_heard_after_its_end() {
         book.handle_leaving(now);
         last_words.extend(std::iter::from_fn(|| book.poll_action()));
     });
-    let Some(Action::Send(_, message)) = last_words.pop() else { panic!("it says nothing") };
+    let Some(Action::Send(_, message)) = last_words.pop() else { panic!("expected a leave message") };
     world.kill(1, false);
     world.run(Duration::from_millis(5));
-    assert_eq!(world.state(0, 1), Some(MemberState::Unreachable), "nobody knows yet");
+    assert_eq!(world.state(0, 1), Some(MemberState::Unreachable), "the leave has not been handled yet");
     world.input(0, |book, now| book.handle_message(&name(1), &message, now));
     assert_eq!(world.state(0, 1), Some(MemberState::Down));
 }
@@ -279,7 +280,7 @@ fn hazard_22_gossip_that_makes_no_sense_is_counted_and_ignored() {
     }
     assert!(world.book(0).stats().malformed > malformed + 1000);
     assert_eq!(world.book(0).members().len(), 2);
-    // in another's name, and too long
+    // a message with another node's identity, and an oversized message
     let stranger = Gossip::new(
         &GossipOptions::lan(),
         &Peer::new(NodeId::new("stranger").unwrap(), Incarnation::MIN),

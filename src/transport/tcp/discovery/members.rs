@@ -1,29 +1,32 @@
-//! Who is known, and how they are.
+//! The public description of the nodes that discovery knows.
 
 use std::net::SocketAddr;
 
 use crate::types::NodeId;
 
-/// How a node of the mesh is, as seen from here.
+/// The state of another node, as seen from this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberState {
-    /// There is a connection to it.
+    /// This node has a link to it.
     Linked,
-    /// There is none, but others say that it lives: the way from here to there is what is broken.
+    /// This node has no link to it, but other nodes report it as alive, so the path between the two is
+    /// broken.
     Unreachable,
-    /// There is none, and it has answered nobody lately. Only with gossip.
+    /// This node has no link to it, and it has failed recent gossip probes. Occurs only with gossip.
     Suspect,
-    /// There is none, and nobody is known to have one.
+    /// This node has no link to it, and no other node reports it as alive.
     Down,
 }
 
-/// A node that this one knows of.
+/// A node that discovery knows of. See
+/// [`TcpTransport::members`](crate::transport::tcp::TcpTransport::members).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Its name.
+    /// The node's name.
     pub node: NodeId,
-    /// Where it is dialled. What it said of itself, or else what others say; `None` if that cannot be dialled.
+    /// The address that the node advertises if it is linked, and otherwise the last known one. `None` if the
+    /// advertised address cannot be dialled.
     pub address: Option<SocketAddr>,
-    /// How it is.
+    /// The node's state, as seen from this node.
     pub state: MemberState,
 }

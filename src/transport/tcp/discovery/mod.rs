@@ -1,29 +1,35 @@
-//! Whom to dial: the address book of the mesh. Sans-IO: what was resolved, dialled, linked and told comes in with
-//! the time, dials and messages go out.
+//! The address book, which decides which addresses to dial and when.
 //!
-//! # Where addresses come from
-//! * **Seeds**, as the user gave them. They are never forgotten. A name among them is resolved again for as long as
-//!   no node behind it is linked.
-//! * **DNS**, a name that stands for all nodes, resolved again every interval. An answer adds addresses; a missing
-//!   one is no news of a death, so it is only forgotten some time after its node is gone.
-//! * **Peers**: each node tells those that it is linked to who else it is linked to, and where. What a node says of
-//!   itself goes before what others say of it; so a node that has moved is found by what others say, and one that is
-//!   linked cannot be moved by others.
+//! It is a sans-IO state machine. The inputs are lookup results, dial results, link changes, peer messages
+//! and the time; the outputs are dials, lookups and messages. It combines peer exchange with exponential
+//! backoff, and optionally SWIM gossip.
 //!
-//! # One address
+//! # Sources of addresses
+//! * **Seeds** are configured by the user and never forgotten. A seed's host name is resolved again while no
+//!   node behind it is linked.
+//! * **DNS** names resolve to all nodes and are looked up at a fixed interval. An answer only adds addresses.
+//!   Absence from an answer does not mean that a node is dead, so the address is kept until `forget_after`
+//!   has passed without any source.
+//! * **Peer exchange**: each node sends its linked peers the names and addresses of its other linked peers.
+//!   Only first-hand links are reported, so a dead node's address cannot circulate forever. A node's own
+//!   advertised address takes precedence: reports can locate a node that has moved, but cannot move a linked
+//!   one.
+//!
+//! # States of an address
 //! ```text
-//!             due, and its node is not linked, not being dialled        it answered, and a link came of it
+//!             due; its node is neither linked nor being dialled         handshake succeeded
 //!   waiting ───────────────────────────────────────────▶ dialling ──────────────────────────────▶ held
-//!      ▲ ▲                                                │   │ it was ourselves                  │
-//!      │ └──── failed: wait longer, up to redial_cap ─────┘   └──────────▶ own                    │
-//!      └──────────────── the link is gone: at once if it was an old one, else wait longer ────────┘
+//!      ▲ ▲                                                │   │ this node answered                │
+//!      │ └──── failed: back off, up to redial_cap ────────┘   └──────────▶ own                    │
+//!      └──────────────── link lost: redial soon if it was long-lived, else back off ──────────────┘
 //! ```
-//! An *own* address is left alone; only while no peer is linked it is tried once a minute, because it may be a load
-//! balancer that gives us ourselves by chance. The address that we advertise is never dialled.
+//! An *own* address is retried only while no peer is linked, once a minute, because it may be a load balancer
+//! that happened to pick this node. The advertised address is never dialled.
 //!
-//! # Driving it
-//! Give inputs (`handle_*`), carry out all of [`Book::poll_action`], sleep until [`Book::poll_timeout`]. Each
-//! [`Action::Dial`] and each [`Action::Resolve`] must be answered once, in bounded time.
+//! # Driving the state machine
+//! Call a `handle_*` method, carry out every action from [`Book::poll_action`], and sleep until
+//! [`Book::poll_timeout`]. Each [`Action::Dial`] and [`Action::Resolve`] must be answered exactly once, in
+//! bounded time.
 
 mod exchange;
 #[cfg(feature = "gossip")]
@@ -64,150 +70,150 @@ pub(crate) use options::Endpoint;
 use options::{canonical, unusable};
 use random::Random;
 
-/// Time since some fixed moment, of a clock that never goes back.
+/// Monotonic time since an arbitrary fixed origin.
 pub(crate) type Time = Duration;
 
-/// DNS is asked no more often.
+/// Minimum interval between successful lookups of a DNS name.
 const MIN_DNS_INTERVAL: Duration = Duration::from_millis(100);
-/// How many dials may be underway at once.
+/// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 64;
-/// How many addresses one DNS answer may bring, and how many nodes one peer may tell.
+/// Maximum number of addresses taken from one DNS answer, and of nodes reported by one peer.
 const MAX_TOLD: usize = 4096;
-/// Changes of whom we are linked to are collected for so long before peers are told.
+/// Link changes are batched for this long before they are sent to peers.
 const NOTICE_DELAY: Duration = Duration::from_millis(100);
-/// How often an address that turned out to be our own is tried again while no peer is linked.
+/// Interval at which an own address is retried while no peer is linked.
 const OWN_RECHECK: Duration = Duration::from_secs(60);
-/// A node that answered a dial must be linked within this time, or the dial counts as failed.
+/// A node that answered a dial must link within this time, or its address is dialled again.
 const LINK_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a book starts with.
+/// The initial configuration of a [`Book`].
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
-    /// This node.
     pub(crate) me: Peer,
-    /// Where others reach it.
+    /// The address at which other nodes reach this one.
     pub(crate) advertise: SocketAddr,
-    /// Addresses to begin with.
     pub(crate) seeds: Vec<Endpoint>,
-    /// Names that stand for all nodes, and how often to ask again.
+    /// Names that resolve to all nodes, each with its lookup interval.
     pub(crate) dns: Vec<(Endpoint, Duration)>,
-    /// Times and bounds.
     pub(crate) options: DiscoveryOptions,
-    /// Whether to gossip.
+    /// `None` disables gossip.
     pub(crate) gossip: Option<GossipOptions>,
 }
 
 #[cfg(test)]
 impl Config {
-    /// Without any address to begin with.
+    /// Creates a configuration without seeds, DNS names or gossip.
     pub(crate) fn new(me: Peer, advertise: SocketAddr) -> Self {
         let options = DiscoveryOptions::default();
         Self { me, advertise, seeds: Vec::new(), dns: Vec::new(), options, gossip: None }
     }
 }
 
-/// Where to dial.
+/// The destination of a dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// The address.
     pub(crate) address: SocketAddr,
-    /// Who is expected there; it may be somebody else.
+    /// The node expected at the address. A different one may answer.
     pub(crate) node: Option<NodeId>,
 }
 
-/// What the driver has to do.
+/// An effect for the driver to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Connect, and answer with [`Book::handle_dialled`].
+    /// Connect to the target, and report the result to [`Book::handle_dialled`].
     Dial(Target),
-    /// Look up the addresses of this `host:port`, and answer with [`Book::handle_resolved`].
+    /// Resolve this `host:port`, and report the result to [`Book::handle_resolved`].
     Resolve(String),
-    /// Send a mesh message to a linked node. It may be dropped if the link is just gone.
+    /// Send a discovery message to a linked node. It may be dropped if the link has just gone down.
     Send(NodeId, Bytes),
-    /// Every known address has been tried once. Comes once.
+    /// Initial discovery has finished: every known address was tried, or `settle_within` elapsed. Emitted
+    /// once.
     Settled,
 }
 
-/// What came of a dial.
+/// The result of a dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// This node has proved its name there. [`Book::handle_linked`] is to follow, or [`Book::handle_unlinked`] if no
-    /// link comes of it (refused, broken). Our own name means that we have dialled ourselves.
+    /// This node authenticated itself at the address. [`Book::handle_linked`] follows, or
+    /// [`Book::handle_unlinked`] if the link is refused or breaks. The local node's name means that it
+    /// dialled itself.
     Answered(NodeId),
-    /// No connection, no authentication, a refusal.
+    /// The connect or the handshake failed.
     Failed,
 }
 
-/// How often something out of the ordinary happened.
+/// The counters of discovery since the transport last started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiscoveryStats {
-    /// Dials begun.
+    /// Dials started.
     pub dials: u64,
-    /// Dials that no node answered with its name.
+    /// Dials that failed to connect or to authenticate.
     pub failed_dials: u64,
-    /// Look-ups that brought no address.
+    /// Name lookups that failed or returned no usable peer address.
     pub failed_lookups: u64,
-    /// Addresses ignored because the book was full.
+    /// Addresses and gossip messages that were ignored because of a size limit, such as
+    /// [`DiscoveryOptions::max_addresses`].
     pub overflow: u64,
-    /// Addresses forgotten because nobody vouched for them any more.
+    /// Addresses that were removed after [`DiscoveryOptions::forget_after`].
     pub forgotten: u64,
-    /// Messages of peers that made no sense; ignored.
+    /// Malformed discovery messages, which were ignored.
     pub malformed: u64,
-    /// Messages of peers of a version or kind that is not known here; ignored.
+    /// Discovery messages of an unknown version or kind, which were ignored. This includes gossip messages if
+    /// gossip is disabled on this node.
     pub unknown: u64,
 }
 
-/// A name that is resolved.
+/// A seed name or DNS name, with its lookup schedule and its latest addresses.
 #[derive(Debug)]
 struct Source {
     name: String,
-    /// `None`: a seed.
+    /// The lookup interval; `None` for a seed.
     every: Option<Duration>,
-    /// `None`: being resolved.
+    /// The time of the next lookup; `None` while one is in progress.
     due: Option<Time>,
     failures: u32,
-    /// Whether it has been resolved, or failed to, once.
+    /// Whether at least one lookup has finished, successfully or not.
     tried: bool,
     addresses: BTreeSet<SocketAddr>,
 }
 
-/// An address.
+/// The dial state of one address.
 #[derive(Debug)]
 struct Entry {
-    /// Given by the user.
+    /// Whether the user configured this address.
     seed: bool,
-    /// How many linked peers tell it.
+    /// The number of current reports of this address, from linked peers and from gossip.
     tellers: u32,
-    /// Who answered there or is said to be there.
+    /// The node that answered at this address or is reported to be there.
     node: Option<NodeId>,
-    /// Whether its node answered there, and has been linked since or is about to be.
+    /// Whether the node answered at this address, and has been linked or about to link ever since.
     answered: bool,
     own: bool,
     dialling: bool,
     due: Time,
     failures: u32,
     tried: bool,
-    /// Since when nobody vouches for it.
+    /// The time at which the address lost its last source.
     orphan: Option<Time>,
 }
 
-/// A node that is linked, or has answered a dial and is about to be.
+/// A node that is linked, or that has answered a dial and is about to link.
 #[derive(Debug)]
 struct Node {
-    /// Since when it is linked.
+    /// The time at which the link came up.
     linked: Option<Time>,
-    /// Until when the link is awaited.
+    /// The deadline for the link to come up.
     awaited: Time,
-    /// What it advertises, if that can be dialled.
+    /// The node's advertised address, if it can be dialled.
     home: Option<SocketAddr>,
-    /// Whether it has told us its peers.
+    /// Whether the node has sent its initial peer list.
     introduced: bool,
-    /// Whom it tells.
+    /// The peers that the node currently reports.
     told: BTreeMap<NodeId, SocketAddr>,
 }
 
-/// All addresses that one node knows. See the module.
+/// The addresses that one node knows. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct Book {
     me: Peer,
@@ -215,17 +221,17 @@ pub(crate) struct Book {
     options: DiscoveryOptions,
     random: Random,
     now: Time,
-    /// How long the start waits for who has not been tried yet; `None` before it has begun.
+    /// The timeout of initial discovery; `None` until the first `handle_timeout`.
     patience: Option<Patience>,
     settled: bool,
     sources: Vec<Source>,
     entries: BTreeMap<SocketAddr, Entry>,
     nodes: BTreeMap<NodeId, Node>,
-    /// Who has been linked (with an address to tell) or unlinked since the last notice.
+    /// Link changes since the last notice: the new address of a linked node, or `None` to withdraw the node.
     changes: BTreeMap<NodeId, Option<SocketAddr>>,
     notice_due: Option<Time>,
     gossip: Option<Gossip>,
-    /// Who lives, by the word of gossip.
+    /// The nodes that gossip considers alive or suspect. Each counts as one report of its address.
     alive: BTreeMap<NodeId, SocketAddr>,
     members_changed: bool,
     actions: VecDeque<Action>,
@@ -235,7 +241,7 @@ pub(crate) struct Book {
 
 // Getters.
 impl Book {
-    /// A book with the addresses of `config`; `seed` is for jitter. The first [`Book::handle_timeout`] starts it.
+    /// Creates the state machine; `seed` seeds its jitter. The first [`Book::handle_timeout`] starts it.
     pub(crate) fn new(config: Config, seed: u64) -> Self {
         let Config { me, advertise, seeds, dns, options, gossip } = config;
         let advertise = canonical(advertise);
@@ -269,12 +275,12 @@ impl Book {
         book
     }
 
-    /// What happened so far.
     pub(crate) fn stats(&self) -> DiscoveryStats {
         self.stats
     }
 
-    /// Everybody who is known by name, ordered by it.
+    /// Returns all nodes that are known by name, ordered by name. A link takes precedence over gossip, and
+    /// gossip over peer reports.
     pub(crate) fn members(&self) -> Vec<MemberInfo> {
         let mut members: BTreeMap<&NodeId, MemberInfo> = BTreeMap::new();
         for (address, entry) in &self.entries {
@@ -283,7 +289,7 @@ impl Book {
             let state = if told { MemberState::Unreachable } else { MemberState::Down };
             let info = MemberInfo { node: node.clone(), address: Some(*address), state };
             let known = members.entry(node).or_insert_with(|| info.clone());
-            // what others vouch for now goes before what is only remembered
+            // prefer an address that a peer currently reports to one that is only remembered
             if told && known.state == MemberState::Down {
                 *known = info;
             }
@@ -304,7 +310,7 @@ impl Book {
         self.nodes.get(node).is_some_and(|n| n.linked.is_some())
     }
 
-    /// Linked, or about to be: nothing to dial.
+    /// Whether the node is linked or about to link, so that it need not be dialled.
     fn is_held(&self, node: &NodeId) -> bool {
         self.nodes.contains_key(node)
     }
@@ -331,7 +337,7 @@ impl Book {
 
 // Inputs.
 impl Book {
-    /// A look-up is done; no address means that it failed.
+    /// Handles the result of a lookup. An empty answer means that it failed.
     pub(crate) fn handle_resolved(&mut self, name: &str, answer: &[SocketAddr], now: Time) {
         self.tick(now);
         let answer: BTreeSet<SocketAddr> = answer
@@ -346,11 +352,12 @@ impl Book {
         }
         for source in self.sources.iter_mut().filter(|s| s.name == name && s.due.is_none()) {
             source.tried = true;
-            // an answer without addresses is a look-up that failed: those known before stay
+            // a failed lookup keeps the previous addresses
             if !failed {
                 source.addresses.clone_from(&answer);
             }
-            // a seed's name is asked for while no node behind it is linked, ever less often; see `plan_lookups`
+            // a seed's name backs off even after success, because it is looked up only while no node behind
+            // it is linked; see `plan_lookups`
             source.failures =
                 if failed || source.every.is_none() { source.failures.saturating_add(1) } else { 0 };
             let delay = self.options.delay(source.failures, &mut self.random);
@@ -367,7 +374,7 @@ impl Book {
         self.plan();
     }
 
-    /// A dial is done.
+    /// Handles the result of a dial.
     pub(crate) fn handle_dialled(&mut self, address: SocketAddr, outcome: Outcome, now: Time) {
         self.tick(now);
         let address = canonical(address);
@@ -393,7 +400,8 @@ impl Book {
             Outcome::Answered(node) => {
                 entry.node = Some(node.clone());
                 entry.answered = true;
-                // counts only if no link comes of it: whoever accepts and then refuses is not dialled in a loop
+                // takes effect only if no link follows, so a node that accepts and then refuses is not
+                // dialled in a tight loop
                 entry.due = self.now + delay_by(entry, &self.options, &mut self.random);
                 self.nodes
                     .entry(node)
@@ -403,7 +411,7 @@ impl Book {
         self.plan();
     }
 
-    /// A connection to this node is in use; it advertises this address. Said again when that changes.
+    /// Handles a link to `node`, which advertises `advertised`. May be called again for the same link.
     pub(crate) fn handle_linked(&mut self, node: &NodeId, advertised: SocketAddr, now: Time) {
         self.tick(now);
         if *node == self.me.node {
@@ -434,8 +442,8 @@ impl Book {
         self.plan();
     }
 
-    /// Another connection to a linked node is in use: it is told everything again, because messages are not
-    /// repeated like frames.
+    /// Handles a link's move to a new connection by resending the full peer list. Unlike frames, discovery
+    /// messages are not retransmitted.
     pub(crate) fn handle_reconnected(&mut self, node: &NodeId, now: Time) {
         self.tick(now);
         if self.is_linked(node) {
@@ -443,7 +451,7 @@ impl Book {
         }
     }
 
-    /// No connection to this node is in use any more.
+    /// Handles the loss of the last connection to `node`.
     pub(crate) fn handle_unlinked(&mut self, node: &NodeId, now: Time) {
         self.tick(now);
         let Some(gone) = self.nodes.remove(node) else { return };
@@ -462,7 +470,7 @@ impl Book {
                 entry.failures = 0;
                 entry.due = self.now + self.random.up_to(self.options.redial_base);
             } else {
-                // a link that is lost soon after it came must not be tried in a loop
+                // back off after a short-lived link, to avoid a tight reconnect loop
                 entry.failures = entry.failures.max(1);
                 entry.due = entry.due.max(self.now + self.options.delay(entry.failures, &mut self.random));
             }
@@ -473,7 +481,7 @@ impl Book {
                 entry.due = self.now + self.random.up_to(self.options.redial_base);
             }
         }
-        // names of seeds may stand for other addresses by now
+        // seed names may resolve to different addresses by now
         for source in self.sources.iter_mut().filter(|s| s.every.is_none()) {
             source.failures = 0;
             let soon = self.now + self.random.up_to(self.options.redial_base);
@@ -482,14 +490,14 @@ impl Book {
         self.plan();
     }
 
-    /// A mesh message of a node that has proved its name, and is linked or was until just now.
+    /// Handles a discovery message from an authenticated node, whose link may have just gone down.
     pub(crate) fn handle_message(&mut self, from: &NodeId, message: &[u8], now: Time) {
         self.tick(now);
         match exchange::decode(message) {
-            // what it told counts for as long as it is linked
+            // a node's reports count only while it is linked
             Ok(Heard::Notice(notice)) if self.is_linked(from) => self.on_notice(from, notice),
             Ok(Heard::Notice(_)) => {}
-            // the last words of a link come after its end: that one leaves, for example
+            // gossip is accepted after the link is down, because a leave message may be handled late
             Ok(Heard::Gossip(data)) => {
                 let heard = match &mut self.gossip {
                     Some(gossip) => gossip.handle_message(from, data, self.now),
@@ -510,7 +518,7 @@ impl Book {
         }
     }
 
-    /// This node goes on under another incarnation.
+    /// Handles a change of this node's incarnation.
     pub(crate) fn handle_reborn(&mut self, me: Peer, now: Time) {
         self.tick(now);
         self.me = me;
@@ -520,7 +528,8 @@ impl Book {
         self.plan();
     }
 
-    /// This node is about to end. What [`Book::poll_action`] wants sent now tells the others; nothing else is of use.
+    /// Announces that this node is leaving. The driver must then carry out the pending [`Action::Send`]s, and
+    /// may ignore other actions.
     pub(crate) fn handle_leaving(&mut self, now: Time) {
         self.tick(now);
         if let Some(gossip) = &mut self.gossip {
@@ -529,7 +538,7 @@ impl Book {
         }
     }
 
-    /// Time has passed.
+    /// Runs the timers that are due. The first call starts discovery.
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
         if self.patience.is_none() {
@@ -549,25 +558,24 @@ impl Book {
 
 // Outputs.
 impl Book {
-    /// The next thing to do.
     pub(crate) fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// Whether [`Book::members`] may have changed since this was asked last.
+    /// Returns whether [`Book::members`] may have changed since the last call.
     pub(crate) fn poll_members_changed(&mut self) -> bool {
         std::mem::take(&mut self.members_changed)
     }
 
-    /// When to call [`Book::handle_timeout`] next.
+    /// Returns the time at which to call [`Book::handle_timeout`] next.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         self.wake
     }
 }
 
-// What peers tell.
+// Peer exchange.
 impl Book {
-    /// Tells a node that was just linked everything.
+    /// Sends the full peer list to `node`.
     fn greet(&mut self, node: &NodeId) {
         let all: Vec<(NodeId, SocketAddr)> = self
             .nodes
@@ -584,7 +592,8 @@ impl Book {
         }
     }
 
-    /// Tells everybody what has changed. Whoever was linked meanwhile hears it twice, which changes nothing.
+    /// Sends the batched link changes to all linked nodes. A node that linked meanwhile gets some entries
+    /// twice, which is harmless.
     fn tell_changes(&mut self) {
         self.notice_due = None;
         let changes: Vec<(NodeId, Option<SocketAddr>)> =
@@ -645,9 +654,10 @@ impl Book {
         }
     }
 
-    /// A peer says that this node is there; false if there is no room for it.
+    /// Records a report that `node` is at `address`. Returns `false` if the address book is full.
     fn tell(&mut self, node: NodeId, address: SocketAddr) -> bool {
-        // both ends hear of each other at the same time; the one whose dial would win the tie dials first
+        // both nodes learn of each other at about the same time; the one whose connection would win the
+        // tie-break dials first
         let patience = if self.me.node < node { Duration::ZERO } else { self.options.redial_base };
         let soon = self.now + patience + self.random.up_to(self.options.redial_base);
         let known = self.entries.contains_key(&address);
@@ -661,7 +671,7 @@ impl Book {
         if !occupied {
             entry.node = Some(node);
         }
-        // somebody is linked to it now: that is worth a dial, however long it failed
+        // another node can reach the address now, so reset its backoff
         if known && !entry.own {
             entry.failures = 0;
             entry.due = entry.due.min(soon);
@@ -676,7 +686,7 @@ impl Book {
     }
 }
 
-// What gossip says.
+// Gossip.
 impl Book {
     fn plan_gossip(&mut self) -> Option<Time> {
         self.gossip.as_mut()?.handle_timeout(self.now);
@@ -688,7 +698,7 @@ impl Book {
         let Some(gossip) = &mut self.gossip else { return };
         let output = gossip.take_output();
         for (to, data) in output.sends {
-            // probes of those who are not linked are lost, as they should be
+            // drop messages to unlinked nodes, so that their direct probes fail as they should
             if self.is_linked(&to) {
                 self.actions.push_back(Action::Send(to, exchange::gossip(&data)));
             }
@@ -698,7 +708,8 @@ impl Book {
         }
     }
 
-    /// Whoever lives is worth dialling; whoever is down is only tried now and then.
+    /// Treats each live or suspect gossip member as a report of its address, and backs off from those that
+    /// are down.
     fn follow_gossip(&mut self) {
         let Some(gossip) = &self.gossip else { return };
         let standings: Vec<(NodeId, SocketAddr, MemberState)> =
@@ -736,7 +747,7 @@ impl Book {
 
 // Addresses.
 impl Book {
-    /// Makes sure that the address has an entry; false if the book is full.
+    /// Ensures that the address has an entry. Returns `false` if the address book is full.
     fn add(&mut self, address: SocketAddr, due: Option<Time>) -> bool {
         if self.entries.contains_key(&address) {
             return true;
@@ -749,7 +760,7 @@ impl Book {
         true
     }
 
-    /// A linked node says where it is: what was only said of it, or failed, is worth nothing any more.
+    /// Removes a linked node's other addresses, unless they are in use or still have a source.
     fn forget_former_homes(&mut self, node: &NodeId, home: Option<SocketAddr>) {
         let Self { entries, sources, .. } = self;
         entries.retain(|address, entry| {
@@ -764,7 +775,7 @@ impl Book {
     }
 
     fn vouched(&self, address: &SocketAddr, entry: &Entry) -> bool {
-        // an address of a linked node where it no longer is vouches for nothing
+        // a link keeps alive only the address that was dialled and the one that the node advertises
         let node = entry.node.as_ref().and_then(|node| self.nodes.get(node));
         entry.seed
             || entry.tellers > 0
@@ -772,7 +783,7 @@ impl Book {
             || self.sources.iter().any(|s| s.addresses.contains(address))
     }
 
-    /// Forgets what nobody has vouched for since `forget_after`; says when to look again.
+    /// Removes addresses that have had no source for `forget_after`. Returns the time of the next expiry.
     fn plan_forgetting(&mut self) -> Option<Time> {
         let mut next = None;
         let vouched: BTreeSet<SocketAddr> =
@@ -788,7 +799,7 @@ impl Book {
                 stats.forgotten += 1;
                 return false;
             }
-            // while it is being dialled, the end of that dial is the time to look again
+            // an expired address that is being dialled is checked again when the dial ends
             next = earliest(next, Some(until).filter(|until| until > now));
             true
         });
@@ -832,7 +843,7 @@ impl Book {
             && self.nodes.values().all(|node| node.linked.is_some() && node.introduced)
     }
 
-    /// A node that answered but is not linked in time has failed.
+    /// Gives up on nodes that answered a dial but did not link in time.
     fn plan_awaited(&mut self) -> Option<Time> {
         let mut next = None;
         self.nodes.retain(|_, node| {
@@ -889,7 +900,7 @@ impl Book {
         due.sort_unstable();
         for (_, address) in due {
             let Some(entry) = self.entries.get_mut(&address).filter(|_| room > 0) else { break };
-            // the others of its node wait until this dial is done
+            // dial only one address of a node at a time
             if entry.node.clone().is_some_and(|node| !busy.insert(node)) {
                 continue;
             }

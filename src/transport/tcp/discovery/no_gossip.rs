@@ -1,4 +1,5 @@
-//! In place of gossip where the feature is off: nothing of it can exist.
+//! Stand-ins for the gossip types when the `gossip` feature is off. They are uninhabited, so their methods
+//! are unreachable and the address book needs no `cfg` attributes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -36,7 +37,7 @@ impl Gossip {
 
     pub(super) fn standings(&self) -> impl Iterator<Item = (&NodeId, SocketAddr, MemberState)> {
         match *self {}
-        #[allow(unreachable_code, reason = "the type of what is never returned")]
+        #[allow(unreachable_code, reason = "gives the opaque return type a concrete type")]
         std::iter::empty()
     }
 

@@ -1,26 +1,39 @@
-//! The times and bounds of discovery.
+//! The options of discovery, its redial backoff, and the parsing and normalization of addresses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::random::Random;
 
-/// The times and bounds of discovery. The defaults suit nodes of one network.
+/// The timeouts and limits of discovery. The defaults suit nodes on one local network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveryOptions {
-    /// How long to wait before an address that failed is dialled again (50 ms). Doubles with each failure up to
-    /// `redial_cap`, and a random half of it is taken off so that nodes do not dial in step.
+    /// The delay before the first redial of a failed address. Must not be zero. Default: 50 ms.
+    ///
+    /// The delay doubles with each failure, up to `redial_cap`. Each delay is shortened by a random amount of
+    /// up to half, so that nodes do not dial in step.
     pub redial_base: Duration,
-    /// The longest wait between two dials of an address (5 s). Dialling never ends, so this is also about how
-    /// long a node that lost everybody needs to notice that they are back.
+    /// The maximum delay between dials of one address. At least `redial_base`. Default: 5 s.
+    ///
+    /// Seeds are redialled indefinitely, so this is also about how long an isolated node takes to find the
+    /// cluster after the network recovers.
     pub redial_cap: Duration,
-    /// Discovery counts as settled at the latest after so long (5 s), although an address has not answered yet. A time in
-    /// which the node was not run counts one tenth of it at most.
+    /// The maximum time that a starting node waits for addresses that have not answered. Must not be zero.
+    /// Default: 5 s.
+    ///
+    /// A pause of the process counts as at most one tenth of this time, so that a node that was not scheduled
+    /// does not conclude that it is alone.
     pub settle_within: Duration,
-    /// An address that nobody vouches for any more (it is no seed, no DNS answer has it, no linked peer tells it,
-    /// and its node is not linked) is dialled for so long and then forgotten (10 min). Seeds never are.
+    /// How long an address is still dialled after its last source is gone. At least `redial_cap`. Default: 10
+    /// minutes.
+    ///
+    /// The sources are DNS answers, reports from linked peers, gossip, and a link to the node at that
+    /// address. Seeds are never forgotten.
     pub forget_after: Duration,
-    /// How many addresses are kept (4096). Those that peers or DNS tell beyond it are ignored and counted.
+    /// The maximum number of known addresses. Must not be zero. Default: 4096.
+    ///
+    /// Further addresses from peers or DNS are ignored and counted in
+    /// [`DiscoveryStats::overflow`](super::DiscoveryStats::overflow).
     pub max_addresses: usize,
 }
 
@@ -37,7 +50,7 @@ impl Default for DiscoveryOptions {
 }
 
 impl DiscoveryOptions {
-    /// Says which option makes no sense, and why.
+    /// Validates the options. The error names the invalid option and the reason.
     pub(crate) fn check(&self) -> Result<(), String> {
         let DiscoveryOptions { redial_base, redial_cap, settle_within, forget_after, max_addresses } = self;
         if redial_base.is_zero() {
@@ -61,7 +74,7 @@ impl DiscoveryOptions {
         Ok(())
     }
 
-    /// How long to wait after so many failures in a row; the second half of it is random.
+    /// Returns the backoff after `failures` consecutive failures: exponential and capped, with equal jitter.
     pub(super) fn delay(&self, failures: u32, random: &mut Random) -> Duration {
         let doublings = failures.saturating_sub(1).min(30);
         let delay = self.redial_base.saturating_mul(1 << doublings).min(self.redial_cap);
@@ -69,20 +82,20 @@ impl DiscoveryOptions {
     }
 }
 
-/// What a `host:port` text names.
+/// A parsed `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
-    /// An address that can be dialled as it is.
+    /// An address that needs no resolution.
     Address(SocketAddr),
-    /// A name to be resolved, with its port.
+    /// A `host:port` whose host is a name.
     Name(String),
 }
 
-/// The longest `host:port`: a DNS name has at most 253 bytes.
+/// Maximum length of `host:port`: 253 bytes of DNS name, a colon and five digits.
 const MAX_ENDPOINT_LEN: usize = 253 + 6;
 
 impl Endpoint {
-    /// Reads `host:port`; the error says what is wrong with it.
+    /// Parses `host:port`. The error describes the problem.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         if let Ok(address) = text.parse::<SocketAddr>() {
             let address = canonical(address);
@@ -105,7 +118,7 @@ impl Endpoint {
     }
 }
 
-/// IPv4 inside IPv6 is the IPv4 address: one address must not be two entries.
+/// Converts an IPv4-mapped IPv6 address to IPv4, so that one address cannot have two entries.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
@@ -116,7 +129,7 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Why nobody can be dialled there.
+/// Returns the reason why `address` cannot be dialled, if there is one.
 pub(super) fn unusable(address: SocketAddr) -> Option<&'static str> {
     if address.port() == 0 {
         Some("has port 0")

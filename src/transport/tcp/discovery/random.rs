@@ -1,8 +1,8 @@
-//! Jitter from a seed, so that one seed is one run.
+//! Seeded jitter, which keeps discovery deterministic for a given seed.
 
 use std::time::Duration;
 
-/// A small generator (splitmix64).
+/// A SplitMix64 generator. Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub(super) struct Random(u64);
 
@@ -19,7 +19,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A duration from nothing up to `bound`.
+    /// Returns a uniformly distributed duration below `bound`, or zero if `bound` is zero.
     pub(super) fn up_to(&mut self, bound: Duration) -> Duration {
         let nanos = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX);
         let scaled = (u128::from(self.next()) * u128::from(nanos)) >> 64;

@@ -1,4 +1,5 @@
-//! Many books on a network in virtual time, from one seed.
+//! A deterministic discrete-event simulator for clusters of address books, with virtual time, links, DNS and
+//! one-way network cuts.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -12,9 +13,9 @@ use super::random::Random;
 use super::*;
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// How long a link with a silent end lives.
+/// Time until a link to a silent node goes down.
 pub(super) const LINK_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a dial into nothing takes.
+/// Time until a dial across a cut fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn secs(n: u64) -> Duration {
@@ -25,7 +26,7 @@ pub(super) fn name(i: usize) -> NodeId {
     NodeId::new(format!("n{i:03}")).unwrap()
 }
 
-/// `10.0.x.y:7000`
+/// Returns the address of machine `n`: `10.0.x.y:7000`.
 pub(super) fn place(n: usize) -> SocketAddr {
     SocketAddr::new([10, 0, u8::try_from(n / 250).unwrap(), u8::try_from(n % 250 + 1).unwrap()].into(), 7000)
 }
@@ -36,14 +37,14 @@ enum Happening {
     Dialled(SocketAddr),
     TimedOut(SocketAddr),
     Resolved(String),
-    /// Of the link of this number, with this node.
+    /// The link with this number, to this machine, went down.
     Unlinked(u64, usize),
     Message(u64, usize, Bytes),
 }
 
-/// When, and a number that makes it unique.
+/// An event's time, and a sequence number that breaks ties.
 type Ticket = (Time, u64);
-/// To which machine, in which of its lives.
+/// An event with its target machine and incarnation. It is dropped if that incarnation has ended.
 type Due = (usize, u64, Happening);
 
 pub(super) struct Machine {
@@ -58,7 +59,7 @@ pub(super) struct Machine {
     pub(super) sent_bytes: u64,
 }
 
-/// Says the seed if a test fails.
+/// The simulated cluster. Prints its seed if a test panics.
 pub(super) struct World {
     seed: u64,
     pub(super) now: Time,
@@ -67,7 +68,7 @@ pub(super) struct World {
     queue: BTreeMap<Ticket, Due>,
     ticket: u64,
     links: BTreeMap<(usize, usize), u64>,
-    /// From the first to the second nothing arrives.
+    /// Directed cuts: nothing from the first machine reaches the second.
     cuts: BTreeSet<(usize, usize)>,
     pub(super) dns: BTreeMap<String, Vec<SocketAddr>>,
     pub(super) loss_of_links: bool,
@@ -89,7 +90,8 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
 }
 
 impl World {
-    /// `count` machines that are off; each has its name and place by its number, and what `adjust` says.
+    /// Creates `count` stopped machines, named and addressed by index. `adjust` customizes each
+    /// configuration.
     pub(super) fn new(seed: u64, count: usize, adjust: impl Fn(usize, &mut Config)) -> Self {
         let machine = |i: usize| {
             let mut config = Config::new(Peer::new(name(i), Incarnation::MIN), place(i));
@@ -137,7 +139,7 @@ impl World {
         (0..self.machines.len()).for_each(|i| self.start(i));
     }
 
-    /// It is gone; the others notice at once, or when its silence is too long.
+    /// Crashes a machine. Its peers notice immediately, or after [`LINK_TIMEOUT`] if `silently` is set.
     pub(super) fn kill(&mut self, i: usize, silently: bool) {
         self.machines[i].book = None;
         self.machines[i].life += 1;
@@ -147,7 +149,7 @@ impl World {
         }
     }
 
-    /// It says goodbye and ends.
+    /// Stops a machine after it has announced that it is leaving.
     #[cfg(feature = "gossip")]
     pub(super) fn leave(&mut self, i: usize) {
         self.input(i, |book, now| book.handle_leaving(now));
@@ -155,7 +157,7 @@ impl World {
         self.kill(i, false);
     }
 
-    /// Gives it another address for its next life.
+    /// Sets the address of the machine's next incarnation.
     pub(super) fn move_to(&mut self, i: usize, to: SocketAddr) {
         self.machines[i].at = to;
         self.machines[i].config.advertise = to;
@@ -185,13 +187,13 @@ impl World {
         (0..self.machines.len()).filter(|j| self.is_linked(i, *j)).collect()
     }
 
-    /// Whether all of these are linked to each other.
+    /// Whether all the given machines are linked to each other.
     pub(super) fn is_mesh(&self, of: &[usize]) -> bool {
         of.iter().all(|a| of.iter().all(|b| a == b || self.is_linked(*a, *b)))
     }
 
     pub(super) fn book(&self, i: usize) -> &Book {
-        self.machines[i].book.as_ref().expect("it runs")
+        self.machines[i].book.as_ref().expect("the machine is running")
     }
 
     pub(super) fn state(&self, i: usize, of: usize) -> Option<MemberState> {
@@ -209,7 +211,7 @@ impl World {
         self.now = until;
     }
 
-    /// Runs until the condition holds; fails after `limit`. How long it took.
+    /// Runs until the condition holds, and returns the elapsed time. Panics after `limit`.
     pub(super) fn until(&mut self, limit: Duration, what: &str, holds: impl Fn(&World) -> bool) -> Duration {
         let from = self.now;
         while !holds(self) {
@@ -261,7 +263,7 @@ impl World {
                 self.input(i, |book, now| book.handle_resolved(&of, &answer, now));
             }
             Happening::Unlinked(number, other) => {
-                // the first of both ends takes the link away, the second only hears of it
+                // the first end to notice removes the link; the second only reports it
                 match self.links.get(&pair(i, other)) {
                     Some(now) if *now != number => return,
                     Some(_) => {
@@ -309,7 +311,7 @@ impl World {
         for action in actions {
             self.act(i, action);
         }
-        // a later timer than before is a stale one, and is left to fire for nothing
+        // a superseded timer stays in the queue and is ignored when it fires
         let wake = wake.map(|at| at.max(now));
         if wake != self.machines[i].wake {
             self.machines[i].wake = wake;
@@ -336,7 +338,7 @@ impl World {
                 }
             }
             Action::Settled => {
-                assert_eq!(self.machines[i].settled, None, "settled comes once");
+                assert_eq!(self.machines[i].settled, None, "Settled must be emitted once");
                 self.machines[i].settled = Some(self.now);
             }
         }

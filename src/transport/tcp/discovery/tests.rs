@@ -1,3 +1,5 @@
+//! Tests of a single address book: backoff, settling, peer exchange, limits and the message format.
+
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use super::*;
@@ -11,7 +13,7 @@ fn addr(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-/// `10.0.0.n:7000`
+/// Returns `10.0.0.n:7000`.
 fn host(n: u8) -> SocketAddr {
     SocketAddr::new([10, 0, 0, n].into(), 7000)
 }
@@ -27,7 +29,7 @@ fn config(name: &str, at: u8, seeds: &[u8]) -> Config {
     }
 }
 
-/// A started book.
+/// Creates and starts an address book.
 fn book(config: Config) -> Book {
     let mut book = Book::new(config, 1);
     book.handle_timeout(Time::ZERO);
@@ -52,7 +54,7 @@ fn dial(n: u8, node: Option<&str>) -> Action {
     Action::Dial(Target { address: host(n), node: node.map(id) })
 }
 
-/// Runs the timers until `until`; dials fail. Gives the times of the dials.
+/// Runs the timers up to `until`, failing every dial. Returns the time and address of each dial.
 fn run_failing(book: &mut Book, until: Time) -> Vec<(Time, SocketAddr)> {
     let mut now = book.now;
     let mut seen = Vec::new();
@@ -103,8 +105,8 @@ fn an_address_that_answers_with_our_name_is_left_alone() {
     answer(&mut book, 2, "b", ms(1));
     introduce(&mut book, "b", &[], ms(2));
     assert!(actions(&mut book).contains(&Action::Settled));
-    assert_eq!(run_failing(&mut book, Duration::from_secs(3600)), [], "it is ours and somebody is linked");
-    // alone, it is tried again, rarely: a load balancer may give somebody else next time
+    assert_eq!(run_failing(&mut book, Duration::from_secs(3600)), [], "no redial while a peer is linked");
+    // without peers it is retried occasionally, because a load balancer may pick another node
     book.handle_unlinked(&id("b"), Duration::from_secs(3600));
     let mut tries = Vec::new();
     let mut now = Duration::from_secs(3600);
@@ -145,11 +147,11 @@ fn settled_comes_once_when_each_has_been_tried() {
     book.handle_dialled(host(2), Outcome::Failed, ms(1));
     assert!(!actions(&mut book).contains(&Action::Settled));
     book.handle_dialled(host(3), Outcome::Answered(id("c")), ms(2));
-    assert!(!actions(&mut book).contains(&Action::Settled), "the link has yet to come");
+    assert!(!actions(&mut book).contains(&Action::Settled), "the link is not up yet");
     book.handle_linked(&id("c"), host(3), ms(3));
-    assert!(!actions(&mut book).contains(&Action::Settled), "it has yet to say whom it knows");
+    assert!(!actions(&mut book).contains(&Action::Settled), "the peer list has not arrived");
     introduce(&mut book, "c", &[("d", 4)], ms(4));
-    assert!(!actions(&mut book).contains(&Action::Settled), "and those have to be tried");
+    assert!(!actions(&mut book).contains(&Action::Settled), "the reported peers are untried");
     book.handle_timeout(ms(54));
     assert!(dials(&mut book).contains(&host(4)));
     book.handle_dialled(host(4), Outcome::Failed, ms(55));
@@ -174,13 +176,13 @@ fn a_seed_that_never_answers_delays_settled_by_a_bounded_time() {
 fn a_start_that_stands_still_has_not_waited() {
     let mut book = book(config("a", 1, &[2]));
     assert_eq!(actions(&mut book), [dial(2, None)]);
-    // its dial may have been answered long ago
+    // the process was paused; the dial may have been answered meanwhile
     let now = Duration::from_secs(100);
     book.handle_timeout(now);
     assert_eq!(actions(&mut book), []);
     book.handle_dialled(host(2), Outcome::Answered(id("b")), now);
     book.handle_linked(&id("b"), host(2), now);
-    assert!(!actions(&mut book).contains(&Action::Settled), "it has yet to say whom it knows");
+    assert!(!actions(&mut book).contains(&Action::Settled), "the peer list has not arrived");
     introduce(&mut book, "b", &[], now);
     assert!(actions(&mut book).contains(&Action::Settled));
 }
@@ -191,7 +193,7 @@ fn one_dial_per_node_at_a_time_and_none_while_it_is_linked() {
     actions(&mut book);
     answer(&mut book, 2, "b", ms(1));
     introduce(&mut book, "b", &[("c", 3)], ms(2));
-    // another address of the same node, from somebody else
+    // another peer reports a different address for the same node
     book.handle_linked(&id("d"), host(4), ms(2));
     introduce(&mut book, "d", &[("c", 5)], ms(2));
     book.handle_timeout(ms(60));
@@ -200,7 +202,7 @@ fn one_dial_per_node_at_a_time_and_none_while_it_is_linked() {
     book.handle_dialled(first[0], Outcome::Failed, ms(61));
     let second = dials(&mut book);
     assert_eq!(second.len(), 1);
-    assert_ne!(first, second, "the other one is next");
+    assert_ne!(first, second, "the other address is dialled next");
     book.handle_dialled(second[0], Outcome::Answered(id("c")), ms(62));
     book.handle_linked(&id("c"), second[0], ms(62));
     assert_eq!(run_failing(&mut book, Duration::from_secs(60)), []);
@@ -216,7 +218,7 @@ fn a_lost_link_is_dialled_at_once_and_a_short_one_is_no_loop() {
     book.handle_unlinked(&id("b"), lost);
     let at = book.poll_timeout().unwrap();
     assert!(at <= lost + ms(50));
-    // from now on it accepts and breaks at once
+    // from now on, each link breaks as soon as it is up
     let (mut now, mut tries) = (lost, 0);
     while let Some(at) = book.poll_timeout().filter(|at| *at < Duration::from_secs(70)) {
         now = now.max(at);
@@ -296,7 +298,7 @@ fn what_others_say_moves_nobody_who_is_linked() {
     introduce(&mut book, "b", &[("c", 9)], ms(2));
     let address = |book: &Book| book.members().into_iter().find(|m| m.node == id("c")).unwrap().address;
     assert_eq!(address(&book), Some(host(3)));
-    // nor is that told on, and nobody dials it
+    // the reported address is neither passed on nor dialled
     book.handle_linked(&id("d"), host(4), ms(3));
     let told = actions(&mut book).into_iter().filter_map(|action| match action {
         Action::Send(to, message) if to == id("d") => Some(message),
@@ -306,7 +308,7 @@ fn what_others_say_moves_nobody_who_is_linked() {
     let linked = vec![(id("b"), host(2)), (id("c"), host(3))];
     let notice = Notice { first: true, linked, gone: vec![] };
     assert_eq!(told.collect::<Vec<_>>(), [notice.encode().unwrap()]);
-    // once it is gone, what others say is tried as well
+    // once the link is down, the reported address is dialled too
     book.handle_unlinked(&id("c"), Duration::from_secs(20));
     let tried: BTreeSet<SocketAddr> =
         run_failing(&mut book, Duration::from_secs(30)).into_iter().map(|(_, a)| a).collect();
@@ -330,7 +332,7 @@ fn two_who_tell_one_address_and_one_who_stops_leave_one() {
     book.handle_unlinked(&id("c"), ms(5));
     assert_eq!(book.entries[&host(4)].tellers, 0);
     run_failing(&mut book, Duration::from_secs(700));
-    assert_eq!(book.entries.keys().copied().collect::<Vec<_>>(), [host(2)], "only the linked one stays");
+    assert_eq!(book.entries.keys().copied().collect::<Vec<_>>(), [host(2)], "only the linked node stays");
 }
 
 #[test]
@@ -362,9 +364,9 @@ fn the_book_is_bounded_and_says_so() {
     }
     assert_eq!(book.entries.len(), 10);
     assert_eq!(book.stats().overflow, 2000 - 9);
-    assert_eq!(book.nodes[&id("b")].told.len(), 9, "what has no entry is not remembered either");
+    assert_eq!(book.nodes[&id("b")].told.len(), 9, "reports without an entry are not kept");
     book.handle_linked(&id("late"), host(7), ms(3));
-    assert!(book.entries.contains_key(&host(7)), "who is linked always has a place");
+    assert!(book.entries.contains_key(&host(7)), "a linked node always gets an entry");
 }
 
 #[test]
@@ -377,7 +379,7 @@ fn dials_at_once_are_bounded() {
     book.handle_dialled(first[0], Outcome::Failed, ms(1));
     let next = dials(&mut book);
     assert_eq!(next.len(), 1);
-    assert!(!first.contains(&next[0]), "those that have waited longer come first");
+    assert!(!first.contains(&next[0]), "the longest-waiting address is dialled first");
 }
 
 #[test]
@@ -392,7 +394,7 @@ fn hazard_22_messages_that_make_no_sense_are_counted_and_ignored() {
     assert_eq!(book.stats().malformed, good.len() as u64);
     book.handle_message(&id("b"), &[&good[..], &[0]].concat(), ms(1));
     book.handle_message(&id("b"), &vec![1; exchange::MAX_MESSAGE_LEN + 1], ms(1));
-    // a length beyond the message
+    // a length that exceeds the message
     book.handle_message(&id("b"), &[1, 0, 1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f], ms(1));
     let many = (0..=MAX_NOTICE_ENTRIES).map(|i| id(&i.to_string())).collect();
     let many = Notice { first: true, linked: vec![], gone: many }.encode().unwrap();
@@ -412,7 +414,7 @@ fn golden_bytes_of_a_notice() {
     let notice = Notice { first: true, linked: vec![(id("c"), host(3))], gone: vec![id("d")] };
     let bytes: String = notice.encode().unwrap().iter().map(|b| format!("{b:02x}")).collect();
     assert_eq!(bytes, "01000101016300".to_owned() + "0a000003d836" + "010164");
-    // the longest one fits
+    // the largest notice fits in a message
     let long = |i: usize| id(&format!("{i:0>255}"));
     let v6 = addr("[2001:db8:ffff:ffff:ffff:ffff:ffff:ffff]:65535");
     let notice = Notice {

@@ -1,4 +1,5 @@
-//! Two ends over loopback, with certificates made here.
+//! Tests of mutual TLS between two ends on loopback, with generated certificates: trust, validity, names and
+//! reloading.
 
 use std::net::SocketAddr;
 
@@ -23,7 +24,7 @@ fn authority(name: &str) -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// A certificate and its key, as PEM.
+/// Returns a certificate and its key, as PEM.
 fn leaf(authority: &Authority, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
     let mut params = CertificateParams::default();
     change(&mut params);
@@ -48,14 +49,14 @@ fn named_dns(authority: &Authority, name: &str) -> TlsOptions {
     options(authority, |params| params.subject_alt_names.push(dns(name)))
 }
 
-/// Both ends of a TCP connection.
+/// Returns both ends of a loopback TCP connection.
 async fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
     let dialled = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     (dialled, listener.accept().await.unwrap().0)
 }
 
-/// TLS and then the handshake of one end, as the transport does it.
+/// Runs TLS and then the handshake for one end, as the transport does.
 async fn greet(
     role: Role,
     node: &str,
@@ -79,7 +80,7 @@ async fn greet(
     loop {
         match handshake.handle(&mut bytes) {
             Ok(Step::Send(words)) => {
-                // what the other end has said may still be there to read
+                // ignore write errors: the peer's refusal may still be readable
                 let _ = stream.write_all(&words).await;
                 let _ = stream.flush().await;
             }
@@ -101,7 +102,7 @@ async fn greet(
     }
 }
 
-/// `a` dials `b`.
+/// Connects `a`, as the dialler, to `b`.
 async fn meet(a: &TlsOptions, b: &TlsOptions) -> (Result<NodeId, Reject>, Result<NodeId, Reject>) {
     let (dialled, taken) = pair().await;
     let dialler = greet(Role::Dialer, "a", a.clone(), dialled, None);
@@ -114,7 +115,8 @@ async fn link(a: &TlsOptions, b: &TlsOptions) {
     assert_eq!((at_a.unwrap().as_str(), at_b.unwrap().as_str()), ("b", "a"));
 }
 
-/// `a` and `b` refuse each other in both directions; the texts, of `b`'s view first, name the values.
+/// Asserts that both ends fail with `cause`, whichever of them dials, and that their messages contain `at_b`
+/// and `at_a` respectively.
 async fn refused(a: &TlsOptions, b: &TlsOptions, cause: RefusalCause, at_b: &[&str], at_a: &[&str]) {
     let (dialled, taken) = pair().await;
     let swapped = tokio::join!(
@@ -123,7 +125,7 @@ async fn refused(a: &TlsOptions, b: &TlsOptions, cause: RefusalCause, at_b: &[&s
     );
     for (said_a, said_b) in [meet(a, b).await, swapped] {
         for (said, values) in [(said_b, at_b), (said_a, at_a)] {
-            let reject = said.expect_err("it was taken");
+            let reject = said.expect_err("expected a refusal");
             assert_eq!(reject.cause(), cause, "{reject}");
             for value in values {
                 assert!(reject.to_string().contains(value), "{reject:?} does not name {value}");
@@ -142,7 +144,7 @@ async fn certificates_of_one_authority_that_name_their_nodes_link() {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     });
     link(&a, &b).await;
-    // and with a secret on top, which is bound to this connection
+    // also with a secret, whose proof is bound to the TLS session
     let (dialled, taken) = pair().await;
     let secret = Secret::new([1; 16]).ok();
     let (at_a, at_b) = tokio::join!(
@@ -156,14 +158,14 @@ async fn certificates_of_one_authority_that_name_their_nodes_link() {
 async fn a_certificate_of_another_authority_is_refused_with_both_names() {
     let (ours, theirs) = (authority("ours"), authority("theirs"));
     let (a, b) = (named_dns(&theirs, "a"), named_dns(&ours, "b"));
-    // whoever looks first refuses first: the dialler
+    // the dialler verifies first, so it is the one that refuses
     let (at_a, at_b) = meet(&a, &b).await;
     let (at_a, at_b) = (at_a.unwrap_err(), at_b.unwrap_err());
     assert_eq!((at_a.cause(), at_b.cause()), (RefusalCause::Certificate, RefusalCause::Certificate));
     let at_a = at_a.to_string();
     assert!(["\"b\"", "CN=ours", "CN=theirs"].iter().all(|value| at_a.contains(value)), "{at_a}");
     assert!(at_b.to_string().contains("our certificate for \"b\", issued by \"CN=ours\""), "{at_b}");
-    // an authority of the same name is another one
+    // authorities are identified by key, not by name
     let (a, b) = (named_dns(&authority("ours"), "a"), named_dns(&ours, "b"));
     let (at_a, at_b) = meet(&a, &b).await;
     assert_eq!(at_a.unwrap_err().cause(), RefusalCause::Certificate);
@@ -178,13 +180,13 @@ async fn an_expired_certificate_is_refused_on_both_ends_whoever_dials() {
         params.subject_alt_names.push(dns("a"));
         (params.not_before, params.not_after) = (date_time_ymd(2001, 1, 1), date_time_ymd(2002, 1, 1));
     });
-    let at_b = ["certificate for \"a\" was refused", "2002", "here it is"];
+    let at_b = ["certificate for \"a\" was refused", "2002", "local time is"];
     refused(&old, &b, RefusalCause::Certificate, &at_b, &["our certificate for \"a\"", "2002"]).await;
     let early = options(&ca, |params| {
         params.subject_alt_names.push(dns("a"));
         (params.not_before, params.not_after) = (date_time_ymd(2901, 1, 1), date_time_ymd(2902, 1, 1));
     });
-    refused(&early, &b, RefusalCause::Certificate, &["\"a\"", "2901", "here it is"], &["2901"]).await;
+    refused(&early, &b, RefusalCause::Certificate, &["\"a\"", "2901", "local time is"], &["2901"]).await;
 }
 
 #[tokio::test]
@@ -193,7 +195,7 @@ async fn a_certificate_of_another_name_is_refused_on_both_ends_whoever_dials() {
     let (a, b) = (named_dns(&ca, "c"), named_dns(&ca, "b"));
     let values = ["node \"a\"", "names \"c\""];
     refused(&a, &b, RefusalCause::CertificateName, &values, &values).await;
-    // the common name does not count
+    // the common name is ignored
     let a = options(&ca, |params| params.distinguished_name.push(DnType::CommonName, "a"));
     refused(&a, &b, RefusalCause::CertificateName, &["no node"], &["no node"]).await;
 }
@@ -205,7 +207,8 @@ async fn a_certificate_that_may_not_be_used_so_is_refused() {
         params.subject_alt_names.push(dns("a"));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
     });
-    refused(&a, &named_dns(&ca, "b"), RefusalCause::Certificate, &["\"a\""], &["not fit"]).await;
+    refused(&a, &named_dns(&ca, "b"), RefusalCause::Certificate, &["\"a\""], &["not valid for this use"])
+        .await;
 }
 
 #[tokio::test]
@@ -223,16 +226,16 @@ async fn strangers_are_told_apart_before_tls() {
         let (mut dialled, taken) = pair().await;
         dialled.write_all(input).await.unwrap();
         dialled.shutdown().await.unwrap();
-        let reject = tls.accept(taken).await.expect_err("it was taken");
+        let reject = tls.accept(taken).await.expect_err("expected a refusal");
         assert_eq!(reject.cause(), cause, "{reject}");
         let mut answer = Vec::new();
         let _ = dialled.read_to_end(&mut answer).await;
         assert_eq!(answer.starts_with(b"\x8fMSTR"), cause == RefusalCause::Mode, "{cause}: {answer:?}");
     }
-    // the other way round: TLS where none is spoken
+    // dialling with TLS, to a peer that closes the connection
     let (dialled, taken) = pair().await;
     drop(taken);
-    assert_eq!(tls.connect(dialled).await.expect_err("it was taken"), Reject::Closed);
+    assert_eq!(tls.connect(dialled).await.expect_err("expected a refusal"), Reject::Closed);
 }
 
 #[tokio::test]
@@ -254,7 +257,7 @@ async fn a_node_without_a_certificate_gets_no_link() {
         stream.read_u8().await.unwrap_err()
     };
     let (error, taken) = tokio::join!(client, tls.accept(taken));
-    assert_eq!(taken.expect_err("it was taken").cause(), RefusalCause::Tls);
+    assert_eq!(taken.expect_err("expected a refusal").cause(), RefusalCause::Tls);
     assert!(tls.reject_of(&error).to_string().contains("CertificateRequired"), "{error}");
 }
 
@@ -275,7 +278,7 @@ async fn new_certificates_are_used_by_new_connections_and_broken_ones_are_not_ta
     let b = named_dns(&old, "b");
     link(&a, &b).await;
 
-    // broken files of each kind: the old ones stay
+    // after each kind of invalid file, the old certificates stay in use
     let (cert, key) = leaf(&old, for_a);
     let (_, other_key) = leaf(&old, for_a);
     let not_a = leaf(&old, |params| params.subject_alt_names.push(dns("c")));
@@ -301,7 +304,7 @@ async fn new_certificates_are_used_by_new_connections_and_broken_ones_are_not_ta
     assert!(matches!(a.reload(), Err(TlsError::Read { .. })));
     link(&a, &b).await;
 
-    // a new authority, without a pause: first both are trusted, then certificates change
+    // rotate the authority without downtime: trust both first, then replace the certificates
     let both = format!("{}{}", old.pem(), new.pem());
     write(&both, (cert, key));
     a.reload().unwrap();
