@@ -330,7 +330,7 @@ impl CountError {
 /// shut down and accept that local members may miss broadcasts from the listed nodes and that the listed
 /// caches may lose data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the drain did not finish: {}", unfinished(.waiting_for, .caches, .without_taker, *.stopped))]
+#[error("the drain did not finish: {}", describe_drain(.waiting_for, .caches, .without_taker, *.stopped))]
 #[non_exhaustive]
 pub struct DrainTimeout {
     /// The nodes that have not confirmed the drain, sorted.
@@ -383,7 +383,12 @@ impl DrainTimeout {
     }
 }
 
-fn unfinished(waiting_for: &[NodeId], caches: &[String], alone: &[String], stopped: bool) -> String {
+fn describe_drain(
+    waiting_for: &[NodeId],
+    caches: &[String],
+    without_taker: &[String],
+    stopped: bool,
+) -> String {
     let mut parts = Vec::new();
     if !waiting_for.is_empty() || caches.is_empty() {
         parts.push(format!(
@@ -401,12 +406,12 @@ fn unfinished(waiting_for: &[NodeId], caches: &[String], alone: &[String], stopp
             "; the scope was stopped or the cache closed during the drain: \
              data that was not handed over is lost",
         );
-    } else if alone.is_empty() {
+    } else if without_taker.is_empty() {
         text.push_str("; drain again to wait longer");
     } else {
-        let alone = alone.join(", ");
+        let without_taker = without_taker.join(", ");
         text.push_str(&format!(
-            "; no remaining node can take over ({alone}): their data is lost when this node stops"
+            "; no remaining node can take over ({without_taker}): their data is lost when this node stops"
         ));
     }
     text

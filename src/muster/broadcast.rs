@@ -135,7 +135,7 @@ impl Receipt {
 }
 
 /// Validates the arguments and the state of the scope, and builds the request for the relay.
-fn new_cast(
+fn prepare_broadcast(
     driver: &Driver,
     group: Group,
     body: Bytes,
@@ -243,8 +243,8 @@ impl Muster {
         options: BroadcastOptions,
     ) -> Result<Receipt, BroadcastError> {
         let driver = self.driver();
-        let cast = new_cast(driver, group.into(), payload.into(), options)?;
-        let (id, settled) = driver.cast(cast).await?;
+        let request = prepare_broadcast(driver, group.into(), payload.into(), options)?;
+        let (id, settled) = driver.cast(request).await?;
         Ok(Receipt::of(id, settled))
     }
 
@@ -295,8 +295,8 @@ impl Muster {
         options: BroadcastOptions,
     ) -> Result<(), TryBroadcastError> {
         let driver = self.driver();
-        let cast = new_cast(driver, group.into(), payload.into(), options)?;
-        if driver.try_cast(cast) { Ok(()) } else { Err(TryBroadcastError::Busy) }
+        let request = prepare_broadcast(driver, group.into(), payload.into(), options)?;
+        if driver.try_cast(request) { Ok(()) } else { Err(TryBroadcastError::Busy) }
     }
 
     /// Delivers `payload` to the members of `group` on this node only, and returns how many there are.
@@ -324,8 +324,8 @@ impl Muster {
     /// ```
     pub fn broadcast_local(&self, group: impl Into<Group>, payload: impl Into<Bytes>) -> usize {
         let driver = self.driver();
-        match new_cast(driver, group.into(), payload.into(), BroadcastOptions::default()) {
-            Ok(cast) => driver.cast_local(cast),
+        match prepare_broadcast(driver, group.into(), payload.into(), BroadcastOptions::default()) {
+            Ok(request) => driver.cast_local(request),
             Err(_) => 0,
         }
     }
@@ -363,7 +363,8 @@ impl Muster {
         payload: impl Into<Bytes>,
     ) -> Result<(), BroadcastError> {
         let driver = self.driver();
-        let mut cast = new_cast(driver, group.into(), payload.into(), BroadcastOptions::default())?;
+        let mut request =
+            prepare_broadcast(driver, group.into(), payload.into(), BroadcastOptions::default())?;
         let name = node.as_ref();
         let peer = driver.node.with_published(|published| {
             let me = (published.me.node.as_str() == name).then(|| published.me.clone());
@@ -378,8 +379,8 @@ impl Muster {
             });
         };
         let connection = driver.connection_number(&peer);
-        cast.audience = Audience::Node(peer.clone());
-        driver.cast(cast).await?;
+        request.audience = Audience::Node(peer.clone());
+        driver.cast(request).await?;
         if driver.still_there(&peer, connection).await {
             Ok(())
         } else {

@@ -87,14 +87,14 @@ impl fmt::Debug for Membership {
 }
 
 /// A join in progress. Rolls the join back if it is dropped before `done` is set.
-struct Pending<'a> {
+struct PendingJoin<'a> {
     driver: &'a Arc<Driver>,
     member: Member,
     ticket: Option<Ticket>,
     done: bool,
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingJoin<'_> {
     fn drop(&mut self) {
         if self.done {
             return;
@@ -113,12 +113,12 @@ impl Drop for Pending<'_> {
 
 /// Holds the subscriber until a member takes it. If none does, drops it and catches a panic in its
 /// destructor.
-struct Unused<'a> {
+struct UnusedTarget<'a> {
     target: Option<Target>,
     driver: &'a Arc<Driver>,
 }
 
-impl Drop for Unused<'_> {
+impl Drop for UnusedTarget<'_> {
     fn drop(&mut self) {
         drop_guarded(&mut self.target, self.driver);
     }
@@ -133,7 +133,7 @@ pub(super) async fn join(
 ) -> Result<Membership, JoinError> {
     let mut now = Instant::now();
     let deadline = now + driver.config.join_timeout;
-    let mut target = Unused { target: Some(target), driver };
+    let mut target = UnusedTarget { target: Some(target), driver };
     loop {
         let member_number = number.unwrap_or_else(|| driver.node.next_member_number());
         let guard = |generation| Membership {
@@ -150,8 +150,8 @@ pub(super) async fn join(
         match begin {
             Begin::Closed => return Err(JoinError::Stopped),
             Begin::New(member) => {
-                let mut pending = Pending { driver, member, ticket: None, done: false };
-                admit(&mut pending, now, deadline).await?;
+                let mut pending = PendingJoin { driver, member, ticket: None, done: false };
+                register_member(&mut pending, now, deadline).await?;
                 if !driver.registry.joined(&pending.member) {
                     return Err(JoinError::Stopped); // dropping `pending` removes the member
                 }
@@ -167,7 +167,7 @@ pub(super) async fn join(
             }
             Begin::Wait(mut decided) => {
                 if number.is_some() && timeout_at(deadline, decided.changed()).await.is_err() {
-                    return Err(unreachable(driver, &group));
+                    return Err(router_unreachable(driver, &group));
                 }
                 // other joins may share the claim that this one starts, so it must get a full timeout
                 now = Instant::now();
@@ -178,7 +178,11 @@ pub(super) async fn join(
 
 /// Registers the member with the node, and waits for the router if necessary. The timeout of a new claim runs
 /// from `now`; `deadline` bounds the whole join.
-async fn admit(pending: &mut Pending<'_>, mut now: Instant, deadline: Instant) -> Result<(), JoinError> {
+async fn register_member(
+    pending: &mut PendingJoin<'_>,
+    mut now: Instant,
+    deadline: Instant,
+) -> Result<(), JoinError> {
     let driver = pending.driver;
     let (group, number) = (pending.member.group().clone(), pending.member.id().number);
     loop {
@@ -199,17 +203,17 @@ async fn admit(pending: &mut Pending<'_>, mut now: Instant, deadline: Instant) -
         driver.pump();
         match start {
             JoinStart::Joined | JoinStart::AlreadyMember => return Ok(()),
-            JoinStart::Refused(refused) => return Err(refusal(driver, &group, refused)),
+            JoinStart::Refused(refused) => return Err(join_error(driver, &group, refused)),
             JoinStart::Waiting => {
                 let answer = answer.flatten().ok_or(JoinError::Stopped)?;
                 // the node times the claim out itself; this backstop is for a join that used up part of its
                 // timeout before the claim started
-                let late = deadline + driver.node.settings().tick() * 4;
-                return match timeout_at(late, answer).await {
+                let backstop = deadline + driver.node.settings().tick() * 4;
+                return match timeout_at(backstop, answer).await {
                     Ok(Ok(Ok(()))) => Ok(()),
-                    Ok(Ok(Err(refused))) => Err(refusal(driver, &group, refused)),
+                    Ok(Ok(Err(refused))) => Err(join_error(driver, &group, refused)),
                     Ok(Err(_)) => Err(JoinError::Stopped),
-                    Err(_) => Err(unreachable(driver, &group)),
+                    Err(_) => Err(router_unreachable(driver, &group)),
                 };
             }
             JoinStart::Unsettled(handle) => {
@@ -230,7 +234,7 @@ async fn admit(pending: &mut Pending<'_>, mut now: Instant, deadline: Instant) -
     }
 }
 
-fn refusal(driver: &Driver, group: &Group, refused: JoinRefused) -> JoinError {
+fn join_error(driver: &Driver, group: &Group, refused: JoinRefused) -> JoinError {
     match refused {
         JoinRefused::RouterUnreachable { router } => {
             JoinError::RouterUnreachable { group: group.clone(), router }
@@ -243,7 +247,7 @@ fn refusal(driver: &Driver, group: &Group, refused: JoinRefused) -> JoinError {
     }
 }
 
-fn unreachable(driver: &Driver, group: &Group) -> JoinError {
+fn router_unreachable(driver: &Driver, group: &Group) -> JoinError {
     let router = driver.node.with_published(|published| published.router(group.as_bytes()).node.clone());
     JoinError::RouterUnreachable { group: group.clone(), router }
 }

@@ -184,16 +184,18 @@ impl Muster {
             pulse.as_mut().enable();
             let waiting_for = driver.node.drain_waiting_for();
             #[cfg(feature = "cache")]
-            let (caches, alone) = driver.caches_to_drain();
+            let (caches, without_taker) = driver.caches_to_drain();
             #[cfg(not(feature = "cache"))]
-            let (caches, alone) = (Vec::new(), Vec::<String>::new());
+            let (caches, without_taker) = (Vec::new(), Vec::<String>::new());
             if (waiting_for.is_empty() && caches.is_empty()) || driver.is_stopped() {
                 return Ok(());
             }
             // only caches that no other node can take over are left, so waiting is pointless
-            let in_vain = waiting_for.is_empty() && caches.len() == alone.len();
-            if in_vain || tokio::time::timeout_at(deadline, pulse).await.is_err() {
-                return Err(DrainTimeout::new(waiting_for).with_caches(caches).with_nobody_for(alone));
+            let cannot_progress = waiting_for.is_empty() && caches.len() == without_taker.len();
+            if cannot_progress || tokio::time::timeout_at(deadline, pulse).await.is_err() {
+                return Err(DrainTimeout::new(waiting_for)
+                    .with_caches(caches)
+                    .with_nobody_for(without_taker));
             }
         }
     }

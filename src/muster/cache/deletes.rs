@@ -1,6 +1,6 @@
 //! The delete operations of [`Cache`]: by key, by pattern, and of all records.
 
-use super::calls::{Sorted, complete, sort_out};
+use super::calls::{Merged, complete, merge_responses};
 use super::{Cache, Partition, key_and_partition};
 use crate::cache::{CacheError, Found, Operation, PartitionId, Record, RecordPattern, Term, WriteOp};
 
@@ -63,7 +63,7 @@ impl Cache {
         key: impl Into<Term>,
         partition_term: impl Into<Term>,
     ) -> Result<u64, CacheError> {
-        match self.named(key.into(), &partition_term.into())? {
+        match self.locate_key(key.into(), &partition_term.into())? {
             Some((key, partition)) => self.delete_in(partition, key).await,
             None => Ok(0),
         }
@@ -139,13 +139,13 @@ impl Cache {
     {
         let pattern = self.pattern(pattern)?;
         let delete = |pattern| Operation::Write(WriteOp::DeleteMatch(pattern));
-        match self.ask(partition.clone(), pattern.clone(), delete).await {
+        match self.call_matching(partition.clone(), pattern.clone(), delete).await {
             // nothing was deleted; a read distinguishes a wrong arity from a pattern that matches no record
             Err(CacheError::Pattern(_)) => match self.match_objects(partition, pattern).await {
                 Err(error @ CacheError::Pattern(_)) => Err(error),
                 _ => Ok(0),
             },
-            sorted => self.sum(sorted?),
+            merged => self.sum(merged?),
         }
     }
 
@@ -176,14 +176,14 @@ impl Cache {
     /// # }
     /// ```
     pub async fn delete_all(&self) -> Result<u64, CacheError> {
-        let places = Partition::All.places(self.config(), None)?;
-        let delete = |place| (place, Operation::Write(WriteOp::DeleteAll));
-        let said = self.call_all(places.into_iter().map(delete).collect()).await;
-        self.sum(sort_out(said)?)
+        let partitions = Partition::All.select(self.config(), None)?;
+        let delete = |id| (id, Operation::Write(WriteOp::DeleteAll));
+        let responses = self.call_all(partitions.into_iter().map(delete).collect()).await;
+        self.sum(merge_responses(responses)?)
     }
 
-    fn sum(&self, sorted: Sorted) -> Result<u64, CacheError> {
-        let Sorted { answers, missing, uncounted } = sorted;
+    fn sum(&self, merged: Merged) -> Result<u64, CacheError> {
+        let Merged { answers, missing, uncounted } = merged;
         let mut removed = 0;
         for reply in answers {
             removed += self.removed(&reply)?;

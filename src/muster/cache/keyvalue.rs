@@ -54,7 +54,7 @@ pub struct KeyValue<K, V> {
 
 /// Maps an arity mismatch to an empty result: a cache that holds only records of other lengths has no
 /// entries.
-fn unless_strangers<T: Default>(result: Result<T, CacheError>) -> Result<T, CacheError> {
+fn ignore_arity_mismatch<T: Default>(result: Result<T, CacheError>) -> Result<T, CacheError> {
     match result {
         Err(CacheError::Pattern(PatternError::Arity { .. })) => Ok(T::default()),
         result => result,
@@ -63,7 +63,7 @@ fn unless_strangers<T: Default>(result: Result<T, CacheError>) -> Result<T, Cach
 
 impl<K, V> Clone for KeyValue<K, V> {
     fn clone(&self) -> Self {
-        self.of(self.cache.clone())
+        self.with_cache(self.cache.clone())
     }
 }
 
@@ -107,7 +107,7 @@ impl Cache {
 
 // Handles.
 impl<K, V> KeyValue<K, V> {
-    fn of(&self, cache: Cache) -> Self {
+    fn with_cache(&self, cache: Cache) -> Self {
         Self { cache, namespace: self.namespace.clone(), types: PhantomData }
     }
 
@@ -124,7 +124,7 @@ impl<K, V> KeyValue<K, V> {
     /// Returns a handle to the same map whose operations use `options`. See [`Cache::with`].
     #[must_use]
     pub fn with(&self, options: CallOptions) -> Self {
-        self.of(self.cache.with(options))
+        self.with_cache(self.cache.with(options))
     }
 
     /// Returns a handle to the same map whose operations go through `session`, and so read the session's
@@ -134,7 +134,7 @@ impl<K, V> KeyValue<K, V> {
     /// Returns [`CacheError::Token`] if the session belongs to another cache.
     pub fn within(&self, session: &Session) -> Result<Self, CacheError> {
         if session.name() == self.cache.name() {
-            Ok(self.of(session.with(self.cache.options).into_cache()))
+            Ok(self.with_cache(session.with(self.cache.options).into_cache()))
         } else {
             let reason =
                 format!("the session belongs to cache {:?}, not {:?}", session.name(), self.cache.name());
@@ -302,7 +302,7 @@ where
         let mut records = Vec::new();
         let max = self.cache.config().max_batch_records;
         // maps an index in `records` to its index in `pairs`
-        let (mut places, mut refused) = (Vec::new(), Vec::new());
+        let (mut indices, mut refused) = (Vec::new(), Vec::new());
         for (index, (key, value)) in (0u64..).zip(pairs) {
             if records.len() + refused.len() == max {
                 return Err(self.cache.too_many("the number of records in the batch"));
@@ -310,19 +310,19 @@ where
             match self.record(key, value) {
                 Ok(record) => {
                     records.push(record);
-                    places.push(index);
+                    indices.push(index);
                 }
                 Err(error) => refused.push((index, error.into())),
             }
         }
-        let place = |index: u64| {
-            let place = usize::try_from(index).ok().and_then(|index| places.get(index));
-            place.copied().unwrap_or(index)
+        let position = |index: u64| {
+            let position = usize::try_from(index).ok().and_then(|index| indices.get(index));
+            position.copied().unwrap_or(index)
         };
         let (applied, failed) = match self.cache.put_batch(records).await {
             Ok(applied) => (applied, Vec::new()),
             Err(CacheError::Batch { applied, refused: more, failed }) => {
-                refused.extend(more.into_iter().map(|(index, error)| (place(index), error)));
+                refused.extend(more.into_iter().map(|(index, error)| (position(index), error)));
                 (applied, failed)
             }
             Err(error) => return Err(error),
@@ -373,7 +373,7 @@ where
     /// This method is not cancel safe: if the future is dropped after its first poll, the operation may be
     /// applied to all, some or none of the partitions.
     pub async fn clear(&self) -> Result<u64, CacheError> {
-        unless_strangers(self.cache.delete_match(Partition::All, self.pattern()).await)
+        ignore_arity_mismatch(self.cache.delete_match(Partition::All, self.pattern()).await)
     }
 
     /// Returns all entries of this namespace. This queries every partition, and is not a snapshot.
@@ -385,7 +385,8 @@ where
     /// # Cancel safety
     /// This method is cancel safe: a read has no effect on the cache.
     pub async fn entries(&self) -> Result<Vec<(K, V)>, CacheError> {
-        let records = unless_strangers(self.cache.get_by_match_object(Partition::All, self.pattern()).await)?;
+        let records =
+            ignore_arity_mismatch(self.cache.get_by_match_object(Partition::All, self.pattern()).await)?;
         let pair = |record: &Record| {
             let key = record.get(0).and_then(Term::items).and_then(|items| items.get(1));
             let none = || TermError::Custom("the record has no key".into());

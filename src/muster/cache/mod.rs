@@ -30,8 +30,8 @@ use crate::types::Peer;
 pub use keyvalue::KeyValue;
 pub use options::{CallOptions, Partition};
 pub use reads::LocalScan;
-use session::Remembered;
 pub use session::Session;
+use session::WriteVersions;
 pub use token::SessionToken;
 
 /// A handle to a partitioned, replicated in-memory cache.
@@ -70,7 +70,7 @@ pub struct Cache {
     driver: Arc<Driver>,
     hosted: Arc<Hosted>,
     options: CallOptions,
-    session: Option<Arc<Remembered>>,
+    session: Option<Arc<WriteVersions>>,
 }
 
 impl fmt::Debug for Cache {
@@ -91,7 +91,7 @@ impl fmt::Debug for Cache {
     "not ready after {waited:?}: {} of {} partitions have all their owners{}{}",
     .readiness.complete,
     .readiness.partitions,
-    who(.readiness),
+    describe_blockers(.readiness),
     if *.closed { ", and the cache is closed" } else { "" }
 )]
 #[non_exhaustive]
@@ -105,7 +105,7 @@ pub struct CacheNotReady {
 }
 
 /// Describes the peers that prevent readiness, for the error message.
-fn who(readiness: &Readiness) -> String {
+fn describe_blockers(readiness: &Readiness) -> String {
     let named = |what: &str, peers: &[Peer]| match peers {
         [] => String::new(),
         [first] => format!(", {what} {first}"),

@@ -65,7 +65,7 @@ impl CallOptions {
     }
 
     /// Merges two sets of overrides; those in `later` win.
-    pub(super) fn and(self, later: Self) -> Self {
+    pub(super) fn merge(self, later: Self) -> Self {
         Self {
             write_mode: later.write_mode.or(self.write_mode),
             read_mode: later.read_mode.or(self.read_mode),
@@ -75,7 +75,7 @@ impl CallOptions {
 
     /// Returns the read mode for the fast path, or `None` if other overrides need validation by
     /// [`Self::resolve`].
-    pub(super) fn read_mode_at_once(&self, config: &CacheConfig) -> Option<ReadMode> {
+    pub(super) fn fast_path_read_mode(&self, config: &CacheConfig) -> Option<ReadMode> {
         let plain = self.write_mode.is_none() && self.timeout.is_none();
         plain.then(|| self.read_mode.unwrap_or(config.read_mode))
     }
@@ -128,7 +128,7 @@ impl Partition {
 
     /// Returns the selected partitions. If the pattern fixes the partition field to `exact`, only that term's
     /// partition can match, so the others are left out.
-    pub(super) fn places(
+    pub(super) fn select(
         &self,
         config: &CacheConfig,
         exact: Option<&Term>,
@@ -137,8 +137,8 @@ impl Partition {
         match self {
             Partition::Of(term) => {
                 term.check()?;
-                let place = config.partition_of(term);
-                Ok(if exact.is_none_or(|exact| exact == place) { vec![place] } else { Vec::new() })
+                let id = config.partition_of(term);
+                Ok(if exact.is_none_or(|exact| exact == id) { vec![id] } else { Vec::new() })
             }
             Partition::All => Ok(match exact {
                 Some(exact) => vec![exact],

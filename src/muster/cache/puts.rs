@@ -111,24 +111,24 @@ impl Cache {
         groups: BTreeMap<PartitionId, Vec<Record>>,
         options: Options,
     ) -> (u64, Vec<(PartitionId, CacheError)>) {
-        let mut pieces: Vec<_> =
-            groups.into_iter().map(|(partition, records)| (partition, in_pieces(records))).collect();
+        let mut chunks: Vec<_> =
+            groups.into_iter().map(|(partition, records)| (partition, into_chunks(records))).collect();
         let (mut applied, mut failed) = (0, Vec::new());
-        while !pieces.is_empty() {
-            let next = pieces.iter_mut().filter_map(|(partition, pieces)| {
-                let records = pieces.next()?;
+        while !chunks.is_empty() {
+            let next = chunks.iter_mut().filter_map(|(partition, chunks)| {
+                let records = chunks.next()?;
                 Some((*partition, Operation::Write(WriteOp::Put(records))))
             });
             for (partition, answer) in self.call_all_with(next.collect(), options.clone()).await {
                 match answer.map(|reply| reply.outcome) {
                     Ok(Outcome::Written(written)) => applied += written,
-                    Ok(_) => failed.push((partition, self.nonsense())),
+                    Ok(_) => failed.push((partition, self.unexpected_response())),
                     Err(error) => failed.push((partition, error)),
                 }
             }
             // after a failed chunk, the partition's remaining chunks are not sent
-            pieces.retain(|(partition, pieces)| {
-                pieces.len() > 0 && !failed.iter().any(|(failed, _)| failed == partition)
+            chunks.retain(|(partition, chunks)| {
+                chunks.len() > 0 && !failed.iter().any(|(failed, _)| failed == partition)
             });
         }
         failed.sort_by_key(|(partition, _)| *partition);
@@ -137,17 +137,17 @@ impl Cache {
 }
 
 /// Splits records into chunks of at most [`BATCH_BYTES`], in order. A larger record gets a chunk of its own.
-fn in_pieces(records: Vec<Record>) -> std::vec::IntoIter<Vec<Record>> {
-    let (mut pieces, mut piece, mut bytes) = (Vec::new(), Vec::new(), 0);
+fn into_chunks(records: Vec<Record>) -> std::vec::IntoIter<Vec<Record>> {
+    let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
     for record in records {
         let length = record.encoded_len();
-        if bytes + length > BATCH_BYTES && !piece.is_empty() {
-            pieces.push(std::mem::take(&mut piece));
+        if bytes + length > BATCH_BYTES && !chunk.is_empty() {
+            chunks.push(std::mem::take(&mut chunk));
             bytes = 0;
         }
         bytes += length;
-        piece.push(record);
+        chunk.push(record);
     }
-    pieces.push(piece);
-    pieces.into_iter()
+    chunks.push(chunk);
+    chunks.into_iter()
 }

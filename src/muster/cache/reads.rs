@@ -1,6 +1,6 @@
 //! The read operations of [`Cache`]: by key, by pattern, and scans of the local replicas.
 
-use super::calls::{Sorted, complete};
+use super::calls::{Merged, complete};
 use super::{Cache, Partition, key_and_partition};
 use crate::cache::store::{Cursor, Entry};
 use crate::cache::{CacheError, Found, Operation, Outcome, ReadOp, Record, RecordPattern, Table, Term};
@@ -74,7 +74,7 @@ impl Cache {
         key: impl Into<Term>,
         partition_term: impl Into<Term>,
     ) -> Result<Vec<Record>, CacheError> {
-        match self.named(key.into(), &partition_term.into())? {
+        match self.locate_key(key.into(), &partition_term.into())? {
             Some((key, partition)) => self.get_in(partition, key).await,
             None => Ok(Vec::new()),
         }
@@ -160,13 +160,13 @@ impl Cache {
             };
         }
         let read = |pattern| Operation::Read(ReadOp::Match(pattern));
-        let Sorted { answers, missing, .. } = self.ask(partition, pattern, read).await?;
+        let Merged { answers, missing, .. } = self.call_matching(partition, pattern, read).await?;
         let mut found = Vec::new();
         for reply in answers {
             match reply.outcome {
                 Outcome::Bindings(bindings) => found.extend(bindings),
                 Outcome::Nothing => {}
-                _ => return Err(self.nonsense()),
+                _ => return Err(self.unexpected_response()),
             }
         }
         complete(found, missing, Found::Bindings)
@@ -214,7 +214,7 @@ impl Cache {
         pattern: RecordPattern,
     ) -> Result<Vec<Record>, CacheError> {
         let read = |pattern| Operation::Read(ReadOp::MatchObject(pattern));
-        let Sorted { answers, missing, .. } = self.ask(partition, pattern, read).await?;
+        let Merged { answers, missing, .. } = self.call_matching(partition, pattern, read).await?;
         let mut found = Vec::new();
         for reply in answers {
             found.extend(self.records(reply)?);
@@ -260,15 +260,15 @@ impl Cache {
         mut fold: impl FnMut(A, &Record) -> A,
     ) -> Result<LocalScan<A>, CacheError> {
         let mut scan = LocalScan { value: start, complete: true };
-        for place in partition.places(self.config(), None)? {
+        for id in partition.select(self.config(), None)? {
             self.check_open()?;
             let mut cursor: Option<Cursor> = None;
             loop {
-                let piece = self.hosted.look(place, |node| {
-                    let (store, active) = node.store(place)?;
+                let fetched = self.hosted.look(id, |node| {
+                    let (store, active) = node.store(id)?;
                     Some((store.chunk(cursor.as_ref(), SCAN_BYTES), active))
                 });
-                let Some((chunk, active)) = piece else {
+                let Some((chunk, active)) = fetched else {
                     scan.complete = false;
                     break;
                 };

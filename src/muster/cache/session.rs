@@ -17,11 +17,11 @@ use crate::sync::Mutex;
 /// Keeping only the highest version is not enough. After a network split, the epochs of the two sides may not
 /// contain each other's writes, and the higher epoch is not necessarily the one that survives.
 #[derive(Debug, Default)]
-pub(super) struct Remembered(Mutex<BTreeMap<PartitionId, Vec<Version>>>);
+pub(super) struct WriteVersions(Mutex<BTreeMap<PartitionId, Vec<Version>>>);
 
-impl Remembered {
+impl WriteVersions {
     /// Maximum number of epochs kept per partition. Beyond it, the lowest is dropped.
-    pub(super) const EPOCHS: usize = 4;
+    pub(super) const MAX_EPOCHS: usize = 4;
 
     pub(super) fn get(&self, partition: PartitionId) -> Vec<Version> {
         self.0.lock().get(&partition).cloned().unwrap_or_default()
@@ -29,7 +29,7 @@ impl Remembered {
 
     /// Records a write. Within an epoch the highest version is kept, because concurrent writes may complete
     /// in any order.
-    pub(super) fn remember(&self, partition: PartitionId, version: &Version) {
+    pub(super) fn record_write(&self, partition: PartitionId, version: &Version) {
         let mut all = self.0.lock();
         let versions = all.entry(partition).or_default();
         match versions.binary_search_by(|known| known.epoch.cmp(&version.epoch)) {
@@ -40,7 +40,7 @@ impl Remembered {
             }
             Err(place) => versions.insert(place, version.clone()),
         }
-        if versions.len() > Self::EPOCHS {
+        if versions.len() > Self::MAX_EPOCHS {
             versions.remove(0);
         }
     }
@@ -48,7 +48,7 @@ impl Remembered {
     /// Records that one replica had all the versions in `seen`. They are then part of one history, so the
     /// last one implies the others, which are dropped. Does nothing if the session has written since the read
     /// began.
-    pub(super) fn seen_together(&self, partition: PartitionId, seen: &[Version]) {
+    pub(super) fn collapse(&self, partition: PartitionId, seen: &[Version]) {
         if seen.len() < 2 {
             return;
         }
@@ -103,15 +103,12 @@ impl Remembered {
 #[derive(Clone)]
 pub struct Session {
     cache: Cache,
-    remembered: Arc<Remembered>,
+    writes: Arc<WriteVersions>,
 }
 
 impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session")
-            .field("cache", &self.cache)
-            .field("writes", &self.remembered.0.lock())
-            .finish()
+        f.debug_struct("Session").field("cache", &self.cache).field("writes", &self.writes.0.lock()).finish()
     }
 }
 
@@ -144,8 +141,8 @@ impl Cache {
     /// # }
     /// ```
     pub fn session(&self) -> Session {
-        let remembered = Arc::<Remembered>::default();
-        Session { cache: Self { session: Some(remembered.clone()), ..self.clone() }, remembered }
+        let writes = Arc::<WriteVersions>::default();
+        Session { cache: Self { session: Some(writes.clone()), ..self.clone() }, writes }
     }
 
     /// Resumes a session on this node from its [token](Session::token).
@@ -163,7 +160,7 @@ impl Cache {
             return refused(format!("it names partition {last}, but the cache has {partitions} partitions"));
         }
         let session = self.session();
-        *session.remembered.0.lock() = token.versions().clone();
+        *session.writes.0.lock() = token.versions().clone();
         Ok(session)
     }
 }
@@ -175,13 +172,13 @@ impl Session {
     /// write versions, but no keys or values. It grows by about ten bytes for each partition that the session
     /// has written to, and by up to four times that if the partition's primary changed between writes.
     pub fn token(&self) -> SessionToken {
-        SessionToken::new(self.name(), self.remembered.0.lock().clone())
+        SessionToken::new(self.name(), self.writes.0.lock().clone())
     }
 
     /// Returns a handle to the same session whose operations use `options`. See [`Cache::with`].
     #[must_use]
     pub fn with(&self, options: CallOptions) -> Self {
-        Self { cache: self.cache.with(options), remembered: self.remembered.clone() }
+        Self { cache: self.cache.with(options), writes: self.writes.clone() }
     }
 
     pub(super) fn into_cache(self) -> Cache {
@@ -196,13 +193,13 @@ impl Session {
     /// Forgets the session's writes to `partition`. Call this after handling [`CacheError::WriteLost`], to
     /// read the partition again.
     pub fn forget(&self, partition: PartitionId) {
-        let forgotten = self.remembered.0.lock().remove(&partition);
+        let forgotten = self.writes.0.lock().remove(&partition);
         drop(forgotten);
     }
 
     /// Returns the version of the session's last recorded write to `partition`, if any.
     pub fn last_write(&self, partition: PartitionId) -> Option<Version> {
-        self.remembered.get(partition).pop()
+        self.writes.get(partition).pop()
     }
 }
 
@@ -220,19 +217,19 @@ mod tests {
 
     #[test]
     fn one_write_of_each_epoch_is_remembered_until_a_copy_has_all() {
-        let (all, partition) = (Remembered::default(), PartitionId::new(3));
+        let (all, partition) = (WriteVersions::default(), PartitionId::new(3));
         for write in [version(7, "b", 5), version(6, "a", 100), version(7, "b", 4), version(6, "a", 101)] {
-            all.remember(partition, &write);
+            all.record_write(partition, &write);
         }
         let both = [version(6, "a", 101), version(7, "b", 5)];
         assert_eq!(all.get(partition), both);
-        all.remember(partition, &version(7, "b", 6));
-        all.seen_together(partition, &both);
+        all.record_write(partition, &version(7, "b", 6));
+        all.collapse(partition, &both);
         assert_eq!(all.get(partition).len(), 2, "the session wrote after that read began");
-        all.seen_together(partition, &[version(6, "a", 101), version(7, "b", 6)]);
+        all.collapse(partition, &[version(6, "a", 101), version(7, "b", 6)]);
         assert_eq!(all.get(partition), [version(7, "b", 6)]);
-        (8..20).for_each(|counter| all.remember(partition, &version(counter, "a", 1)));
-        assert_eq!(all.get(partition).len(), Remembered::EPOCHS);
+        (8..20).for_each(|counter| all.record_write(partition, &version(counter, "a", 1)));
+        assert_eq!(all.get(partition).len(), WriteVersions::MAX_EPOCHS);
         assert_eq!(all.get(partition).pop(), Some(version(19, "a", 1)));
         assert_eq!(all.get(PartitionId::new(4)), []);
     }

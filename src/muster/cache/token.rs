@@ -10,12 +10,12 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::session::Remembered;
+use super::session::WriteVersions;
 use crate::cache::{CacheError, Epoch, PartitionId, Version};
 use crate::types::Peer;
 
 /// The format version, written as the first byte. No other version is accepted.
-const FORM: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// Maximum size of a token before base64 encoding.
 const MAX_BYTES: usize = 1 << 20;
 /// Maximum number of partitions in a cache.
@@ -63,7 +63,7 @@ struct Write {
     seq: u64,
 }
 
-fn refused(reason: &str) -> CacheError {
+fn invalid_token(reason: &str) -> CacheError {
     CacheError::Token { reason: reason.into() }
 }
 
@@ -104,7 +104,7 @@ impl SessionToken {
         let writes = all.map(write).collect();
         let body = Body { cache: self.cache.clone(), peers, writes };
         // encoding strings and integers into a `Vec` cannot fail
-        postcard::to_extend(&body, vec![FORM]).unwrap_or_default()
+        postcard::to_extend(&body, vec![FORMAT_VERSION]).unwrap_or_default()
     }
 
     /// Decodes a token from the output of [`SessionToken::encode`].
@@ -113,36 +113,38 @@ impl SessionToken {
     /// Returns [`CacheError::Token`] if `bytes` is not a valid token.
     pub fn decode(bytes: &[u8]) -> Result<Self, CacheError> {
         if bytes.len() > MAX_BYTES {
-            return Err(refused("it is too long"));
+            return Err(invalid_token("it is too long"));
         }
         let body = match bytes.split_first() {
-            Some((&FORM, body)) => body,
-            Some((form, _)) => {
+            Some((&FORMAT_VERSION, body)) => body,
+            Some((format, _)) => {
                 return Err(CacheError::Token {
-                    reason: format!("it has the unknown format version {form}"),
+                    reason: format!("it has the unknown format version {format}"),
                 });
             }
-            None => return Err(refused("it is empty")),
+            None => return Err(invalid_token("it is empty")),
         };
         let Ok((Body { cache, peers, writes }, [])) = postcard::take_from_bytes::<Body>(body) else {
-            return Err(refused("it is malformed"));
+            return Err(invalid_token("it is malformed"));
         };
-        if cache.is_empty() || cache.len() > 255 || writes.len() > MAX_PARTITIONS * Remembered::EPOCHS {
-            return Err(refused("it is malformed"));
+        if cache.is_empty() || cache.len() > 255 || writes.len() > MAX_PARTITIONS * WriteVersions::MAX_EPOCHS
+        {
+            return Err(invalid_token("it is malformed"));
         }
         let mut versions: BTreeMap<PartitionId, Vec<Version>> = BTreeMap::new();
         for Write { partition, above, primary, seq } in writes {
-            let (primary, lowest) =
-                peers.get(primary as usize).ok_or_else(|| refused("a write refers to an unlisted node"))?;
-            let counter = lowest.checked_add(above).ok_or_else(|| refused("it is malformed"))?;
+            let (primary, lowest) = peers
+                .get(primary as usize)
+                .ok_or_else(|| invalid_token("a write refers to an unlisted node"))?;
+            let counter = lowest.checked_add(above).ok_or_else(|| invalid_token("it is malformed"))?;
             let version = Version::new(Epoch::new(counter, primary.clone()), seq);
-            let rises = versions.last_key_value().is_none_or(|(last, of)| {
-                let more =
-                    of.len() < Remembered::EPOCHS && of.last().map(|v| &v.epoch) < Some(&version.epoch);
+            let is_ascending = versions.last_key_value().is_none_or(|(last, of)| {
+                let more = of.len() < WriteVersions::MAX_EPOCHS
+                    && of.last().map(|v| &v.epoch) < Some(&version.epoch);
                 *last < partition || (*last == partition && more)
             });
-            if !rises {
-                return Err(refused("its partitions or epochs are not in ascending order"));
+            if !is_ascending {
+                return Err(invalid_token("its partitions or epochs are not in ascending order"));
             }
             versions.entry(partition).or_default().push(version);
         }
@@ -173,14 +175,15 @@ impl FromStr for SessionToken {
 
     fn from_str(text: &str) -> Result<Self, CacheError> {
         if text.len() > MAX_BYTES.div_ceil(3) * 4 {
-            return Err(refused("it is too long"));
+            return Err(invalid_token("it is too long"));
         }
         let mut bytes = Vec::with_capacity(text.len() / 4 * 3 + 2);
         for four in text.as_bytes().chunks(4) {
             let mut bits = 0u32;
             for digit in four {
                 let place = DIGITS.iter().position(|known| known == digit);
-                bits = bits << 6 | place.ok_or_else(|| refused("it contains an invalid character"))? as u32;
+                bits = bits << 6
+                    | place.ok_or_else(|| invalid_token("it contains an invalid character"))? as u32;
             }
             bits <<= 6 * (4 - four.len());
             let [_, a, b, c] = bits.to_be_bytes();
@@ -188,11 +191,11 @@ impl FromStr for SessionToken {
                 4 => ([a, b, c].to_vec(), 0),
                 3 => (vec![a, b], c),
                 2 => (vec![a], b | c),
-                _ => return Err(refused("it is truncated")),
+                _ => return Err(invalid_token("it is truncated")),
             };
             // reject non-zero trailing bits, so that each byte string has exactly one text form
             if rest != 0 {
-                return Err(refused("it is malformed"));
+                return Err(invalid_token("it is malformed"));
             }
             bytes.extend(kept);
         }
@@ -290,13 +293,13 @@ mod tests {
                 .map(|id| Write { partition: PartitionId::new(id), above: 1, primary: 0, seq: 1 })
                 .into(),
         };
-        let bytes = postcard::to_extend(&twice, vec![FORM]).unwrap();
+        let bytes = postcard::to_extend(&twice, vec![FORMAT_VERSION]).unwrap();
         assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("ascending order"));
-        let stranger = Body { peers: vec![], ..twice };
-        let bytes = postcard::to_extend(&stranger, vec![FORM]).unwrap();
+        let unlisted = Body { peers: vec![], ..twice };
+        let bytes = postcard::to_extend(&unlisted, vec![FORMAT_VERSION]).unwrap();
         assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("unlisted node"));
         let peers = vec![(Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN), u64::MAX)];
-        let bytes = postcard::to_extend(&Body { peers, ..stranger }, vec![FORM]).unwrap();
+        let bytes = postcard::to_extend(&Body { peers, ..unlisted }, vec![FORMAT_VERSION]).unwrap();
         assert!(SessionToken::decode(&bytes).unwrap_err().to_string().contains("malformed"));
     }
 
