@@ -31,7 +31,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
-use super::preamble::{self, Foreign, Mode, Opening, Preamble, Said};
+use super::preamble::{self, Foreign, HandshakeMessage, Mode, Preamble, PreambleBody};
 use crate::types::NodeId;
 
 /// Minimum length of a secret, in bytes.
@@ -70,7 +70,7 @@ pub enum SecretError {
 #[derive(Clone)]
 pub struct Secret {
     bytes: Arc<[u8]>,
-    also: Vec<Arc<[u8]>>,
+    alternatives: Vec<Arc<[u8]>>,
 }
 
 impl Secret {
@@ -83,7 +83,7 @@ impl Secret {
         if !(MIN_SECRET..=MAX_SECRET).contains(&bytes.len()) {
             return Err(SecretError::Length { given: bytes.len() });
         }
-        Ok(Self { bytes: bytes.into(), also: Vec::new() })
+        Ok(Self { bytes: bytes.into(), alternatives: Vec::new() })
     }
 
     /// Reads a secret from a file. Trailing `\n` and `\r` bytes are removed; all other bytes are significant.
@@ -108,7 +108,7 @@ impl Secret {
     /// Secrets that `other` itself accepts are not included.
     #[must_use]
     pub fn accept(mut self, other: Secret) -> Self {
-        self.also.push(other.bytes);
+        self.alternatives.push(other.bytes);
         self
     }
 }
@@ -266,10 +266,10 @@ pub(crate) enum Reject {
     #[error("the certificate of node {node:?} names {names}, not that node")]
     CertificateName { node: NodeId, names: String },
     /// A certificate was not trusted. The text gives the relevant values of both sides.
-    #[error("{words}")]
-    Certificate { words: String },
-    #[error("TLS failed: {words}")]
-    Tls { words: String },
+    #[error("{reason}")]
+    Certificate { reason: String },
+    #[error("TLS failed: {reason}")]
+    Tls { reason: String },
     #[error("the other end speaks {what}")]
     Foreign { what: Foreign },
     #[error("the other end sent {what}")]
@@ -277,8 +277,8 @@ pub(crate) enum Reject {
     #[error("a handshake message of {length} bytes was sent; {max} are allowed")]
     TooLarge { length: usize, max: usize },
     /// The peer sent a refusal.
-    #[error("refused by the other end: {words}")]
-    Refused { cause: RefusalCause, words: String },
+    #[error("refused by the other end: {reason}")]
+    Refused { cause: RefusalCause, reason: String },
     #[error("the connection ended during the handshake")]
     Closed,
     #[error("the handshake timed out")]
@@ -332,7 +332,7 @@ impl Reject {
 
     /// Whether to send the peer a refusal ([`Reject::encode`]) before closing. This is true only if the peer
     /// speaks this protocol and did not refuse first.
-    pub(crate) fn is_ours_to_say(&self) -> bool {
+    pub(crate) fn should_notify_peer(&self) -> bool {
         match self {
             Reject::Scope { .. }
             | Reject::Version { .. }
@@ -417,13 +417,13 @@ enum State {
 /// The caller enforces the timeout.
 pub(crate) struct Handshake {
     role: Role,
-    ours: Opening,
+    ours: PreambleBody,
     secret: Option<Secret>,
     tls: Option<TlsPeer>,
     state: State,
-    peer: Option<Opening>,
+    peer: Option<PreambleBody>,
     /// The raw preambles of the dialler and the acceptor, in that order.
-    said: [Bytes; 2],
+    transcript: [Bytes; 2],
     /// The secret that the peer proved. The acceptor uses it for its own proof, which allows secret rotation.
     proved: Option<Arc<[u8]>>,
 }
@@ -448,12 +448,12 @@ impl Handshake {
         };
         Self {
             role,
-            ours: Opening { preamble: ours, nonce, mode },
+            ours: PreambleBody { preamble: ours, nonce, mode },
             secret: secret.cloned(),
             tls: None,
             state,
             peer: None,
-            said: [Bytes::new(), Bytes::new()],
+            transcript: [Bytes::new(), Bytes::new()],
             proved: None,
         }
     }
@@ -476,7 +476,7 @@ impl Handshake {
     ///
     /// # Errors
     /// Returns a [`Reject`], and the same one on every later call. The caller must close the connection,
-    /// after writing [`Reject::encode`] if [`Reject::is_ours_to_say`] is true.
+    /// after writing [`Reject::encode`] if [`Reject::should_notify_peer`] is true.
     pub(crate) fn handle(&mut self, bytes: &mut BytesMut) -> Result<Step, Reject> {
         let step = self.step(bytes);
         if let Err(reject) = &step {
@@ -489,16 +489,16 @@ impl Handshake {
         match (&self.state, self.role) {
             (State::Begin, _) => {
                 self.state = State::AwaitPreamble;
-                self.open()
+                self.send_preamble()
             }
             (State::AwaitPreamble, _) => match preamble::take(bytes)? {
                 None => Ok(Step::NeedMore),
-                Some(Said::Preamble(theirs, raw)) => self.greeted(*theirs, raw),
-                Some(said) => Err(unexpected(said)),
+                Some(HandshakeMessage::Preamble(theirs, raw)) => self.handle_preamble(*theirs, raw),
+                Some(message) => Err(unexpected(message)),
             },
             (State::AwaitProof, role) => match preamble::take(bytes)? {
                 None => Ok(Step::NeedMore),
-                Some(Said::Proof(proof)) => {
+                Some(HandshakeMessage::Proof(proof)) => {
                     self.check_proof(&proof)?;
                     self.state = State::Finished;
                     match role {
@@ -506,41 +506,41 @@ impl Handshake {
                         Role::Acceptor => Ok(Step::Send(self.prove())),
                     }
                 }
-                Some(said) => Err(unexpected(said)),
+                Some(message) => Err(unexpected(message)),
             },
             (State::Finished, _) => self.done(),
             (State::Failed(reject), _) => Err(reject.clone()),
         }
     }
 
-    fn open(&mut self) -> Result<Step, Reject> {
-        let bytes = preamble::encode_opening(&self.ours)?;
-        self.hear(self.role, bytes.clone());
+    fn send_preamble(&mut self) -> Result<Step, Reject> {
+        let bytes = preamble::encode_preamble(&self.ours)?;
+        self.record_preamble(self.role, bytes.clone());
         Ok(Step::Send(bytes))
     }
 
     /// Validates the peer's preamble, and replies with a proof (dialler) or a preamble (acceptor).
-    fn greeted(&mut self, theirs: Opening, raw: Bytes) -> Result<Step, Reject> {
-        self.hear(self.role.other(), raw);
+    fn handle_preamble(&mut self, theirs: PreambleBody, raw: Bytes) -> Result<Step, Reject> {
+        self.record_preamble(self.role.other(), raw);
         let checked = self.check(&theirs);
         self.peer = Some(theirs);
         checked?;
         self.state = State::AwaitProof;
         match self.role {
             Role::Dialer => Ok(Step::Send(self.prove())),
-            Role::Acceptor => self.open(),
+            Role::Acceptor => self.send_preamble(),
         }
     }
 
-    fn hear(&mut self, role: Role, raw: Bytes) {
-        let [dialer, acceptor] = &mut self.said;
+    fn record_preamble(&mut self, role: Role, raw: Bytes) {
+        let [dialer, acceptor] = &mut self.transcript;
         match role {
             Role::Dialer => *dialer = raw,
             Role::Acceptor => *acceptor = raw,
         }
     }
 
-    fn check(&self, theirs: &Opening) -> Result<(), Reject> {
+    fn check(&self, theirs: &PreambleBody) -> Result<(), Reject> {
         let (them, us) = (&theirs.preamble, &self.ours.preamble);
         if theirs.nonce == self.ours.nonce {
             return Err(Reject::Malformed { what: "our own preamble" });
@@ -562,7 +562,7 @@ impl Handshake {
         }
         match &self.tls {
             Some(tls) if !tls.names.iter().any(|name| name == them.node.as_str()) => {
-                Err(Reject::CertificateName { node: them.node.clone(), names: named(&tls.names) })
+                Err(Reject::CertificateName { node: them.node.clone(), names: format_names(&tls.names) })
             }
             _ => Ok(()),
         }
@@ -572,7 +572,7 @@ impl Handshake {
         // cannot fail: HMAC accepts keys of any length
         let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(secret).ok()?;
         mac.update(role.label());
-        for raw in &self.said {
+        for raw in &self.transcript {
             mac.update(&(raw.len() as u64).to_le_bytes());
             mac.update(raw);
         }
@@ -602,11 +602,11 @@ impl Handshake {
             };
         };
         // the acceptor answers with the secret that the dialler proved, so the dialler needs no alternatives
-        let also = match self.role {
+        let alternatives = match self.role {
             Role::Dialer => [].as_slice(),
-            Role::Acceptor => secret.also.as_slice(),
+            Role::Acceptor => secret.alternatives.as_slice(),
         };
-        for candidate in std::iter::once(&secret.bytes).chain(also) {
+        for candidate in std::iter::once(&secret.bytes).chain(alternatives) {
             let Some(mac) = self.mac(candidate, self.role.other()) else { continue };
             if bool::from(mac.finalize().into_bytes().as_slice().ct_eq(proof)) {
                 self.proved = Some(candidate.clone());
@@ -630,7 +630,7 @@ impl Handshake {
 }
 
 /// Formats up to four of a certificate's names for an error message.
-pub(crate) fn named(names: &[String]) -> String {
+pub(crate) fn format_names(names: &[String]) -> String {
     match names {
         [] => "no node".into(),
         names => {
@@ -641,12 +641,12 @@ pub(crate) fn named(names: &[String]) -> String {
     }
 }
 
-fn unexpected(said: Said) -> Reject {
-    match said {
-        Said::Refused { cause: RefusalCause::Itself, .. } => Reject::Itself,
-        Said::Refused { cause, words } => Reject::Refused { cause, words },
-        Said::Preamble(..) => Reject::Malformed { what: "a second preamble" },
-        Said::Proof(_) => Reject::Malformed { what: "a proof before its preamble" },
+fn unexpected(message: HandshakeMessage) -> Reject {
+    match message {
+        HandshakeMessage::Refused { cause: RefusalCause::Itself, .. } => Reject::Itself,
+        HandshakeMessage::Refused { cause, reason } => Reject::Refused { cause, reason },
+        HandshakeMessage::Preamble(..) => Reject::Malformed { what: "a second preamble" },
+        HandshakeMessage::Proof(_) => Reject::Malformed { what: "a proof before its preamble" },
     }
 }
 

@@ -20,7 +20,7 @@ use crate::types::{Incarnation, NameError, NodeId};
 const MAX_FRAME: usize = u32::MAX as usize - (1 << 16);
 
 /// Maximum fragment size, in bytes. A higher-priority frame can be written between two fragments.
-const PIECE: usize = 64 << 10;
+const MAX_FRAGMENT: usize = 64 << 10;
 
 /// The error returned by [`TcpBuilder::build`] for an invalid option.
 ///
@@ -203,7 +203,7 @@ pub(super) struct Settings {
     pub(super) secret: Option<Secret>,
     pub(super) tls: Option<TlsOptions>,
     /// Whether the listener may bind a non-loopback address.
-    pub(super) exposed: bool,
+    pub(super) allow_non_loopback: bool,
     pub(super) link: LinkConfig,
     pub(super) limits: TcpLimits,
 }
@@ -377,10 +377,10 @@ impl TcpBuilder {
     /// # Errors
     /// Returns a [`TcpConfigError`] that names the invalid option.
     pub fn build(self) -> Result<TcpTransport, TcpConfigError> {
-        Ok(TcpTransport::new(self.checked()?))
+        Ok(TcpTransport::new(self.validate()?))
     }
 
-    fn checked(self) -> Result<Settings, TcpConfigError> {
+    fn validate(self) -> Result<Settings, TcpConfigError> {
         let node = NodeId::new(&self.node)?;
         let Some(listen) = self.listen else {
             return Err(TcpConfigError::Missing {
@@ -417,10 +417,10 @@ impl TcpBuilder {
             discovery: self.discovery,
             gossip: self.gossip,
             resolver: self.resolver,
-            exposed: self.insecure || protected,
+            allow_non_loopback: self.insecure || protected,
             secret: self.secret,
             tls: self.tls,
-            link: LinkConfig { piece_bytes: self.link.piece_bytes.min(PIECE), ..self.link },
+            link: LinkConfig { piece_bytes: self.link.piece_bytes.min(MAX_FRAGMENT), ..self.link },
             limits: self.limits,
         })
     }
@@ -562,15 +562,15 @@ mod tests {
 
     /// Returns the option name and the message of the expected error.
     fn refused(builder: TcpBuilder) -> (&'static str, String) {
-        let error = builder.checked().expect_err("validation should fail");
+        let error = builder.validate().expect_err("validation should fail");
         (error.option(), error.to_string())
     }
 
     #[test]
     fn names_and_addresses() {
-        assert!(builder().checked().is_ok());
-        assert!(TcpBuilder::new("a".to_owned()).listen("[::1]:0").checked().is_ok());
-        assert!(TcpBuilder::new("a".to_owned()).listen("localhost:7001").checked().is_ok());
+        assert!(builder().validate().is_ok());
+        assert!(TcpBuilder::new("a".to_owned()).listen("[::1]:0").validate().is_ok());
+        assert!(TcpBuilder::new("a".to_owned()).listen("localhost:7001").validate().is_ok());
         assert_eq!(refused(TcpBuilder::new(String::new()).listen("127.0.0.1:0")).0, "node");
         assert_eq!(refused(TcpBuilder::new("a".to_owned())).0, "listen");
         for wrong in ["", "127.0.0.1", ":7001", "127.0.0.1:70000", "host name:1", "127.0.0.1:"] {
@@ -595,9 +595,9 @@ mod tests {
         for open in ["10.0.0.1:7001", "[fd00::1]:7001", "chat-1.internal:7001"] {
             let (option, text) = refused(builder().listen(open));
             assert!(option == "listen" && text.contains(open) && text.contains(".insecure()"), "{text}");
-            assert!(builder().listen(open).insecure().checked().is_ok());
+            assert!(builder().listen(open).insecure().validate().is_ok());
             let secret = Secret::new([7; 16]).expect("long enough");
-            assert!(builder().listen(open).secret(secret).checked().is_ok());
+            assert!(builder().listen(open).secret(secret).validate().is_ok());
         }
     }
 
@@ -629,8 +629,8 @@ mod tests {
 
     #[test]
     fn frames_are_cut_here_unless_shorter_pieces_are_asked_for() {
-        let pieces = |link| builder().link(link).checked().map(|settings| settings.link.piece_bytes);
-        assert_eq!(pieces(LinkConfig::default()), Ok(PIECE));
+        let pieces = |link| builder().link(link).validate().map(|settings| settings.link.piece_bytes);
+        assert_eq!(pieces(LinkConfig::default()), Ok(MAX_FRAGMENT));
         assert_eq!(pieces(LinkConfig { piece_bytes: 100, ..LinkConfig::default() }), Ok(100));
     }
 }

@@ -25,19 +25,19 @@ use crate::turn::Turn;
 use crate::types::NodeId;
 
 /// Minimum free space in the buffer before each read, in bytes.
-const READ: usize = 64 << 10;
+const READ_SIZE: usize = 64 << 10;
 /// Maximum space reserved per read, so that a length prefix alone cannot cause a large allocation.
-const GROWTH: usize = 1 << 20;
+const MAX_RESERVE: usize = 1 << 20;
 /// Time allowed for a closing connection to write its remaining output and for the peer to close its side.
 const LINGER: Duration = Duration::from_secs(1);
 /// A writer that was idle for less than this is considered busy, and yields before it writes again so that
 /// more frames share the write.
-const BUSY: Duration = Duration::from_micros(100);
+const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
 /// Maximum number of queued discovery messages. Further ones are dropped and counted.
 const MAX_MESSAGES: usize = 256;
 
-pub(super) type Reading = Box<dyn AsyncRead + Send + Unpin>;
-pub(super) type Writing = Box<dyn AsyncWrite + Send + Unpin>;
+pub(super) type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
+pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The state that an authenticated connection's two tasks share with the mesh.
 pub(super) struct Connection {
@@ -88,15 +88,15 @@ impl Connection {
     }
 
     /// Queues a discovery message. Returns `false`, dropping it, if the queue is full.
-    pub(super) fn tell(&self, message: Bytes) -> bool {
+    pub(super) fn queue_message(&self, message: Bytes) -> bool {
         let mut messages = self.messages.lock();
-        let room = messages.len() < MAX_MESSAGES;
-        if room {
+        let has_capacity = messages.len() < MAX_MESSAGES;
+        if has_capacity {
             messages.push_back(message);
         }
         drop(messages);
         self.wake.notify_one();
-        room
+        has_capacity
     }
 
     fn put_back(&self, mut earlier: VecDeque<Bytes>) {
@@ -111,7 +111,7 @@ pub(super) fn spawn(
     mesh: &Arc<Mesh>,
     alive: &Alive,
     connection: &Arc<Connection>,
-    io: (Reading, Writing),
+    io: (ReadHalf, WriteHalf),
     rest: BytesMut,
 ) {
     let reader = Reader { mesh: mesh.clone(), connection: connection.clone(), io: io.0, buffer: rest };
@@ -129,7 +129,7 @@ pub(super) fn spawn(
 }
 
 /// Completes when the connection's deadline has passed.
-async fn overdue(deadline: &mut watch::Receiver<Option<Instant>>) {
+async fn deadline_passed(deadline: &mut watch::Receiver<Option<Instant>>) {
     loop {
         let at = *deadline.borrow_and_update();
         let changed = match at {
@@ -147,7 +147,7 @@ async fn overdue(deadline: &mut watch::Receiver<Option<Instant>>) {
 struct Reader {
     mesh: Arc<Mesh>,
     connection: Arc<Connection>,
-    io: Reading,
+    io: ReadHalf,
     buffer: BytesMut,
 }
 
@@ -165,23 +165,23 @@ impl Reader {
         loop {
             // decode before the first read too: the handshake may have read past its last message
             if let Err(error) = self.decode(&mut read) {
-                self.mesh.counted.malformed();
+                self.mesh.counters.malformed();
                 self.log(&error);
                 return;
             }
             if !read.packets.is_empty() || !read.messages.is_empty() {
                 self.mesh.received(&self.connection, &mut read).await;
             }
-            let more = record::missing(&self.buffer).clamp(READ, GROWTH);
+            let more = record::missing(&self.buffer).clamp(READ_SIZE, MAX_RESERVE);
             self.buffer.reserve(more);
-            let came = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                came = self.io.read_buf(&mut self.buffer) => came,
-                () = overdue(&mut deadline) => return,
+                result = self.io.read_buf(&mut self.buffer) => result,
+                () = deadline_passed(&mut deadline) => return,
             };
-            match came {
+            match result {
                 Ok(0) | Err(_) => return,
-                Ok(bytes) => self.mesh.counted.read(bytes),
+                Ok(bytes) => self.mesh.counters.read(bytes),
             }
         }
     }
@@ -194,7 +194,7 @@ impl Reader {
                 Record::Packet(packet) => read.packets.push(packet),
                 Record::Message(message) => read.messages.push_back(message),
                 Record::Unknown => {
-                    self.mesh.counted.unknown_record();
+                    self.mesh.counters.unknown_record();
                     self.log(&"a record of an unknown kind");
                 }
             }
@@ -203,11 +203,11 @@ impl Reader {
     }
 
     /// Logs invalid input once per peer and cause.
-    fn log(&self, strange: &dyn Display) {
+    fn log(&self, error: &dyn Display) {
         let (mesh, node) = (&self.mesh, &self.connection.node);
-        if mesh.counted.is_news(node.as_str(), strange) {
+        if mesh.counters.should_log(node.as_str(), error) {
             let me = &mesh.settings.node;
-            tracing::warn!(%me, %node, %strange, "unexpected input from a peer; repeats are only counted");
+            tracing::warn!(%me, %node, %error, "unexpected input from a peer; repeats are only counted");
         }
     }
 }
@@ -215,7 +215,7 @@ impl Reader {
 struct Writer {
     mesh: Arc<Mesh>,
     connection: Arc<Connection>,
-    io: Writing,
+    io: WriteHalf,
 }
 
 impl Writer {
@@ -249,7 +249,7 @@ impl Writer {
                     return tokio::select! {
                         biased;
                         done = self.io.shutdown() => done,
-                        () = overdue(deadline) => Err(io::ErrorKind::TimedOut.into()),
+                        () = deadline_passed(deadline) => Err(io::ErrorKind::TimedOut.into()),
                     };
                 }
                 Polled::Idle | Polled::Later => {
@@ -257,9 +257,9 @@ impl Writer {
                     tokio::select! {
                         biased;
                         () = self.connection.wake.notified() => {}
-                        () = overdue(deadline) => return Ok(()),
+                        () = deadline_passed(deadline) => return Ok(()),
                     }
-                    if rest.elapsed() < BUSY {
+                    if rest.elapsed() < BUSY_THRESHOLD {
                         // other tasks are likely to queue more frames; yield so that they share one write
                         turn.give_way().await;
                     }
@@ -279,19 +279,19 @@ impl Writer {
             let written = tokio::select! {
                 biased;
                 written = self.io.write_vectored(&slices) => written?,
-                () = overdue(deadline) => return Err(io::ErrorKind::TimedOut.into()),
+                () = deadline_passed(deadline) => return Err(io::ErrorKind::TimedOut.into()),
             };
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
-            self.mesh.counted.written(written);
+            self.mesh.counters.written(written);
             batch.written(written);
         }
         // TLS may have buffered the data
         tokio::select! {
             biased;
             flushed = self.io.flush() => flushed,
-            () = overdue(deadline) => Err(io::ErrorKind::TimedOut.into()),
+            () = deadline_passed(deadline) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }

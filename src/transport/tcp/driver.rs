@@ -12,23 +12,23 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::auth::{Reject, Role};
-use super::discovery::{Action, Book, Outcome, Target};
-use super::listener::{self, greet, refused};
+use super::discovery::{Action, AddressBook, Outcome, Target};
+use super::listener::{self, authenticate, refused};
 use super::mesh::{Alive, Event, Mesh, Phase};
 use super::preamble::Preamble;
 use crate::transport::link::{RawId, Time};
 use crate::types::NodeId;
 
 /// A timer that is later than this indicates that the process was paused.
-const STOOD_STILL: Duration = Duration::from_millis(100);
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
 /// After a pause, the readers get this long to process buffered input before peers are timed out.
-const CATCH_UP: Duration = Duration::from_millis(20);
+const PAUSE_GRACE: Duration = Duration::from_millis(20);
 /// After the node takes a higher incarnation, settling is delayed by up to this long so that it can link
 /// again.
-const REBORN: Duration = Duration::from_millis(500);
+const RELINK_GRACE: Duration = Duration::from_millis(500);
 
 /// The result of a dial or lookup task.
-enum Done {
+enum TaskResult {
     Dialled(SocketAddr, Outcome),
     Resolved(String, Vec<SocketAddr>),
 }
@@ -37,21 +37,30 @@ pub(super) struct Driver {
     mesh: Arc<Mesh>,
     alive: Alive,
     ours: Preamble,
-    book: Book,
-    done: (mpsc::UnboundedSender<Done>, mpsc::UnboundedReceiver<Done>),
+    book: AddressBook,
+    done: (mpsc::UnboundedSender<TaskResult>, mpsc::UnboundedReceiver<TaskResult>),
     /// When to report that discovery has settled. Delayed if the incarnation has just changed.
-    settles: Option<Time>,
+    settle_at: Option<Time>,
     /// When the node took a higher incarnation, if it has not linked since.
-    reborn: Option<Time>,
+    reincarnated_at: Option<Time>,
     /// The connection on which each linked node was last sent the full peer list.
-    told: BTreeMap<NodeId, RawId>,
+    peer_list_sent: BTreeMap<NodeId, RawId>,
 }
 
 impl Driver {
-    pub(super) fn new(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, book: Book) -> Self {
+    pub(super) fn new(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, book: AddressBook) -> Self {
         // bounded in practice by the number of concurrent dials and lookups
         let done = mpsc::unbounded_channel();
-        Self { mesh, alive, ours, book, done, settles: None, reborn: None, told: BTreeMap::new() }
+        Self {
+            mesh,
+            alive,
+            ours,
+            book,
+            done,
+            settle_at: None,
+            reincarnated_at: None,
+            peer_list_sent: BTreeMap::new(),
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -65,7 +74,7 @@ impl Driver {
                 self.mesh.goodbye();
                 return;
             }
-            let due = self.turn();
+            let due = self.poll_once();
             if let Some(due) = due.filter(|due| *due <= self.mesh.now()) {
                 self.timers(due).await;
                 continue;
@@ -92,8 +101,8 @@ impl Driver {
     /// Fires the link timers. This runs whenever one is due, not only when the task is idle: otherwise one
     /// busy peer would delay the timeouts of all others.
     async fn timers(&self, due: Time) {
-        if self.mesh.now() > due + STOOD_STILL {
-            tokio::time::sleep(CATCH_UP).await;
+        if self.mesh.now() > due + PAUSE_THRESHOLD {
+            tokio::time::sleep(PAUSE_GRACE).await;
         }
         self.mesh.input(|state, now| state.links.handle_timeout(now));
         // a timer that stays due must not monopolize the thread
@@ -101,7 +110,7 @@ impl Driver {
     }
 
     /// Handles pending events and discovery actions. Returns the time of the next timer.
-    fn turn(&mut self) -> Option<Time> {
+    fn poll_once(&mut self) -> Option<Time> {
         for event in self.mesh.take_events() {
             self.event(event);
         }
@@ -110,16 +119,18 @@ impl Driver {
         while let Some(action) = self.book.poll_action() {
             self.act(action, now);
         }
-        if self.settles.is_some_and(|at| at <= now) {
+        if self.settle_at.is_some_and(|at| at <= now) {
             self.settle();
         }
-        *self.mesh.counted.discovery.lock() = self.book.stats();
+        *self.mesh.counters.discovery.lock() = self.book.stats();
         if self.book.poll_members_changed() {
             *self.mesh.members.lock() = self.book.members().into();
         }
         let mut state = self.mesh.state.lock();
-        let due =
-            [state.links.poll_timeout(), self.book.poll_timeout(), self.settles].into_iter().flatten().min();
+        let due = [state.links.poll_timeout(), self.book.poll_timeout(), self.settle_at]
+            .into_iter()
+            .flatten()
+            .min();
         state.alarm = due;
         due
     }
@@ -136,10 +147,14 @@ impl Driver {
                 };
                 match live {
                     Some((raw, advertise)) => {
-                        self.settles = self.settles.map(|_| now);
-                        self.reborn = None;
+                        self.settle_at = self.settle_at.map(|_| now);
+                        self.reincarnated_at = None;
                         self.book.handle_linked(&node, advertise, now);
-                        if self.told.insert(node.clone(), raw).is_some_and(|told| told != raw) {
+                        if self
+                            .peer_list_sent
+                            .insert(node.clone(), raw)
+                            .is_some_and(|peer_list_sent| peer_list_sent != raw)
+                        {
                             // discovery messages on the previous connection may have been lost
                             self.book.handle_reconnected(&node, now);
                         }
@@ -147,7 +162,7 @@ impl Driver {
                     // a connection is opening or closing; another check follows when it links or closes
                     None if held => {}
                     None => {
-                        self.told.remove(&node);
+                        self.peer_list_sent.remove(&node);
                         self.book.handle_unlinked(&node, now);
                     }
                 }
@@ -158,9 +173,9 @@ impl Driver {
                     me = %self.mesh.settings.node,
                     "a peer knows this incarnation or a later one; continuing with a higher one"
                 );
-                self.reborn = Some(now);
+                self.reincarnated_at = Some(now);
                 let me = self.mesh.state.lock().links.me().clone();
-                self.book.handle_reborn(me, now);
+                self.book.handle_new_incarnation(me, now);
             }
         }
     }
@@ -181,20 +196,22 @@ impl Driver {
             Action::Dial(target) => self.dial(target),
             Action::Resolve(name) => self.resolve(name),
             Action::Send(node, message) => self.mesh.tell(&node, message),
-            Action::Settled => self.settles = Some(self.reborn.map_or(now, |at| at + REBORN)),
+            Action::Settled => {
+                self.settle_at = Some(self.reincarnated_at.map_or(now, |at| at + RELINK_GRACE))
+            }
         }
     }
 
     fn settle(&mut self) {
-        self.settles = None;
+        self.settle_at = None;
         self.mesh.inbound.discovery_settled();
         self.alive.send_replace(Phase::Running);
     }
 
-    fn done(&mut self, done: Done) {
+    fn done(&mut self, done: TaskResult) {
         let now = self.mesh.now();
         match done {
-            Done::Dialled(address, outcome) => {
+            TaskResult::Dialled(address, outcome) => {
                 let answered = match &outcome {
                     Outcome::Answered(node) => Some(node.clone()),
                     Outcome::Failed => None,
@@ -205,7 +222,7 @@ impl Driver {
                     self.event(Event::Check(node));
                 }
             }
-            Done::Resolved(name, answer) => self.book.handle_resolved(&name, &answer, now),
+            TaskResult::Resolved(name, answer) => self.book.handle_resolved(&name, &answer, now),
         }
     }
 
@@ -222,14 +239,14 @@ impl Driver {
             let answer = match answer {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(error)) => {
-                    if mesh.counted.is_news(&name, &error) {
+                    if mesh.counters.should_log(&name, &error) {
                         tracing::warn!(me = %mesh.settings.node, name, %error, "name lookup failed");
                     }
                     Vec::new()
                 }
                 Err(_) => Vec::new(),
             };
-            let _ = done.send(Done::Resolved(name, answer));
+            let _ = done.send(TaskResult::Resolved(name, answer));
             drop(alive);
         });
     }
@@ -243,31 +260,31 @@ impl Driver {
                 () = mesh.stopped() => return,
                 outcome = dial(&mesh, &alive, &ours, &target) => outcome,
             };
-            let _ = done.send(Done::Dialled(target.address, outcome));
+            let _ = done.send(TaskResult::Dialled(target.address, outcome));
         });
     }
 }
 
 async fn dial(mesh: &Arc<Mesh>, alive: &Alive, ours: &Preamble, target: &Target) -> Outcome {
-    mesh.counted.dialled();
+    mesh.counters.dialled();
     let address = target.address;
     let connect = tokio::time::timeout(mesh.settings.limits.connect_timeout, TcpStream::connect(address));
     let stream = match connect.await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
             tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
-            mesh.counted.failed_dial();
+            mesh.counters.failed_dial();
             return Outcome::Failed;
         }
         Err(_) => {
-            mesh.counted.failed_dial();
+            mesh.counters.failed_dial();
             return Outcome::Failed;
         }
     };
-    match greet(mesh, Role::Dialer, ours, stream).await {
-        Ok(greeted) => {
-            let node = greeted.peer.node.clone();
-            listener::open(mesh, alive, greeted);
+    match authenticate(mesh, Role::Dialer, ours, stream).await {
+        Ok(authenticated) => {
+            let node = authenticated.peer.node.clone();
+            listener::open(mesh, alive, authenticated);
             Outcome::Answered(node)
         }
         Err(Reject::Itself) => {
@@ -275,7 +292,7 @@ async fn dial(mesh: &Arc<Mesh>, alive: &Alive, ours: &Preamble, target: &Target)
             Outcome::Answered(mesh.settings.node.clone())
         }
         Err(reject) => {
-            mesh.counted.failed_dial();
+            mesh.counters.failed_dial();
             refused(mesh, &listener::name(target.node.as_ref(), address), &reject);
             Outcome::Failed
         }
@@ -295,9 +312,9 @@ mod tests {
     use crate::types::Peer;
 
     /// A receiver that ignores everything.
-    struct Nobody;
+    struct NullReceiver;
 
-    impl Receiver for Nobody {
+    impl Receiver for NullReceiver {
         fn peer_up(&self, _: Peer) {}
         fn peer_suspect(&self, _: &Peer) {}
         fn peer_resumed(&self, _: &Peer) {}
@@ -309,7 +326,7 @@ mod tests {
     fn driver() -> (TcpTransport, Arc<Mesh>, Driver) {
         let transport = TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap();
         let terms = Terms { scope: "s".into(), vnodes: 8, protocol: 1 };
-        let (mesh, alive) = transport.begin(Inbound::new(Weak::<Nobody>::new(), terms)).unwrap();
+        let (mesh, alive) = transport.begin(Inbound::new(Weak::<NullReceiver>::new(), terms)).unwrap();
         let me = mesh.state.lock().links.me().clone();
         let advertise: SocketAddr = "127.0.0.1:1".parse().unwrap();
         let ours = Preamble {
@@ -326,7 +343,7 @@ mod tests {
             options: Default::default(),
             gossip: None,
         };
-        let driver = Driver::new(mesh.clone(), alive, ours, Book::new(config, 1));
+        let driver = Driver::new(mesh.clone(), alive, ours, AddressBook::new(config, 1));
         (transport, mesh, driver)
     }
 
@@ -340,7 +357,7 @@ mod tests {
         tokio::task::yield_now().await;
         // far more than the driver can handle during the yields below
         for _ in 0..200_000 {
-            assert!(flood.send(Done::Resolved(String::new(), Vec::new())).is_ok());
+            assert!(flood.send(TaskResult::Resolved(String::new(), Vec::new())).is_ok());
         }
         assert!(!mesh.state.lock().links.is_closing(quiet.raw));
         tokio::time::advance(mesh.settings.link.handshake_timeout).await;
@@ -354,7 +371,7 @@ mod tests {
     fn messages_that_nobody_writes_are_bounded_and_counted() {
         let (_transport, mesh, _driver) = driver();
         let connection = mesh.open(NodeId::new("b").unwrap(), "127.0.0.1:2".parse().unwrap()).unwrap();
-        let taken = (0..1000).filter(|_| connection.tell("m".into())).count();
+        let taken = (0..1000).filter(|_| connection.queue_message("m".into())).count();
         assert_eq!(taken, 256);
     }
 }

@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::auth::{Handshake, RefusalCause, Reject, Role, Step};
 use super::builder::TcpLimits;
-use super::connection::{self, Reading, Writing};
+use super::connection::{self, ReadHalf, WriteHalf};
 use super::mesh::{Alive, Mesh};
 use super::preamble::Preamble;
 use super::tls::TlsOptions;
@@ -34,11 +34,11 @@ use crate::types::NodeId;
 /// Delay after a failed accept, whose usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Time allowed for a refused peer to read the refusal.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+const REFUSAL_LINGER: Duration = Duration::from_millis(500);
 
 /// Limits the number of concurrent incoming handshakes, in total and per IP address.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct HandshakeLimiter {
     total: usize,
     per_ip: usize,
     pending: Mutex<Pending>,
@@ -52,19 +52,19 @@ struct Pending {
 
 /// Permission for one handshake, released on drop.
 #[derive(Debug)]
-pub(super) struct Pass {
-    gate: Arc<Gate>,
+pub(super) struct HandshakePermit {
+    limiter: Arc<HandshakeLimiter>,
     ip: IpAddr,
 }
 
-impl Gate {
+impl HandshakeLimiter {
     pub(super) fn new(limits: &TcpLimits) -> Arc<Self> {
         let (total, per_ip) = (limits.pending_handshakes, limits.pending_per_ip);
         Arc::new(Self { total, per_ip, pending: Mutex::default() })
     }
 
     /// Returns a permit, or `None` if a limit is reached. IPv4-mapped addresses count as their IPv4 address.
-    pub(super) fn enter(self: &Arc<Self>, ip: IpAddr) -> Option<Pass> {
+    pub(super) fn try_acquire(self: &Arc<Self>, ip: IpAddr) -> Option<HandshakePermit> {
         let ip = ip.to_canonical();
         let mut pending = self.pending.lock();
         if pending.total >= self.total {
@@ -76,13 +76,13 @@ impl Gate {
         }
         *here += 1;
         pending.total += 1;
-        Some(Pass { gate: self.clone(), ip })
+        Some(HandshakePermit { limiter: self.clone(), ip })
     }
 }
 
-impl Drop for Pass {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut pending = self.gate.pending.lock();
+        let mut pending = self.limiter.pending.lock();
         pending.total = pending.total.saturating_sub(1);
         if let Some(here) = pending.by_ip.get_mut(&self.ip) {
             *here = here.saturating_sub(1);
@@ -95,7 +95,7 @@ impl Drop for Pass {
 
 /// Accepts connections until the mesh stops.
 pub(super) async fn listen(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, listener: TcpListener) {
-    let gate = Gate::new(&mesh.settings.limits);
+    let limiter = HandshakeLimiter::new(&mesh.settings.limits);
     loop {
         let accepted = tokio::select! {
             biased;
@@ -105,16 +105,16 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, listen
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                if mesh.counted.is_news("accept", &error) {
+                if mesh.counters.should_log("accept", &error) {
                     tracing::warn!(me = %mesh.settings.node, %error, "could not accept a connection");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        mesh.counted.accepted();
-        let Some(pass) = gate.enter(from.ip()) else {
-            mesh.counted.refused(RefusalCause::TooMany);
+        mesh.counters.accepted();
+        let Some(permit) = limiter.try_acquire(from.ip()) else {
+            mesh.counters.refused(RefusalCause::TooMany);
             continue;
         };
         let (mesh, alive, ours) = (mesh.clone(), alive.clone(), ours.clone());
@@ -122,11 +122,11 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, listen
             let accepted = tokio::select! {
                 biased;
                 () = mesh.stopped() => return,
-                accepted = greet(&mesh, Role::Acceptor, &ours, stream) => accepted,
+                accepted = authenticate(&mesh, Role::Acceptor, &ours, stream) => accepted,
             };
-            drop(pass);
+            drop(permit);
             match accepted {
-                Ok(greeted) => open(&mesh, &alive, greeted),
+                Ok(authenticated) => open(&mesh, &alive, authenticated),
                 Err(reject) => refused(&mesh, &from.ip().to_canonical().to_string(), &reject),
             }
         });
@@ -135,33 +135,33 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, listen
 
 /// Counts a refusal, and logs it once per peer and cause. The peer is identified by its address, because the
 /// name that it claims is unverified.
-pub(super) fn refused(mesh: &Mesh, who: &str, reject: &Reject) {
-    mesh.counted.refused(reject.cause());
+pub(super) fn refused(mesh: &Mesh, remote: &str, reject: &Reject) {
+    mesh.counters.refused(reject.cause());
     if matches!(reject, Reject::Itself) {
         return;
     }
-    if mesh.counted.is_news_from(who, reject.node(), &reject.cause()) {
-        tracing::warn!(me = %mesh.settings.node, who, %reject, "connection refused");
+    if mesh.counters.should_log_from(remote, reject.node(), &reject.cause()) {
+        tracing::warn!(me = %mesh.settings.node, remote, %reject, "connection refused");
     }
 }
 
 /// An authenticated stream, and the bytes that were read beyond the handshake.
-pub(super) struct Greeted {
+pub(super) struct Authenticated {
     pub(super) peer: Preamble,
-    io: (Reading, Writing),
+    io: (ReadHalf, WriteHalf),
     rest: BytesMut,
 }
 
 /// Registers the connection with the mesh and spawns its tasks. At the connection limit, closes it and counts
 /// a refusal.
-pub(super) fn open(mesh: &Arc<Mesh>, alive: &Alive, greeted: Greeted) {
-    let Greeted { peer, io, rest } = greeted;
+pub(super) fn open(mesh: &Arc<Mesh>, alive: &Alive, authenticated: Authenticated) {
+    let Authenticated { peer, io, rest } = authenticated;
     // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
     let advertise = peer.advertise.parse().unwrap_or(nowhere);
     match mesh.open(peer.node, advertise) {
         Some(connection) => connection::spawn(mesh, alive, &connection, io, rest),
-        None => mesh.counted.refused(RefusalCause::TooMany),
+        None => mesh.counters.refused(RefusalCause::TooMany),
     }
 }
 
@@ -169,21 +169,26 @@ pub(super) fn open(mesh: &Arc<Mesh>, alive: &Alive, greeted: Greeted) {
 ///
 /// # Errors
 /// Returns the reason for the failure. The peer has been sent a refusal if it is entitled to one.
-pub(super) async fn greet(
+pub(super) async fn authenticate(
     mesh: &Mesh,
     role: Role,
     ours: &Preamble,
     stream: TcpStream,
-) -> Result<Greeted, Reject> {
+) -> Result<Authenticated, Reject> {
     let _ = stream.set_nodelay(true);
     let deadline = mesh.settings.limits.handshake_timeout;
-    match tokio::time::timeout(deadline, shake(mesh, role, ours, stream)).await {
+    match tokio::time::timeout(deadline, run_handshake(mesh, role, ours, stream)).await {
         Ok(done) => done,
         Err(_) => Err(Reject::Deadline),
     }
 }
 
-async fn shake(mesh: &Mesh, role: Role, ours: &Preamble, stream: TcpStream) -> Result<Greeted, Reject> {
+async fn run_handshake(
+    mesh: &Mesh,
+    role: Role,
+    ours: &Preamble,
+    stream: TcpStream,
+) -> Result<Authenticated, Reject> {
     let mut nonce = [0; 32];
     getrandom::fill(&mut nonce)
         .map_err(|_| Reject::Malformed { what: "nothing invalid, but the local random generator failed" })?;
@@ -204,16 +209,16 @@ async fn shake(mesh: &Mesh, role: Role, ours: &Preamble, stream: TcpStream) -> R
 async fn exchange(
     mut machine: Handshake,
     tls: Option<&TlsOptions>,
-    mut reading: Reading,
-    mut writing: Writing,
-) -> Result<Greeted, Reject> {
+    mut reading: ReadHalf,
+    mut writing: WriteHalf,
+) -> Result<Authenticated, Reject> {
     let broken = |error: std::io::Error| tls.map_or(Reject::Closed, |tls| tls.reject_of(&error));
     let mut bytes = BytesMut::with_capacity(1024);
     loop {
         match machine.handle(&mut bytes) {
-            Ok(Step::Send(words)) => {
+            Ok(Step::Send(message)) => {
                 // ignore a write error: the next read reports the closed connection, or the peer's refusal
-                if writing.write_all(&words).await.is_ok() {
+                if writing.write_all(&message).await.is_ok() {
                     let _ = writing.flush().await;
                 }
             }
@@ -222,10 +227,16 @@ async fn exchange(
                     return Err(Reject::Closed);
                 }
             }
-            Ok(Step::Done { peer }) => return Ok(Greeted { peer, io: (reading, writing), rest: bytes }),
+            Ok(Step::Done { peer }) => {
+                return Ok(Authenticated { peer, io: (reading, writing), rest: bytes });
+            }
             Err(reject) => {
-                if reject.is_ours_to_say() {
-                    let _ = tokio::time::timeout(LAST_WORDS, say(&reject, &mut reading, &mut writing)).await;
+                if reject.should_notify_peer() {
+                    let _ = tokio::time::timeout(
+                        REFUSAL_LINGER,
+                        send_refusal(&reject, &mut reading, &mut writing),
+                    )
+                    .await;
                 }
                 return Err(reject);
             }
@@ -235,7 +246,11 @@ async fn exchange(
 
 /// Sends the refusal and reads until the peer closes. Closing earlier could reset the connection and discard
 /// the refusal.
-async fn say(reject: &Reject, reading: &mut Reading, writing: &mut Writing) -> std::io::Result<()> {
+async fn send_refusal(
+    reject: &Reject,
+    reading: &mut ReadHalf,
+    writing: &mut WriteHalf,
+) -> std::io::Result<()> {
     writing.write_all(&reject.encode()).await?;
     writing.shutdown().await?;
     let mut ignored = [0; 512];
@@ -260,19 +275,19 @@ mod tests {
     #[test]
     fn the_gate_counts_all_and_each_address() {
         let limits = TcpLimits { pending_handshakes: 3, pending_per_ip: 2, ..TcpLimits::default() };
-        let gate = Gate::new(&limits);
+        let limiter = HandshakeLimiter::new(&limits);
         let ip = |last: u8| IpAddr::from([10, 0, 0, last]);
         let mapped: IpAddr = "::ffff:10.0.0.1".parse().unwrap();
-        let first = gate.enter(ip(1)).expect("no handshake is pending");
-        let second = gate.enter(mapped).expect("two are allowed from one address");
-        assert!(gate.enter(ip(1)).is_none(), "the limit per address covers both notations");
-        let _third = gate.enter(ip(2)).expect("another address");
-        assert!(gate.enter(ip(3)).is_none(), "the total limit is three");
+        let first = limiter.try_acquire(ip(1)).expect("no handshake is pending");
+        let second = limiter.try_acquire(mapped).expect("two are allowed from one address");
+        assert!(limiter.try_acquire(ip(1)).is_none(), "the limit per address covers both notations");
+        let _third = limiter.try_acquire(ip(2)).expect("another address");
+        assert!(limiter.try_acquire(ip(3)).is_none(), "the total limit is three");
         drop(second);
-        let _fourth = gate.enter(ip(1)).expect("one permit was released");
+        let _fourth = limiter.try_acquire(ip(1)).expect("one permit was released");
         drop(first);
         drop((_third, _fourth));
-        let pending = gate.pending.lock();
+        let pending = limiter.pending.lock();
         assert_eq!((pending.total, pending.by_ip.len()), (0, 0), "released permits leave no state");
     }
 }

@@ -20,7 +20,7 @@ use super::builder::Settings;
 use super::connection::Connection;
 use super::discovery::MemberInfo;
 use super::record::Batch;
-use super::stats::Counted;
+use super::stats::Counters;
 use crate::sync::{Mutex, MutexGuard};
 use crate::transport::link::{Effect, Links, Output, Packet, RawId, Refusal, Time};
 use crate::transport::rooms::Rooms;
@@ -77,7 +77,7 @@ pub(super) struct State {
 pub(super) struct Mesh {
     pub(super) settings: Arc<Settings>,
     pub(super) inbound: Inbound,
-    pub(super) counted: Arc<Counted>,
+    pub(super) counters: Arc<Counters>,
     pub(super) state: Mutex<State>,
     /// Wakes the task of the mesh.
     pub(super) wake: Notify,
@@ -97,7 +97,7 @@ pub(super) struct Mesh {
 impl Mesh {
     pub(super) fn new(
         settings: Arc<Settings>,
-        counted: Arc<Counted>,
+        counters: Arc<Counters>,
         inbound: Inbound,
         incarnation: Incarnation,
     ) -> (Arc<Self>, Alive) {
@@ -118,7 +118,7 @@ impl Mesh {
         let mesh = Self {
             settings,
             inbound,
-            counted,
+            counters,
             state: Mutex::new(state),
             wake: Notify::new(),
             members: Mutex::new(Arc::from([])),
@@ -280,9 +280,9 @@ impl Mesh {
     }
 
     fn refused(&self, node: Option<&NodeId>, refusal: &Refusal) {
-        self.counted.refused(RefusalCause::Link);
+        self.counters.refused(RefusalCause::Link);
         let node = node.map_or("?", NodeId::as_str);
-        if self.counted.is_news(node, refusal) {
+        if self.counters.should_log(node, refusal) {
             tracing::warn!(me = %self.settings.node, node, %refusal, "link refused");
         }
     }
@@ -402,7 +402,7 @@ impl Mesh {
         let mut state = self.state.lock();
         for message in read.messages.drain(..) {
             if state.messages >= MAX_MESSAGES {
-                self.counted.dropped_message();
+                self.counters.dropped_message();
                 continue;
             }
             state.messages += 1;
@@ -466,8 +466,8 @@ impl Mesh {
             let state = self.state.lock();
             state.links.connection(node).and_then(|raw| state.connections.get(&raw).cloned())
         };
-        if connection.is_some_and(|connection| !connection.tell(message)) {
-            self.counted.dropped_message();
+        if connection.is_some_and(|connection| !connection.queue_message(message)) {
+            self.counters.dropped_message();
         }
     }
 

@@ -77,11 +77,11 @@ use crate::sync::Mutex;
 use crate::transport::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::types::{Incarnation, NodeId, Peer};
 use builder::{HostPort, Settings};
-use discovery::Book;
+use discovery::AddressBook;
 use driver::Driver;
 use mesh::{Alive, Mesh, Phase};
 use preamble::Preamble;
-use stats::Counted;
+use stats::Counters;
 
 pub use auth::{RefusalCause, Secret, SecretError};
 pub use builder::{TcpBuilder, TcpConfigError, TcpLimits};
@@ -94,7 +94,7 @@ pub use tls::{TlsError, TlsOptions};
 /// One node of a TCP mesh. See the [module documentation](self).
 pub struct TcpTransport {
     settings: Arc<Settings>,
-    counted: Arc<Counted>,
+    counters: Arc<Counters>,
     /// The current or most recent incarnation. Written under the `last` lock; every send reads it without
     /// locking.
     mesh: ArcSwapOption<Mesh>,
@@ -110,7 +110,7 @@ impl TcpTransport {
 
     fn new(settings: Settings) -> Self {
         let settings = Arc::new(settings);
-        Self { settings, counted: Arc::default(), mesh: ArcSwapOption::empty(), last: Mutex::default() }
+        Self { settings, counters: Arc::default(), mesh: ArcSwapOption::empty(), last: Mutex::default() }
     }
 
     /// Returns the address that the transport listens on, or `None` if it is not running.
@@ -128,7 +128,7 @@ impl TcpTransport {
 
     /// Returns a snapshot of the transport's counters.
     pub fn stats(&self) -> TcpStats {
-        let mut stats = self.counted.stats();
+        let mut stats = self.counters.stats();
         if let Some(mesh) = self.mesh() {
             let state = mesh.state.lock();
             stats.link = state.links.stats();
@@ -153,7 +153,7 @@ impl TcpTransport {
         // exceed every earlier incarnation of this transport, even if the clock went back
         *last = clock.max(last.saturating_add(1));
         let incarnation = Incarnation::new(*last).unwrap_or(Incarnation::MIN);
-        let (mesh, alive) = Mesh::new(self.settings.clone(), self.counted.clone(), inbound, incarnation);
+        let (mesh, alive) = Mesh::new(self.settings.clone(), self.counters.clone(), inbound, incarnation);
         self.mesh.store(Some(mesh.clone()));
         Ok((mesh, alive))
     }
@@ -177,9 +177,9 @@ impl Drop for TcpTransport {
 }
 
 /// Stops the mesh if `start` fails or is cancelled.
-struct Unstarted(Option<Arc<Mesh>>);
+struct StartGuard(Option<Arc<Mesh>>);
 
-impl Drop for Unstarted {
+impl Drop for StartGuard {
     fn drop(&mut self) {
         if let Some(mesh) = self.0.take() {
             mesh.stop();
@@ -207,7 +207,7 @@ impl Transport for TcpTransport {
         let failed = |reason: String| TransportError::Failed { reason };
         tokio::runtime::Handle::try_current().map_err(|error| failed(error.to_string()))?;
         let (mesh, alive) = self.begin(inbound)?;
-        let mut unstarted = Unstarted(Some(mesh.clone()));
+        let mut start_guard = StartGuard(Some(mesh.clone()));
         let listener = bind(&self.settings).await.map_err(failed)?;
         let local = listener.local_addr().map_err(|error| failed(error.to_string()))?;
         let advertise = match &self.settings.advertise {
@@ -221,7 +221,7 @@ impl Transport for TcpTransport {
         if !started.is_ok_and(|phase| matches!(*phase, Phase::Running)) {
             return Err(mesh.failure());
         }
-        unstarted.0 = None;
+        start_guard.0 = None;
         let me = mesh.settle();
         let mut last = self.last.lock();
         *last = (*last).max(me.incarnation.get());
@@ -273,7 +273,9 @@ async fn resolve(option: &str, address: &HostPort) -> Result<Vec<SocketAddr>, St
 
 async fn bind(settings: &Settings) -> Result<TcpListener, String> {
     let addresses = resolve("listen", &settings.listen).await?;
-    if let Some(open) = addresses.iter().find(|address| !address.ip().is_loopback() && !settings.exposed) {
+    if let Some(open) =
+        addresses.iter().find(|address| !address.ip().is_loopback() && !settings.allow_non_loopback)
+    {
         return Err(format!(
             "listen {:?} resolves to the non-loopback address {open}, with neither TLS nor a secret",
             settings.listen
@@ -309,7 +311,7 @@ fn launch(
         options: settings.discovery.clone(),
         gossip: settings.gossip.clone(),
     };
-    let book = Book::new(config, random()?);
+    let book = AddressBook::new(config, random()?);
     tokio::spawn(listener::listen(mesh.clone(), alive.clone(), ours.clone(), listener));
     tokio::spawn(Driver::new(mesh.clone(), alive, ours, book).run());
     Ok(())

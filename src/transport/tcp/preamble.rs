@@ -34,7 +34,7 @@ const PREAMBLE: u8 = 1;
 const PROOF: u8 = 2;
 const REFUSED: u8 = 3;
 /// Maximum length of a refusal's reason, in bytes.
-const MAX_WORDS: usize = 900;
+const MAX_REASON: usize = 900;
 
 /// The identity that a node claims. It is unverified until the handshake completes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ impl fmt::Display for Mode {
 
 /// The body of a preamble message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Opening {
+pub(crate) struct PreambleBody {
     pub(crate) preamble: Preamble,
     pub(crate) nonce: [u8; 32],
     pub(crate) mode: Mode,
@@ -99,7 +99,7 @@ pub(crate) enum Sniffed {
     /// The bytes so far match this protocol's magic.
     Ours,
     /// More bytes are needed to decide.
-    Open,
+    Undecided,
     Foreign(Foreign),
 }
 
@@ -123,7 +123,7 @@ pub(crate) fn sniff(bytes: &[u8]) -> Sniffed {
     let begins = |whole: &[u8]| whole.iter().zip(bytes).all(|(a, b)| a == b);
     let known = |whole: &&[u8]| begins(whole) && bytes.len() >= whole.len();
     if begins(&MAGIC) {
-        return if bytes.is_empty() { Sniffed::Open } else { Sniffed::Ours };
+        return if bytes.is_empty() { Sniffed::Undecided } else { Sniffed::Ours };
     }
     if HTTP.iter().any(known) {
         return Sniffed::Foreign(Foreign::Http);
@@ -132,20 +132,20 @@ pub(crate) fn sniff(bytes: &[u8]) -> Sniffed {
         return Sniffed::Foreign(Foreign::Tls);
     }
     if HTTP.iter().chain(&TLS).any(|whole| begins(whole)) {
-        return Sniffed::Open;
+        return Sniffed::Undecided;
     }
     Sniffed::Foreign(Foreign::Unknown)
 }
 
 /// A decoded handshake message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Said {
+pub(crate) enum HandshakeMessage {
     /// The decoded body and the raw message, which the proofs cover.
-    Preamble(Box<Opening>, Bytes),
+    Preamble(Box<PreambleBody>, Bytes),
     Proof(Bytes),
     Refused {
         cause: RefusalCause,
-        words: String,
+        reason: String,
     },
 }
 
@@ -154,10 +154,10 @@ pub(crate) enum Said {
 /// # Errors
 /// Returns a [`Reject`] for a foreign protocol, another version or an excessive length without waiting for
 /// the body, and for a malformed body once it is complete.
-pub(crate) fn take(bytes: &mut BytesMut) -> Result<Option<Said>, Reject> {
+pub(crate) fn take(bytes: &mut BytesMut) -> Result<Option<HandshakeMessage>, Reject> {
     match sniff(bytes) {
         Sniffed::Ours => {}
-        Sniffed::Open => return Ok(None),
+        Sniffed::Undecided => return Ok(None),
         Sniffed::Foreign(what) => return Err(Reject::Foreign { what }),
     }
     let Some((&[.., version, kind, low, high], _)) = bytes.split_first_chunk::<HEADER>() else {
@@ -178,15 +178,17 @@ pub(crate) fn take(bytes: &mut BytesMut) -> Result<Option<Said>, Reject> {
     let mut body = whole.clone();
     body.advance(HEADER);
     match kind {
-        PREAMBLE => opening(&body).map(|opening| Some(Said::Preamble(Box::new(opening), whole))),
-        PROOF => Ok(Some(Said::Proof(body))),
-        REFUSED => refused(&body).map(Some),
+        PREAMBLE => {
+            decode_preamble(&body).map(|opening| Some(HandshakeMessage::Preamble(Box::new(opening), whole)))
+        }
+        PROOF => Ok(Some(HandshakeMessage::Proof(body))),
+        REFUSED => decode_refused(&body).map(Some),
         _ => Err(Reject::Malformed { what: "a message of an unknown kind" }),
     }
 }
 
-fn opening(body: &[u8]) -> Result<Opening, Reject> {
-    let Ok((opening, _later)) = postcard::take_from_bytes::<Opening>(body) else {
+fn decode_preamble(body: &[u8]) -> Result<PreambleBody, Reject> {
+    let Ok((opening, _later)) = postcard::take_from_bytes::<PreambleBody>(body) else {
         return Err(Reject::Malformed { what: "a malformed preamble" });
     };
     if opening.preamble.advertise.len() > MAX_ADVERTISE {
@@ -195,13 +197,13 @@ fn opening(body: &[u8]) -> Result<Opening, Reject> {
     Ok(opening)
 }
 
-fn refused(body: &[u8]) -> Result<Said, Reject> {
-    let Ok(((cause, words), _later)) = postcard::take_from_bytes::<(u8, &str)>(body) else {
+fn decode_refused(body: &[u8]) -> Result<HandshakeMessage, Reject> {
+    let Ok(((cause, reason), _later)) = postcard::take_from_bytes::<(u8, &str)>(body) else {
         return Err(Reject::Malformed { what: "a malformed refusal" });
     };
     // the text comes from an unauthenticated peer and is logged, so prevent log injection
-    let words = words.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    Ok(Said::Refused { cause: RefusalCause::from_wire(cause), words })
+    let reason = reason.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    Ok(HandshakeMessage::Refused { cause: RefusalCause::from_wire(cause), reason })
 }
 
 fn message(kind: u8, body: &[u8]) -> Bytes {
@@ -218,7 +220,7 @@ fn message(kind: u8, body: &[u8]) -> Bytes {
 ///
 /// # Errors
 /// Returns [`Reject::TooLarge`] if it exceeds [`MAX_MESSAGE`]. Validated names and addresses always fit.
-pub(crate) fn encode_opening(opening: &Opening) -> Result<Bytes, Reject> {
+pub(crate) fn encode_preamble(opening: &PreambleBody) -> Result<Bytes, Reject> {
     let body = postcard::to_allocvec(opening).unwrap_or_default();
     if body.is_empty() || HEADER + body.len() > MAX_MESSAGE {
         return Err(Reject::TooLarge { length: HEADER + body.len(), max: MAX_MESSAGE });
@@ -230,13 +232,13 @@ pub(crate) fn encode_proof(proof: &[u8]) -> Bytes {
     message(PROOF, proof)
 }
 
-pub(crate) fn encode_refused(cause: RefusalCause, words: &str) -> Bytes {
-    let mut end = words.len().min(MAX_WORDS);
-    while !words.is_char_boundary(end) {
+pub(crate) fn encode_refused(cause: RefusalCause, reason: &str) -> Bytes {
+    let mut end = reason.len().min(MAX_REASON);
+    while !reason.is_char_boundary(end) {
         end -= 1;
     }
-    let words = words.get(..end).unwrap_or_default();
-    message(REFUSED, &postcard::to_allocvec(&(cause.to_wire(), words)).unwrap_or_default())
+    let reason = reason.get(..end).unwrap_or_default();
+    message(REFUSED, &postcard::to_allocvec(&(cause.to_wire(), reason)).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -246,8 +248,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    pub(crate) fn an_opening(node: &str) -> Opening {
-        Opening {
+    pub(crate) fn preamble_body(node: &str) -> PreambleBody {
+        PreambleBody {
             preamble: Preamble {
                 node: NodeId::new(node).unwrap(),
                 scope: "rooms".into(),
@@ -263,48 +265,48 @@ mod tests {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
-    fn taken(bytes: &[u8]) -> Result<Option<Said>, Reject> {
+    fn taken(bytes: &[u8]) -> Result<Option<HandshakeMessage>, Reject> {
         take(&mut BytesMut::from(bytes))
     }
 
     /// A change here breaks the wire format between releases.
     #[test]
     fn golden_bytes_of_every_message() {
-        let opening = an_opening("a");
-        let bytes = encode_opening(&opening).unwrap();
+        let opening = preamble_body("a");
+        let bytes = encode_preamble(&opening).unwrap();
         let head =
             "8f4d5354520a 01 01 3a00 0161 05726f6f6d73 0d31302e302e302e313a37303031 ac02".replace(' ', "");
         assert_eq!(hex(&bytes), format!("{head}{}0100", "07".repeat(32)));
-        assert_eq!(taken(&bytes), Ok(Some(Said::Preamble(Box::new(opening), bytes.clone()))));
+        assert_eq!(taken(&bytes), Ok(Some(HandshakeMessage::Preamble(Box::new(opening), bytes.clone()))));
 
         let bytes = encode_proof(&[1, 2]);
         assert_eq!(hex(&bytes), "8f4d5354520a010202000102");
-        assert_eq!(taken(&bytes), Ok(Some(Said::Proof(Bytes::from_static(&[1, 2])))));
+        assert_eq!(taken(&bytes), Ok(Some(HandshakeMessage::Proof(Bytes::from_static(&[1, 2])))));
 
         let bytes = encode_refused(RefusalCause::Scope, "no\nway");
         assert_eq!(hex(&bytes), "8f4d5354520a0103080000066e6f0a776179");
-        let refused = Said::Refused { cause: RefusalCause::Scope, words: "no way".into() };
+        let refused = HandshakeMessage::Refused { cause: RefusalCause::Scope, reason: "no way".into() };
         assert_eq!(taken(&bytes), Ok(Some(refused)));
     }
 
     #[test]
     fn the_longest_names_fit_and_longer_ones_are_refused() {
-        let mut opening = an_opening(&"n".repeat(255));
+        let mut opening = preamble_body(&"n".repeat(255));
         opening.preamble.scope = "s".repeat(255);
         opening.preamble.advertise = "a".repeat(MAX_ADVERTISE);
         opening.preamble.instance = u64::MAX;
-        let bytes = encode_opening(&opening).unwrap();
-        assert!(matches!(taken(&bytes), Ok(Some(Said::Preamble(back, _))) if *back == opening));
+        let bytes = encode_preamble(&opening).unwrap();
+        assert!(matches!(taken(&bytes), Ok(Some(HandshakeMessage::Preamble(back, _))) if *back == opening));
         opening.preamble.advertise.push('a');
-        let bytes = encode_opening(&opening).unwrap();
+        let bytes = encode_preamble(&opening).unwrap();
         assert!(matches!(taken(&bytes), Err(Reject::Malformed { .. })));
         opening.preamble.scope = "s".repeat(900);
-        assert!(matches!(encode_opening(&opening), Err(Reject::TooLarge { .. })));
+        assert!(matches!(encode_preamble(&opening), Err(Reject::TooLarge { .. })));
     }
 
     #[test]
     fn hazard_22_a_message_that_is_cut_waits_and_one_that_cannot_be_is_refused_at_once() {
-        let bytes = encode_opening(&an_opening("a")).unwrap();
+        let bytes = encode_preamble(&preamble_body("a")).unwrap();
         for end in 0..bytes.len() {
             assert_eq!(taken(&bytes[..end]), Ok(None), "cut at {end}");
         }
@@ -314,7 +316,10 @@ mod tests {
         assert_eq!(taken(&newer), Err(Reject::Version { theirs: 2, ours: 1 }));
         let mut refusal = encode_refused(RefusalCause::Version, "too old").to_vec();
         refusal[6] = 2;
-        assert!(matches!(taken(&refusal), Ok(Some(Said::Refused { cause: RefusalCause::Version, .. }))));
+        assert!(matches!(
+            taken(&refusal),
+            Ok(Some(HandshakeMessage::Refused { cause: RefusalCause::Version, .. }))
+        ));
         let unknown = [&MAGIC[..], &[TCP_VERSION, 9, 0, 0]].concat();
         assert!(matches!(taken(&unknown), Err(Reject::Malformed { .. })));
     }
@@ -331,7 +336,10 @@ mod tests {
         assert_eq!(sniff(b"SSH-2.0-x"), foreign(Foreign::Unknown));
         assert_eq!(sniff(&[0, 0, 0, 0]), foreign(Foreign::Unknown));
         assert_eq!(sniff(b"GETS"), foreign(Foreign::Unknown));
-        assert_eq!((sniff(b""), sniff(b"GE"), sniff(&[0x16])), (Sniffed::Open, Sniffed::Open, Sniffed::Open));
+        assert_eq!(
+            (sniff(b""), sniff(b"GE"), sniff(&[0x16])),
+            (Sniffed::Undecided, Sniffed::Undecided, Sniffed::Undecided)
+        );
         assert_eq!((sniff(&MAGIC[..1]), sniff(&MAGIC)), (Sniffed::Ours, Sniffed::Ours));
     }
 
@@ -339,8 +347,10 @@ mod tests {
     fn long_words_of_a_refusal_are_cut_at_a_character() {
         let bytes = encode_refused(RefusalCause::Secret, &"ä".repeat(2000));
         assert!(bytes.len() <= MAX_MESSAGE);
-        let Ok(Some(Said::Refused { words, .. })) = taken(&bytes) else { panic!("expected a refusal") };
-        assert_eq!(words, "ä".repeat(450));
+        let Ok(Some(HandshakeMessage::Refused { reason, .. })) = taken(&bytes) else {
+            panic!("expected a refusal")
+        };
+        assert_eq!(reason, "ä".repeat(450));
     }
 
     proptest! {
@@ -349,7 +359,7 @@ mod tests {
             random in prop::collection::vec(any::<u8>(), 0..80), kind in 0u8..5, length in 0u16..90
         ) {
             let _ = taken(&random);
-            prop_assert!(random.len() < 8 || sniff(&random) != Sniffed::Open);
+            prop_assert!(random.len() < 8 || sniff(&random) != Sniffed::Undecided);
             let framed = [&MAGIC[..], &[TCP_VERSION, kind], &length.to_le_bytes(), &random].concat();
             let mut bytes = BytesMut::from(&framed[..]);
             if let Ok(Some(_)) = take(&mut bytes) {

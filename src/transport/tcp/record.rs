@@ -128,7 +128,7 @@ impl Batch {
     pub(super) fn piece(&mut self, number: u64, piece: &Piece) {
         let Frame { head, body, .. } = &piece.part;
         if self.packet_prefix(FRAME_PREFIX + head.len(), body.len()) {
-            self.room(FRAME_PREFIX);
+            self.reserve(FRAME_PREFIX);
             self.tail.extend_from_slice(&piece_prefix(number, piece));
             self.part(head);
             self.part(body);
@@ -141,7 +141,7 @@ impl Batch {
             // unreachable: the builder limits frames to less than 4 GiB
             return false;
         };
-        self.room(LENGTH + PACKET_PREFIX);
+        self.reserve(LENGTH + PACKET_PREFIX);
         let ([a, b, c, d], [e, f, g, h]) = (length.to_le_bytes(), head.to_le_bytes());
         self.tail.extend_from_slice(&[a, b, c, d, PACKET, e, f, g, h]);
         true
@@ -153,13 +153,13 @@ impl Batch {
         else {
             return;
         };
-        self.room(LENGTH + 1);
+        self.reserve(LENGTH + 1);
         self.tail.put_u32_le(length);
         self.tail.put_u8(MESSAGE);
         self.part(&message);
     }
 
-    fn room(&mut self, bytes: usize) {
+    fn reserve(&mut self, bytes: usize) {
         if self.tail.capacity() - self.tail.len() < bytes {
             // start a new block, because growing this one would copy its contents
             self.seal();
@@ -169,7 +169,7 @@ impl Batch {
 
     fn part(&mut self, part: &Bytes) {
         if part.len() < COPY_BELOW {
-            self.room(part.len());
+            self.reserve(part.len());
             self.tail.extend_from_slice(part);
             return;
         }

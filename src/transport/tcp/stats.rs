@@ -14,9 +14,9 @@ use crate::transport::link::LinkStats;
 use crate::types::NodeId;
 
 /// Maximum number of logged faults that are remembered. When the set is full it is cleared.
-const NEWS: usize = 4096;
+const MAX_LOGGED: usize = 4096;
 /// Maximum number of remembered faults about names claimed from one address.
-const NEWS_OF_ADDRESS: usize = 64;
+const MAX_LOGGED_PER_ADDRESS: usize = 64;
 
 /// The counters of a [`TcpTransport`](super::TcpTransport) since it was built.
 ///
@@ -67,7 +67,7 @@ impl TcpStats {
 
 /// The live, thread-safe counters behind [`TcpStats`].
 #[derive(Debug, Default)]
-pub(super) struct Counted {
+pub(super) struct Counters {
     accepted: AtomicU64,
     dialled: AtomicU64,
     failed_dials: AtomicU64,
@@ -79,7 +79,7 @@ pub(super) struct Counted {
     reads: AtomicU64,
     writes: AtomicU64,
     refused: [AtomicU64; RefusalCause::ALL.len()],
-    news: Mutex<BTreeSet<(String, String)>>,
+    logged: Mutex<BTreeSet<(String, String)>>,
     pub(super) discovery: Mutex<DiscoveryStats>,
 }
 
@@ -87,7 +87,7 @@ fn add(counter: &AtomicU64, more: u64) {
     counter.fetch_add(more, Ordering::Relaxed);
 }
 
-impl Counted {
+impl Counters {
     pub(super) fn stats(&self) -> TcpStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         TcpStats {
@@ -149,25 +149,30 @@ impl Counted {
     }
 
     /// Returns `true` the first time that fault `what` is reported for subject `about`.
-    pub(super) fn is_news(&self, about: &str, what: &dyn Display) -> bool {
-        let mut news = self.news.lock();
-        if news.len() >= NEWS {
-            news.clear();
+    pub(super) fn should_log(&self, about: &str, what: &dyn Display) -> bool {
+        let mut logged = self.logged.lock();
+        if logged.len() >= MAX_LOGGED {
+            logged.clear();
         }
-        news.insert((about.to_owned(), what.to_string()))
+        logged.insert((about.to_owned(), what.to_string()))
     }
 
-    /// Like [`Self::is_news`], for an unauthenticated peer. It can claim any number of names, so only
-    /// [`NEWS_OF_ADDRESS`] faults with a name are logged per address.
-    pub(super) fn is_news_from(&self, address: &str, claimed: Option<&NodeId>, what: &dyn Display) -> bool {
-        let Some(node) = claimed else { return self.is_news(address, what) };
+    /// Like [`Self::should_log`], for an unauthenticated peer. It can claim any number of names, so only
+    /// [`MAX_LOGGED_PER_ADDRESS`] faults with a name are logged per address.
+    pub(super) fn should_log_from(
+        &self,
+        address: &str,
+        claimed: Option<&NodeId>,
+        what: &dyn Display,
+    ) -> bool {
+        let Some(node) = claimed else { return self.should_log(address, what) };
         let here = format!("{address} ");
         let names = {
-            let news = self.news.lock();
-            let since = news.range((here.clone(), String::new())..);
-            since.take_while(|(about, _)| about.starts_with(&here)).take(NEWS_OF_ADDRESS).count()
+            let logged = self.logged.lock();
+            let since = logged.range((here.clone(), String::new())..);
+            since.take_while(|(about, _)| about.starts_with(&here)).take(MAX_LOGGED_PER_ADDRESS).count()
         };
-        names < NEWS_OF_ADDRESS && self.is_news(&format!("{here}{node:?}"), what)
+        names < MAX_LOGGED_PER_ADDRESS && self.should_log(&format!("{here}{node:?}"), what)
     }
 }
 
@@ -179,16 +184,16 @@ mod tests {
 
     #[test]
     fn a_stranger_is_no_news_for_ever() {
-        let counted = Counted::default();
+        let counters = Counters::default();
         let claims = |address: &str, name: &str| {
             let node = NodeId::new(name).unwrap();
-            counted.is_news_from(address, Some(&node), &"cause")
+            counters.should_log_from(address, Some(&node), &"cause")
         };
         assert!(claims("10.0.0.1", "a") && claims("10.0.0.1", "b") && claims("10.0.0.12", "a"));
         assert!(!claims("10.0.0.1", "a"));
         let logged = (0..1000).filter(|i| claims("10.0.0.1", &format!("x{i}"))).count();
-        assert_eq!(logged, NEWS_OF_ADDRESS - 2);
-        assert!(claims("10.0.0.12", "b") && counted.is_news_from("10.0.0.1", None, &"cause"));
-        assert!(!counted.is_news_from("10.0.0.1", None, &"cause"));
+        assert_eq!(logged, MAX_LOGGED_PER_ADDRESS - 2);
+        assert!(claims("10.0.0.12", "b") && counters.should_log_from("10.0.0.1", None, &"cause"));
+        assert!(!counters.should_log_from("10.0.0.1", None, &"cause"));
     }
 }

@@ -35,7 +35,7 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate};
 
-use super::auth::{Reject, TlsPeer, named};
+use super::auth::{Reject, TlsPeer, format_names};
 use super::preamble::{Foreign, Sniffed, sniff};
 use crate::sync::Mutex;
 use crate::types::NodeId;
@@ -47,7 +47,7 @@ const URI_SCHEME: &str = "muster://";
 /// Maximum size of a PEM file, in bytes.
 const MAX_PEM: u64 = 1 << 20;
 /// Time allowed for a refused peer to read the alert.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+const REFUSAL_LINGER: Duration = Duration::from_millis(500);
 
 /// The error returned when certificates cannot be loaded. Any certificates that were loaded before stay in
 /// use.
@@ -124,26 +124,26 @@ pub struct TlsOptions {
 
 struct Shared {
     directory: Option<PathBuf>,
-    loaded: ArcSwap<Loaded>,
+    loaded: ArcSwap<Credentials>,
     /// The nodes that use these options; a new certificate must name all of them. The lock also serializes
     /// replacements.
     users: Mutex<Vec<NodeId>>,
 }
 
 /// A parsed and validated set of certificates.
-struct Loaded {
+struct Credentials {
     provider: Arc<CryptoProvider>,
     key: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
-    own: Described,
+    own: CertificateInfo,
     /// The subjects of the trusted authorities, for error messages.
     trusted: String,
 }
 
 /// The fields of a certificate that name checks, validity checks and error messages use.
 #[derive(Clone, Debug)]
-struct Described {
+struct CertificateInfo {
     names: Vec<String>,
     issuer: String,
     not_before: i64,
@@ -164,7 +164,7 @@ impl TlsOptions {
     /// match the certificate.
     pub fn from_dir(directory: impl Into<PathBuf>) -> Result<Self, TlsError> {
         let directory = directory.into();
-        let loaded = Loaded::read(&directory)?;
+        let loaded = Credentials::read(&directory)?;
         Ok(Self::new(Some(directory), loaded))
     }
 
@@ -178,12 +178,16 @@ impl TlsOptions {
         cert: impl AsRef<[u8]>,
         key: impl AsRef<[u8]>,
     ) -> Result<Self, TlsError> {
-        Ok(Self::new(None, Loaded::parse(ca.as_ref(), cert.as_ref(), key.as_ref())?))
+        Ok(Self::new(None, Credentials::parse(ca.as_ref(), cert.as_ref(), key.as_ref())?))
     }
 
-    fn new(directory: Option<PathBuf>, loaded: Loaded) -> Self {
+    fn new(directory: Option<PathBuf>, loaded: Credentials) -> Self {
         if let Err(error) = loaded.own.check_time(now()) {
-            tracing::warn!(%error, names = named(&loaded.own.names), "peers will refuse this certificate");
+            tracing::warn!(
+                %error,
+                names = format_names(&loaded.own.names),
+                "peers will refuse this certificate"
+            );
         }
         let loaded = ArcSwap::from_pointee(loaded);
         Self { shared: Arc::new(Shared { directory, loaded, users: Mutex::default() }) }
@@ -200,7 +204,7 @@ impl TlsOptions {
     /// use.
     pub fn reload(&self) -> Result<(), TlsError> {
         let Some(directory) = &self.shared.directory else { return Err(TlsError::NoDirectory) };
-        self.replace(|| Loaded::read(directory))
+        self.replace(|| Credentials::read(directory))
     }
 
     /// Replaces the certificates with new PEM text, like [`reload`](TlsOptions::reload).
@@ -213,10 +217,10 @@ impl TlsOptions {
         cert: impl AsRef<[u8]>,
         key: impl AsRef<[u8]>,
     ) -> Result<(), TlsError> {
-        self.replace(|| Loaded::parse(ca.as_ref(), cert.as_ref(), key.as_ref()))
+        self.replace(|| Credentials::parse(ca.as_ref(), cert.as_ref(), key.as_ref()))
     }
 
-    fn replace(&self, load: impl FnOnce() -> Result<Loaded, TlsError>) -> Result<(), TlsError> {
+    fn replace(&self, load: impl FnOnce() -> Result<Credentials, TlsError>) -> Result<(), TlsError> {
         // load under the lock, so that concurrent reloads cannot leave the older files in use
         let users = self.shared.users.lock();
         let loaded = load()?;
@@ -263,13 +267,13 @@ impl TlsOptions {
         let config = client_config(&loaded, verifier.clone()).map_err(|error| loaded.reject(&error))?;
         // a placeholder: SNI is disabled, and the certificate is checked against the preamble instead
         let name = ServerName::try_from("muster")
-            .map_err(|_| Reject::Tls { words: "invalid server name".into() })?;
+            .map_err(|_| Reject::Tls { reason: "invalid server name".into() })?;
         let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).into_fallible().await;
         match connected {
             Ok(stream) => peer_of(stream.get_ref().1).map(|peer| (stream.into(), peer)),
             Err((error, stream)) => {
                 linger(stream).await;
-                Err(verifier.found().unwrap_or_else(|| self.reject_of(&error)))
+                Err(verifier.take_refusal().unwrap_or_else(|| self.reject_of(&error)))
             }
         }
     }
@@ -284,7 +288,7 @@ impl TlsOptions {
         mut stream: TcpStream,
     ) -> Result<(TlsStream<TcpStream>, TlsPeer), Reject> {
         if let Err(reject) = is_tls(&stream).await {
-            if reject.is_ours_to_say() {
+            if reject.should_notify_peer() {
                 let _ = stream.write_all(&reject.encode()).await;
                 linger(stream).await;
             }
@@ -297,7 +301,7 @@ impl TlsOptions {
             Ok(stream) => peer_of(stream.get_ref().1).map(|peer| (stream.into(), peer)),
             Err((error, stream)) => {
                 linger(stream).await;
-                Err(verifier.found().unwrap_or_else(|| self.reject_of(&error)))
+                Err(verifier.take_refusal().unwrap_or_else(|| self.reject_of(&error)))
             }
         }
     }
@@ -322,7 +326,7 @@ async fn is_tls(stream: &TcpStream) -> Result<(), Reject> {
         Some(bytes) => Err(match sniff(bytes) {
             Sniffed::Ours => Reject::PlainForTls,
             // an incomplete HTTP method name
-            Sniffed::Open => Reject::Foreign { what: Foreign::Http },
+            Sniffed::Undecided => Reject::Foreign { what: Foreign::Http },
             Sniffed::Foreign(Foreign::Tls) => Reject::Foreign { what: Foreign::Unknown },
             Sniffed::Foreign(what) => Reject::Foreign { what },
         }),
@@ -338,20 +342,20 @@ async fn linger(mut stream: TcpStream) {
         while stream.read(&mut ignored).await? > 0 {}
         io::Result::Ok(())
     };
-    let _ = tokio::time::timeout(LAST_WORDS, drained).await;
+    let _ = tokio::time::timeout(REFUSAL_LINGER, drained).await;
 }
 
 fn peer_of<Side>(connection: &ConnectionCommon<Side>) -> Result<TlsPeer, Reject> {
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
-    let names = certificate.and_then(|der| Described::of(der)).map(|described| described.names);
+    let names = certificate.and_then(|der| CertificateInfo::of(der)).map(|info| info.names);
     let binding = connection.export_keying_material([0; 32], BINDING_LABEL, None);
     match (names, binding) {
         (Some(names), Ok(binding)) => Ok(TlsPeer { binding, names }),
-        _ => Err(Reject::Tls { words: "the certificate could not be read".into() }),
+        _ => Err(Reject::Tls { reason: "the certificate could not be read".into() }),
     }
 }
 
-fn client_config(loaded: &Loaded, verifier: Arc<Verifier>) -> Result<ClientConfig, Error> {
+fn client_config(loaded: &Credentials, verifier: Arc<Verifier>) -> Result<ClientConfig, Error> {
     let mut config = ClientConfig::builder_with_provider(loaded.provider.clone())
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
@@ -362,7 +366,7 @@ fn client_config(loaded: &Loaded, verifier: Arc<Verifier>) -> Result<ClientConfi
     Ok(config)
 }
 
-fn server_config(loaded: &Loaded, verifier: Arc<Verifier>) -> Result<ServerConfig, Error> {
+fn server_config(loaded: &Credentials, verifier: Arc<Verifier>) -> Result<ServerConfig, Error> {
     let mut config = ServerConfig::builder_with_provider(loaded.provider.clone())
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
@@ -372,7 +376,7 @@ fn server_config(loaded: &Loaded, verifier: Arc<Verifier>) -> Result<ServerConfi
 }
 
 // Loading.
-impl Loaded {
+impl Credentials {
     fn read(directory: &Path) -> Result<Self, TlsError> {
         let read = |name: &str| {
             let path = directory.join(name);
@@ -394,8 +398,8 @@ impl Loaded {
         let mut roots = RootCertStore::empty();
         let mut trusted = Vec::new();
         for der in certificates("ca", ca)? {
-            let described = X509Certificate::from_der(&der).map(|(_, x509)| x509.subject().to_string());
-            trusted.push(described.unwrap_or_default());
+            let info = X509Certificate::from_der(&der).map(|(_, x509)| x509.subject().to_string());
+            trusted.push(info.unwrap_or_default());
             roots.add(der).map_err(|error| pem_error("ca", error))?;
         }
         let roots = Arc::new(roots);
@@ -403,13 +407,13 @@ impl Loaded {
             .build()
             .map_err(|error| pem_error("ca", error))?;
         let chain = certificates("cert", cert)?;
-        let Some(own) = chain.first().and_then(|der| Described::of(der)) else {
+        let Some(own) = chain.first().and_then(|der| CertificateInfo::of(der)) else {
             return Err(pem_error("cert", "the first certificate cannot be read"));
         };
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| pem_error("key", error))?;
         let key = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
             Error::InconsistentKeys(_) => {
-                TlsError::KeyMismatch { names: named(&own.names), reason: error.to_string() }
+                TlsError::KeyMismatch { names: format_names(&own.names), reason: error.to_string() }
             }
             error => pem_error("key", error),
         })?;
@@ -419,8 +423,8 @@ impl Loaded {
     fn reject(&self, error: &Error) -> Reject {
         match error {
             Error::AlertReceived(alert) => self.refused_by_alert(*alert),
-            Error::InvalidMessage(_) => Reject::Tls { words: "the other end does not speak TLS".into() },
-            error => Reject::Tls { words: error.to_string() },
+            Error::InvalidMessage(_) => Reject::Tls { reason: "the other end does not speak TLS".into() },
+            error => Reject::Tls { reason: error.to_string() },
         }
     }
 
@@ -439,13 +443,13 @@ impl Loaded {
             | AlertDescription::CertificateRequired
             | AlertDescription::AccessDenied => "it is not valid for this use",
             alert => {
-                return Reject::Tls { words: format!("the other end sent the alert {alert:?}") };
+                return Reject::Tls { reason: format!("the other end sent the alert {alert:?}") };
             }
         };
-        let Described { names, issuer, .. } = &self.own;
-        let (names, valid) = (named(names), self.own.valid());
+        let CertificateInfo { names, issuer, .. } = &self.own;
+        let (names, valid) = (format_names(names), self.own.valid());
         Reject::Certificate {
-            words: format!(
+            reason: format!(
                 "our certificate for {names}, issued by {issuer:?} and valid {valid}, was refused by the \
                  other end: {why} ({alert:?})"
             ),
@@ -453,14 +457,14 @@ impl Loaded {
     }
 
     /// Describes why this node refused the peer's certificate.
-    fn distrust(&self, der: &CertificateDer<'_>, at: UnixTime, error: &Error) -> Reject {
-        let Some(theirs) = Described::of(der) else {
+    fn describe_refusal(&self, der: &CertificateDer<'_>, at: UnixTime, error: &Error) -> Reject {
+        let Some(theirs) = CertificateInfo::of(der) else {
             return Reject::Certificate {
-                words: format!("a certificate that cannot be read was refused: {error}"),
+                reason: format!("a certificate that cannot be read was refused: {error}"),
             };
         };
-        let names = named(&theirs.names);
-        let words = match error {
+        let names = format_names(&theirs.names);
+        let reason = match error {
             Error::InvalidCertificate(
                 CertificateError::UnknownIssuer
                 | CertificateError::BadSignature
@@ -482,7 +486,7 @@ impl Loaded {
             ),
             error => format!("a certificate for {names} was refused: {error}"),
         };
-        Reject::Certificate { words }
+        Reject::Certificate { reason }
     }
 }
 
@@ -509,7 +513,7 @@ fn time(seconds: i64) -> String {
         .map_or_else(|_| format!("{seconds} s after 1970"), |time| time.to_string())
 }
 
-impl Described {
+impl CertificateInfo {
     fn of(der: &[u8]) -> Option<Self> {
         let (_, x509) = X509Certificate::from_der(der).ok()?;
         let mut names = Vec::new();
@@ -547,7 +551,7 @@ impl Described {
     fn check_name(&self, node: &NodeId) -> Result<(), TlsError> {
         match self.names.iter().any(|name| name == node.as_str()) {
             true => Ok(()),
-            false => Err(TlsError::Name { node: node.clone(), names: named(&self.names) }),
+            false => Err(TlsError::Name { node: node.clone(), names: format_names(&self.names) }),
         }
     }
 }
@@ -571,22 +575,27 @@ fn decode_percent(text: &str) -> Option<String> {
 
 /// Verifies the peer's certificate on one connection, and records the detailed reason if it is refused.
 struct Verifier {
-    loaded: Arc<Loaded>,
-    found: Mutex<Option<Reject>>,
+    loaded: Arc<Credentials>,
+    refusal: Mutex<Option<Reject>>,
 }
 
 impl Verifier {
-    fn new(loaded: Arc<Loaded>) -> Self {
-        Self { loaded, found: Mutex::default() }
+    fn new(loaded: Arc<Credentials>) -> Self {
+        Self { loaded, refusal: Mutex::default() }
     }
 
-    fn found(&self) -> Option<Reject> {
-        self.found.lock().take()
+    fn take_refusal(&self) -> Option<Reject> {
+        self.refusal.lock().take()
     }
 
-    fn note<T>(&self, der: &CertificateDer<'_>, at: UnixTime, checked: Result<T, Error>) -> Result<T, Error> {
+    fn record_failure<T>(
+        &self,
+        der: &CertificateDer<'_>,
+        at: UnixTime,
+        checked: Result<T, Error>,
+    ) -> Result<T, Error> {
         if let Err(error) = &checked {
-            *self.found.lock() = Some(self.loaded.distrust(der, at, error));
+            *self.refusal.lock() = Some(self.loaded.describe_refusal(der, at, error));
         }
         checked
     }
@@ -631,7 +640,7 @@ impl ServerCertVerifier for Verifier {
                 algorithms,
             )
         });
-        self.note(end_entity, now, checked).map(|()| ServerCertVerified::assertion())
+        self.record_failure(end_entity, now, checked).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -673,7 +682,7 @@ impl ClientCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let checked = self.loaded.clients.verify_client_cert(end_entity, intermediates, now);
-        self.note(end_entity, now, checked)
+        self.record_failure(end_entity, now, checked)
     }
 
     fn verify_tls12_signature(

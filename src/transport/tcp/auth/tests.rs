@@ -60,7 +60,7 @@ fn turn(end: &mut Handshake, input: &mut BytesMut, output: &mut BytesMut) -> Out
     let (sent, outcome) = drive(end, input);
     sent.iter().for_each(|bytes| output.extend_from_slice(bytes));
     match &outcome {
-        Err(reject) if reject.is_ours_to_say() && !failed => output.extend_from_slice(&reject.encode()),
+        Err(reject) if reject.should_notify_peer() && !failed => output.extend_from_slice(&reject.encode()),
         _ => {}
     }
     outcome
@@ -172,8 +172,8 @@ fn a_proof_that_is_reflected_is_refused() {
     let mut one = dialer(Some(&secret));
     assert_eq!(drive(&mut one, &mut BytesMut::new()).1, Ok(None));
     let opening =
-        Opening { preamble: preamble("b"), nonce: [9; 32], mode: Mode { secret: true, tls: false } };
-    let opening = preamble::encode_opening(&opening).unwrap();
+        PreambleBody { preamble: preamble("b"), nonce: [9; 32], mode: Mode { secret: true, tls: false } };
+    let opening = preamble::encode_preamble(&opening).unwrap();
     let (sent, _) = drive(&mut one, &mut BytesMut::from(&opening[..]));
     let (_, outcome) = drive(&mut one, &mut BytesMut::from(&sent[0][..]));
     assert_eq!(outcome.map_err(|reject| reject.cause()), Err(RefusalCause::Secret));
@@ -269,13 +269,16 @@ fn another_major_version_is_refused_and_told_so() {
     let (sent, outcome) = drive(&mut acceptor(None), &mut BytesMut::from(&newer[..]));
     let Err(reject) = outcome else { panic!("expected a refusal") };
     assert_eq!((sent.len(), &reject), (0, &Reject::Version { theirs: 9, ours: 1 }));
-    assert!(reject.is_ours_to_say());
+    assert!(reject.should_notify_peer());
     let mut one = dialer(None);
     assert_eq!(drive(&mut one, &mut BytesMut::new()).1, Ok(None));
     let (_, outcome) = drive(&mut one, &mut BytesMut::from(&reject.encode()[..]));
-    let Err(heard) = outcome else { panic!("expected a refusal") };
-    assert_eq!(heard.cause(), RefusalCause::Version);
-    assert!(heard.to_string().contains("version 9") && heard.to_string().contains("version 1"), "{heard}");
+    let Err(received) = outcome else { panic!("expected a refusal") };
+    assert_eq!(received.cause(), RefusalCause::Version);
+    assert!(
+        received.to_string().contains("version 9") && received.to_string().contains("version 1"),
+        "{received}"
+    );
 }
 
 #[test]
@@ -291,7 +294,7 @@ fn strangers_get_no_answer() {
         let mut other = acceptor(Some(&secret()));
         let (sent, outcome) = drive(&mut other, &mut BytesMut::from(input));
         let Err(reject) = outcome else { panic!("expected a refusal") };
-        assert_eq!((sent.len(), reject.cause(), reject.is_ours_to_say()), (0, cause, false), "{reject}");
+        assert_eq!((sent.len(), reject.cause(), reject.should_notify_peer()), (0, cause, false), "{reject}");
         // the failure is permanent, even if valid input follows
         let (good, _) = drive(&mut dialer(Some(&secret())), &mut BytesMut::new());
         assert_eq!(drive(&mut other, &mut BytesMut::from(&good[0][..])), (vec![], Err(reject)));
@@ -348,11 +351,11 @@ fn causes_keep_their_place() {
 proptest! {
     #[test]
     fn hazard_22_random_words_never_panic_and_never_get_in(
-        words in prop::collection::vec((1u8..4, prop::collection::vec(any::<u8>(), 0..60)), 1..5),
+        messages in prop::collection::vec((1u8..4, prop::collection::vec(any::<u8>(), 0..60)), 1..5),
     ) {
         let secret = secret();
         for mut end in [acceptor(Some(&secret)), dialer(Some(&secret))] {
-            for (kind, body) in &words {
+            for (kind, body) in &messages {
                 let head = [b"\x8fMSTR\n\x01".as_slice(), &[*kind, body.len() as u8, 0], body].concat();
                 let (_, outcome) = drive(&mut end, &mut BytesMut::from(&head[..]));
                 prop_assert!(!matches!(outcome, Ok(Some(_))));

@@ -3,14 +3,14 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use super::sim::{LINK_TIMEOUT, World, name, place, secs};
+use super::sim::{LINK_TIMEOUT, World, address_of, name, secs};
 use super::*;
 
 const SEEDS: std::ops::Range<u64> = 0..10;
 
 /// Makes machine 0 the only seed.
 fn one_seed(_: usize, config: &mut Config) {
-    config.seeds = vec![Endpoint::Address(place(0))];
+    config.seeds = vec![Endpoint::Address(address_of(0))];
 }
 
 fn all(world: &World) -> Vec<usize> {
@@ -34,7 +34,7 @@ fn twenty_nodes_up_at_once_with_one_seed_are_a_mesh_and_settle_in_it() {
         world.run(secs(5));
         let dials: u64 = world.machines.iter().flat_map(|m| m.dialled.values()).sum();
         assert!(dials < 2 * 190, "{dials} dials for 190 links");
-        assert_eq!(world.machines[0].dialled.get(&place(0)), None, "the seed must not dial itself");
+        assert_eq!(world.machines[0].dialled.get(&address_of(0)), None, "the seed must not dial itself");
         world.machines.iter().for_each(|m| assert!(m.settled.unwrap() < secs(2)));
         let sent: u64 = world.machines.iter().map(|m| m.sent).sum();
         world.run(secs(600));
@@ -73,7 +73,7 @@ fn mem_10_a_node_that_lost_all_peers_finds_them_again() {
 fn mem_10_seeds_that_are_all_dead_and_come_back_are_found() {
     for seed in SEEDS {
         let mut world = World::new(seed, 6, |_, config| {
-            config.seeds = vec![Endpoint::Address(place(0)), Endpoint::Address(place(1))];
+            config.seeds = vec![Endpoint::Address(address_of(0)), Endpoint::Address(address_of(1))];
         });
         world.start_all();
         world.until(secs(2), "a mesh", mesh);
@@ -109,17 +109,17 @@ fn mem_07_a_node_that_moves_to_a_new_address_is_found_there_and_the_old_one_is_f
         world.until(secs(2), "a mesh", mesh);
         world.kill(3, seed % 2 == 0);
         world.run(secs(1));
-        world.move_to(3, place(100));
+        world.move_to(3, address_of(100));
         world.start(3);
         world.until(secs(8), "a mesh", mesh);
         for i in [0, 1, 2, 4] {
             let members = world.book(i).members();
             let moved = members.iter().find(|m| m.node == name(3)).unwrap();
-            assert_eq!((moved.address, moved.state), (Some(place(100)), MemberState::Linked));
+            assert_eq!((moved.address, moved.state), (Some(address_of(100)), MemberState::Linked));
         }
         world.run(DiscoveryOptions::default().forget_after + secs(10));
         for i in [0, 1, 2, 4] {
-            assert!(!world.book(i).entries.contains_key(&place(3)), "{i} keeps the old address");
+            assert!(!world.book(i).entries.contains_key(&address_of(3)), "{i} keeps the old address");
         }
     }
 }
@@ -128,10 +128,10 @@ fn mem_07_a_node_that_moves_to_a_new_address_is_found_there_and_the_old_one_is_f
 fn mem_05_restarts_leave_nothing_behind() {
     let mut world = World::new(1, 3, one_seed);
     world.start_all();
-    for life in 0..100 {
+    for incarnation in 0..100 {
         world.until(secs(8), "a mesh", mesh);
         world.kill(2, false);
-        world.move_to(2, place(10 + life));
+        world.move_to(2, address_of(10 + incarnation));
         world.run(secs(6));
         world.start(2);
     }
@@ -177,13 +177,13 @@ fn mem_13_missing_in_an_answer_is_no_death() {
         let mut world = World::new(seed, 5, |_, config| {
             config.dns = vec![(Endpoint::parse(all_of).unwrap(), secs(1))];
         });
-        world.dns.insert(all_of.into(), (0..5).map(place).collect());
+        world.dns.insert(all_of.into(), (0..5).map(address_of).collect());
         world.start_all();
         world.until(secs(2), "a mesh", mesh);
         let mut random = Random::new(seed);
         for _ in 0..20 {
             let first = (random.next() % 5) as usize;
-            world.dns.insert(all_of.into(), vec![place(first), place((first + 1) % 5)]);
+            world.dns.insert(all_of.into(), vec![address_of(first), address_of((first + 1) % 5)]);
             world.run(secs(1));
             assert!(mesh(&world));
             assert!((1..5).all(|i| world.state(0, i) == Some(MemberState::Linked)));
@@ -214,7 +214,7 @@ fn one_bad_link_is_told_apart_from_a_dead_node() {
 fn a_split_heals() {
     for seed in SEEDS {
         let mut world = World::new(seed, 10, |_, config| {
-            config.seeds = vec![Endpoint::Address(place(0)), Endpoint::Address(place(9))];
+            config.seeds = vec![Endpoint::Address(address_of(0)), Endpoint::Address(address_of(9))];
         });
         world.start_all();
         world.until(secs(2), "a mesh", mesh);
@@ -235,13 +235,13 @@ fn a_dns_name_makes_a_mesh_and_follows_its_answers() {
             config.dns = vec![(Endpoint::parse("all.internal:7000").unwrap(), secs(10))];
         });
         // the service lists the running nodes, initially two
-        world.dns.insert("all.internal:7000".into(), vec![place(0), place(1)]);
+        world.dns.insert("all.internal:7000".into(), vec![address_of(0), address_of(1)]);
         (0..2).for_each(|i| world.start(i));
         world.until(secs(2), "a mesh of two", mesh);
         // a third node finds them before it is listed; a fourth is listed when it starts
         world.start(2);
         world.until(secs(2), "a mesh of three", mesh);
-        world.dns.insert("all.internal:7000".into(), vec![place(1), place(3)]);
+        world.dns.insert("all.internal:7000".into(), vec![address_of(1), address_of(3)]);
         world.start(3);
         world.until(secs(15), "a mesh of four", mesh);
         // mem-13: nodes that are missing from the answer stay linked
@@ -250,15 +250,15 @@ fn a_dns_name_makes_a_mesh_and_follows_its_answers() {
         // a dead node is dialled while DNS lists it, and forgotten `forget_after` after it is delisted
         world.kill(3, false);
         world.run(secs(1200));
-        assert!(world.book(0).entries.contains_key(&place(3)));
-        world.dns.insert("all.internal:7000".into(), vec![place(1)]);
+        assert!(world.book(0).entries.contains_key(&address_of(3)));
+        world.dns.insert("all.internal:7000".into(), vec![address_of(1)]);
         world.run(secs(10) + DiscoveryOptions::default().forget_after + secs(10));
-        assert!(!world.book(0).entries.contains_key(&place(3)));
+        assert!(!world.book(0).entries.contains_key(&address_of(3)));
         // a DNS outage removes no address
         world.dns.clear();
         world.run(secs(1200));
         assert!(mesh(&world));
-        assert!(world.book(0).entries.contains_key(&place(1)));
+        assert!(world.book(0).entries.contains_key(&address_of(1)));
     }
 }
 
@@ -276,13 +276,13 @@ fn a_seed_by_name_is_resolved_until_it_is_linked_and_again_when_it_is_lost() {
         world.run(secs(60));
         let lookups = world.book(1).stats().failed_lookups;
         assert!((12..50).contains(&lookups), "{lookups} in a minute");
-        world.dns.insert("first.internal:7000".into(), vec![place(0)]);
+        world.dns.insert("first.internal:7000".into(), vec![address_of(0)]);
         world.start(0);
         world.until(secs(6), "a mesh", mesh);
         // the seed moves to a new address
         world.kill(0, true);
-        world.move_to(0, place(50));
-        world.dns.insert("first.internal:7000".into(), vec![place(50)]);
+        world.move_to(0, address_of(50));
+        world.dns.insert("first.internal:7000".into(), vec![address_of(50)]);
         world.start(0);
         world.until(secs(15), "a mesh", mesh);
     }

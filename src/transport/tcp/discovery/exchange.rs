@@ -39,7 +39,7 @@ pub(super) struct Notice {
 
 /// A decoded discovery message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Heard<'a> {
+pub(super) enum Message<'a> {
     Notice(Notice),
     Gossip(&'a [u8]),
 }
@@ -71,7 +71,7 @@ pub(super) fn gossip(data: &[u8]) -> Bytes {
     [&[VERSION, GOSSIP], data].concat().into()
 }
 
-pub(super) fn decode(message: &[u8]) -> Result<Heard<'_>, Ignored> {
+pub(super) fn decode(message: &[u8]) -> Result<Message<'_>, Ignored> {
     if message.len() > MAX_MESSAGE_LEN {
         return Err(Ignored::Malformed);
     }
@@ -81,11 +81,11 @@ pub(super) fn decode(message: &[u8]) -> Result<Heard<'_>, Ignored> {
     match (version, kind) {
         (VERSION, NOTICE) => match postcard::take_from_bytes::<Notice>(fields) {
             Ok((notice, [])) if notice.linked.len() + notice.gone.len() <= MAX_NOTICE_ENTRIES => {
-                Ok(Heard::Notice(notice))
+                Ok(Message::Notice(notice))
             }
             Ok(_) | Err(_) => Err(Ignored::Malformed),
         },
-        (VERSION, GOSSIP) => Ok(Heard::Gossip(fields)),
+        (VERSION, GOSSIP) => Ok(Message::Gossip(fields)),
         _ => Err(Ignored::Unknown),
     }
 }

@@ -177,7 +177,7 @@ impl foca::Identity for Identity {
 pub(super) struct Output {
     /// Messages to send. Those to unlinked nodes are dropped.
     pub(super) sends: Vec<(NodeId, Bytes)>,
-    /// Whether [`Gossip::standings`] may have changed.
+    /// Whether [`Gossip::member_states`] may have changed.
     pub(super) changed: bool,
     timers: Vec<(Duration, Timer<Identity>)>,
 }
@@ -241,7 +241,7 @@ impl Gossip {
 
     /// Returns all known members with their latest addresses. Live members are reported as `Unreachable`; the
     /// address book overrides that for linked nodes.
-    pub(super) fn standings(&self) -> impl Iterator<Item = (&NodeId, SocketAddr, MemberState)> {
+    pub(super) fn member_states(&self) -> impl Iterator<Item = (&NodeId, SocketAddr, MemberState)> {
         self.foca.iter_membership_state().map(|member| {
             let state = match member.state() {
                 State::Alive => MemberState::Unreachable,
@@ -321,17 +321,17 @@ impl Gossip {
         }
         let mut known: BTreeSet<&NodeId> =
             self.foca.iter_membership_state().map(|member| &member.id().node).collect();
-        let mut told: Vec<Member<Identity>> = Vec::new();
+        let mut reported: Vec<Member<Identity>> = Vec::new();
         if let Some((count, mut rest)) = rest.split_first_chunk::<2>() {
             for _ in 0..u16::from_be_bytes(*count) {
                 let (member, after) =
                     postcard::take_from_bytes::<Member<Identity>>(rest).map_err(malformed)?;
-                told.push(member);
+                reported.push(member);
                 rest = after;
             }
         }
         known.insert(from);
-        known.extend(told.iter().map(|member| &member.id().node));
+        known.extend(reported.iter().map(|member| &member.id().node));
         if known.len() > self.max_members { Err(Ignored::Overflow) } else { Ok(()) }
     }
 
@@ -339,13 +339,13 @@ impl Gossip {
     fn run(
         &mut self,
         now: Time,
-        give: impl FnOnce(
+        apply: impl FnOnce(
             &mut Foca<Identity, PostcardCodec, StdRng, foca::NoCustomBroadcast>,
             &mut Output,
         ) -> Result<(), foca::Error>,
     ) -> Option<foca::Error> {
         self.now = self.now.max(now);
-        let result = give(&mut self.foca, &mut self.output);
+        let result = apply(&mut self.foca, &mut self.output);
         for (after, timer) in std::mem::take(&mut self.output.timers) {
             self.ticket += 1;
             self.timers.insert((self.now.saturating_add(after), self.ticket), timer);

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use super::sim::{LINK_TIMEOUT, World, name, place, secs};
+use super::sim::{LINK_TIMEOUT, World, address_of, name, secs};
 use super::*;
 use crate::types::Incarnation;
 
@@ -14,7 +14,7 @@ const DETECTION: u64 = 20 + 4 + 3;
 
 fn world(seed: u64, count: usize) -> World {
     World::new(seed, count, |_, config| {
-        config.seeds = vec![Endpoint::Address(place(0))];
+        config.seeds = vec![Endpoint::Address(address_of(0))];
         config.gossip = Some(GossipOptions::lan());
         config.options.forget_after = FORGET_AFTER;
     })
@@ -29,9 +29,9 @@ fn mesh(world: &World) -> bool {
 }
 
 /// Returns the gossip state of node `of` on node `i`, ignoring links.
-fn word(world: &World, i: usize, of: usize) -> Option<MemberState> {
+fn gossip_state(world: &World, i: usize, of: usize) -> Option<MemberState> {
     let gossip = world.book(i).gossip.as_ref().unwrap();
-    gossip.standings().find(|(node, ..)| **node == name(of)).map(|(_, _, state)| state)
+    gossip.member_states().find(|(node, ..)| **node == name(of)).map(|(_, _, state)| state)
 }
 
 /// Whether every running node's gossip considers exactly the running nodes alive.
@@ -39,7 +39,7 @@ fn agree(world: &World) -> bool {
     let running = running(world);
     running.iter().all(|i| {
         (0..world.machines.len()).filter(|j| j != i).all(|j| {
-            let alive = word(world, *i, j) == Some(MemberState::Unreachable);
+            let alive = gossip_state(world, *i, j) == Some(MemberState::Unreachable);
             alive == running.contains(&j)
         })
     })
@@ -82,9 +82,9 @@ fn a_dead_node_is_down_everywhere_within_a_bound_and_forgotten_after_another() {
             (0..20).filter(|i| *i != 7).all(|i| w.state(i, 7) == Some(MemberState::Down))
         });
         assert!(agree(&world), "no other node should be suspected");
-        let dials: u64 = world.machines.iter().filter_map(|m| m.dialled.get(&place(7))).sum();
+        let dials: u64 = world.machines.iter().filter_map(|m| m.dialled.get(&address_of(7))).sum();
         world.run(secs(20));
-        let more = world.machines.iter().filter_map(|m| m.dialled.get(&place(7))).sum::<u64>() - dials;
+        let more = world.machines.iter().filter_map(|m| m.dialled.get(&address_of(7))).sum::<u64>() - dials;
         assert!(more <= 19 * 9, "{more} dials of a dead node in 20 s");
         world.run(FORGET_AFTER + secs(60));
         assert!((0..20).filter(|i| *i != 7).all(|i| world.state(i, 7).is_none()), "forgotten");
@@ -115,15 +115,15 @@ fn mem_07_a_restart_at_another_address_replaces_the_old_one_everywhere() {
         world.until(secs(12), "agreement", |w| mesh(w) && agree(w));
         world.kill(4, seed % 2 == 0);
         world.run(secs(seed));
-        world.move_to(4, place(100));
+        world.move_to(4, address_of(100));
         world.start(4);
         world.until(secs(10), "a mesh", mesh);
         world.until(secs(10), "agreement", agree);
         world.run(secs(30));
         for i in (0..10).filter(|i| *i != 4) {
             let gossip = world.book(i).gossip.as_ref().unwrap();
-            let (_, address, _) = gossip.standings().find(|(node, ..)| **node == name(4)).unwrap();
-            assert_eq!(address, place(100));
+            let (_, address, _) = gossip.member_states().find(|(node, ..)| **node == name(4)).unwrap();
+            assert_eq!(address, address_of(100));
         }
         assert!(agree(&world) && mesh(&world));
     }
@@ -141,7 +141,7 @@ fn mem_05_restarts_leave_one_member() {
     }
     world.until(secs(10), "agreement", |w| mesh(w) && agree(w));
     let gossip = world.book(0).gossip.as_ref().unwrap();
-    assert_eq!(gossip.standings().count(), 2);
+    assert_eq!(gossip.member_states().count(), 2);
     world.kill(2, false);
     world.run(FORGET_AFTER + secs(60));
     assert_eq!(world.book(0).members().len(), 1);
@@ -185,7 +185,7 @@ fn messages_lost_one_way_on_a_link_that_stays_harm_nobody() {
 fn a_split_is_seen_by_both_sides_and_heals() {
     for seed in SEEDS {
         let mut world = World::new(seed, 10, |_, config| {
-            config.seeds = vec![Endpoint::Address(place(0)), Endpoint::Address(place(9))];
+            config.seeds = vec![Endpoint::Address(address_of(0)), Endpoint::Address(address_of(9))];
             config.gossip = Some(GossipOptions::lan());
         });
         world.start_all();
@@ -194,8 +194,8 @@ fn a_split_is_seen_by_both_sides_and_heals() {
             world.cut_both(a, b);
         }
         world.until(secs(60), "each side sees the other as down", |w| {
-            (0..5).all(|a| (5..10).all(|b| word(w, a, b) == Some(MemberState::Down)))
-                && (5..10).all(|a| (0..5).all(|b| word(w, a, b) == Some(MemberState::Down)))
+            (0..5).all(|a| (5..10).all(|b| gossip_state(w, a, b) == Some(MemberState::Down)))
+                && (5..10).all(|a| (0..5).all(|b| gossip_state(w, a, b) == Some(MemberState::Down)))
         });
         world.run(secs(60));
         world.heal();
@@ -241,12 +241,12 @@ fn the_last_words_of_a_link_are_heard_after_its_end() {
     let mut world = world(1, 2);
     world.start_all();
     world.until(secs(12), "agreement", |w| mesh(w) && agree(w));
-    let mut last_words = Vec::new();
+    let mut leave_actions = Vec::new();
     world.input(1, |book, now| {
         book.handle_leaving(now);
-        last_words.extend(std::iter::from_fn(|| book.poll_action()));
+        leave_actions.extend(std::iter::from_fn(|| book.poll_action()));
     });
-    let Some(Action::Send(_, message)) = last_words.pop() else { panic!("expected a leave message") };
+    let Some(Action::Send(_, message)) = leave_actions.pop() else { panic!("expected a leave message") };
     world.kill(1, false);
     world.run(Duration::from_millis(5));
     assert_eq!(world.state(0, 1), Some(MemberState::Unreachable), "the leave has not been handled yet");
@@ -260,7 +260,7 @@ fn a_higher_incarnation_taken_while_running_is_followed() {
     world.start_all();
     world.until(secs(12), "agreement", |w| mesh(w) && agree(w));
     let me = Peer::new(name(3), Incarnation::new(99).unwrap());
-    world.input(3, |book, now| book.handle_reborn(me, now));
+    world.input(3, |book, now| book.handle_new_incarnation(me, now));
     world.until(secs(10), "agreement", agree);
     world.run(secs(60));
     assert!(agree(&world));
@@ -281,17 +281,17 @@ fn hazard_22_gossip_that_makes_no_sense_is_counted_and_ignored() {
     assert!(world.book(0).stats().malformed > malformed + 1000);
     assert_eq!(world.book(0).members().len(), 2);
     // a message with another node's identity, and an oversized message
-    let stranger = Gossip::new(
+    let impostor = Gossip::new(
         &GossipOptions::lan(),
         &Peer::new(NodeId::new("stranger").unwrap(), Incarnation::MIN),
-        place(77),
+        address_of(77),
         secs(60),
         10,
         1,
     );
-    let mut stranger = stranger;
-    stranger.handle_linked(&name(0), place(0), Time::ZERO);
-    let (_, announce) = stranger.take_output().sends.remove(0);
+    let mut impostor = impostor;
+    impostor.handle_linked(&name(0), address_of(0), Time::ZERO);
+    let (_, announce) = impostor.take_output().sends.remove(0);
     let malformed = world.book(0).stats().malformed;
     world.input(0, |book, now| book.handle_message(&name(1), &exchange::gossip(&announce), now));
     world.input(0, |book, now| book.handle_message(&name(1), &exchange::gossip(&[0; 20_000]), now));
@@ -303,7 +303,7 @@ fn hazard_22_gossip_that_makes_no_sense_is_counted_and_ignored() {
 #[test]
 fn the_list_of_members_is_bounded() {
     let mut world = World::new(1, 6, |i, config| {
-        config.seeds = vec![Endpoint::Address(place(0))];
+        config.seeds = vec![Endpoint::Address(address_of(0))];
         config.gossip = Some(GossipOptions::lan());
         if i == 1 {
             config.options.max_addresses = 3;
@@ -311,7 +311,7 @@ fn the_list_of_members_is_bounded() {
     });
     world.start_all();
     world.run(secs(30));
-    assert!(world.book(1).gossip.as_ref().unwrap().standings().count() <= 3);
+    assert!(world.book(1).gossip.as_ref().unwrap().member_states().count() <= 3);
     assert!(world.book(1).stats().overflow > 0);
 }
 

@@ -27,9 +27,9 @@
 //! that happened to pick this node. The advertised address is never dialled.
 //!
 //! # Driving the state machine
-//! Call a `handle_*` method, carry out every action from [`Book::poll_action`], and sleep until
-//! [`Book::poll_timeout`]. Each [`Action::Dial`] and [`Action::Resolve`] must be answered exactly once, in
-//! bounded time.
+//! Call a `handle_*` method, carry out every action from [`AddressBook::poll_action`], and sleep until
+//! [`AddressBook::poll_timeout`]. Each [`Action::Dial`] and [`Action::Resolve`] must be answered exactly
+//! once, in bounded time.
 
 mod exchange;
 #[cfg(feature = "gossip")]
@@ -58,7 +58,7 @@ use bytes::Bytes;
 
 use crate::transport::patience::Patience;
 use crate::types::{NodeId, Peer};
-use exchange::{Heard, Ignored, MAX_NOTICE_ENTRIES, Notice};
+use exchange::{Ignored, MAX_NOTICE_ENTRIES, Message, Notice};
 use gossip::Gossip;
 #[cfg(feature = "gossip")]
 pub use gossip::GossipOptions;
@@ -78,7 +78,7 @@ const MIN_DNS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 64;
 /// Maximum number of addresses taken from one DNS answer, and of nodes reported by one peer.
-const MAX_TOLD: usize = 4096;
+const MAX_REPORTED: usize = 4096;
 /// Link changes are batched for this long before they are sent to peers.
 const NOTICE_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which an own address is retried while no peer is linked.
@@ -86,7 +86,7 @@ const OWN_RECHECK: Duration = Duration::from_secs(60);
 /// A node that answered a dial must link within this time, or its address is dialled again.
 const LINK_WITHIN: Duration = Duration::from_secs(10);
 
-/// The initial configuration of a [`Book`].
+/// The initial configuration of a [`AddressBook`].
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
     pub(crate) me: Peer,
@@ -120,9 +120,9 @@ pub(crate) struct Target {
 /// An effect for the driver to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Connect to the target, and report the result to [`Book::handle_dialled`].
+    /// Connect to the target, and report the result to [`AddressBook::handle_dialled`].
     Dial(Target),
-    /// Resolve this `host:port`, and report the result to [`Book::handle_resolved`].
+    /// Resolve this `host:port`, and report the result to [`AddressBook::handle_resolved`].
     Resolve(String),
     /// Send a discovery message to a linked node. It may be dropped if the link has just gone down.
     Send(NodeId, Bytes),
@@ -134,8 +134,8 @@ pub(crate) enum Action {
 /// The result of a dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// This node authenticated itself at the address. [`Book::handle_linked`] follows, or
-    /// [`Book::handle_unlinked`] if the link is refused or breaks. The local node's name means that it
+    /// This node authenticated itself at the address. [`AddressBook::handle_linked`] follows, or
+    /// [`AddressBook::handle_unlinked`] if the link is refused or breaks. The local node's name means that it
     /// dialled itself.
     Answered(NodeId),
     /// The connect or the handshake failed.
@@ -184,7 +184,7 @@ struct Entry {
     /// Whether the user configured this address.
     seed: bool,
     /// The number of current reports of this address, from linked peers and from gossip.
-    tellers: u32,
+    reports: u32,
     /// The node that answered at this address or is reported to be there.
     node: Option<NodeId>,
     /// Whether the node answered at this address, and has been linked or about to link ever since.
@@ -195,7 +195,7 @@ struct Entry {
     failures: u32,
     tried: bool,
     /// The time at which the address lost its last source.
-    orphan: Option<Time>,
+    orphaned_since: Option<Time>,
 }
 
 /// A node that is linked, or that has answered a dial and is about to link.
@@ -204,25 +204,25 @@ struct Node {
     /// The time at which the link came up.
     linked: Option<Time>,
     /// The deadline for the link to come up.
-    awaited: Time,
+    link_deadline: Time,
     /// The node's advertised address, if it can be dialled.
-    home: Option<SocketAddr>,
+    peer_address: Option<SocketAddr>,
     /// Whether the node has sent its initial peer list.
-    introduced: bool,
+    sent_peer_list: bool,
     /// The peers that the node currently reports.
-    told: BTreeMap<NodeId, SocketAddr>,
+    reported: BTreeMap<NodeId, SocketAddr>,
 }
 
 /// The addresses that one node knows. See the [module documentation](self).
 #[derive(Debug)]
-pub(crate) struct Book {
+pub(crate) struct AddressBook {
     me: Peer,
     advertise: SocketAddr,
     options: DiscoveryOptions,
     random: Random,
     now: Time,
     /// The timeout of initial discovery; `None` until the first `handle_timeout`.
-    patience: Option<Patience>,
+    settle_timer: Option<Patience>,
     settled: bool,
     sources: Vec<Source>,
     entries: BTreeMap<SocketAddr, Entry>,
@@ -240,8 +240,9 @@ pub(crate) struct Book {
 }
 
 // Getters.
-impl Book {
-    /// Creates the state machine; `seed` seeds its jitter. The first [`Book::handle_timeout`] starts it.
+impl AddressBook {
+    /// Creates the state machine; `seed` seeds its jitter. The first [`AddressBook::handle_timeout`]
+    /// starts it.
     pub(crate) fn new(config: Config, seed: u64) -> Self {
         let Config { me, advertise, seeds, dns, options, gossip } = config;
         let advertise = canonical(advertise);
@@ -255,7 +256,7 @@ impl Book {
             options,
             random,
             now: Time::ZERO,
-            patience: None,
+            settle_timer: None,
             settled: false,
             sources: Vec::new(),
             entries: BTreeMap::new(),
@@ -285,22 +286,23 @@ impl Book {
         let mut members: BTreeMap<&NodeId, MemberInfo> = BTreeMap::new();
         for (address, entry) in &self.entries {
             let Some(node) = &entry.node else { continue };
-            let told = entry.tellers > 0;
-            let state = if told { MemberState::Unreachable } else { MemberState::Down };
+            let reported = entry.reports > 0;
+            let state = if reported { MemberState::Unreachable } else { MemberState::Down };
             let info = MemberInfo { node: node.clone(), address: Some(*address), state };
             let known = members.entry(node).or_insert_with(|| info.clone());
             // prefer an address that a peer currently reports to one that is only remembered
-            if told && known.state == MemberState::Down {
+            if reported && known.state == MemberState::Down {
                 *known = info;
             }
         }
         if let Some(gossip) = &self.gossip {
-            for (node, address, state) in gossip.standings() {
+            for (node, address, state) in gossip.member_states() {
                 members.insert(node, MemberInfo { node: node.clone(), address: Some(address), state });
             }
         }
         for (node, known) in self.nodes.iter().filter(|(_, known)| known.linked.is_some()) {
-            let info = MemberInfo { node: node.clone(), address: known.home, state: MemberState::Linked };
+            let info =
+                MemberInfo { node: node.clone(), address: known.peer_address, state: MemberState::Linked };
             members.insert(node, info);
         }
         members.into_values().collect()
@@ -311,7 +313,7 @@ impl Book {
     }
 
     /// Whether the node is linked or about to link, so that it need not be dialled.
-    fn is_held(&self, node: &NodeId) -> bool {
+    fn is_linked_or_pending(&self, node: &NodeId) -> bool {
         self.nodes.contains_key(node)
     }
 
@@ -336,7 +338,7 @@ impl Book {
 }
 
 // Inputs.
-impl Book {
+impl AddressBook {
     /// Handles the result of a lookup. An empty answer means that it failed.
     pub(crate) fn handle_resolved(&mut self, name: &str, answer: &[SocketAddr], now: Time) {
         self.tick(now);
@@ -344,7 +346,7 @@ impl Book {
             .iter()
             .map(|address| canonical(*address))
             .filter(|address| unusable(*address).is_none() && *address != self.advertise)
-            .take(MAX_TOLD)
+            .take(MAX_REPORTED)
             .collect();
         let failed = answer.is_empty();
         if failed {
@@ -405,7 +407,7 @@ impl Book {
                 entry.due = self.now + delay_by(entry, &self.options, &mut self.random);
                 self.nodes
                     .entry(node)
-                    .or_insert_with(|| Node::awaited_until(now.saturating_add(LINK_WITHIN)));
+                    .or_insert_with(|| Node::pending_until(now.saturating_add(LINK_WITHIN)));
             }
         }
         self.plan();
@@ -417,23 +419,24 @@ impl Book {
         if *node == self.me.node {
             return;
         }
-        let home = Some(canonical(advertised)).filter(|a| unusable(*a).is_none() && *a != self.advertise);
-        let known = self.nodes.entry(node.clone()).or_insert_with(|| Node::awaited_until(now));
+        let peer_address =
+            Some(canonical(advertised)).filter(|a| unusable(*a).is_none() && *a != self.advertise);
+        let known = self.nodes.entry(node.clone()).or_insert_with(|| Node::pending_until(now));
         let newly = known.linked.is_none();
         known.linked.get_or_insert(self.now);
-        let moved = known.home != home;
-        known.home = home;
-        self.forget_former_homes(node, home);
-        if let Some(home) = home {
-            let entry = self.entries.entry(home).or_insert_with(Entry::new);
+        let moved = known.peer_address != peer_address;
+        known.peer_address = peer_address;
+        self.forget_stale_addresses(node, peer_address);
+        if let Some(peer_address) = peer_address {
+            let entry = self.entries.entry(peer_address).or_insert_with(Entry::new);
             entry.node = Some(node.clone());
             entry.tried = true;
         }
         if newly {
-            self.greet(node);
+            self.send_peer_list(node);
         }
         if newly || moved {
-            self.changes.insert(node.clone(), home);
+            self.changes.insert(node.clone(), peer_address);
             self.notice_due.get_or_insert(self.now + NOTICE_DELAY);
         }
         if let Some(gossip) = self.gossip.as_mut().filter(|_| newly) {
@@ -447,7 +450,7 @@ impl Book {
     pub(crate) fn handle_reconnected(&mut self, node: &NodeId, now: Time) {
         self.tick(now);
         if self.is_linked(node) {
-            self.greet(node);
+            self.send_peer_list(node);
         }
     }
 
@@ -455,8 +458,8 @@ impl Book {
     pub(crate) fn handle_unlinked(&mut self, node: &NodeId, now: Time) {
         self.tick(now);
         let Some(gone) = self.nodes.remove(node) else { return };
-        for address in gone.told.values() {
-            self.untell(*address);
+        for address in gone.reported.values() {
+            self.remove_report(*address);
         }
         if gone.linked.is_some() {
             self.changes.insert(node.clone(), None);
@@ -495,15 +498,15 @@ impl Book {
         self.tick(now);
         match exchange::decode(message) {
             // a node's reports count only while it is linked
-            Ok(Heard::Notice(notice)) if self.is_linked(from) => self.on_notice(from, notice),
-            Ok(Heard::Notice(_)) => {}
+            Ok(Message::Notice(notice)) if self.is_linked(from) => self.on_notice(from, notice),
+            Ok(Message::Notice(_)) => {}
             // gossip is accepted after the link is down, because a leave message may be handled late
-            Ok(Heard::Gossip(data)) => {
-                let heard = match &mut self.gossip {
+            Ok(Message::Gossip(data)) => {
+                let result = match &mut self.gossip {
                     Some(gossip) => gossip.handle_message(from, data, self.now),
                     None => Err(Ignored::Unknown),
                 };
-                heard.err().into_iter().for_each(|ignored| self.ignored(ignored));
+                result.err().into_iter().for_each(|ignored| self.ignored(ignored));
             }
             Err(ignored) => self.ignored(ignored),
         }
@@ -519,7 +522,7 @@ impl Book {
     }
 
     /// Handles a change of this node's incarnation.
-    pub(crate) fn handle_reborn(&mut self, me: Peer, now: Time) {
+    pub(crate) fn handle_new_incarnation(&mut self, me: Peer, now: Time) {
         self.tick(now);
         self.me = me;
         if let Some(gossip) = &mut self.gossip {
@@ -541,8 +544,8 @@ impl Book {
     /// Runs the timers that are due. The first call starts discovery.
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
-        if self.patience.is_none() {
-            self.patience = Some(Patience::new(self.now, self.options.settle_within));
+        if self.settle_timer.is_none() {
+            self.settle_timer = Some(Patience::new(self.now, self.options.settle_within));
             self.entries.values_mut().for_each(|entry| entry.due = now);
             self.sources.iter_mut().for_each(|source| source.due = Some(now));
         } else if self.wake.is_none_or(|wake| wake > self.now) {
@@ -557,44 +560,44 @@ impl Book {
 }
 
 // Outputs.
-impl Book {
+impl AddressBook {
     pub(crate) fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// Returns whether [`Book::members`] may have changed since the last call.
+    /// Returns whether [`AddressBook::members`] may have changed since the last call.
     pub(crate) fn poll_members_changed(&mut self) -> bool {
         std::mem::take(&mut self.members_changed)
     }
 
-    /// Returns the time at which to call [`Book::handle_timeout`] next.
+    /// Returns the time at which to call [`AddressBook::handle_timeout`] next.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         self.wake
     }
 }
 
 // Peer exchange.
-impl Book {
+impl AddressBook {
     /// Sends the full peer list to `node`.
-    fn greet(&mut self, node: &NodeId) {
+    fn send_peer_list(&mut self, node: &NodeId) {
         let all: Vec<(NodeId, SocketAddr)> = self
             .nodes
             .iter()
             .filter(|(other, known)| *other != node && known.linked.is_some())
-            .filter_map(|(other, known)| Some((other.clone(), known.home?)))
+            .filter_map(|(other, known)| Some((other.clone(), known.peer_address?)))
             .collect();
         let mut chunks = all.chunks(MAX_NOTICE_ENTRIES);
         let notice =
             Notice { first: true, linked: chunks.next().unwrap_or_default().to_vec(), gone: Vec::new() };
-        self.say(node, &notice);
+        self.send_notice(node, &notice);
         for chunk in chunks {
-            self.say(node, &Notice { first: false, linked: chunk.to_vec(), gone: Vec::new() });
+            self.send_notice(node, &Notice { first: false, linked: chunk.to_vec(), gone: Vec::new() });
         }
     }
 
     /// Sends the batched link changes to all linked nodes. A node that linked meanwhile gets some entries
     /// twice, which is harmless.
-    fn tell_changes(&mut self) {
+    fn send_changes(&mut self) {
         self.notice_due = None;
         let changes: Vec<(NodeId, Option<SocketAddr>)> =
             std::mem::take(&mut self.changes).into_iter().collect();
@@ -604,70 +607,70 @@ impl Book {
             for to in &linked {
                 let others = chunk.iter().filter(|(node, _)| node != to);
                 let (mut up, mut gone) = (Vec::new(), Vec::new());
-                for (node, home) in others {
-                    match home {
-                        Some(home) => up.push((node.clone(), *home)),
+                for (node, peer_address) in others {
+                    match peer_address {
+                        Some(peer_address) => up.push((node.clone(), *peer_address)),
                         None => gone.push(node.clone()),
                     }
                 }
                 if !up.is_empty() || !gone.is_empty() {
-                    self.say(to, &Notice { first: false, linked: up, gone });
+                    self.send_notice(to, &Notice { first: false, linked: up, gone });
                 }
             }
         }
     }
 
-    fn say(&mut self, to: &NodeId, notice: &Notice) {
+    fn send_notice(&mut self, to: &NodeId, notice: &Notice) {
         if let Some(message) = notice.encode() {
             self.actions.push_back(Action::Send(to.clone(), message));
         }
     }
 
     fn on_notice(&mut self, from: &NodeId, notice: Notice) {
-        let Some(teller) = self.nodes.get_mut(from) else { return };
+        let Some(reporter) = self.nodes.get_mut(from) else { return };
         let mut withdrawn: Vec<SocketAddr> = Vec::new();
         if notice.first {
-            teller.introduced = true;
-            withdrawn.extend(std::mem::take(&mut teller.told).into_values());
+            reporter.sent_peer_list = true;
+            withdrawn.extend(std::mem::take(&mut reporter.reported).into_values());
         }
-        withdrawn.extend(notice.gone.iter().filter_map(|node| teller.told.remove(node)));
-        let mut told = Vec::new();
+        withdrawn.extend(notice.gone.iter().filter_map(|node| reporter.reported.remove(node)));
+        let mut reported = Vec::new();
         for (node, address) in notice.linked {
             let address = canonical(address);
             if node == self.me.node || address == self.advertise || unusable(address).is_some() {
                 continue;
             }
-            if teller.told.len() >= MAX_TOLD && !teller.told.contains_key(&node) {
+            if reporter.reported.len() >= MAX_REPORTED && !reporter.reported.contains_key(&node) {
                 self.stats.overflow += 1;
                 continue;
             }
-            withdrawn.extend(teller.told.insert(node.clone(), address));
-            told.push((node, address));
+            withdrawn.extend(reporter.reported.insert(node.clone(), address));
+            reported.push((node, address));
         }
-        for (node, address) in told {
-            if !self.tell(node.clone(), address) {
-                self.nodes.get_mut(from).and_then(|teller| teller.told.remove(&node));
+        for (node, address) in reported {
+            if !self.add_report(node.clone(), address) {
+                self.nodes.get_mut(from).and_then(|reporter| reporter.reported.remove(&node));
             }
         }
         for address in withdrawn {
-            self.untell(address);
+            self.remove_report(address);
         }
     }
 
     /// Records a report that `node` is at `address`. Returns `false` if the address book is full.
-    fn tell(&mut self, node: NodeId, address: SocketAddr) -> bool {
+    fn add_report(&mut self, node: NodeId, address: SocketAddr) -> bool {
         // both nodes learn of each other at about the same time; the one whose connection would win the
         // tie-break dials first
-        let patience = if self.me.node < node { Duration::ZERO } else { self.options.redial_base };
-        let soon = self.now + patience + self.random.up_to(self.options.redial_base);
+        let tie_break_delay = if self.me.node < node { Duration::ZERO } else { self.options.redial_base };
+        let soon = self.now + tie_break_delay + self.random.up_to(self.options.redial_base);
         let known = self.entries.contains_key(&address);
         if !self.add(address, Some(soon)) {
             return false;
         }
         let occupied = self.entries.get(&address).and_then(|entry| entry.node.clone());
-        let occupied = occupied.is_some_and(|occupant| self.is_held(&occupant));
+        let occupied = occupied.is_some_and(|occupant| self.is_linked_or_pending(&occupant));
         let Some(entry) = self.entries.get_mut(&address) else { return false };
-        entry.tellers = entry.tellers.saturating_add(1);
+        entry.reports = entry.reports.saturating_add(1);
         if !occupied {
             entry.node = Some(node);
         }
@@ -679,15 +682,15 @@ impl Book {
         true
     }
 
-    fn untell(&mut self, address: SocketAddr) {
+    fn remove_report(&mut self, address: SocketAddr) {
         if let Some(entry) = self.entries.get_mut(&address) {
-            entry.tellers = entry.tellers.saturating_sub(1);
+            entry.reports = entry.reports.saturating_sub(1);
         }
     }
 }
 
 // Gossip.
-impl Book {
+impl AddressBook {
     fn plan_gossip(&mut self) -> Option<Time> {
         self.gossip.as_mut()?.handle_timeout(self.now);
         self.take_gossip();
@@ -712,33 +715,33 @@ impl Book {
     /// are down.
     fn follow_gossip(&mut self) {
         let Some(gossip) = &self.gossip else { return };
-        let standings: Vec<(NodeId, SocketAddr, MemberState)> =
-            gossip.standings().map(|(node, address, state)| (node.clone(), address, state)).collect();
+        let member_states: Vec<(NodeId, SocketAddr, MemberState)> =
+            gossip.member_states().map(|(node, address, state)| (node.clone(), address, state)).collect();
         let mut alive = BTreeMap::new();
-        for (node, address, state) in standings {
+        for (node, address, state) in member_states {
             let address = canonical(address);
             let usable = unusable(address).is_none() && address != self.advertise && node != self.me.node;
             if state == MemberState::Down || !usable {
                 continue;
             }
-            if self.alive.get(&node) == Some(&address) || self.tell(node.clone(), address) {
+            if self.alive.get(&node) == Some(&address) || self.add_report(node.clone(), address) {
                 alive.insert(node, address);
             }
         }
         for (node, address) in std::mem::replace(&mut self.alive, alive) {
             if self.alive.get(&node) != Some(&address) {
-                self.untell(address);
+                self.remove_report(address);
                 self.slow_down(&node);
             }
         }
     }
 
     fn slow_down(&mut self, node: &NodeId) {
-        if self.is_held(node) || self.alive.contains_key(node) {
+        if self.is_linked_or_pending(node) || self.alive.contains_key(node) {
             return;
         }
         let Self { entries, options, random, now, .. } = self;
-        for entry in entries.values_mut().filter(|e| e.node.as_ref() == Some(node) && e.tellers == 0) {
+        for entry in entries.values_mut().filter(|e| e.node.as_ref() == Some(node) && e.reports == 0) {
             entry.failures = entry.failures.max(16);
             entry.due = entry.due.max(*now + options.delay(entry.failures, random));
         }
@@ -746,7 +749,7 @@ impl Book {
 }
 
 // Addresses.
-impl Book {
+impl AddressBook {
     /// Ensures that the address has an entry. Returns `false` if the address book is full.
     fn add(&mut self, address: SocketAddr, due: Option<Time>) -> bool {
         if self.entries.contains_key(&address) {
@@ -761,40 +764,40 @@ impl Book {
     }
 
     /// Removes a linked node's other addresses, unless they are in use or still have a source.
-    fn forget_former_homes(&mut self, node: &NodeId, home: Option<SocketAddr>) {
+    fn forget_stale_addresses(&mut self, node: &NodeId, peer_address: Option<SocketAddr>) {
         let Self { entries, sources, .. } = self;
         entries.retain(|address, entry| {
             entry.node.as_ref() != Some(node)
-                || Some(*address) == home
+                || Some(*address) == peer_address
                 || entry.answered
                 || entry.dialling
                 || entry.seed
-                || entry.tellers > 0
+                || entry.reports > 0
                 || sources.iter().any(|s| s.addresses.contains(address))
         });
     }
 
-    fn vouched(&self, address: &SocketAddr, entry: &Entry) -> bool {
+    fn has_source(&self, address: &SocketAddr, entry: &Entry) -> bool {
         // a link keeps alive only the address that was dialled and the one that the node advertises
         let node = entry.node.as_ref().and_then(|node| self.nodes.get(node));
         entry.seed
-            || entry.tellers > 0
-            || node.is_some_and(|node| entry.answered || node.home == Some(*address))
+            || entry.reports > 0
+            || node.is_some_and(|node| entry.answered || node.peer_address == Some(*address))
             || self.sources.iter().any(|s| s.addresses.contains(address))
     }
 
     /// Removes addresses that have had no source for `forget_after`. Returns the time of the next expiry.
     fn plan_forgetting(&mut self) -> Option<Time> {
         let mut next = None;
-        let vouched: BTreeSet<SocketAddr> =
-            self.entries.iter().filter(|(a, e)| self.vouched(a, e)).map(|(address, _)| *address).collect();
+        let has_source: BTreeSet<SocketAddr> =
+            self.entries.iter().filter(|(a, e)| self.has_source(a, e)).map(|(address, _)| *address).collect();
         let Self { entries, options, stats, now, .. } = self;
         entries.retain(|address, entry| {
-            if vouched.contains(address) {
-                entry.orphan = None;
+            if has_source.contains(address) {
+                entry.orphaned_since = None;
                 return true;
             }
-            let until = entry.orphan.get_or_insert(*now).saturating_add(options.forget_after);
+            let until = entry.orphaned_since.get_or_insert(*now).saturating_add(options.forget_after);
             if until <= *now && !entry.dialling {
                 stats.forgotten += 1;
                 return false;
@@ -808,50 +811,52 @@ impl Book {
 }
 
 // Planning, after every input.
-impl Book {
+impl AddressBook {
     fn plan(&mut self) {
-        if self.patience.is_none() {
+        if self.settle_timer.is_none() {
             return;
         }
         self.members_changed = true;
-        let mut wake = self.plan_awaited();
+        let mut wake = self.expire_pending_links();
         wake = earliest(wake, self.plan_gossip());
         wake = earliest(wake, self.plan_lookups());
         wake = earliest(wake, self.plan_dials());
         wake = earliest(wake, self.plan_forgetting());
         if self.notice_due.is_some_and(|due| due <= self.now) {
-            self.tell_changes();
+            self.send_changes();
         }
         wake = earliest(wake, self.notice_due);
         if !self.settled {
             let tried = self.all_tried();
-            let over = self.patience.as_mut().is_some_and(|patience| patience.look(self.now));
+            let over = self.settle_timer.as_mut().is_some_and(|settle_timer| settle_timer.look(self.now));
             if tried || over {
                 self.settled = true;
                 self.actions.push_back(Action::Settled);
             } else {
-                wake = earliest(wake, self.patience.as_ref().and_then(Patience::next));
+                wake = earliest(wake, self.settle_timer.as_ref().and_then(Patience::next));
             }
         }
         self.wake = wake;
     }
 
     fn all_tried(&self) -> bool {
-        let tried = |entry: &Entry| entry.tried || entry.node.as_ref().is_some_and(|node| self.is_held(node));
+        let tried = |entry: &Entry| {
+            entry.tried || entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node))
+        };
         self.sources.iter().all(|source| source.tried)
             && self.entries.values().all(tried)
-            && self.nodes.values().all(|node| node.linked.is_some() && node.introduced)
+            && self.nodes.values().all(|node| node.linked.is_some() && node.sent_peer_list)
     }
 
     /// Gives up on nodes that answered a dial but did not link in time.
-    fn plan_awaited(&mut self) -> Option<Time> {
+    fn expire_pending_links(&mut self) -> Option<Time> {
         let mut next = None;
         self.nodes.retain(|_, node| {
             let waiting = node.linked.is_none();
-            if waiting && node.awaited > self.now {
-                next = earliest(next, Some(node.awaited));
+            if waiting && node.link_deadline > self.now {
+                next = earliest(next, Some(node.link_deadline));
             }
-            !waiting || node.awaited > self.now
+            !waiting || node.link_deadline > self.now
         });
         next
     }
@@ -860,7 +865,7 @@ impl Book {
         let mut next = None;
         let linked = |address: &SocketAddr| {
             let node = self.entries.get(address).and_then(|entry| entry.node.as_ref());
-            node.is_some_and(|node| self.is_held(node))
+            node.is_some_and(|node| self.is_linked_or_pending(node))
         };
         let asleep: Vec<bool> =
             self.sources.iter().map(|s| s.every.is_none() && s.addresses.iter().any(linked)).collect();
@@ -880,14 +885,14 @@ impl Book {
     }
 
     fn plan_dials(&mut self) -> Option<Time> {
-        let mut room = MAX_DIALS.saturating_sub(self.entries.values().filter(|e| e.dialling).count());
+        let mut free_slots = MAX_DIALS.saturating_sub(self.entries.values().filter(|e| e.dialling).count());
         let mut busy: BTreeSet<NodeId> =
             self.entries.values().filter(|e| e.dialling).filter_map(|e| e.node.clone()).collect();
         let alone = self.is_alone();
         let mut next = None;
         let mut due: Vec<(Time, SocketAddr)> = Vec::new();
         for (address, entry) in &self.entries {
-            let held = entry.node.as_ref().is_some_and(|node| self.is_held(node));
+            let held = entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node));
             if entry.dialling || held || (entry.own && !alone) {
                 continue;
             }
@@ -899,13 +904,13 @@ impl Book {
         }
         due.sort_unstable();
         for (_, address) in due {
-            let Some(entry) = self.entries.get_mut(&address).filter(|_| room > 0) else { break };
+            let Some(entry) = self.entries.get_mut(&address).filter(|_| free_slots > 0) else { break };
             // dial only one address of a node at a time
             if entry.node.clone().is_some_and(|node| !busy.insert(node)) {
                 continue;
             }
             entry.dialling = true;
-            room -= 1;
+            free_slots -= 1;
             self.stats.dials += 1;
             self.actions.push_back(Action::Dial(Target { address, node: entry.node.clone() }));
         }
@@ -924,7 +929,7 @@ impl Entry {
     fn new() -> Self {
         Self {
             seed: false,
-            tellers: 0,
+            reports: 0,
             node: None,
             answered: false,
             own: false,
@@ -932,14 +937,20 @@ impl Entry {
             due: Time::ZERO,
             failures: 0,
             tried: false,
-            orphan: None,
+            orphaned_since: None,
         }
     }
 }
 
 impl Node {
-    fn awaited_until(until: Time) -> Self {
-        Self { linked: None, awaited: until, home: None, introduced: false, told: BTreeMap::new() }
+    fn pending_until(until: Time) -> Self {
+        Self {
+            linked: None,
+            link_deadline: until,
+            peer_address: None,
+            sent_peer_list: false,
+            reported: BTreeMap::new(),
+        }
     }
 }
 

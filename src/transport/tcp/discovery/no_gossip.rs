@@ -35,7 +35,7 @@ impl Gossip {
         match *options {}
     }
 
-    pub(super) fn standings(&self) -> impl Iterator<Item = (&NodeId, SocketAddr, MemberState)> {
+    pub(super) fn member_states(&self) -> impl Iterator<Item = (&NodeId, SocketAddr, MemberState)> {
         match *self {}
         #[allow(unreachable_code, reason = "gives the opaque return type a concrete type")]
         std::iter::empty()

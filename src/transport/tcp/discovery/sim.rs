@@ -27,12 +27,12 @@ pub(super) fn name(i: usize) -> NodeId {
 }
 
 /// Returns the address of machine `n`: `10.0.x.y:7000`.
-pub(super) fn place(n: usize) -> SocketAddr {
+pub(super) fn address_of(n: usize) -> SocketAddr {
     SocketAddr::new([10, 0, u8::try_from(n / 250).unwrap(), u8::try_from(n % 250 + 1).unwrap()].into(), 7000)
 }
 
 #[derive(Debug)]
-enum Happening {
+enum SimEvent {
     Wake,
     Dialled(SocketAddr),
     TimedOut(SocketAddr),
@@ -45,12 +45,12 @@ enum Happening {
 /// An event's time, and a sequence number that breaks ties.
 type Ticket = (Time, u64);
 /// An event with its target machine and incarnation. It is dropped if that incarnation has ended.
-type Due = (usize, u64, Happening);
+type Scheduled = (usize, u64, SimEvent);
 
 pub(super) struct Machine {
-    pub(super) book: Option<Book>,
+    pub(super) book: Option<AddressBook>,
     pub(super) at: SocketAddr,
-    life: u64,
+    incarnation: u64,
     config: Config,
     wake: Option<Time>,
     pub(super) settled: Option<Time>,
@@ -65,7 +65,7 @@ pub(super) struct World {
     pub(super) now: Time,
     random: Random,
     pub(super) machines: Vec<Machine>,
-    queue: BTreeMap<Ticket, Due>,
+    queue: BTreeMap<Ticket, Scheduled>,
     ticket: u64,
     links: BTreeMap<(usize, usize), u64>,
     /// Directed cuts: nothing from the first machine reaches the second.
@@ -94,13 +94,13 @@ impl World {
     /// configuration.
     pub(super) fn new(seed: u64, count: usize, adjust: impl Fn(usize, &mut Config)) -> Self {
         let machine = |i: usize| {
-            let mut config = Config::new(Peer::new(name(i), Incarnation::MIN), place(i));
+            let mut config = Config::new(Peer::new(name(i), Incarnation::MIN), address_of(i));
             adjust(i, &mut config);
             let at = config.advertise;
             Machine {
                 book: None,
                 at,
-                life: 0,
+                incarnation: 0,
                 config,
                 wake: None,
                 settled: None,
@@ -126,12 +126,12 @@ impl World {
     pub(super) fn start(&mut self, i: usize) {
         let seed = self.random.next();
         let machine = &mut self.machines[i];
-        machine.life += 1;
+        machine.incarnation += 1;
         machine.settled = None;
         machine.wake = None;
         let mut config = machine.config.clone();
-        config.me.incarnation = Incarnation::new(machine.life).unwrap();
-        machine.book = Some(Book::new(config, seed));
+        config.me.incarnation = Incarnation::new(machine.incarnation).unwrap();
+        machine.book = Some(AddressBook::new(config, seed));
         self.input(i, |book, now| book.handle_timeout(now));
     }
 
@@ -142,7 +142,7 @@ impl World {
     /// Crashes a machine. Its peers notice immediately, or after [`LINK_TIMEOUT`] if `silently` is set.
     pub(super) fn kill(&mut self, i: usize, silently: bool) {
         self.machines[i].book = None;
-        self.machines[i].life += 1;
+        self.machines[i].incarnation += 1;
         let peers: Vec<usize> = (0..self.machines.len()).filter(|j| self.is_linked(i, *j)).collect();
         for j in peers {
             self.break_link(i, j, if silently { LINK_TIMEOUT } else { Duration::from_millis(1) });
@@ -192,7 +192,7 @@ impl World {
         of.iter().all(|a| of.iter().all(|b| a == b || self.is_linked(*a, *b)))
     }
 
-    pub(super) fn book(&self, i: usize) -> &Book {
+    pub(super) fn book(&self, i: usize) -> &AddressBook {
         self.machines[i].book.as_ref().expect("the machine is running")
     }
 
@@ -202,10 +202,10 @@ impl World {
 
     pub(super) fn run(&mut self, how_long: Duration) {
         let until = self.now + how_long;
-        while let Some(((at, _), (i, life, what))) = self.pop(until) {
+        while let Some(((at, _), (i, incarnation, what))) = self.pop(until) {
             self.now = at;
-            if self.machines[i].life == life {
-                self.happen(i, what);
+            if self.machines[i].incarnation == incarnation {
+                self.dispatch(i, what);
             }
         }
         self.now = until;
@@ -221,15 +221,15 @@ impl World {
         self.now - from
     }
 
-    fn pop(&mut self, until: Time) -> Option<(Ticket, Due)> {
+    fn pop(&mut self, until: Time) -> Option<(Ticket, Scheduled)> {
         let first = self.queue.first_key_value().map(|(key, _)| *key)?;
         if first.0 > until { None } else { self.queue.pop_first() }
     }
 
-    fn push(&mut self, after: Duration, i: usize, what: Happening) {
+    fn push(&mut self, after: Duration, i: usize, what: SimEvent) {
         self.ticket += 1;
-        let life = self.machines[i].life;
-        self.queue.insert((self.now + after, self.ticket), (i, life, what));
+        let incarnation = self.machines[i].incarnation;
+        self.queue.insert((self.now + after, self.ticket), (i, incarnation, what));
     }
 
     fn latency(&mut self) -> Duration {
@@ -239,30 +239,30 @@ impl World {
     fn break_link(&mut self, a: usize, b: usize, after: Duration) {
         let number = self.links[&pair(a, b)];
         for (i, other) in [(a, b), (b, a)] {
-            self.push(after, i, Happening::Unlinked(number, other));
+            self.push(after, i, SimEvent::Unlinked(number, other));
         }
         if self.machines[a].book.is_none() || self.machines[b].book.is_none() {
             self.links.remove(&pair(a, b));
         }
     }
 
-    fn happen(&mut self, i: usize, what: Happening) {
+    fn dispatch(&mut self, i: usize, what: SimEvent) {
         match what {
-            Happening::Wake => {
+            SimEvent::Wake => {
                 if self.machines[i].wake == Some(self.now) {
                     self.machines[i].wake = None;
                     self.input(i, |book, now| book.handle_timeout(now));
                 }
             }
-            Happening::TimedOut(at) => {
+            SimEvent::TimedOut(at) => {
                 self.input(i, |book, now| book.handle_dialled(at, Outcome::Failed, now));
             }
-            Happening::Dialled(at) => self.dialled(i, at),
-            Happening::Resolved(of) => {
+            SimEvent::Dialled(at) => self.dialled(i, at),
+            SimEvent::Resolved(of) => {
                 let answer = self.dns.get(&of).cloned().unwrap_or_default();
                 self.input(i, |book, now| book.handle_resolved(&of, &answer, now));
             }
-            Happening::Unlinked(number, other) => {
+            SimEvent::Unlinked(number, other) => {
                 // the first end to notice removes the link; the second only reports it
                 match self.links.get(&pair(i, other)) {
                     Some(now) if *now != number => return,
@@ -273,7 +273,7 @@ impl World {
                 }
                 self.input(i, |book, now| book.handle_unlinked(&name(other), now));
             }
-            Happening::Message(number, from, message) => {
+            SimEvent::Message(number, from, message) => {
                 if self.links.get(&pair(i, from)) == Some(&number) && !self.cuts.contains(&(from, i)) {
                     self.input(i, |book, now| book.handle_message(&name(from), &message, now));
                 }
@@ -287,7 +287,7 @@ impl World {
             return self.input(i, |book, now| book.handle_dialled(at, Outcome::Failed, now));
         };
         if i != j && (self.cuts.contains(&(i, j)) || self.cuts.contains(&(j, i))) {
-            return self.push(CONNECT_TIMEOUT, i, Happening::TimedOut(at));
+            return self.push(CONNECT_TIMEOUT, i, SimEvent::TimedOut(at));
         }
         self.input(i, |book, now| book.handle_dialled(at, Outcome::Answered(name(j)), now));
         if i == j {
@@ -296,16 +296,16 @@ impl World {
         self.ticket += 1;
         let number = self.ticket;
         self.links.entry(pair(i, j)).or_insert(number);
-        let places = [(i, name(j), self.machines[j].at), (j, name(i), self.machines[i].at)];
-        for (end, peer, advertised) in places {
+        let ends = [(i, name(j), self.machines[j].at), (j, name(i), self.machines[i].at)];
+        for (end, peer, advertised) in ends {
             self.input(end, |book, now| book.handle_linked(&peer, advertised, now));
         }
     }
 
-    pub(super) fn input(&mut self, i: usize, give: impl FnOnce(&mut Book, Time)) {
+    pub(super) fn input(&mut self, i: usize, apply: impl FnOnce(&mut AddressBook, Time)) {
         let now = self.now;
         let Some(book) = self.machines[i].book.as_mut() else { return };
-        give(book, now);
+        apply(book, now);
         let actions: Vec<Action> = std::iter::from_fn(|| book.poll_action()).collect();
         let wake = book.poll_timeout();
         for action in actions {
@@ -316,7 +316,7 @@ impl World {
         if wake != self.machines[i].wake {
             self.machines[i].wake = wake;
             if let Some(at) = wake {
-                self.push(at - now, i, Happening::Wake);
+                self.push(at - now, i, SimEvent::Wake);
             }
         }
     }
@@ -326,15 +326,15 @@ impl World {
         match action {
             Action::Dial(target) => {
                 *self.machines[i].dialled.entry(target.address).or_default() += 1;
-                self.push(latency, i, Happening::Dialled(target.address));
+                self.push(latency, i, SimEvent::Dialled(target.address));
             }
-            Action::Resolve(of) => self.push(latency, i, Happening::Resolved(of)),
+            Action::Resolve(of) => self.push(latency, i, SimEvent::Resolved(of)),
             Action::Send(to, message) => {
                 self.machines[i].sent += 1;
                 self.machines[i].sent_bytes += message.len() as u64;
                 let to = self.machines.iter().enumerate().position(|(j, _)| name(j) == to).unwrap();
                 if let Some(number) = self.links.get(&pair(i, to)).copied() {
-                    self.push(latency, to, Happening::Message(number, i, message));
+                    self.push(latency, to, SimEvent::Message(number, i, message));
                 }
             }
             Action::Settled => {

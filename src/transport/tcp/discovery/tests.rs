@@ -30,17 +30,17 @@ fn config(name: &str, at: u8, seeds: &[u8]) -> Config {
 }
 
 /// Creates and starts an address book.
-fn book(config: Config) -> Book {
-    let mut book = Book::new(config, 1);
+fn book(config: Config) -> AddressBook {
+    let mut book = AddressBook::new(config, 1);
     book.handle_timeout(Time::ZERO);
     book
 }
 
-fn actions(book: &mut Book) -> Vec<Action> {
+fn actions(book: &mut AddressBook) -> Vec<Action> {
     std::iter::from_fn(|| book.poll_action()).collect()
 }
 
-fn dials(book: &mut Book) -> Vec<SocketAddr> {
+fn dials(book: &mut AddressBook) -> Vec<SocketAddr> {
     actions(book)
         .into_iter()
         .filter_map(|action| match action {
@@ -55,7 +55,7 @@ fn dial(n: u8, node: Option<&str>) -> Action {
 }
 
 /// Runs the timers up to `until`, failing every dial. Returns the time and address of each dial.
-fn run_failing(book: &mut Book, until: Time) -> Vec<(Time, SocketAddr)> {
+fn run_failing(book: &mut AddressBook, until: Time) -> Vec<(Time, SocketAddr)> {
     let mut now = book.now;
     let mut seen = Vec::new();
     loop {
@@ -73,12 +73,12 @@ fn run_failing(book: &mut Book, until: Time) -> Vec<(Time, SocketAddr)> {
     }
 }
 
-fn answer(book: &mut Book, n: u8, node: &str, now: Time) {
+fn answer(book: &mut AddressBook, n: u8, node: &str, now: Time) {
     book.handle_dialled(host(n), Outcome::Answered(id(node)), now);
     book.handle_linked(&id(node), host(n), now);
 }
 
-fn introduce(book: &mut Book, from: &str, linked: &[(&str, u8)], now: Time) {
+fn introduce(book: &mut AddressBook, from: &str, linked: &[(&str, u8)], now: Time) {
     let linked = linked.iter().map(|(node, n)| (id(node), host(*n))).collect();
     let notice = Notice { first: true, linked, gone: Vec::new() };
     book.handle_message(&id(from), &notice.encode().unwrap(), now);
@@ -296,18 +296,19 @@ fn what_others_say_moves_nobody_who_is_linked() {
     answer(&mut book, 2, "b", ms(1));
     book.handle_linked(&id("c"), host(3), ms(1));
     introduce(&mut book, "b", &[("c", 9)], ms(2));
-    let address = |book: &Book| book.members().into_iter().find(|m| m.node == id("c")).unwrap().address;
+    let address =
+        |book: &AddressBook| book.members().into_iter().find(|m| m.node == id("c")).unwrap().address;
     assert_eq!(address(&book), Some(host(3)));
     // the reported address is neither passed on nor dialled
     book.handle_linked(&id("d"), host(4), ms(3));
-    let told = actions(&mut book).into_iter().filter_map(|action| match action {
+    let reported = actions(&mut book).into_iter().filter_map(|action| match action {
         Action::Send(to, message) if to == id("d") => Some(message),
         Action::Send(..) | Action::Settled => None,
         Action::Dial(_) | Action::Resolve(_) => panic!("{action:?}"),
     });
     let linked = vec![(id("b"), host(2)), (id("c"), host(3))];
     let notice = Notice { first: true, linked, gone: vec![] };
-    assert_eq!(told.collect::<Vec<_>>(), [notice.encode().unwrap()]);
+    assert_eq!(reported.collect::<Vec<_>>(), [notice.encode().unwrap()]);
     // once the link is down, the reported address is dialled too
     book.handle_unlinked(&id("c"), Duration::from_secs(20));
     let tried: BTreeSet<SocketAddr> =
@@ -323,14 +324,14 @@ fn two_who_tell_one_address_and_one_who_stops_leave_one() {
         introduce(&mut book, node, &[("d", 4)], ms(1));
         introduce(&mut book, node, &[("d", 4)], ms(2));
     }
-    assert_eq!(book.entries[&host(4)].tellers, 2);
+    assert_eq!(book.entries[&host(4)].reports, 2);
     introduce(&mut book, "b", &[("d", 5)], ms(3));
-    assert_eq!((book.entries[&host(4)].tellers, book.entries[&host(5)].tellers), (1, 1));
+    assert_eq!((book.entries[&host(4)].reports, book.entries[&host(5)].reports), (1, 1));
     let notice = Notice { first: false, linked: vec![], gone: vec![id("d")] };
     book.handle_message(&id("b"), &notice.encode().unwrap(), ms(4));
-    assert_eq!((book.entries[&host(4)].tellers, book.entries[&host(5)].tellers), (1, 0));
+    assert_eq!((book.entries[&host(4)].reports, book.entries[&host(5)].reports), (1, 0));
     book.handle_unlinked(&id("c"), ms(5));
-    assert_eq!(book.entries[&host(4)].tellers, 0);
+    assert_eq!(book.entries[&host(4)].reports, 0);
     run_failing(&mut book, Duration::from_secs(700));
     assert_eq!(book.entries.keys().copied().collect::<Vec<_>>(), [host(2)], "only the linked node stays");
 }
@@ -364,7 +365,7 @@ fn the_book_is_bounded_and_says_so() {
     }
     assert_eq!(book.entries.len(), 10);
     assert_eq!(book.stats().overflow, 2000 - 9);
-    assert_eq!(book.nodes[&id("b")].told.len(), 9, "reports without an entry are not kept");
+    assert_eq!(book.nodes[&id("b")].reported.len(), 9, "reports without an entry are not kept");
     book.handle_linked(&id("late"), host(7), ms(3));
     assert!(book.entries.contains_key(&host(7)), "a linked node always gets an entry");
 }

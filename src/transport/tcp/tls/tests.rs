@@ -57,7 +57,7 @@ async fn pair() -> (TcpStream, TcpStream) {
 }
 
 /// Runs TLS and then the handshake for one end, as the transport does.
-async fn greet(
+async fn authenticate(
     role: Role,
     node: &str,
     tls: TlsOptions,
@@ -79,9 +79,9 @@ async fn greet(
     let mut bytes = BytesMut::new();
     loop {
         match handshake.handle(&mut bytes) {
-            Ok(Step::Send(words)) => {
+            Ok(Step::Send(message)) => {
                 // ignore write errors: the peer's refusal may still be readable
-                let _ = stream.write_all(&words).await;
+                let _ = stream.write_all(&message).await;
                 let _ = stream.flush().await;
             }
             Ok(Step::NeedMore) => match stream.read_buf(&mut bytes).await {
@@ -91,7 +91,7 @@ async fn greet(
             },
             Ok(Step::Done { peer }) => return Ok(peer.node),
             Err(reject) => {
-                if reject.is_ours_to_say() {
+                if reject.should_notify_peer() {
                     let _ = stream.write_all(&reject.encode()).await;
                     let _ = stream.shutdown().await;
                     while stream.read_buf(&mut bytes).await.is_ok_and(|read| read > 0) {}
@@ -105,8 +105,8 @@ async fn greet(
 /// Connects `a`, as the dialler, to `b`.
 async fn meet(a: &TlsOptions, b: &TlsOptions) -> (Result<NodeId, Reject>, Result<NodeId, Reject>) {
     let (dialled, taken) = pair().await;
-    let dialler = greet(Role::Dialer, "a", a.clone(), dialled, None);
-    let acceptor = greet(Role::Acceptor, "b", b.clone(), taken, None);
+    let dialler = authenticate(Role::Dialer, "a", a.clone(), dialled, None);
+    let acceptor = authenticate(Role::Acceptor, "b", b.clone(), taken, None);
     tokio::join!(dialler, acceptor)
 }
 
@@ -120,12 +120,12 @@ async fn link(a: &TlsOptions, b: &TlsOptions) {
 async fn refused(a: &TlsOptions, b: &TlsOptions, cause: RefusalCause, at_b: &[&str], at_a: &[&str]) {
     let (dialled, taken) = pair().await;
     let swapped = tokio::join!(
-        greet(Role::Acceptor, "a", a.clone(), taken, None),
-        greet(Role::Dialer, "b", b.clone(), dialled, None),
+        authenticate(Role::Acceptor, "a", a.clone(), taken, None),
+        authenticate(Role::Dialer, "b", b.clone(), dialled, None),
     );
-    for (said_a, said_b) in [meet(a, b).await, swapped] {
-        for (said, values) in [(said_b, at_b), (said_a, at_a)] {
-            let reject = said.expect_err("expected a refusal");
+    for (result_a, result_b) in [meet(a, b).await, swapped] {
+        for (result, values) in [(result_b, at_b), (result_a, at_a)] {
+            let reject = result.expect_err("expected a refusal");
             assert_eq!(reject.cause(), cause, "{reject}");
             for value in values {
                 assert!(reject.to_string().contains(value), "{reject:?} does not name {value}");
@@ -148,8 +148,8 @@ async fn certificates_of_one_authority_that_name_their_nodes_link() {
     let (dialled, taken) = pair().await;
     let secret = Secret::new([1; 16]).ok();
     let (at_a, at_b) = tokio::join!(
-        greet(Role::Dialer, "a", a, dialled, secret.clone()),
-        greet(Role::Acceptor, "b", b, taken, secret),
+        authenticate(Role::Dialer, "a", a, dialled, secret.clone()),
+        authenticate(Role::Acceptor, "b", b, taken, secret),
     );
     assert_eq!((at_a.unwrap().as_str(), at_b.unwrap().as_str()), ("b", "a"));
 }
