@@ -252,7 +252,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use rand_xoshiro::SplitMix64;
-    use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
+    use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
     fn shard() -> OccupancyShard {
         OccupancyShard::new(SeededState(0), Rules::all())
@@ -310,7 +310,7 @@ mod tests {
             let mut shuffled: Vec<_> = writes.iter().chain(writes.iter()).copied().collect();
             let mut random = SplitMix64::seed_from_u64(order);
             for i in (1..shuffled.len()).rev() {
-                shuffled.swap(i, (random.next_u64() % (i as u64 + 1)) as usize);
+                shuffled.swap(i, (Rng::next_u64(&mut random) % (i as u64 + 1)) as usize);
             }
             let (mut a, mut b) = (shard(), shard());
             for (shard, writes) in [(&mut a, &writes), (&mut b, &shuffled)] {
