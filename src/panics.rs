@@ -58,9 +58,9 @@ mod tests {
     use super::*;
 
     /// Panics when dropped.
-    struct Bomb;
+    struct PanicOnDrop;
 
-    impl Drop for Bomb {
+    impl Drop for PanicOnDrop {
         fn drop(&mut self) {
             panic!("in drop");
         }
@@ -68,17 +68,17 @@ mod tests {
 
     #[test]
     fn a_panic_is_told_by_its_text() {
-        let told = |act: fn() -> u8| catch(act).map_err(|Panicked(text)| text);
-        assert_eq!(told(|| 7), Ok(7));
-        assert_eq!(told(|| panic!("static")), Err("static".into()));
-        assert_eq!(told(|| panic!("{}", "made")), Err("made".into()));
-        assert_eq!(told(|| std::panic::panic_any(Bomb)), Err("non-string panic payload".into()));
+        let message_of = |act: fn() -> u8| catch(act).map_err(|Panicked(text)| text);
+        assert_eq!(message_of(|| 7), Ok(7));
+        assert_eq!(message_of(|| panic!("static")), Err("static".into()));
+        assert_eq!(message_of(|| panic!("{}", "made")), Err("made".into()));
+        assert_eq!(message_of(|| std::panic::panic_any(PanicOnDrop)), Err("non-string panic payload".into()));
     }
 
     /// A future that is ready at once and panics when dropped.
-    struct Last(Bomb);
+    struct ReadyFuture(PanicOnDrop);
 
-    impl Future for Last {
+    impl Future for ReadyFuture {
         type Output = u8;
         fn poll(self: Pin<&mut Self>, _: &mut std::task::Context<'_>) -> Poll<u8> {
             Poll::Ready(7)
@@ -95,6 +95,10 @@ mod tests {
             panic!("polled")
         };
         assert_eq!(catch_future(|| -> Boxed { Box::pin(late) }).await, Err(Panicked("polled".into())));
-        assert_eq!(catch_future(|| Last(Bomb)).await, Ok(7), "a panic in drop must not discard the result");
+        assert_eq!(
+            catch_future(|| ReadyFuture(PanicOnDrop)).await,
+            Ok(7),
+            "a panic in drop must not discard the result"
+        );
     }
 }

@@ -66,7 +66,7 @@ pub struct Ring {
     /// Sorted and deduplicated.
     nodes: Arc<[NodeId]>,
     /// The lookup index over the distinct tokens.
-    stretches: Arc<Stretches>,
+    segments: Arc<Segments>,
     /// The node index of every token, sorted by `(token, node)`, for [`Ring::owners`]. Colliding tokens are
     /// all kept here, so a full circuit meets every node.
     order: Arc<[u32]>,
@@ -175,9 +175,9 @@ impl Ring {
         placed.sort_unstable();
         let distinct = distinct_tokens(&placed);
         let shares = shares(&distinct, nodes.len());
-        let stretches = Arc::new(Stretches::of(&distinct));
+        let segments = Arc::new(Segments::of(&distinct));
         let order = placed.into_iter().map(|(_, node)| node).collect();
-        Self { config, nodes: nodes.into(), stretches, order, shares }
+        Self { config, nodes: nodes.into(), segments, order, shares }
     }
 
     /// Returns the node responsible for `key`, or `None` if the ring is empty. This is always the first of
@@ -198,16 +198,16 @@ impl Ring {
         let mut owners = Vec::with_capacity(wanted);
         let Some(first) = self.token_of(key.as_ref()) else { return owners };
         let (before, from) = self.order.split_at(first.position as usize);
-        let mut met = vec![false; self.nodes.len()];
+        let mut seen = vec![false; self.nodes.len()];
         for &index in from.iter().chain(before) {
             if owners.len() == wanted {
                 break;
             }
-            let (Some(met), Some(node)) = (met.get_mut(index as usize), self.nodes.get(index as usize))
+            let (Some(seen), Some(node)) = (seen.get_mut(index as usize), self.nodes.get(index as usize))
             else {
                 continue;
             };
-            if !std::mem::replace(met, true) {
+            if !std::mem::replace(seen, true) {
                 owners.push(node);
             }
         }
@@ -237,31 +237,31 @@ impl Ring {
     }
 
     fn token_of(&self, key: &[u8]) -> Option<&Token> {
-        self.stretches.token_at_or_after(key_hash(key))
+        self.segments.token_at_or_after(key_hash(key))
     }
 }
 
 /// Approximate upper bound on the mean number of tokens per segment, not counting the successor token.
-const STRETCH: usize = 8;
+const TOKENS_PER_SEGMENT: usize = 8;
 
 /// The hash space divided into equal segments, each with its own `hashring` of its tokens and the next token
 /// after it. A lookup searches only a few adjacent tokens regardless of cluster size, which avoids the cache
 /// misses of a binary search over one large table.
-struct Stretches {
+struct Segments {
     rings: Box<[HashRing<Token, PrecomputedState>]>,
     /// `hash >> shift` is the index of the hash's segment.
     shift: u32,
 }
 
-impl Stretches {
+impl Segments {
     /// `tokens` must be sorted and have distinct positions.
     fn of(tokens: &[Token]) -> Self {
         // At least two segments, so that the shift is less than 64.
-        let bits = (tokens.len() / STRETCH).max(2).next_power_of_two().trailing_zeros();
+        let bits = (tokens.len() / TOKENS_PER_SEGMENT).max(2).next_power_of_two().trailing_zeros();
         let shift = u64::BITS - bits;
         let mut rest = tokens;
-        let rings = (0..1u64 << bits).map(|stretch| {
-            let (own, behind) = rest.split_at(rest.partition_point(|token| token.at >> shift == stretch));
+        let rings = (0..1u64 << bits).map(|segment| {
+            let (own, behind) = rest.split_at(rest.partition_point(|token| token.at >> shift == segment));
             rest = behind;
             // Wrap around to the lowest token. `hashring` also wraps to its lowest token when it finds none
             // at or after a hash.
@@ -345,7 +345,7 @@ mod tests {
     }
 
     /// A token function with only seven positions, to force collisions.
-    fn crowded(node: &NodeId, vnode: u32) -> u64 {
+    fn colliding_token(node: &NodeId, vnode: u32) -> u64 {
         (token_hash(node, vnode) % 7).wrapping_mul(0x2492_4924_9249_2492)
     }
 
@@ -370,11 +370,11 @@ mod tests {
         let all = nodes(&["a", "b", "c", "d"]);
         let mut lowest = BTreeMap::new();
         for node in all.iter().rev() {
-            lowest.extend((0..5).map(|vnode| (crowded(node, vnode), node.clone())));
+            lowest.extend((0..5).map(|vnode| (colliding_token(node, vnode), node.clone())));
         }
         assert!(lowest.len() < 20, "the test needs colliding tokens");
         for order in permutations(&all) {
-            let ring = ring(order, 5, crowded);
+            let ring = ring(order, 5, colliding_token);
             for key in keys() {
                 let expected = lowest.range(key_hash(&key)..).next().or_else(|| lowest.first_key_value());
                 assert_eq!(ring.router_for(&key), expected.map(|(_, node)| node));
@@ -385,7 +385,7 @@ mod tests {
     #[test]
     fn ring_02_remove_with_collision() {
         for order in permutations(&nodes(&["a", "b", "c"])) {
-            for token in [crowded, |_: &NodeId, _: u32| 42] {
+            for token in [colliding_token, |_: &NodeId, _: u32| 42] {
                 let mut left = order.clone();
                 while let Some(gone) = left.pop() {
                     let before = ring([left.clone(), vec![gone.clone()]].concat(), 8, token);
@@ -414,9 +414,9 @@ mod tests {
     #[test]
     fn owners_keep_their_order_when_a_node_with_equal_tokens_goes() {
         let all = nodes(&["a", "b", "c", "d"]);
-        let before = ring(all.clone(), 5, crowded);
+        let before = ring(all.clone(), 5, colliding_token);
         for gone in &all {
-            let after = ring(all.iter().filter(|node| *node != gone).cloned().collect(), 5, crowded);
+            let after = ring(all.iter().filter(|node| *node != gone).cloned().collect(), 5, colliding_token);
             for key in keys() {
                 let mut owners = before.owners(&key, 4);
                 owners.retain(|owner| *owner != gone);
@@ -447,11 +447,11 @@ mod tests {
     fn same_as_one_ring(ring: &Ring, tokens: &[u64], hashes: impl IntoIterator<Item = u64>) {
         let mut whole = HashRing::with_hasher(PrecomputedState);
         whole.batch_add(tokens.iter().map(|&at| HashedKey(at)).collect());
-        let shift = ring.stretches.shift;
+        let shift = ring.segments.shift;
         let ends = (0..1u64 << (u64::BITS - shift)).flat_map(|n| [n << shift, (n << shift).wrapping_sub(1)]);
         let near = tokens.iter().flat_map(|at| [at.wrapping_sub(1), *at, at.wrapping_add(1)]);
         for hash in near.chain(ends).chain([0, u64::MAX]).chain(hashes) {
-            let found = ring.stretches.token_at_or_after(hash).map(|token| token.at);
+            let found = ring.segments.token_at_or_after(hash).map(|token| token.at);
             assert_eq!(found, whole.get(&HashedKey(hash)).map(|place| place.0), "{hash:#x}");
         }
     }
@@ -459,7 +459,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn a_lookup_in_stretches_is_the_librarys_in_one_ring(
-            count in 0usize..40, vnodes in 1u32..40, squeeze in 0u32..64, up in proptest::prelude::any::<bool>(),
+            count in 0usize..40, vnodes in 1u32..40, squeeze in 0u32..64,
+            up in proptest::prelude::any::<bool>(),
             hashes in proptest::collection::vec(proptest::prelude::any::<u64>(), 50),
         ) {
             let names: Vec<NodeId> = (0..count).map(|n| NodeId::new(format!("n{n}")).unwrap()).collect();

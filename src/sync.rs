@@ -73,7 +73,7 @@ impl<T> RwLock<T> {
 pub(crate) struct Lock<T> {
     /// A turnstile, held by the thread that is next in line for `inner`.
     #[cfg(not(muster_loom))]
-    next: Mutex<()>,
+    turnstile: Mutex<()>,
     #[cfg(not(muster_loom))]
     inner: Mutex<T>,
     #[cfg(muster_loom)]
@@ -84,7 +84,7 @@ impl<T> Lock<T> {
     pub(crate) fn new(value: T) -> Self {
         Self {
             #[cfg(not(muster_loom))]
-            next: Mutex::new(()),
+            turnstile: Mutex::new(()),
             #[cfg(not(muster_loom))]
             inner: Mutex::new(value),
             #[cfg(muster_loom)]
@@ -95,7 +95,7 @@ impl<T> Lock<T> {
     /// Runs `step` under the lock. Takes a free lock at once, even ahead of a waiter.
     pub(crate) fn with<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
         #[cfg(not(muster_loom))]
-        return step(&mut self.inner.try_lock().unwrap_or_else(|| self.lock_next()));
+        return step(&mut self.inner.try_lock().unwrap_or_else(|| self.lock_fairly()));
         #[cfg(muster_loom)]
         return match self.inner.lock() {
             Ok(mut guard) => step(&mut guard),
@@ -107,15 +107,15 @@ impl<T> Lock<T> {
     /// otherwise retake the lock each time before the waiter has woken up.
     pub(crate) fn with_fairly<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
         #[cfg(not(muster_loom))]
-        return step(&mut self.lock_next());
+        return step(&mut self.lock_fairly());
         #[cfg(muster_loom)]
         self.with(step)
     }
 
     /// Acquires the lock through the turnstile, behind the thread that is already waiting.
     #[cfg(not(muster_loom))]
-    fn lock_next(&self) -> MutexGuard<'_, T> {
-        let _next = self.next.lock();
+    fn lock_fairly(&self) -> MutexGuard<'_, T> {
+        let _turnstile = self.turnstile.lock();
         self.inner.lock()
     }
 }
@@ -277,7 +277,7 @@ mod tests {
         std::thread::scope(|scope| {
             served.with_fairly(|_| {
                 scope.spawn(|| served.with(|served| *served = true));
-                while served.next.try_lock().is_some() {
+                while served.turnstile.try_lock().is_some() {
                     std::thread::yield_now();
                 }
             });

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep};
 
 /// The delay after which another worker resumes the task if its own worker is blocked.
-const LONGEST: Duration = Duration::from_millis(1);
+const MAX_DELAY: Duration = Duration::from_millis(1);
 
 /// A reusable yield point that owns its fallback timer.
 pub(crate) struct Turn(Pin<Box<Sleep>>);
@@ -18,7 +18,7 @@ pub(crate) struct Turn(Pin<Box<Sleep>>);
 impl Turn {
     /// Must be called within a Tokio runtime.
     pub(crate) fn new() -> Self {
-        Self(Box::pin(tokio::time::sleep(LONGEST)))
+        Self(Box::pin(tokio::time::sleep(MAX_DELAY)))
     }
 
     /// Yields to the other runnable tasks.
@@ -29,7 +29,7 @@ impl Turn {
         // Reuse a timer that is still armed. It may fire early, which is harmless and cheaper than resetting
         // it on every call.
         if self.0.is_elapsed() {
-            self.0.as_mut().reset(Instant::now() + LONGEST);
+            self.0.as_mut().reset(Instant::now() + MAX_DELAY);
         }
         tokio::select! {
             biased;
@@ -48,7 +48,7 @@ mod tests {
 
     /// Measures a yield on a worker that then blocks for `blocks`, while another worker is free.
     async fn beside_a_blocker(blocks: Duration) -> Duration {
-        let giving = async move {
+        let yielding = async move {
             let mut turn = Turn::new();
             turn.give_way().await;
             // A task spawned from here runs next on this worker.
@@ -63,7 +63,7 @@ mod tests {
             blocked.await.expect("the blocking task must have started");
             took
         };
-        tokio::spawn(giving).await.expect("the task must not panic")
+        tokio::spawn(yielding).await.expect("the task must not panic")
     }
 
     // Guards against a plain `yield_now` without the timer.

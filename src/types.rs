@@ -219,7 +219,7 @@ impl Peer {
 
     /// A fast equality check by pointer identity of the name. `false` is inconclusive: equal names can have
     /// different allocations.
-    pub(crate) fn is_very(&self, other: &Self) -> bool {
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation && Arc::ptr_eq(&self.node.0, &other.node.0)
     }
 }

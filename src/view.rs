@@ -61,7 +61,7 @@ impl ViewHash {
     ///
     /// ```
     /// use muster_router::{Incarnation, NodeId, Peer, RingConfig, Standing, View, ViewHash};
-    /// let member = |incarnation| Peer::new(NodeId::new("a").unwrap(), Incarnation::new(incarnation).unwrap());
+    /// let member = |number| Peer::new(NodeId::new("a").unwrap(), Incarnation::new(number).unwrap());
     /// let hash = |incarnation| {
     ///     let view = View::new([(member(incarnation), Standing::Active)]);
     ///     ViewHash::of(&view, &RingConfig::default())

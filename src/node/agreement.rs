@@ -80,7 +80,7 @@ pub(crate) struct Transfer {
     /// Time of the last send or acknowledgement.
     progress: Time,
     /// True if this transfer replaced an unacknowledged one. It is then sent even if empty.
-    pub(crate) was_owed: bool,
+    pub(crate) replaces_unfinished: bool,
 }
 
 /// An outgoing chunk of a transfer.
@@ -94,7 +94,7 @@ pub(crate) struct Chunk {
 const WINDOW: usize = 16;
 
 impl Transfer {
-    pub(crate) fn new(round: u64, kind: DataKind, was_owed: bool, now: Time) -> Self {
+    pub(crate) fn new(round: u64, kind: DataKind, replaces_unfinished: bool, now: Time) -> Self {
         Self {
             round,
             kind,
@@ -105,7 +105,7 @@ impl Transfer {
             acknowledged: 0,
             last: None,
             progress: now,
-            was_owed,
+            replaces_unfinished,
         }
     }
 
@@ -170,10 +170,10 @@ impl Transfer {
         }
     }
 
-    /// Rewinds to the first unacknowledged chunk after `patience` without progress. Returns `true` if it did.
-    pub(crate) fn retry(&mut self, now: Time, patience: Time) -> bool {
+    /// Rewinds to the first unacknowledged chunk after `timeout` without progress. Returns `true` if it did.
+    pub(crate) fn retry(&mut self, now: Time, timeout: Time) -> bool {
         let stuck = self.sent > self.acknowledged
-            && self.progress.saturating_add(patience) <= now
+            && self.progress.saturating_add(timeout) <= now
             && now > self.progress;
         if stuck {
             self.sent = self.acknowledged;
@@ -221,9 +221,9 @@ pub(crate) struct PeerRecord {
     /// The partly applied repair.
     pub(crate) repairing: Option<Incoming>,
     /// The digest in the peer's previous heartbeat.
-    pub(crate) their_digest: Option<Digest>,
+    pub(crate) peer_digest: Option<Digest>,
     /// Our last two digests of the peer's rows, oldest first.
-    pub(crate) seen_digests: [Option<Digest>; 2],
+    pub(crate) row_digests: [Option<Digest>; 2],
     /// Number of consecutive heartbeats with a view hash other than ours.
     pub(crate) disagreements: u32,
     // State from which outgoing messages are derived.
@@ -233,9 +233,9 @@ pub(crate) struct PeerRecord {
     pub(crate) leaving_ack: Option<u64>,
     /// Version of the last announcement sent.
     pub(crate) announced: u64,
-    pub(crate) told_draining: bool,
+    pub(crate) draining_sent: bool,
     /// The digest for a pending heartbeat.
-    pub(crate) beat: Option<Digest>,
+    pub(crate) heartbeat: Option<Digest>,
     /// A pending `DataAck`, as `(round, chunks, complete)`.
     pub(crate) data_ack: Option<(u64, u32, bool)>,
     pub(crate) transfer: Option<Box<Transfer>>,
@@ -260,14 +260,14 @@ impl PeerRecord {
             applied: 0,
             incoming: None,
             repairing: None,
-            their_digest: None,
-            seen_digests: [None, None],
+            peer_digest: None,
+            row_digests: [None, None],
             disagreements: 0,
             leaving_sent: 0,
             leaving_ack: None,
             announced: 0,
-            told_draining: false,
-            beat: None,
+            draining_sent: false,
+            heartbeat: None,
             data_ack: None,
             transfer: None,
             repair: None,
@@ -278,7 +278,7 @@ impl PeerRecord {
     }
 
     /// True until the peer has acknowledged the whole transfer of the last commit.
-    pub(crate) fn is_owed(&self) -> bool {
+    pub(crate) fn has_transfer(&self) -> bool {
         self.transfer.is_some()
     }
 }

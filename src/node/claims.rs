@@ -55,9 +55,9 @@ use crate::sync::Counter;
 use crate::types::{Group, Peer};
 
 use super::effect::{JoinRefused, NodeEvent, Ticket};
-use super::hashing::{SeededState, make_room};
+use super::hashing::{SeededState, reserve_one};
 use super::members::{LocalMembers, Members};
-use super::outbox::within;
+use super::outbox::groups_per_message;
 use super::published::Published;
 use super::rules::Mutation;
 use super::{Settings, Time};
@@ -113,7 +113,7 @@ pub(crate) struct GatherPlan {
     pub(crate) old: Arc<Published>,
     pub(crate) new: Arc<Published>,
     /// For each node of the new ring, by index: true if it needs a snapshot rather than a delta.
-    pub(crate) full: Vec<bool>,
+    pub(crate) needs_snapshot: Vec<bool>,
 }
 
 /// The result of one gather step in one shard.
@@ -127,7 +127,7 @@ pub(crate) struct Gathered {
 
 /// An unacknowledged batch of retractions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Batch {
+struct RetractBatch {
     router: Peer,
     groups: Vec<Group>,
     sent: Time,
@@ -144,7 +144,7 @@ pub(crate) struct Context<'a> {
 /// The output of a shard operation. The node queues the events under the shard lock and applies the rest
 /// after releasing it.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct ShardOutput {
     /// Claims to send, as `(router, group, version)`.
     pub(crate) claims: Vec<(Peer, Group, u64)>,
     /// Retraction batches to send, as `(router, version, groups)`.
@@ -177,7 +177,7 @@ pub(crate) struct ClaimShard<M> {
     cooling: VecDeque<(Time, Group)>,
     retracting: BTreeSet<Group>,
     /// Unacknowledged retraction batches, by version.
-    batches: BTreeMap<u64, Batch>,
+    batches: BTreeMap<u64, RetractBatch>,
     /// Claim deadlines in ascending order. Items of completed claims are removed lazily.
     deadlines: VecDeque<(Time, Group)>,
     /// Total number of members in all entries.
@@ -331,28 +331,28 @@ impl<M: Clone> ClaimShard<M> {
         handle: M,
         ticket: impl FnOnce() -> Ticket,
         ctx: &Context<'_>,
-        asked: &mut Asked,
+        output: &mut ShardOutput,
     ) -> Admission {
-        self.gather_first(&group, ctx, asked);
+        self.gather_group(&group, ctx, output);
         let deadline = ctx.now.saturating_add(ctx.settings.join_timeout);
         let epoch = self.epoch;
         let Some(entry) = self.entries.get_mut(&group) else {
-            make_room(&mut self.entries);
+            reserve_one(&mut self.entries);
             let router = ctx.published.router(group.as_bytes());
             let own = *router == ctx.published.me;
             let mut entry = Entry { state: State::Held, epoch, cooling: false, members: Members::None };
             if own || ctx.settings.rules.breaks(Mutation::AnswerBeforeAck) {
                 entry.members.insert(number, handle);
                 self.members += 1;
-                asked.events.push(NodeEvent::Occupied(group.clone()));
+                output.events.push(NodeEvent::Occupied(group.clone()));
                 if !own {
-                    asked.claims.push((router.clone(), group.clone(), ctx.versions.next()));
+                    output.claims.push((router.clone(), group.clone(), ctx.versions.next()));
                 }
                 self.entries.insert(group, entry);
                 return Admission::Joined;
             }
             let waiters = vec![Waiter { ticket: ticket(), number, handle }];
-            entry.state = claim(&group, router, deadline, waiters, ctx, asked);
+            entry.state = claim(&group, router, deadline, waiters, ctx, output);
             self.deadlines.push_back((deadline, group.clone()));
             self.entries.insert(group, entry);
             self.trim_queues();
@@ -375,7 +375,7 @@ impl<M: Clone> ClaimShard<M> {
                 entry.state = State::Held;
                 entry.members.insert(number, handle);
                 self.members += 1;
-                asked.events.push(NodeEvent::Occupied(group));
+                output.events.push(NodeEvent::Occupied(group));
                 Admission::Joined
             }
             State::Retracting | State::Flushing { .. } => {
@@ -385,13 +385,13 @@ impl<M: Clone> ClaimShard<M> {
                     entry.state = State::Held;
                     entry.members.insert(number, handle);
                     self.members += 1;
-                    asked.events.push(NodeEvent::Occupied(group));
+                    output.events.push(NodeEvent::Occupied(group));
                     return Admission::Joined;
                 }
                 // A retraction may be in flight. The claim has a higher version, so it wins in either arrival
                 // order.
                 let waiters = vec![Waiter { ticket: ticket(), number, handle }];
-                entry.state = claim(&group, router, deadline, waiters, ctx, asked);
+                entry.state = claim(&group, router, deadline, waiters, ctx, output);
                 self.deadlines.push_back((deadline, group));
                 self.trim_queues();
                 Admission::Waiting
@@ -412,18 +412,18 @@ impl<M: Clone> ClaimShard<M> {
         group: &[u8],
         number: u64,
         ctx: &Context<'_>,
-        asked: &mut Asked,
+        output: &mut ShardOutput,
     ) -> Option<M> {
         let (index, key, entry) = self.entries.get_full_mut(group)?;
         let handle = entry.members.remove(number)?;
         self.members -= 1;
         if entry.members.is_empty() {
-            asked.events.push(NodeEvent::Vacant(key.clone()));
+            output.events.push(NodeEvent::Vacant(key.clone()));
             let group = key.clone();
             if *ctx.published.router(group.as_bytes()) == ctx.published.me {
                 self.remove_at(index);
             } else {
-                self.cool(&group, ctx);
+                self.start_cooldown(&group, ctx);
             }
         }
         Some(handle)
@@ -439,7 +439,7 @@ impl<M: Clone> ClaimShard<M> {
         version: u64,
         from: &Peer,
         ctx: &Context<'_>,
-        asked: &mut Asked,
+        output: &mut ShardOutput,
     ) {
         let Some(entry) = self.entries.get_mut(group) else { return };
         let State::Claiming(claiming) = &mut entry.state else { return };
@@ -450,7 +450,7 @@ impl<M: Clone> ClaimShard<M> {
             return;
         }
         let waiters = std::mem::take(&mut claiming.waiters);
-        self.admit(group, waiters, ctx, asked);
+        self.admit(group, waiters, ctx, output);
     }
 
     /// Handles the acknowledgement of a retraction batch. Groups that were joined again in the meantime are
@@ -460,10 +460,10 @@ impl<M: Clone> ClaimShard<M> {
         for group in batch.groups {
             let Some((index, _, entry)) = self.entries.get_full(&group) else { continue };
             let done = matches!(entry.state, State::Flushing { version: v } if v == version);
-            let careless = ctx.settings.rules.breaks(Mutation::StaleRetractAck);
+            let mutated = ctx.settings.rules.breaks(Mutation::StaleRetractAck);
             if done {
                 self.remove_at(index);
-            } else if careless && matches!(entry.state, State::Held) {
+            } else if mutated && matches!(entry.state, State::Held) {
                 self.members -= entry.members.len();
                 self.remove_at(index);
             }
@@ -479,7 +479,7 @@ impl<M: Clone> ClaimShard<M> {
         self.gathered.clear();
         // Unacknowledged retractions went to routers of the old ring. Reissue them on the new one.
         for (_, batch) in std::mem::take(&mut self.batches) {
-            self.back_to_retracting(batch);
+            self.requeue_retractions(batch);
         }
     }
 
@@ -489,7 +489,7 @@ impl<M: Clone> ClaimShard<M> {
         plan: &Arc<GatherPlan>,
         limit: usize,
         ctx: &Context<'_>,
-        asked: &mut Asked,
+        output: &mut ShardOutput,
     ) -> Gathered {
         if !self.plan.as_ref().is_some_and(|current| Arc::ptr_eq(current, plan)) {
             return Gathered::default();
@@ -502,7 +502,7 @@ impl<M: Clone> ClaimShard<M> {
             self.cursor -= 1;
             if let Some((group, _)) = self.entries.get_index(self.cursor) {
                 let group = group.clone();
-                self.gather_first(&group, ctx, asked);
+                self.gather_group(&group, ctx, output);
             }
         }
         let done = self.cursor == 0;
@@ -513,31 +513,31 @@ impl<M: Clone> ClaimShard<M> {
     }
 
     /// Fails expired claims, ends expired cooldowns and requeues unacknowledged retraction batches.
-    pub(crate) fn handle_timeout(&mut self, ctx: &Context<'_>, asked: &mut Asked) {
+    pub(crate) fn handle_timeout(&mut self, ctx: &Context<'_>, output: &mut ShardOutput) {
         while self.deadlines.front().is_some_and(|(at, _)| *at <= ctx.now) {
             let Some((_, group)) = self.deadlines.pop_front() else { break };
-            self.time_out_claim(&group, ctx, asked);
+            self.time_out_claim(&group, ctx, output);
         }
         while self.cooling.front().is_some_and(|(at, _)| *at <= ctx.now) {
             let Some((_, group)) = self.cooling.pop_front() else { break };
             self.end_cooldown(group, ctx);
         }
-        let patience = ctx.settings.rpc_timeout;
-        let silent: Vec<u64> = self
+        let timeout = ctx.settings.rpc_timeout;
+        let expired: Vec<u64> = self
             .batches
             .iter()
-            .filter(|(_, b)| b.sent.saturating_add(patience) <= ctx.now && ctx.now > b.sent)
+            .filter(|(_, b)| b.sent.saturating_add(timeout) <= ctx.now && ctx.now > b.sent)
             .map(|(version, _)| *version)
             .collect();
-        for version in silent {
+        for version in expired {
             if let Some(batch) = self.batches.remove(&version) {
-                self.back_to_retracting(batch);
+                self.requeue_retractions(batch);
             }
         }
     }
 
     /// Sends the queued retractions to their current routers. Those for a disconnected router stay queued.
-    pub(crate) fn flush(&mut self, ctx: &Context<'_>, asked: &mut Asked) {
+    pub(crate) fn flush(&mut self, ctx: &Context<'_>, output: &mut ShardOutput) {
         let mut by_router: BTreeMap<Peer, Vec<Group>> = BTreeMap::new();
         for group in &self.retracting {
             by_router.entry(ctx.published.router(group.as_bytes()).clone()).or_default().push(group.clone());
@@ -553,9 +553,9 @@ impl<M: Clone> ClaimShard<M> {
             } else if ctx.published.connection(&router).is_some() {
                 let mut rest = &groups[..];
                 while !rest.is_empty() {
-                    let count = within(rest.iter(), RETRACT_BATCH, ctx.settings.chunk_bytes);
+                    let count = groups_per_message(rest.iter(), RETRACT_BATCH, ctx.settings.chunk_bytes);
                     let (part, after) = rest.split_at(count.min(rest.len()));
-                    self.flush_batch(&router, part, ctx, asked);
+                    self.flush_batch(&router, part, ctx, output);
                     rest = after;
                 }
             }
@@ -572,7 +572,7 @@ impl<M: Clone> ClaimShard<M> {
 
 // Internal helpers.
 impl<M: Clone> ClaimShard<M> {
-    fn flush_batch(&mut self, router: &Peer, groups: &[Group], ctx: &Context<'_>, asked: &mut Asked) {
+    fn flush_batch(&mut self, router: &Peer, groups: &[Group], ctx: &Context<'_>, output: &mut ShardOutput) {
         let version = ctx.versions.next();
         for group in groups {
             self.retracting.remove(group);
@@ -580,12 +580,12 @@ impl<M: Clone> ClaimShard<M> {
                 entry.state = State::Flushing { version };
             }
         }
-        let batch = Batch { router: router.clone(), groups: groups.to_vec(), sent: ctx.now };
-        asked.retracts.push((router.clone(), version, batch.groups.clone()));
+        let batch = RetractBatch { router: router.clone(), groups: groups.to_vec(), sent: ctx.now };
+        output.retracts.push((router.clone(), version, batch.groups.clone()));
         self.batches.insert(version, batch);
     }
 
-    fn back_to_retracting(&mut self, batch: Batch) {
+    fn requeue_retractions(&mut self, batch: RetractBatch) {
         for group in batch.groups {
             if let Some(entry) = self.entries.get_mut(&group)
                 && matches!(entry.state, State::Flushing { .. })
@@ -596,7 +596,7 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    fn cool(&mut self, group: &Group, ctx: &Context<'_>) {
+    fn start_cooldown(&mut self, group: &Group, ctx: &Context<'_>) {
         let until = ctx.now.saturating_add(ctx.settings.vacancy_cooldown);
         let Some(entry) = self.entries.get_mut(group) else { return };
         entry.state = State::Cooldown { until };
@@ -619,7 +619,7 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    fn time_out_claim(&mut self, group: &Group, ctx: &Context<'_>, asked: &mut Asked) {
+    fn time_out_claim(&mut self, group: &Group, ctx: &Context<'_>, output: &mut ShardOutput) {
         let Some(entry) = self.entries.get_mut(group) else { return };
         let State::Claiming(claiming) = &mut entry.state else { return };
         if claiming.deadline > ctx.now {
@@ -627,7 +627,7 @@ impl<M: Clone> ClaimShard<M> {
         }
         for waiter in std::mem::take(&mut claiming.waiters) {
             let router = claiming.router.node.clone();
-            asked.joined.push((waiter.ticket, Err(JoinRefused::RouterUnreachable { router })));
+            output.joined.push((waiter.ticket, Err(JoinRefused::RouterUnreachable { router })));
         }
         if ctx.settings.rules.breaks(Mutation::LateClaimForgotten) {
             return self.forget(group);
@@ -645,27 +645,27 @@ impl<M: Clone> ClaimShard<M> {
     }
 
     /// Turns the waiters into members, once the claim is acknowledged or this node has become the router.
-    fn admit(&mut self, group: &Group, waiters: Vec<Waiter<M>>, ctx: &Context<'_>, asked: &mut Asked) {
+    fn admit(&mut self, group: &Group, waiters: Vec<Waiter<M>>, ctx: &Context<'_>, output: &mut ShardOutput) {
         let Some((index, _, entry)) = self.entries.get_full_mut(group) else { return };
         for waiter in waiters {
             if entry.members.insert(waiter.number, waiter.handle) {
                 self.members += 1;
             }
-            asked.joined.push((waiter.ticket, Ok(())));
+            output.joined.push((waiter.ticket, Ok(())));
         }
         if !entry.members.is_empty() {
             entry.state = State::Held;
-            asked.events.push(NodeEvent::Occupied(group.clone()));
+            output.events.push(NodeEvent::Occupied(group.clone()));
         } else if *ctx.published.router(group.as_bytes()) == ctx.published.me {
             self.remove_at(index);
         } else {
             // All joins were cancelled. Proceed as after the last leave.
-            self.cool(group, ctx);
+            self.start_cooldown(group, ctx);
         }
     }
 
     /// Gathers `group` if a gather is in progress and has not visited it yet.
-    fn gather_first(&mut self, group: &Group, ctx: &Context<'_>, asked: &mut Asked) {
+    fn gather_group(&mut self, group: &Group, ctx: &Context<'_>, output: &mut ShardOutput) {
         let Some(plan) = self.plan.clone() else { return };
         let epoch = self.epoch;
         let Some((index, _, entry)) = self.entries.get_full_mut(group) else { return };
@@ -684,13 +684,13 @@ impl<M: Clone> ClaimShard<M> {
             State::Cooldown { .. } if own => self.remove_at(index),
             State::Claiming(claiming) if own => {
                 let waiters = std::mem::take(&mut claiming.waiters);
-                self.admit(group, waiters, ctx, asked);
+                self.admit(group, waiters, ctx, output);
             }
             State::Held if own => {}
             State::Held | State::Cooldown { .. } | State::Claiming(_) => {
-                let Some(place) = plan.new.ring.router_index(group.as_bytes()) else { return };
+                let Some(router_index) = plan.new.ring.router_index(group.as_bytes()) else { return };
                 let moved = plan.old.router(group.as_bytes()) != router;
-                let full = plan.full.get(place).copied().unwrap_or(true);
+                let needs_snapshot = plan.needs_snapshot.get(router_index).copied().unwrap_or(true);
                 let claiming = matches!(entry.state, State::Claiming(_));
                 let rules = ctx.settings.rules;
                 if claiming && !moved && rules.breaks(Mutation::OmitClaiming) {
@@ -699,14 +699,14 @@ impl<M: Clone> ClaimShard<M> {
                 if matches!(entry.state, State::Cooldown { .. }) && rules.breaks(Mutation::ForgetCooldown) {
                     return;
                 }
-                if full || moved {
-                    self.gathered.push((place, group.clone()));
+                if needs_snapshot || moved {
+                    self.gathered.push((router_index, group.clone()));
                 }
                 if let State::Claiming(claiming) = &mut entry.state {
                     // The earlier claim may have gone to a former router, or been lost with a link.
                     claiming.version = ctx.versions.next();
                     claiming.router = router.clone();
-                    asked.claims.push((router.clone(), group.clone(), claiming.version));
+                    output.claims.push((router.clone(), group.clone(), claiming.version));
                 }
             }
         }
@@ -746,10 +746,10 @@ fn claim<M>(
     deadline: Time,
     waiters: Vec<Waiter<M>>,
     ctx: &Context<'_>,
-    asked: &mut Asked,
+    output: &mut ShardOutput,
 ) -> State<M> {
     let version = ctx.versions.next();
-    asked.claims.push((router.clone(), group.clone(), version));
+    output.claims.push((router.clone(), group.clone(), version));
     State::Claiming(Box::new(Claiming { version, router: router.clone(), deadline, waiters }))
 }
 

@@ -88,7 +88,7 @@ pub(super) struct Gather {
 
 /// Work that the node must perform after a coordinator step, before it releases the coordinator lock.
 #[derive(Default)]
-pub(super) struct Consequences {
+pub(super) struct FollowUp {
     /// Set by a commit: the gather to start in every claim shard.
     pub(super) gather: Option<Arc<GatherPlan>>,
 }
@@ -103,7 +103,7 @@ pub(super) struct Coordinator {
     chunk_bytes: usize,
     beat_peers: usize,
     /// The last peer in the previous heartbeat rotation; `None` until a rotation is needed.
-    beat_last: Option<NodeId>,
+    last_heartbeat_peer: Option<NodeId>,
     /// True once initial discovery has finished or the singleton timeout has expired.
     settled: bool,
     draining: bool,
@@ -154,7 +154,7 @@ impl Coordinator {
             chunk_groups: settings.chunk_groups,
             chunk_bytes: settings.chunk_bytes,
             beat_peers: settings.beat_peers.max(1),
-            beat_last: None,
+            last_heartbeat_peer: None,
             settled: false,
             draining: false,
             superseded: false,
@@ -181,7 +181,7 @@ impl Coordinator {
     }
 
     /// True if neither a round nor a gather is in progress.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn is_stable(&self) -> bool {
         self.round.is_none() && self.gather.is_none()
     }
 
@@ -194,7 +194,7 @@ impl Coordinator {
     }
 
     fn is_ready(&self) -> bool {
-        self.is_quiet()
+        self.is_stable()
             && !self.superseded
             && (self.settled || self.view.len() > 1)
             && self.agreeing + 1 == self.view.len()
@@ -206,7 +206,7 @@ impl Coordinator {
     }
 
     fn status(&self) -> Status {
-        if !self.is_quiet() {
+        if !self.is_stable() {
             Status::Rebalancing
         } else if self.is_ready() {
             Status::Ready
@@ -219,7 +219,7 @@ impl Coordinator {
     /// acknowledged their transfer.
     pub(super) fn drain_waiting_for(&self) -> Vec<NodeId> {
         let done = |record: &&PeerRecord| {
-            self.is_quiet() && record.agreement.is_with(self.hash) && !record.is_owed()
+            self.is_stable() && record.agreement.is_with(self.hash) && !record.has_transfer()
         };
         let flagged = self.view.standing(&self.me) == Some(Standing::Draining);
         self.peers.values().filter(|r| !(flagged && done(r))).map(|r| r.peer.node.clone()).collect()
@@ -260,7 +260,7 @@ impl Coordinator {
             ));
         }
         // A lost member has no transfer until the next commit creates its snapshot.
-        let settled = |r: &PeerRecord| r.member && !self.lost.contains(&r.peer) && !r.is_owed();
+        let settled = |r: &PeerRecord| r.member && !self.lost.contains(&r.peer) && !r.has_transfer();
         if self.gather.is_some() && self.peers.values().any(settled) {
             return Err("a view member has no transfer during a gather".into());
         }
@@ -332,8 +332,8 @@ impl Coordinator {
 
     /// Handles a peer's prepare message: revokes its agreement and schedules the acknowledgement.
     pub(super) fn handle_leaving(&mut self, from: &Peer, round: u64, step: &mut Step<'_>) {
-        let careless = self.rules.breaks(Mutation::AckWithoutMark);
-        if !careless {
+        let mutated = self.rules.breaks(Mutation::AckWithoutMark);
+        if !mutated {
             self.note_agreement(from, Agreement::InTransition { since: round });
         }
         let Some(record) = self.record(from) else { return };
@@ -436,23 +436,23 @@ impl Coordinator {
 
     /// Retransmits `Leaving` messages and transfer chunks that have been unacknowledged for `rpc_timeout`.
     pub(super) fn handle_timeout(&mut self, step: &mut Step<'_>) {
-        let patience = self.rpc_timeout;
-        let mut again: Vec<Peer> = Vec::new();
+        let timeout = self.rpc_timeout;
+        let mut retransmit: Vec<Peer> = Vec::new();
         if let Some(round) = self.round.as_mut().filter(|r| r.retry_at <= step.now) {
-            round.retry_at = step.now.saturating_add(patience);
-            again.extend(round.awaiting.iter().cloned());
+            round.retry_at = step.now.saturating_add(timeout);
+            retransmit.extend(round.awaiting.iter().cloned());
         }
-        for peer in &again {
+        for peer in &retransmit {
             if let Some(record) = self.record(peer) {
                 record.leaving_sent = 0;
             }
         }
         for record in self.peers.values_mut() {
-            if record.transfer.as_mut().is_some_and(|t| t.retry(step.now, patience)) {
-                again.push(record.peer.clone());
+            if record.transfer.as_mut().is_some_and(|t| t.retry(step.now, timeout)) {
+                retransmit.push(record.peer.clone());
             }
         }
-        again.iter().for_each(|peer| step.effects.transmit(peer));
+        retransmit.iter().for_each(|peer| step.effects.transmit(peer));
     }
 }
 
@@ -472,8 +472,8 @@ impl Coordinator {
     /// Reacts to a change of the target view. Starts a new round, replacing any current one, or cancels the
     /// round if the committed view is valid again.
     fn retarget(&mut self, step: &mut Step<'_>) {
-        let back = self.view.len() == self.peers.len() + 1 && self.target().eq(self.view.iter());
-        if back && self.lost.is_empty() {
+        let unchanged = self.view.len() == self.peers.len() + 1 && self.target().eq(self.view.iter());
+        if unchanged && self.lost.is_empty() {
             if self.round.take().is_some() && !self.rules.breaks(Mutation::QuietCancel) {
                 // Peers that acknowledged the round ignore announcements with a version below the round's.
                 self.announced = step.versions.next();
@@ -532,29 +532,32 @@ impl Coordinator {
         for record in self.peers.values_mut() {
             // A delta is valid only if the peer is known to have all our rows of the old view. A new member,
             // a lost one, or one with an unfinished transfer gets a snapshot.
-            let was_owed = record.is_owed() && !(cut && self.rules.breaks(Mutation::GatherCut));
-            let full =
-                !std::mem::replace(&mut record.member, true) || lost.contains(&record.peer) || was_owed;
-            let full = full && !self.rules.breaks(Mutation::DeltaAlways);
-            let kind = if full { DataKind::Snapshot } else { DataKind::Delta };
-            record.transfer = Some(Box::new(Transfer::new(version, kind, was_owed, step.now)));
+            let replaces_unfinished =
+                record.has_transfer() && !(cut && self.rules.breaks(Mutation::GatherCut));
+            let needs_snapshot = !std::mem::replace(&mut record.member, true)
+                || lost.contains(&record.peer)
+                || replaces_unfinished;
+            let needs_snapshot = needs_snapshot && !self.rules.breaks(Mutation::DeltaAlways);
+            let kind = if needs_snapshot { DataKind::Snapshot } else { DataKind::Delta };
+            record.transfer = Some(Box::new(Transfer::new(version, kind, replaces_unfinished, step.now)));
             record.repair = None;
         }
         self.agreeing = self.peers.values().filter(|record| self.agrees(record)).count();
         self.published.status = Status::Rebalancing;
         self.publish_connections();
-        let full = self.published.ring.nodes().iter().map(|node| self.is_full(node)).collect();
-        let plan = Arc::new(GatherPlan { old, new: Arc::new(self.published.clone()), full });
+        let needs_snapshot =
+            self.published.ring.nodes().iter().map(|node| self.gets_snapshot(node)).collect();
+        let plan = Arc::new(GatherPlan { old, new: Arc::new(self.published.clone()), needs_snapshot });
         self.gather = Some(Gather { plan: plan.clone(), shard: 0 });
         // Publish the new ring before the first shard is gathered. In the opposite order, a join could claim
         // on the old ring in a shard that the gather has already passed.
         step.publish(&self.published);
         step.effects.work();
-        step.consequences.gather = Some(plan);
+        step.follow_up.gather = Some(plan);
     }
 
     /// True if `node` is to receive a snapshot rather than a delta.
-    fn is_full(&self, node: &NodeId) -> bool {
+    fn gets_snapshot(&self, node: &NodeId) -> bool {
         self.peers
             .get(node)
             .and_then(|record| record.transfer.as_ref())
@@ -576,8 +579,8 @@ impl Coordinator {
         let Some(Gathered { groups, done }) = found else { return self.end_gather(step) };
         gather.shard += usize::from(done);
         let nodes = plan.new.ring.nodes();
-        for (place, group) in groups {
-            let record = nodes.get(place).and_then(|node| self.peers.get_mut(node));
+        for (index, group) in groups {
+            let record = nodes.get(index).and_then(|node| self.peers.get_mut(node));
             if let Some((transfer, peer)) = record.and_then(|r| Some((r.transfer.as_mut()?, &r.peer))) {
                 transfer.groups.push_back(group);
                 if transfer.can_send(self.chunk_groups) {
@@ -594,7 +597,7 @@ impl Coordinator {
         for record in self.peers.values_mut() {
             let Some(transfer) = &mut record.transfer else { continue };
             transfer.complete = true;
-            if transfer.len() == 0 && !transfer.was_owed {
+            if transfer.len() == 0 && !transfer.replaces_unfinished {
                 record.transfer = None;
             }
         }
@@ -637,7 +640,7 @@ impl Coordinator {
             .values()
             .map(|r| Connected { slot: r.slot, peer: r.peer.clone(), suspect: r.suspect })
             .collect();
-        let mut slots: Vec<(u32, u32)> = now.iter().zip(0u32..).map(|(c, place)| (c.slot, place)).collect();
+        let mut slots: Vec<(u32, u32)> = now.iter().zip(0u32..).map(|(c, index)| (c.slot, index)).collect();
         slots.sort_unstable();
         self.published.connected = now.into();
         self.published.slots = slots.into();
@@ -647,20 +650,20 @@ impl Coordinator {
 
 // Heartbeats.
 impl Coordinator {
-    /// Records the result of a digest scan and schedules heartbeats. `held` summarises our claims by router;
-    /// `seen` summarises our table by source slot.
-    pub(super) fn beat(
+    /// Records the result of a digest scan and schedules heartbeats. `claim_digests` summarises our claims by
+    /// router; `table_digests` summarises our table by source slot.
+    pub(super) fn schedule_heartbeats(
         &mut self,
-        held: &BTreeMap<NodeId, Digest>,
-        seen: &BTreeMap<u32, Digest>,
+        claim_digests: &BTreeMap<NodeId, Digest>,
+        table_digests: &BTreeMap<u32, Digest>,
         step: &mut Step<'_>,
     ) {
-        let turn = self.beat_turn();
+        let recipients = self.heartbeat_recipients();
         for record in self.peers.values_mut() {
-            record.seen_digests.swap(0, 1);
-            record.seen_digests[1] = Some(seen.get(&record.slot).cloned().unwrap_or_default());
-            if turn.as_ref().is_none_or(|turn| turn.contains(&record.peer.node)) {
-                record.beat = Some(held.get(&record.peer.node).cloned().unwrap_or_default());
+            record.row_digests.swap(0, 1);
+            record.row_digests[1] = Some(table_digests.get(&record.slot).cloned().unwrap_or_default());
+            if recipients.as_ref().is_none_or(|recipients| recipients.contains(&record.peer.node)) {
+                record.heartbeat = Some(claim_digests.get(&record.peer.node).cloned().unwrap_or_default());
                 step.effects.transmit(&record.peer);
             }
         }
@@ -670,18 +673,18 @@ impl Coordinator {
     ///
     /// All-to-all heartbeats cost O(n²) messages per interval. In a `Ready` cluster they only back up the
     /// event-driven protocol, so the node rotates through its peers. A node that is not `Ready` sends to all.
-    fn beat_turn(&mut self) -> Option<BTreeSet<NodeId>> {
+    fn heartbeat_recipients(&mut self) -> Option<BTreeSet<NodeId>> {
         if self.peers.len() <= self.beat_peers || !self.is_ready() {
             return None;
         }
-        let after = match self.beat_last.take() {
+        let after = match self.last_heartbeat_peer.take() {
             Some(last) => (Bound::Excluded(last), Bound::Unbounded),
             None => (Bound::Unbounded, Bound::Unbounded),
         };
         let next = self.peers.range(after).map(|(node, _)| node).chain(self.peers.keys());
-        let turn: Vec<NodeId> = next.take(self.beat_peers).cloned().collect();
-        self.beat_last = turn.last().cloned();
-        Some(turn.into_iter().collect())
+        let recipients: Vec<NodeId> = next.take(self.beat_peers).cloned().collect();
+        self.last_heartbeat_peer = recipients.last().cloned();
+        Some(recipients.into_iter().collect())
     }
 
     /// Treats a heartbeat as an announcement, then compares digests and requests a repair if they keep
@@ -694,11 +697,11 @@ impl Coordinator {
         digest: Digest,
         step: &mut Step<'_>,
     ) {
-        let (quiet, ours) = (self.is_quiet(), self.hash);
+        let (stable, ours) = (self.is_stable(), self.hash);
         self.note_agreement(from, Agreement::With { hash, version });
         let Some(record) = self.record(from) else { return };
-        let agreed = quiet && record.agreement.is_with(ours);
-        if quiet && hash != ours {
+        let agreed = stable && record.agreement.is_with(ours);
+        if stable && hash != ours {
             record.disagreements = record.disagreements.saturating_add(1);
             // One mismatch can be a race with a view change. Send our view from the second one on, with
             // exponential backoff.
@@ -709,10 +712,10 @@ impl Coordinator {
         } else {
             record.disagreements = 0;
         }
-        let before = record.their_digest.replace(digest.clone());
-        if let (true, Some(before), [Some(seen_before), Some(seen)]) = (agreed, &before, &record.seen_digests)
+        let before = record.peer_digest.replace(digest.clone());
+        if let (true, Some(before), [Some(seen_before), Some(seen)]) = (agreed, &before, &record.row_digests)
         {
-            let buckets = Digest::settled_differences([before, &digest], [seen_before, seen]);
+            let buckets = Digest::stable_differences([before, &digest], [seen_before, seen]);
             if !buckets.is_empty() {
                 record.repair_request = Some(buckets);
                 step.effects.transmit(from);
@@ -736,14 +739,15 @@ impl Coordinator {
 
     fn poll_control(&mut self, to: &Peer) -> Option<Message> {
         let leaving = self.round.as_ref().filter(|r| r.awaiting.contains(to)).map(|r| r.version);
-        let (quiet, announced, hash, draining) = (self.is_quiet(), self.announced, self.hash, self.draining);
-        let careless = self.rules.breaks(Mutation::AnnounceOwed);
+        let (stable, announced, hash, draining) =
+            (self.is_stable(), self.announced, self.hash, self.draining);
+        let mutated = self.rules.breaks(Mutation::AnnounceOwed);
         let view = &self.view;
         let record = self.peers.get_mut(&to.node).filter(|record| record.peer == *to)?;
         if let Some(by) = record.superseded_by.take() {
             return Some(Message::Superseded { by });
         }
-        if draining && !std::mem::replace(&mut record.told_draining, true) {
+        if draining && !std::mem::replace(&mut record.draining_sent, true) {
             return Some(Message::Draining);
         }
         if let Some(round) = record.leaving_ack.take() {
@@ -756,13 +760,13 @@ impl Coordinator {
         if let Some((round, chunks, complete)) = record.data_ack.take() {
             return Some(Message::DataAck { round, chunks, complete });
         }
-        let may_announce = quiet && record.member && (careless || !record.is_owed());
+        let may_announce = stable && record.member && (mutated || !record.has_transfer());
         if may_announce && record.announced != announced {
             record.announced = announced;
             return Some(Message::Announce { version: announced, hash });
         }
-        if record.beat.is_some() && may_announce {
-            let digest = record.beat.take().unwrap_or_default().to_buckets();
+        if record.heartbeat.is_some() && may_announce {
+            let digest = record.heartbeat.take().unwrap_or_default().to_buckets();
             return Some(Message::Heartbeat { version: announced, hash, draining, digest });
         }
         if std::mem::take(&mut record.members_due) {
@@ -812,7 +816,7 @@ pub(super) struct Step<'a> {
     pub(super) versions: &'a Counter,
     pub(super) effects: &'a mut Effects,
     pub(super) cell: &'a crate::sync::Cell<Published>,
-    pub(super) consequences: Consequences,
+    pub(super) follow_up: FollowUp,
     /// Set if the step published a `Ready` state; the node then restarts the sweep.
     pub(super) became_ready: bool,
 }

@@ -49,7 +49,7 @@ impl Digest {
 
     /// Returns the buckets that differ although neither side has changed. Each argument is
     /// `[previous, current]`.
-    pub(crate) fn settled_differences(theirs: [&Digest; 2], ours: [&Digest; 2]) -> Vec<u8> {
+    pub(crate) fn stable_differences(theirs: [&Digest; 2], ours: [&Digest; 2]) -> Vec<u8> {
         (0..=u8::MAX)
             .filter(|index| {
                 let (theirs_before, theirs_now) = (theirs[0].get(*index), theirs[1].get(*index));
@@ -81,9 +81,9 @@ mod tests {
     fn only_a_difference_that_stays_is_settled() {
         let (one, two) = (digest(&["a"]), digest(&["a", "b"]));
         let (index, _) = bucket_of(&Group::from("b"));
-        assert_eq!(Digest::settled_differences([&two, &two], [&one, &one]), [index]);
-        assert!(Digest::settled_differences([&one, &two], [&one, &one]).is_empty(), "theirs just changed");
-        assert!(Digest::settled_differences([&two, &two], [&two, &one]).is_empty(), "ours just changed");
-        assert!(Digest::settled_differences([&two, &two], [&two, &two]).is_empty());
+        assert_eq!(Digest::stable_differences([&two, &two], [&one, &one]), [index]);
+        assert!(Digest::stable_differences([&one, &two], [&one, &one]).is_empty(), "theirs just changed");
+        assert!(Digest::stable_differences([&two, &two], [&two, &one]).is_empty(), "ours just changed");
+        assert!(Digest::stable_differences([&two, &two], [&two, &two]).is_empty());
     }
 }

@@ -13,16 +13,16 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SeededState(pub(crate) u64);
 
-pub(crate) struct Seeded(u64);
+pub(crate) struct SeededHasher(u64);
 
 impl BuildHasher for SeededState {
-    type Hasher = Seeded;
-    fn build_hasher(&self) -> Seeded {
-        Seeded(self.0)
+    type Hasher = SeededHasher;
+    fn build_hasher(&self) -> SeededHasher {
+        SeededHasher(self.0)
     }
 }
 
-impl Hasher for Seeded {
+impl Hasher for SeededHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -38,7 +38,7 @@ impl Hasher for Seeded {
 
 /// Reserves capacity for one more entry. Grows a full table by an eighth, because doubling would leave about
 /// a third of a large, long-lived table unused on average.
-pub(crate) fn make_room<K: Hash + Eq, V>(table: &mut IndexMap<K, V, SeededState>) {
+pub(crate) fn reserve_one<K: Hash + Eq, V>(table: &mut IndexMap<K, V, SeededState>) {
     if table.len() == table.capacity() {
         table.reserve_exact((table.len() / 8).max(4));
     }

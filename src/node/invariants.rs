@@ -5,7 +5,7 @@
 use super::Node;
 
 /// The debug check skips claim shards with more groups than this, to keep its cost bounded.
-const SMALL: usize = 32;
+const DEBUG_CHECK_MAX_GROUPS: usize = 32;
 
 impl<M: Clone> Node<M> {
     /// Checks the invariants of the relay, the coordinator and every claim shard. Visits every group, so it
@@ -37,10 +37,10 @@ impl<M: Clone> Node<M> {
     pub(super) fn debug_check(&self) {
         #[cfg(debug_assertions)]
         {
-            let checked = self.check_up_to(SMALL);
+            let checked = self.check_up_to(DEBUG_CHECK_MAX_GROUPS);
             debug_assert!(checked.is_ok(), "{}", checked.err().unwrap_or_default());
         }
         #[cfg(not(debug_assertions))]
-        let _ = SMALL;
+        let _ = DEBUG_CHECK_MAX_GROUPS;
     }
 }

@@ -10,7 +10,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 /// Maximum number of members in a chunk.
-const CHUNK: usize = 128;
+const CHUNK_LEN: usize = 128;
 
 /// A local member of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -28,7 +28,7 @@ type Chunk<M> = Arc<Vec<MemberRef<M>>>;
 pub(crate) enum Members<M> {
     /// A single member, stored inline because this is the common case.
     One(MemberRef<M>),
-    /// One chunk of 2 to `CHUNK` members.
+    /// One chunk of 2 to `CHUNK_LEN` members.
     Few(Chunk<M>),
     /// Two or more chunks.
     Many(Arc<Vec<Chunk<M>>>),
@@ -54,7 +54,7 @@ impl<M: Clone> Members<M> {
             Members::None => return false,
             Members::One(one) => return one.number == number,
             Members::Few(chunk) => chunk,
-            Members::Many(chunks) => match chunks.get(place(chunks, number)) {
+            Members::Many(chunks) => match chunks.get(chunk_index(chunks, number)) {
                 Some(chunk) => chunk,
                 None => return false,
             },
@@ -84,7 +84,7 @@ impl<M: Clone> Members<M> {
                 if !insert_into(chunk, member) {
                     return false;
                 }
-                if chunk.len() > CHUNK {
+                if chunk.len() > CHUNK_LEN {
                     let mut chunks = vec![chunk.clone()];
                     split(&mut chunks, 0);
                     *self = Members::Many(Arc::new(chunks));
@@ -93,12 +93,12 @@ impl<M: Clone> Members<M> {
             }
             Members::Many(chunks) => {
                 let chunks = Arc::make_mut(chunks);
-                let at = place(chunks, number).min(chunks.len().saturating_sub(1));
+                let at = chunk_index(chunks, number).min(chunks.len().saturating_sub(1));
                 let Some(chunk) = chunks.get_mut(at) else { return false };
                 if !insert_into(chunk, member) {
                     return false;
                 }
-                if chunk.len() > CHUNK {
+                if chunk.len() > CHUNK_LEN {
                     split(chunks, at);
                 }
                 true
@@ -124,7 +124,7 @@ impl<M: Clone> Members<M> {
             }
             Members::Many(chunks) => {
                 let chunks = Arc::make_mut(chunks);
-                let at = place(chunks, number);
+                let at = chunk_index(chunks, number);
                 let chunk = chunks.get_mut(at)?;
                 let handle = remove_from(chunk, number)?;
                 if chunk.is_empty() {
@@ -143,7 +143,7 @@ impl<M: Clone> Members<M> {
 }
 
 /// Index of the first chunk whose last member is at or above `number`.
-fn place<M>(chunks: &[Chunk<M>], number: u64) -> usize {
+fn chunk_index<M>(chunks: &[Chunk<M>], number: u64) -> usize {
     chunks.partition_point(|chunk| chunk.last().is_some_and(|m| m.number < number))
 }
 
@@ -167,7 +167,7 @@ fn remove_from<M: Clone>(chunk: &mut Chunk<M>, number: u64) -> Option<M> {
 fn split<M: Clone>(chunks: &mut Vec<Chunk<M>>, at: usize) {
     let last = at + 1 == chunks.len();
     let Some(chunk) = chunks.get_mut(at) else { return };
-    let keep = if last { CHUNK } else { CHUNK / 2 };
+    let keep = if last { CHUNK_LEN } else { CHUNK_LEN / 2 };
     let tail = Arc::make_mut(chunk).split_off(keep);
     chunks.insert(at + 1, Arc::new(tail));
 }
@@ -251,6 +251,6 @@ mod tests {
             members.insert(number, ());
         }
         let Members::Many(chunks) = &members else { panic!("1000 members need chunks") };
-        assert_eq!(chunks.len(), 1000usize.div_ceil(CHUNK));
+        assert_eq!(chunks.len(), 1000usize.div_ceil(CHUNK_LEN));
     }
 }

@@ -41,19 +41,19 @@
 //!
 //! # Lock order
 //!
-//! Locks are acquired in this order: `gathering`, `chores`, `coordinator`, `relay`, a claim shard, `effects`,
-//! an occupancy shard, `outboxes`. No thread holds two shards of the same kind. The relay lock is held during
-//! [`Wire::try_send`], which must therefore not call back into the node. No lock is held while a broadcast is
-//! delivered to members.
+//! Locks are acquired in this order: `gathering`, `maintenance`, `coordinator`, `relay`, a claim shard,
+//! `effects`, an occupancy shard, `outboxes`. No thread holds two shards of the same kind. The relay lock is
+//! held during [`Wire::try_send`], which must therefore not call back into the node. No lock is held while a
+//! broadcast is delivered to members.
 
 mod agreement;
-mod chores;
 mod claims;
 mod coordinator;
 mod digest;
 mod effect;
 mod hashing;
 mod invariants;
+mod maintenance;
 mod members;
 pub mod message;
 mod occupancy;
@@ -77,12 +77,12 @@ use crate::transport::Lane;
 use crate::types::{Group, NodeId, Peer};
 use crate::view::ViewHash;
 
-use chores::Chores;
-use claims::{Admission, Asked, ClaimShard, Context};
-use coordinator::{Consequences, Coordinator, Step};
+use claims::{Admission, ClaimShard, Context, ShardOutput};
+use coordinator::{Coordinator, FollowUp, Step};
 use digest::Digest;
 use effect::Effects;
 use hashing::SeededState;
+use maintenance::Maintenance;
 use message::{DataMessage, Message};
 use occupancy::OccupancyShard;
 use outbox::Outbox;
@@ -169,7 +169,7 @@ pub struct Node<M> {
     /// Allocates connection slots; see [`Connected::slot`].
     slots: Counter,
     published: Cell<Published>,
-    chores: Lock<Chores>,
+    maintenance: Lock<Maintenance>,
     coordinator: Lock<Coordinator>,
     /// Serialises the steps of a gather.
     gathering: Lock<()>,
@@ -211,7 +211,7 @@ impl<M: Clone> Node<M> {
             numbers: Counter::new(),
             slots: Counter::new(),
             published: Cell::new(coordinator.published().clone()),
-            chores: Lock::new(Chores::new(&settings, now)),
+            maintenance: Lock::new(Maintenance::new(&settings, now)),
             coordinator: Lock::new(coordinator),
             claims: (0..count).map(|_| Lock::new(ClaimShard::new(hasher))).collect(),
             occupancy: (0..count).map(|_| Lock::new(OccupancyShard::new(hasher, settings.rules))).collect(),
@@ -465,7 +465,7 @@ impl<M: Clone> Node<M> {
         ticket: impl FnOnce() -> Ticket,
         now: Time,
     ) -> JoinStart<M> {
-        let mut asked = Asked::default();
+        let mut output = ShardOutput::default();
         let shard = self.claim_shard(group.as_bytes());
         let start = shard.with(|shard| {
             // Load the ring under the shard lock. A join that sees the old ring then precedes the shard's
@@ -481,15 +481,15 @@ impl<M: Clone> Node<M> {
                 return JoinStart::Unsettled(handle);
             }
             let ctx = self.context(&published, now);
-            let admission = shard.join(group, number, handle, ticket, &ctx, &mut asked);
-            self.queue_events(&mut asked);
+            let admission = shard.join(group, number, handle, ticket, &ctx, &mut output);
+            self.queue_events(&mut output);
             match admission {
                 Admission::Joined => JoinStart::Joined,
                 Admission::AlreadyMember => JoinStart::AlreadyMember,
                 Admission::Waiting => JoinStart::Waiting,
             }
         });
-        self.carry_out(asked);
+        self.apply_output(output);
         self.debug_check();
         start
     }
@@ -501,14 +501,14 @@ impl<M: Clone> Node<M> {
 
     /// Removes member `number` from `group` and returns its handle. Returns `None` if it was not a member.
     pub fn leave(&self, group: &[u8], number: u64, now: Time) -> Option<M> {
-        let mut asked = Asked::default();
+        let mut output = ShardOutput::default();
         let handle = self.claim_shard(group).with(|shard| {
             let published = self.published.load();
-            let handle = shard.leave(group, number, &self.context(&published, now), &mut asked);
-            self.queue_events(&mut asked);
+            let handle = shard.leave(group, number, &self.context(&published, now), &mut output);
+            self.queue_events(&mut output);
             handle
         });
-        self.carry_out(asked);
+        self.apply_output(output);
         self.debug_check();
         handle
     }
@@ -650,19 +650,19 @@ impl<M: Clone> Node<M> {
     /// [`Settings::tick`]; it is cheap when no timer is due.
     pub fn handle_timeout(&self, wire: &mut impl Wire, now: Time) {
         let settings = &self.settings;
-        let (flush, beat, sweep, alone) = self.chores.with(|chores| {
-            let sweep = chores::due(&mut chores.sweep_at, settings.sweep_interval, now);
-            let beat = chores::due(&mut chores.beat_at, settings.heartbeat_interval, now);
+        let (flush, heartbeat, sweep, alone) = self.maintenance.with(|maintenance| {
+            let sweep = maintenance::due(&mut maintenance.sweep_at, settings.sweep_interval, now);
+            let heartbeat = maintenance::due(&mut maintenance.heartbeat_at, settings.heartbeat_interval, now);
             if sweep {
-                chores.sweep_again();
+                maintenance.restart_sweep();
             }
-            if beat {
-                chores.scan_again();
+            if heartbeat {
+                maintenance.start_scan();
             }
-            let flush = chores::due(&mut chores.flush_at, settings.flush_interval, now);
-            (flush, beat, sweep, chores.singleton_at <= now)
+            let flush = maintenance::due(&mut maintenance.flush_at, settings.flush_interval, now);
+            (flush, heartbeat, sweep, maintenance.singleton_at <= now)
         });
-        if sweep || beat {
+        if sweep || heartbeat {
             self.effects.with(Effects::work);
         }
         self.step(now, |coordinator, step| {
@@ -672,21 +672,21 @@ impl<M: Clone> Node<M> {
             coordinator.handle_timeout(step);
         });
         for shard in &self.claims {
-            let mut asked = Asked::default();
+            let mut output = ShardOutput::default();
             shard.with(|shard| {
                 let published = self.published.load();
                 let ctx = self.context(&published, now);
-                shard.handle_timeout(&ctx, &mut asked);
+                shard.handle_timeout(&ctx, &mut output);
                 if flush {
-                    shard.flush(&ctx, &mut asked);
+                    shard.flush(&ctx, &mut output);
                 }
-                self.queue_events(&mut asked);
+                self.queue_events(&mut output);
             });
-            self.carry_out(asked);
+            self.apply_output(output);
         }
         let woken: Vec<Peer> = self.outboxes.with(|all| {
             all.values_mut().for_each(|outbox| outbox.handle_timeout(now, settings.rpc_timeout));
-            all.values().filter(|outbox| outbox.has_some()).map(|outbox| outbox.peer.clone()).collect()
+            all.values().filter(|outbox| outbox.has_pending()).map(|outbox| outbox.peer.clone()).collect()
         });
         self.effects.with(|effects| woken.iter().for_each(|peer| effects.transmit(peer)));
         self.relay.with(|relay| relay.handle_timeout(wire, now));
@@ -756,14 +756,14 @@ impl<M: Clone> Node<M> {
         let mut done = Vec::new();
         self.to_outbox(from, |outbox| done = outbox.claims_acknowledged(calls));
         for (group, version) in done {
-            let mut asked = Asked::default();
+            let mut output = ShardOutput::default();
             self.claim_shard(group.as_bytes()).with(|shard| {
                 let published = self.published.load();
                 let ctx = self.context(&published, now);
-                shard.claim_acknowledged(&group, version, from, &ctx, &mut asked);
-                self.queue_events(&mut asked);
+                shard.claim_acknowledged(&group, version, from, &ctx, &mut output);
+                self.queue_events(&mut output);
             });
-            self.carry_out(asked);
+            self.apply_output(output);
         }
         self.debug_check();
     }
@@ -873,19 +873,19 @@ impl<M: Clone> Node<M> {
     /// coordinator lock is released, so the shards see commits in order.
     fn step<R>(&self, now: Time, act: impl FnOnce(&mut Coordinator, &mut Step<'_>) -> R) -> R {
         let (result, became_ready) = self.coordinator.with(|coordinator| {
-            let (result, consequences, became_ready) = self.effects.with(|effects| {
+            let (result, follow_up, became_ready) = self.effects.with(|effects| {
                 let mut step = Step {
                     now,
                     versions: &self.versions,
                     effects,
                     cell: &self.published,
-                    consequences: Consequences::default(),
+                    follow_up: FollowUp::default(),
                     became_ready: false,
                 };
                 let result = act(coordinator, &mut step);
-                (result, step.consequences, step.became_ready)
+                (result, step.follow_up, step.became_ready)
             });
-            if let Some(plan) = consequences.gather {
+            if let Some(plan) = follow_up.gather {
                 for shard in &self.claims {
                     shard.with(|shard| shard.begin_gather(plan.clone()));
                 }
@@ -893,7 +893,7 @@ impl<M: Clone> Node<M> {
             (result, became_ready)
         });
         if became_ready {
-            self.chores.with(Chores::sweep_again);
+            self.maintenance.with(Maintenance::restart_sweep);
         }
         self.debug_check();
         result
@@ -901,15 +901,15 @@ impl<M: Clone> Node<M> {
 
     /// Queues a shard's events. Must be called under the shard lock, so that the events of one group stay in
     /// order.
-    fn queue_events(&self, asked: &mut Asked) {
-        if !asked.events.is_empty() {
-            self.effects.with(|effects| asked.events.drain(..).for_each(|event| effects.event(event)));
+    fn queue_events(&self, output: &mut ShardOutput) {
+        if !output.events.is_empty() {
+            self.effects.with(|effects| output.events.drain(..).for_each(|event| effects.event(event)));
         }
     }
 
     /// Applies the rest of a shard's output. Called after the shard lock is released.
-    fn carry_out(&self, asked: Asked) {
-        let Asked { claims, retracts, joined, events } = asked;
+    fn apply_output(&self, output: ShardOutput) {
+        let ShardOutput { claims, retracts, joined, events } = output;
         debug_assert!(events.is_empty(), "events must be queued under the shard lock");
         for (router, group, version) in claims {
             self.to_outbox(&router, |outbox| outbox.claim(group, version));
@@ -935,7 +935,7 @@ impl<M: Clone> Node<M> {
                 return false;
             };
             give(outbox);
-            outbox.has_some()
+            outbox.has_pending()
         });
         if wake {
             self.effects.with(|effects| effects.transmit(peer));

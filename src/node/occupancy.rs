@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 use crate::types::Group;
 
 use super::Time;
-use super::hashing::{SeededState, make_room};
+use super::hashing::{SeededState, reserve_one};
 use super::rules::{Mutation, Rules};
 
 /// One register. The slot identifies the source's incarnation, so the version is a bare sequence number.
@@ -29,21 +29,21 @@ pub(crate) struct Row {
     /// Time of the last write in units of 100 ms since the node started. Used to expire tombstones.
     written: u32,
     /// `version << 1 | present`, packed to keep a row at 16 bytes.
-    word: u64,
+    packed: u64,
 }
 
 impl Row {
     fn new(slot: u32, version: u64, present: bool, now: Time) -> Self {
         let written = u32::try_from(now.as_millis() / 100).unwrap_or(u32::MAX);
-        Self { slot, written, word: (version << 1) | u64::from(present) }
+        Self { slot, written, packed: (version << 1) | u64::from(present) }
     }
 
     pub(crate) fn version(self) -> u64 {
-        self.word >> 1
+        self.packed >> 1
     }
 
     pub(crate) fn present(self) -> bool {
-        self.word & 1 == 1
+        self.packed & 1 == 1
     }
 
     /// Time of the last write, rounded down to 100 ms.
@@ -54,10 +54,10 @@ impl Row {
 
 /// The sweep's decision for one row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum SweepAction {
     Keep,
     /// Replace the row with a tombstone of the same version.
-    Bury,
+    Tombstone,
     Drop,
 }
 
@@ -109,7 +109,7 @@ impl OccupancyShard {
     }
 
     /// True if the shard has a row or tombstone for this slot.
-    pub(crate) fn knows(&self, slot: u32) -> bool {
+    pub(crate) fn has_slot(&self, slot: u32) -> bool {
         self.counts.contains_key(&slot)
     }
 
@@ -124,7 +124,7 @@ impl OccupancyShard {
         }
         let new = Row::new(slot, version, present, now);
         if !self.rows.contains_key(group.as_bytes()) {
-            make_room(&mut self.rows);
+            reserve_one(&mut self.rows);
             self.rows.insert(group.clone(), SmallVec::new());
         }
         let Some(rows) = self.rows.get_mut(group.as_bytes()) else { return false };
@@ -148,14 +148,14 @@ impl OccupancyShard {
 
     /// Replaces the slot's rows older than `version` with tombstones of that version, in the groups selected
     /// by `matches`.
-    pub(crate) fn bury_older(
+    pub(crate) fn tombstone_older(
         &mut self,
         slot: u32,
         version: u64,
         now: Time,
         mut matches: impl FnMut(&Group) -> bool,
     ) {
-        if !self.knows(slot) {
+        if !self.has_slot(slot) {
             return;
         }
         for (group, rows) in &mut self.rows {
@@ -168,14 +168,14 @@ impl OccupancyShard {
         }
     }
 
-    /// Applies `judge` to the rows of up to `limit` groups below index `from`. Returns the index to resume
+    /// Applies `classify` to the rows of up to `limit` groups below index `from`. Returns the index to resume
     /// from, or 0 at the end.
     pub(crate) fn sweep(
         &mut self,
         from: usize,
         limit: usize,
         now: Time,
-        mut judge: impl FnMut(&Group, Row) -> Verdict,
+        mut classify: impl FnMut(&Group, Row) -> SweepAction,
     ) -> usize {
         let mut at = from.min(self.rows.len());
         for _ in 0..limit {
@@ -185,16 +185,16 @@ impl OccupancyShard {
             at -= 1;
             let Some((group, rows)) = self.rows.get_index_mut(at) else { continue };
             let (counts, present) = (&mut self.counts, &mut self.present);
-            rows.retain(|row| match judge(group, *row) {
-                Verdict::Keep => true,
-                Verdict::Bury => {
+            rows.retain(|row| match classify(group, *row) {
+                SweepAction::Keep => true,
+                SweepAction::Tombstone => {
                     *present -= usize::from(row.present());
                     *row = Row::new(row.slot, row.version(), false, now);
                     true
                 }
-                Verdict::Drop => {
+                SweepAction::Drop => {
                     *present -= usize::from(row.present());
-                    uncount(counts, row.slot);
+                    decrement_count(counts, row.slot);
                     false
                 }
             });
@@ -232,12 +232,12 @@ impl OccupancyShard {
         if rows.is_empty() {
             self.rows.swap_remove(group.as_bytes());
         }
-        uncount(&mut self.counts, slot);
+        decrement_count(&mut self.counts, slot);
         true
     }
 }
 
-fn uncount(counts: &mut BTreeMap<u32, usize>, slot: u32) {
+fn decrement_count(counts: &mut BTreeMap<u32, usize>, slot: u32) {
     if let Some(count) = counts.get_mut(&slot) {
         *count -= 1;
         if *count == 0 {
@@ -293,7 +293,7 @@ mod tests {
         for (name, slot, version) in [("a", 1, 1), ("b", 1, 5), ("c", 2, 1)] {
             shard.apply(&Group::from(name), slot, version, true, Time::ZERO);
         }
-        shard.bury_older(1, 5, Time::ZERO, |_| true);
+        shard.tombstone_older(1, 5, Time::ZERO, |_| true);
         assert_eq!(shard.read(b"a").count(), 0);
         assert_eq!(shard.read(b"b").count(), 1);
         assert_eq!(shard.read(b"c").count(), 1);
@@ -324,7 +324,10 @@ mod tests {
 
         /// An incremental sweep visits every group, even while it removes some.
         #[test]
-        fn a_sweep_in_steps_misses_no_group(names in prop::collection::btree_set(any::<u16>(), 0..200), limit in 1usize..50) {
+        fn a_sweep_in_steps_misses_no_group(
+            names in prop::collection::btree_set(any::<u16>(), 0..200),
+            limit in 1usize..50,
+        ) {
             let mut shard = shard();
             for name in &names {
                 shard.apply(&Group::from(&name.to_le_bytes()), 1, 1, true, Time::ZERO);
@@ -334,7 +337,7 @@ mod tests {
             while at > 0 {
                 at = shard.sweep(at, limit, Time::ZERO, |group, _| {
                     seen.insert(group.clone());
-                    if group.as_bytes()[0] % 2 == 0 { Verdict::Drop } else { Verdict::Keep }
+                    if group.as_bytes()[0] % 2 == 0 { SweepAction::Drop } else { SweepAction::Keep }
                 });
             }
             prop_assert_eq!(seen.len(), names.len());

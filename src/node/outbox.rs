@@ -23,7 +23,7 @@ const CALLS_IN_FLIGHT: usize = 32;
 const RETRACTS_IN_FLIGHT: usize = 32;
 /// Capacity of each queue of acknowledgements and `NotHeld` reports, for a peer that stops reading. Dropping
 /// the excess is safe: the peer retransmits its request, and a stale row is reported again at its next use.
-const MAX_OWED: usize = 4096;
+const MAX_QUEUED_REPLIES: usize = 4096;
 /// Maximum number of acknowledgements in one message.
 const ACKS_PER_MESSAGE: usize = 1024;
 
@@ -44,7 +44,7 @@ pub(crate) struct Outbox {
     /// Unacknowledged `Claims` messages, by request id.
     calls: BTreeMap<u64, Call>,
     /// Ids of the calls that are due for retransmission.
-    again: VecDeque<u64>,
+    retransmit: VecDeque<u64>,
     next_call: u64,
     claim_acks: Vec<u64>,
     /// Unsent retraction batches, as `(version, shard, groups)`.
@@ -63,7 +63,7 @@ impl Outbox {
             slot,
             claims: VecDeque::new(),
             calls: BTreeMap::new(),
-            again: VecDeque::new(),
+            retransmit: VecDeque::new(),
             next_call: 1,
             claim_acks: Vec::new(),
             retracts: VecDeque::new(),
@@ -74,10 +74,10 @@ impl Outbox {
     }
 
     /// True if a message is queued and its window allows sending it.
-    pub(crate) fn has_some(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         !self.claim_acks.is_empty()
             || !self.retract_acks.is_empty()
-            || !self.again.is_empty()
+            || !self.retransmit.is_empty()
             || !self.not_held.is_empty()
             || (!self.claims.is_empty() && self.calls.len() < CALLS_IN_FLIGHT)
             || (!self.retracts.is_empty() && self.retracts_in_flight.len() < RETRACTS_IN_FLIGHT)
@@ -106,19 +106,19 @@ impl Outbox {
     }
 
     pub(crate) fn acknowledge_claims(&mut self, call: u64) {
-        if self.claim_acks.len() < MAX_OWED {
+        if self.claim_acks.len() < MAX_QUEUED_REPLIES {
             self.claim_acks.push(call);
         }
     }
 
     pub(crate) fn acknowledge_retract(&mut self, version: u64) {
-        if self.retract_acks.len() < MAX_OWED {
+        if self.retract_acks.len() < MAX_QUEUED_REPLIES {
             self.retract_acks.push(version);
         }
     }
 
     pub(crate) fn not_held(&mut self, group: Group, version: u64) {
-        if self.not_held.len() < MAX_OWED {
+        if self.not_held.len() < MAX_QUEUED_REPLIES {
             self.not_held.push_back((group, version));
         }
     }
@@ -142,18 +142,18 @@ impl Outbox {
         self.retracts_in_flight.remove(&version).map(|(shard, _)| shard)
     }
 
-    /// Schedules the retransmission of calls that have been unacknowledged for `patience`.
-    pub(crate) fn handle_timeout(&mut self, now: Time, patience: Time) {
+    /// Schedules the retransmission of calls that have been unacknowledged for `timeout`.
+    pub(crate) fn handle_timeout(&mut self, now: Time, timeout: Time) {
         for (id, call) in &mut self.calls {
-            if call.sent.saturating_add(patience) <= now && now > call.sent {
+            if call.sent.saturating_add(timeout) <= now && now > call.sent {
                 call.sent = now;
-                if !self.again.contains(id) {
-                    self.again.push_back(*id);
+                if !self.retransmit.contains(id) {
+                    self.retransmit.push_back(*id);
                 }
             }
         }
         // Only free the window slot: the claim shard reissues an expired batch under a new version.
-        self.retracts_in_flight.retain(|_, (_, sent)| sent.saturating_add(patience) > now || now <= *sent);
+        self.retracts_in_flight.retain(|_, (_, sent)| sent.saturating_add(timeout) > now || now <= *sent);
     }
 }
 
@@ -170,13 +170,14 @@ impl Outbox {
             let count = self.retract_acks.len().min(ACKS_PER_MESSAGE);
             return Some(Message::RetractAck { versions: self.retract_acks.drain(..count).collect() });
         }
-        while let Some(id) = self.again.pop_front() {
+        while let Some(id) = self.retransmit.pop_front() {
             if let Some(call) = self.calls.get(&id) {
                 return Some(Message::Claims { call: id, claims: call.claims.clone() });
             }
         }
         if !self.claims.is_empty() && self.calls.len() < CALLS_IN_FLIGHT {
-            let count = within(self.claims.iter().map(|(group, _)| group), CLAIMS_PER_CALL, bytes);
+            let count =
+                groups_per_message(self.claims.iter().map(|(group, _)| group), CLAIMS_PER_CALL, bytes);
             let claims: Vec<_> = self.claims.drain(..count).collect();
             let call = self.next_call;
             self.next_call += 1;
@@ -190,7 +191,8 @@ impl Outbox {
             return Some(Message::Retract { version, groups });
         }
         if !self.not_held.is_empty() {
-            let count = within(self.not_held.iter().map(|(group, _)| group), MAX_OWED, bytes);
+            let count =
+                groups_per_message(self.not_held.iter().map(|(group, _)| group), MAX_QUEUED_REPLIES, bytes);
             return Some(Message::NotHeld { groups: self.not_held.drain(..count).collect() });
         }
         None
@@ -198,13 +200,17 @@ impl Outbox {
 }
 
 /// Upper estimate of the bytes that a length prefix and a version add to each group name.
-const NAME_REST: usize = 16;
+const NAME_OVERHEAD_BYTES: usize = 16;
 
 /// Returns how many of `groups` go into one message: at most `max` and about `bytes` bytes, but at least one.
-pub(super) fn within<'a>(groups: impl Iterator<Item = &'a Group>, max: usize, bytes: usize) -> usize {
+pub(super) fn groups_per_message<'a>(
+    groups: impl Iterator<Item = &'a Group>,
+    max: usize,
+    bytes: usize,
+) -> usize {
     let mut size = 0usize;
     let fits = |group: &&Group| {
-        size = size.saturating_add(group.as_bytes().len() + NAME_REST);
+        size = size.saturating_add(group.as_bytes().len() + NAME_OVERHEAD_BYTES);
         size <= bytes
     };
     groups.take(max).take_while(fits).count().max(1)
@@ -237,6 +243,6 @@ mod tests {
         }
         assert_eq!(sizes, [3, 3, 3, 1, 3, 3, 3, 1]);
         let one = [long(1)];
-        assert_eq!(within(one.iter(), 256, 10), 1, "an oversized name must be sent alone");
+        assert_eq!(groups_per_message(one.iter(), 256, 10), 1, "an oversized name must be sent alone");
     }
 }

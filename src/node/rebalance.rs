@@ -27,11 +27,11 @@ use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
 use super::agreement::{Agreement, Incoming, Transfer};
-use super::chores::{RepairScan, Scan, Walk};
-use super::claims::Asked;
+use super::claims::ShardOutput;
 use super::digest::bucket_of;
+use super::maintenance::{Cursor, DigestScan, RepairScan};
 use super::message::DataKind;
-use super::occupancy::{Row, Verdict};
+use super::occupancy::{Row, SweepAction};
 use super::published::Published;
 use super::rules::Mutation;
 use super::{Node, Time};
@@ -46,7 +46,7 @@ pub(super) struct Chunk {
 }
 
 /// The sweep's snapshot of one connection.
-struct Source {
+struct SweepSource {
     slot: u32,
     /// The version of the source's announcement, if it announced our view. Only rows up to this version may
     /// be judged by our ring.
@@ -73,9 +73,13 @@ impl<M: Clone> Node<M> {
             match &chunk.kind {
                 DataKind::Snapshot if rules.breaks(Mutation::SnapshotKeepsOlder) => {}
                 DataKind::Delta if !rules.breaks(Mutation::DeltaRemoves) => {}
-                DataKind::Snapshot | DataKind::Delta => self.bury_older(slot, chunk.round, now, |_| true),
+                DataKind::Snapshot | DataKind::Delta => {
+                    self.tombstone_older(slot, chunk.round, now, |_| true)
+                }
                 DataKind::Repair(buckets) => {
-                    self.bury_older(slot, chunk.round, now, |group| buckets.contains(&bucket_of(group).0));
+                    self.tombstone_older(slot, chunk.round, now, |group| {
+                        buckets.contains(&bucket_of(group).0)
+                    });
                 }
             }
         }
@@ -87,20 +91,20 @@ impl<M: Clone> Node<M> {
     /// Returns `true` if `chunk` is the next one expected. Otherwise repeats the cumulative acknowledgement
     /// of its transfer, if there is one, in case the sender missed it.
     fn accept_round(&self, from: &Peer, chunk: &Chunk, now: Time) -> bool {
-        let careless = self.settings.rules.breaks(Mutation::OldRoundApplied);
+        let mutated = self.settings.rules.breaks(Mutation::OldRoundApplied);
         self.step(now, |coordinator, step| {
             let Some(record) = coordinator.record(from) else { return false };
-            let under_way = record.incoming.filter(|incoming| incoming.round == chunk.round);
+            let in_progress = record.incoming.filter(|incoming| incoming.round == chunk.round);
             if record.applied == chunk.round {
                 record.data_ack = Some((chunk.round, chunk.index.saturating_add(1), true));
                 step.effects.transmit(from);
                 return false;
             }
             let newest = record.incoming.map_or(0, |incoming| incoming.round).max(record.applied);
-            if chunk.round < newest && !careless {
+            if chunk.round < newest && !mutated {
                 return false;
             }
-            let due = under_way.map_or(0, |incoming| incoming.chunks);
+            let due = in_progress.map_or(0, |incoming| incoming.chunks);
             if chunk.index != due {
                 if due > 0 {
                     record.data_ack = Some((chunk.round, due, false));
@@ -120,8 +124,8 @@ impl<M: Clone> Node<M> {
             if chunk.round < record.applied || record.incoming.is_some() {
                 return false;
             }
-            let under_way = record.repairing.filter(|repair| repair.round == chunk.round);
-            if chunk.index != under_way.map_or(0, |repair| repair.chunks) {
+            let in_progress = record.repairing.filter(|repair| repair.round == chunk.round);
+            if chunk.index != in_progress.map_or(0, |repair| repair.chunks) {
                 return false;
             }
             let next = Incoming { round: chunk.round, chunks: chunk.index.saturating_add(1) };
@@ -137,7 +141,7 @@ impl<M: Clone> Node<M> {
             let Some(record) = coordinator.record(from) else { return };
             let chunks = chunk.index.saturating_add(1);
             // Digests taken while the table was being filled are not comparable.
-            record.seen_digests = [None, None];
+            record.row_digests = [None, None];
             record.data_ack = Some((chunk.round, chunks, chunk.last.is_some()));
             step.effects.transmit(from);
             let Some(hash) = chunk.last else {
@@ -150,9 +154,9 @@ impl<M: Clone> Node<M> {
         });
     }
 
-    fn bury_older(&self, slot: u32, round: u64, now: Time, matches: impl Fn(&Group) -> bool) {
+    fn tombstone_older(&self, slot: u32, round: u64, now: Time, matches: impl Fn(&Group) -> bool) {
         for shard in &self.occupancy {
-            shard.with(|shard| shard.bury_older(slot, round, now, &matches));
+            shard.with(|shard| shard.tombstone_older(slot, round, now, &matches));
         }
     }
 
@@ -160,8 +164,8 @@ impl<M: Clone> Node<M> {
     /// pending.
     pub(super) fn handle_repair_request(&self, from: &Peer, hash: ViewHash, mut buckets: Vec<u8>) {
         let wanted = self.coordinator.with(|coordinator| {
-            let ours = coordinator.is_quiet() && coordinator.hash() == hash;
-            coordinator.record(from).is_some_and(|r| ours && !r.is_owed() && r.repair.is_none())
+            let ours = coordinator.is_stable() && coordinator.hash() == hash;
+            coordinator.record(from).is_some_and(|r| ours && !r.has_transfer() && r.repair.is_none())
         });
         if !wanted || self.settings.rules.breaks(Mutation::RepairsIgnored) {
             return;
@@ -170,13 +174,13 @@ impl<M: Clone> Node<M> {
         // Drawn before the first shard is scanned, so claims and retractions made during the scan win over
         // the repair.
         let version = self.versions.next();
-        self.chores.with(|chores| {
-            chores.repairs.entry(from.node.clone()).or_insert(RepairScan {
+        self.maintenance.with(|maintenance| {
+            maintenance.repairs.entry(from.node.clone()).or_insert(RepairScan {
                 to: from.clone(),
                 hash,
                 version,
                 buckets,
-                walk: Walk::START,
+                cursor: Cursor::START,
                 groups: Vec::new(),
             });
         });
@@ -195,21 +199,23 @@ impl<M: Clone> Node<M> {
         }
         // A task is taken out of the shared state while its step runs, so concurrent callers never run the
         // same step.
-        if let Some(mut walk) = self.chores.with(|chores| chores.sweep.take()) {
-            if self.sweep_step(&mut walk, now) {
+        if let Some(mut cursor) = self.maintenance.with(|maintenance| maintenance.sweep.take()) {
+            if self.sweep_step(&mut cursor, now) {
                 // A sweep that was restarted in the meantime takes precedence.
-                self.chores.with(|chores| chores.sweep.get_or_insert(walk).at);
+                self.maintenance.with(|maintenance| maintenance.sweep.get_or_insert(cursor).at);
             }
-        } else if let Some((node, mut repair)) = self.chores.with(|chores| chores.repairs.pop_first()) {
+        } else if let Some((node, mut repair)) =
+            self.maintenance.with(|maintenance| maintenance.repairs.pop_first())
+        {
             if self.repair_step(&mut repair, now) {
-                self.chores.with(|chores| chores.repairs.insert(node, repair));
+                self.maintenance.with(|maintenance| maintenance.repairs.insert(node, repair));
             }
-        } else if let Some(mut scan) = self.chores.with(|chores| chores.scan.take())
+        } else if let Some(mut scan) = self.maintenance.with(|maintenance| maintenance.scan.take())
             && self.scan_step(&mut scan, now)
         {
-            self.chores.with(|chores| chores.scan = Some(scan));
+            self.maintenance.with(|maintenance| maintenance.scan = Some(scan));
         }
-        let more = self.chores.with(|chores| !chores.idle());
+        let more = self.maintenance.with(|maintenance| !maintenance.idle());
         self.debug_check();
         more
     }
@@ -219,61 +225,61 @@ impl<M: Clone> Node<M> {
     /// The coordinator lock is released while the shard is visited. All control traffic needs that lock, and
     /// would stall for the whole step, or longer if this thread were preempted.
     fn gather_step(&self, now: Time) -> bool {
-        let mut asked = Asked::default();
+        let mut output = ShardOutput::default();
         // Steps are serialised. Otherwise one thread could finish the gather while another still holds groups
         // that it has not added to the transfers.
         let gathering = self.gathering.with(|()| {
-            let under_way = self.coordinator.with(|c| c.gather.as_ref().map(|g| (g.plan.clone(), g.shard)));
-            let Some((plan, place)) = under_way else { return false };
+            let in_progress = self.coordinator.with(|c| c.gather.as_ref().map(|g| (g.plan.clone(), g.shard)));
+            let Some((plan, index)) = in_progress else { return false };
             let published = self.published.load();
             let context = self.context(&published, now);
-            let found = self.claims.get(place).map(|shard| {
+            let found = self.claims.get(index).map(|shard| {
                 shard.with_fairly(|shard| {
-                    let found = shard.gather(&plan, self.settings.work_step, &context, &mut asked);
-                    self.queue_events(&mut asked);
+                    let found = shard.gather(&plan, self.settings.work_step, &context, &mut output);
+                    self.queue_events(&mut output);
                     found
                 })
             });
             self.step(now, |coordinator, step| coordinator.handle_gathered(&plan, found, step));
             true
         });
-        self.carry_out(asked);
+        self.apply_output(output);
         gathering
     }
 
     /// Sweeps some groups of the routing table. Returns `true` if more remain.
-    fn sweep_step(&self, walk: &mut Walk, now: Time) -> bool {
-        let Some(shard) = self.occupancy.get(walk.shard) else { return false };
+    fn sweep_step(&self, cursor: &mut Cursor, now: Time) -> bool {
+        let Some(shard) = self.occupancy.get(cursor.shard) else { return false };
         let (published, sources) = self.sources();
         let at = shard.with_fairly(|shard| {
-            shard.sweep(walk.at, self.settings.work_step, now, |group, row| {
-                self.judge(group, row, &published, &sources, now)
+            shard.sweep(cursor.at, self.settings.work_step, now, |group, row| {
+                self.classify(group, row, &published, &sources, now)
             })
         });
-        walk.advance(at);
-        walk.shard < self.occupancy.len()
+        cursor.advance(at);
+        cursor.shard < self.occupancy.len()
     }
 
     /// Reads the published state and the peers' agreements, sorted by slot, under one coordinator lock. A
     /// commit between the two reads would pair the ring of one view with the agreements of another.
-    fn sources(&self) -> (Arc<Published>, Vec<Source>) {
+    fn sources(&self) -> (Arc<Published>, Vec<SweepSource>) {
         let (published, mut sources) = self.coordinator.with(|coordinator| {
             let hash = coordinator.hash();
-            let careless = self.settings.rules.breaks(Mutation::NoWatermark);
+            let mutated = self.settings.rules.breaks(Mutation::NoWatermark);
             let source = |record: &super::agreement::PeerRecord| {
                 let (agreed, version) = match record.agreement {
                     Agreement::With { hash: theirs, version } => (Some(theirs), version),
                     Agreement::Unknown | Agreement::InTransition { .. } => (None, 0),
                 };
                 let watermark =
-                    if careless { Some(u64::MAX) } else { (agreed == Some(hash)).then_some(version) };
-                Source {
+                    if mutated { Some(u64::MAX) } else { (agreed == Some(hash)).then_some(version) };
+                SweepSource {
                     slot: record.slot,
                     watermark,
                     steady: agreed.is_some() && record.incoming.is_none() && record.repairing.is_none(),
                 }
             };
-            let sources: Vec<Source> = coordinator.peers.values().map(source).collect();
+            let sources: Vec<SweepSource> = coordinator.peers.values().map(source).collect();
             (self.published.load(), sources)
         });
         sources.sort_unstable_by_key(|source| source.slot);
@@ -281,54 +287,54 @@ impl<M: Clone> Node<M> {
     }
 
     /// Applies the sweep rules from the module documentation to one row.
-    fn judge(
+    fn classify(
         &self,
         group: &Group,
         row: Row,
         published: &Published,
-        sources: &[Source],
+        sources: &[SweepSource],
         now: Time,
-    ) -> Verdict {
+    ) -> SweepAction {
         let source = sources.binary_search_by_key(&row.slot, |source| source.slot).ok();
-        let Some(source) = source.and_then(|place| sources.get(place)) else {
+        let Some(source) = source.and_then(|index| sources.get(index)) else {
             // The connection is closed, unless it was opened after `sources` was read.
             let is_up = self.published.read(|now| now.by_slot(row.slot).is_some());
-            return if is_up { Verdict::Keep } else { Verdict::Drop };
+            return if is_up { SweepAction::Keep } else { SweepAction::Drop };
         };
         if !row.present() {
             let old = row.written().saturating_add(self.settings.tombstone_ttl) <= now;
-            let careless = self.settings.rules.breaks(Mutation::TombstoneDroppedEarly);
-            return if old && (source.steady || careless) { Verdict::Drop } else { Verdict::Keep };
+            let mutated = self.settings.rules.breaks(Mutation::TombstoneDroppedEarly);
+            return if old && (source.steady || mutated) { SweepAction::Drop } else { SweepAction::Keep };
         }
         let elsewhere = *published.router(group.as_bytes()) != self.me;
         // A row above the watermark may belong to a view that we have not committed yet.
         if elsewhere && source.watermark.is_some_and(|watermark| row.version() <= watermark) {
-            Verdict::Bury
+            SweepAction::Tombstone
         } else {
-            Verdict::Keep
+            SweepAction::Keep
         }
     }
 
     /// Collects some groups for a repair. After the last shard, starts the transfer if the view is unchanged.
     /// Returns `true` if more steps remain.
     fn repair_step(&self, repair: &mut RepairScan, now: Time) -> bool {
-        if let Some(shard) = self.claims.get(repair.walk.shard) {
+        if let Some(shard) = self.claims.get(repair.cursor.shard) {
             let published = self.published.load();
             let mut groups = std::mem::take(&mut repair.groups);
             let at = shard.with_fairly(|shard| {
-                shard.visit_claimed(repair.walk.at, 4 * self.settings.work_step, |group| {
+                shard.visit_claimed(repair.cursor.at, 4 * self.settings.work_step, |group| {
                     if repair.wants(group) && *published.router(group.as_bytes()) == repair.to {
                         groups.push(group.clone());
                     }
                 })
             });
             repair.groups = groups;
-            repair.walk.advance(at);
+            repair.cursor.advance(at);
             return true;
         }
         self.step(now, |coordinator, step| {
-            let current = coordinator.is_quiet() && coordinator.hash() == repair.hash;
-            let Some(record) = coordinator.record(&repair.to).filter(|r| current && !r.is_owed()) else {
+            let current = coordinator.is_stable() && coordinator.hash() == repair.hash;
+            let Some(record) = coordinator.record(&repair.to).filter(|r| current && !r.has_transfer()) else {
                 return;
             };
             let kind = DataKind::Repair(std::mem::take(&mut repair.buckets));
@@ -343,37 +349,39 @@ impl<M: Clone> Node<M> {
 
     /// Adds some groups to the digests: first the claims, then the routing table. The final step schedules
     /// the heartbeats. Returns `true` if more steps remain.
-    fn scan_step(&self, scan: &mut Scan, now: Time) -> bool {
+    fn scan_step(&self, scan: &mut DigestScan, now: Time) -> bool {
         let limit = 4 * self.settings.work_step;
-        if let Some(shard) = self.claims.get(scan.held_walk.shard) {
+        if let Some(shard) = self.claims.get(scan.claims_cursor.shard) {
             let published = self.published.load();
-            let held = &mut scan.held;
+            let claim_digests = &mut scan.claim_digests;
             let at = shard.with_fairly(|shard| {
-                shard.visit_claimed(scan.held_walk.at, limit, |group| {
+                shard.visit_claimed(scan.claims_cursor.at, limit, |group| {
                     let router = published.router(group.as_bytes());
                     if *router != self.me {
-                        held.entry(router.node.clone()).or_default().add(group);
+                        claim_digests.entry(router.node.clone()).or_default().add(group);
                     }
                 })
             });
-            scan.held_walk.advance(at);
+            scan.claims_cursor.advance(at);
             return true;
         }
-        if let Some(shard) = self.occupancy.get(scan.seen_walk.shard) {
+        if let Some(shard) = self.occupancy.get(scan.rows_cursor.shard) {
             let published = self.published.load();
-            let seen = &mut scan.seen;
+            let table_digests = &mut scan.table_digests;
             let at = shard.with_fairly(|shard| {
-                shard.visit(scan.seen_walk.at, limit, |group, row| {
+                shard.visit(scan.rows_cursor.at, limit, |group, row| {
                     // Rows of groups that are routed elsewhere are left to the sweep.
                     if row.present() && *published.router(group.as_bytes()) == self.me {
-                        seen.entry(row.slot).or_default().add(group);
+                        table_digests.entry(row.slot).or_default().add(group);
                     }
                 })
             });
-            scan.seen_walk.advance(at);
+            scan.rows_cursor.advance(at);
             return true;
         }
-        self.step(now, |coordinator, step| coordinator.beat(&scan.held, &scan.seen, step));
+        self.step(now, |coordinator, step| {
+            coordinator.schedule_heartbeats(&scan.claim_digests, &scan.table_digests, step)
+        });
         false
     }
 }

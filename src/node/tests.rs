@@ -15,9 +15,9 @@ struct DataNet {
     busy: bool,
 }
 
-struct Out<'a>(&'a Peer, &'a std::cell::RefCell<DataNet>);
+struct TestWire<'a>(&'a Peer, &'a std::cell::RefCell<DataNet>);
 
-impl Wire for Out<'_> {
+impl Wire for TestWire<'_> {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &bytes::Bytes) -> relay::Sent {
         let mut net = self.1.borrow_mut();
         if net.busy {
@@ -31,7 +31,7 @@ impl Wire for Out<'_> {
 struct Cluster {
     data: std::cell::RefCell<DataNet>,
     /// Deliveries to members, as `(node, group, payload)`.
-    got: Vec<(Peer, Group, bytes::Bytes)>,
+    deliveries: Vec<(Peer, Group, bytes::Bytes)>,
     receipts: Vec<relay::Settled>,
     nodes: BTreeMap<Peer, Node<u8>>,
     net: VecDeque<(Peer, Peer, Message)>,
@@ -48,7 +48,7 @@ impl Cluster {
     fn of(names: &[&str]) -> Self {
         let mut cluster = Cluster {
             data: Default::default(),
-            got: Vec::new(),
+            deliveries: Vec::new(),
             receipts: Vec::new(),
             nodes: BTreeMap::new(),
             net: VecDeque::new(),
@@ -77,8 +77,8 @@ impl Cluster {
     }
 
     fn link(&self, a: &Peer, b: &Peer) {
-        self.nodes[b].handle_peer_up(a.clone(), &mut Out(b, &self.data), self.now);
-        self.nodes[a].handle_peer_up(b.clone(), &mut Out(a, &self.data), self.now);
+        self.nodes[b].handle_peer_up(a.clone(), &mut TestWire(b, &self.data), self.now);
+        self.nodes[a].handle_peer_up(b.clone(), &mut TestWire(a, &self.data), self.now);
     }
 
     fn cut(&mut self, a: &Peer, b: &Peer) {
@@ -89,16 +89,16 @@ impl Cluster {
             .retain(|(from, to, ..)| !((from == a && to == b) || (from == b && to == a)));
         for (x, y) in [(a, b), (b, a)] {
             if let Some(node) = self.nodes.get(x) {
-                node.handle_peer_down(y, &mut Out(x, &self.data), self.now);
+                node.handle_peer_down(y, &mut TestWire(x, &self.data), self.now);
             }
         }
     }
 
-    fn kill(&mut self, who: &Peer) {
+    fn kill(&mut self, at: &Peer) {
         let others: Vec<Peer> = self.nodes.keys().cloned().collect();
-        self.nodes.remove(who);
+        self.nodes.remove(at);
         for other in others {
-            self.cut(&other, who);
+            self.cut(&other, at);
         }
     }
 
@@ -120,7 +120,7 @@ impl Cluster {
                         }
                         Effect::Joined { ticket, result } => self.joined.push((ticket, result)),
                         Effect::Settled(settled) => self.receipts.push(settled),
-                        Effect::Release => node.release(&mut Out(me, &self.data)),
+                        Effect::Release => node.release(&mut TestWire(me, &self.data)),
                         Effect::Room | Effect::Work | Effect::Changed | Effect::Event(_) => {}
                     }
                 }
@@ -129,18 +129,22 @@ impl Cluster {
             if let Some((from, to, message)) = self.net.pop_front() {
                 moved = true;
                 if let Some(node) = self.nodes.get(&to) {
-                    node.handle_message(&from, message, &mut Out(&to, &self.data), self.now);
+                    node.handle_message(&from, message, &mut TestWire(&to, &self.data), self.now);
                 }
             }
             let frame = self.data.borrow_mut().frames.pop_front();
             if let Some((from, to, message, body)) = frame {
                 moved = true;
                 if let Some(node) = self.nodes.get(&to) {
-                    let mut out = Out(&to, &self.data);
+                    let mut out = TestWire(&to, &self.data);
                     if let Some(delivery) = node.handle_data_frame(&from, message, body, &mut out, self.now) {
                         let members = node.local_members(delivery.cast.group.as_bytes());
                         for _ in members.iter() {
-                            self.got.push((to.clone(), delivery.cast.group.clone(), delivery.body.clone()));
+                            self.deliveries.push((
+                                to.clone(),
+                                delivery.cast.group.clone(),
+                                delivery.body.clone(),
+                            ));
                         }
                         if members.is_empty() && delivery.targeted {
                             node.tell_not_held(&from, &delivery.cast.group, self.now);
@@ -155,22 +159,24 @@ impl Cluster {
         }
     }
 
-    fn pass(&mut self, time: Time) {
+    fn advance(&mut self, time: Time) {
         let end = self.now + time;
         while self.now < end {
             self.now += Time::from_millis(250);
-            self.nodes.iter().for_each(|(me, node)| node.handle_timeout(&mut Out(me, &self.data), self.now));
+            self.nodes
+                .iter()
+                .for_each(|(me, node)| node.handle_timeout(&mut TestWire(me, &self.data), self.now));
             self.run();
         }
     }
 
-    fn join(&mut self, who: &Peer, group: &str) -> JoinStart<u8> {
+    fn join(&mut self, at: &Peer, group: &str) -> JoinStart<u8> {
         self.ticket += 1;
-        let node = &self.nodes[who];
+        let node = &self.nodes[at];
         node.join(Group::from(group), node.next_member_number(), 0, Ticket(self.ticket), self.now)
     }
 
-    fn cast(&mut self, who: &Peer, group: &str, payload: &str) {
+    fn cast(&mut self, at: &Peer, group: &str, payload: &str) {
         self.ticket += 1;
         let cast = NewCast {
             group: Group::from(group),
@@ -181,11 +187,11 @@ impl Cluster {
             audience: relay::Audience::Group,
             ticket: Some(Ticket(self.ticket)),
         };
-        let begun = self.nodes[who].broadcast(cast, &mut Out(who, &self.data));
+        let begun = self.nodes[at].broadcast(cast, &mut TestWire(at, &self.data));
         let Begun::Sent { deliver_here: true, .. } = begun else { panic!("{begun:?}") };
-        for _ in self.nodes[who].local_members(group.as_bytes()).iter() {
-            self.got.push((
-                who.clone(),
+        for _ in self.nodes[at].local_members(group.as_bytes()).iter() {
+            self.deliveries.push((
+                at.clone(),
                 Group::from(group),
                 bytes::Bytes::copy_from_slice(payload.as_bytes()),
             ));
@@ -249,8 +255,8 @@ fn groups_follow_the_ring_when_nodes_come_and_go() {
     let mut cluster = Cluster::of(&["a", "b"]);
     cluster.run();
     for i in 0..60 {
-        for who in ["a", "b"] {
-            cluster.join(&peer(who, 1), &format!("g{}-{who}", i % 45));
+        for at in ["a", "b"] {
+            cluster.join(&peer(at, 1), &format!("g{}-{at}", i % 45));
         }
     }
     cluster.run();
@@ -293,8 +299,8 @@ fn a_drained_node_routes_nothing_and_stays_a_member() {
     assert!((0..30).all(|i| published.router(format!("g{i}").as_bytes()).node.as_str() != "a"));
     assert_eq!(cluster.nodes[&a].counts().groups, 30);
     // Once all nodes drain, all of them own tokens again.
-    for who in ["b", "c"] {
-        cluster.nodes[&peer(who, 1)].drain(cluster.now);
+    for at in ["b", "c"] {
+        cluster.nodes[&peer(at, 1)].drain(cluster.now);
     }
     cluster.run();
     cluster.assert_exact();
@@ -316,12 +322,12 @@ fn a_left_group_is_gone_everywhere_after_its_times() {
         assert_eq!(cluster.nodes[&a].leave(group.as_bytes(), number, cluster.now), Some(0));
         assert_eq!(cluster.nodes[&a].leave(group.as_bytes(), number, cluster.now), None);
     }
-    cluster.pass(Time::from_secs(40));
+    cluster.advance(Time::from_secs(40));
     cluster.assert_exact();
     assert_eq!(cluster.nodes[&a].counts().claims, 0);
     let rows = |c: &Cluster| c.nodes[&peer("b", 1)].rows();
     assert!(rows(&cluster).iter().all(|(.., present)| !present), "tombstones only");
-    cluster.pass(Time::from_secs(60));
+    cluster.advance(Time::from_secs(60));
     assert!(rows(&cluster).is_empty());
     assert!(cluster.nodes.values().all(|node| node.footprint() == 0));
 }
@@ -343,7 +349,7 @@ fn a_missing_and_a_phantom_row_are_repaired_by_digests() {
         .map(|i| format!("phantom{i}"))
         .find(|name| cluster.nodes[&b].with_published(|p| *p.router(name.as_bytes()) == b));
     cluster.nodes[&b].write_row(&Group::from(phantom.unwrap()), slot, 1, true, cluster.now);
-    cluster.pass(Time::from_secs(45));
+    cluster.advance(Time::from_secs(45));
     cluster.assert_exact();
 }
 
@@ -358,7 +364,7 @@ fn a_join_whose_router_never_answers_fails_and_registers_nothing() {
     let group = group.unwrap();
     assert_eq!(cluster.join(&a, &group), JoinStart::Waiting);
     let node = &cluster.nodes[&a];
-    node.handle_timeout(&mut Out(&a, &cluster.data), cluster.now + node.settings().join_timeout);
+    node.handle_timeout(&mut TestWire(&a, &cluster.data), cluster.now + node.settings().join_timeout);
     let refused = std::iter::from_fn(|| node.poll_effect()).find_map(|effect| match effect {
         Effect::Joined { result, .. } => Some(result),
         _ => None,
@@ -366,7 +372,7 @@ fn a_join_whose_router_never_answers_fails_and_registers_nothing() {
     assert_eq!(refused, Some(Err(JoinRefused::RouterUnreachable { router: NodeId::new("b").unwrap() })));
     assert!(!node.holds(group.as_bytes()));
     // The claim arrives late, and the retraction must remove its row.
-    cluster.pass(Time::from_secs(40));
+    cluster.advance(Time::from_secs(40));
     cluster.assert_exact();
     assert_eq!(cluster.nodes[&a].counts().claims, 0);
 }
@@ -377,20 +383,20 @@ fn a_broadcast_reaches_each_member_once_by_three_hops() {
     cluster.run();
     let all: Vec<Peer> = cluster.nodes.keys().cloned().collect();
     for i in 0..12 {
-        for who in all.iter().take(i % 5) {
-            cluster.join(who, &format!("g{i}"));
+        for at in all.iter().take(i % 5) {
+            cluster.join(at, &format!("g{i}"));
         }
     }
     cluster.run();
     for i in 0..12 {
         for from in &all {
-            cluster.got.clear();
+            cluster.deliveries.clear();
             cluster.receipts.clear();
             cluster.cast(from, &format!("g{i}"), "hello");
             cluster.run();
-            let mut got: Vec<Peer> = cluster.got.iter().map(|(who, ..)| who.clone()).collect();
-            got.sort();
-            assert_eq!(got, all[..i % 5], "g{i} from {from}");
+            let mut deliveries: Vec<Peer> = cluster.deliveries.iter().map(|(at, ..)| at.clone()).collect();
+            deliveries.sort();
+            assert_eq!(deliveries, all[..i % 5], "g{i} from {from}");
             let [receipt] = cluster.receipts.as_slice() else { panic!("{:?}", cluster.receipts) };
             assert_eq!((receipt.reach, receipt.nodes), (relay::Reach::Targeted, i % 5));
         }
@@ -415,21 +421,21 @@ fn hazard_27_a_broadcast_whose_router_dies_or_falls_silent_is_flooded_at_once() 
         assert_eq!(cluster.data.borrow().frames.len(), 1, "only the frame to the router is in flight");
         if silent {
             let held = cluster.data.borrow_mut().frames.pop_front();
-            cluster.nodes[&a].handle_peer_suspect(&b, &mut Out(&a, &cluster.data), cluster.now);
+            cluster.nodes[&a].handle_peer_suspect(&b, &mut TestWire(&a, &cluster.data), cluster.now);
             cluster.run();
-            assert_eq!(cluster.got.len(), 1, "the flood must reach c");
+            assert_eq!(cluster.deliveries.len(), 1, "the flood must reach c");
             assert_eq!(cluster.receipts.len(), 1, "the receipt must not wait for a suspect peer");
             assert_eq!(cluster.nodes[&a].in_flight(), (1, 0), "the broadcast must stay open");
             cluster.data.borrow_mut().frames.extend(held);
-            cluster.nodes[&a].handle_peer_resumed(&b, &mut Out(&a, &cluster.data), cluster.now);
+            cluster.nodes[&a].handle_peer_resumed(&b, &mut TestWire(&a, &cluster.data), cluster.now);
             cluster.run();
-            let mut got: Vec<Peer> = cluster.got.iter().map(|(who, ..)| who.clone()).collect();
-            got.sort();
-            assert_eq!(got, [b, c], "the router's late duplicate must be dropped");
+            let mut deliveries: Vec<Peer> = cluster.deliveries.iter().map(|(at, ..)| at.clone()).collect();
+            deliveries.sort();
+            assert_eq!(deliveries, [b, c], "the router's late duplicate must be dropped");
         } else {
             cluster.kill(&b);
             cluster.run();
-            assert_eq!(cluster.got.len(), 1);
+            assert_eq!(cluster.deliveries.len(), 1);
             assert_eq!(cluster.receipts.len(), 1);
             assert_eq!(cluster.receipts[0].reach, relay::Reach::Flooded);
         }
@@ -453,11 +459,11 @@ fn a_full_queue_delays_and_loses_nothing() {
         cluster.cast(&a, &group, &i.to_string());
     }
     cluster.run();
-    assert!(cluster.got.is_empty() && cluster.receipts.is_empty());
+    assert!(cluster.deliveries.is_empty() && cluster.receipts.is_empty());
     cluster.data.borrow_mut().busy = false;
-    cluster.pass(Time::from_millis(250));
-    let got: Vec<&[u8]> = cluster.got.iter().map(|(.., body)| body.as_ref()).collect();
-    assert_eq!(got, [b"0", b"1", b"2", b"3", b"4"]);
+    cluster.advance(Time::from_millis(250));
+    let deliveries: Vec<&[u8]> = cluster.deliveries.iter().map(|(.., body)| body.as_ref()).collect();
+    assert_eq!(deliveries, [b"0", b"1", b"2", b"3", b"4"]);
     assert_eq!(cluster.receipts.len(), 5);
 }
 
@@ -474,6 +480,6 @@ fn a_stale_row_heals_at_its_first_use() {
     cluster.nodes[&a].write_row(&Group::from(&group), slot, 1, true, cluster.now);
     cluster.cast(&a, &group, "anybody?");
     cluster.run();
-    assert!(cluster.got.is_empty());
+    assert!(cluster.deliveries.is_empty());
     assert!(cluster.nodes[&a].occupancy(group.as_bytes()).is_empty());
 }

@@ -10,21 +10,21 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{NameError, NodeId};
 
 /// Number of cache slots per thread.
-const NAMES: usize = 64;
+const SLOTS: usize = 64;
 
 thread_local! {
-    static KNOWN: RefCell<[Option<NodeId>; NAMES]> = const { RefCell::new([const { None }; NAMES]) };
+    static CACHE: RefCell<[Option<NodeId>; SLOTS]> = const { RefCell::new([const { None }; SLOTS]) };
 }
 
 /// Like [`NodeId::new`], but reuses the cached allocation for `name` if there is one.
 pub(crate) fn node_of(name: &str) -> Result<NodeId, NameError> {
-    let known = KNOWN.try_with(|known| {
+    let known = CACHE.try_with(|known| {
         let Ok(mut known) = known.try_borrow_mut() else { return NodeId::new(name) };
-        let place = xxh3_64(name.as_bytes()) as usize % NAMES;
-        let Some(place) = known.get_mut(place) else { return NodeId::new(name) };
-        match place {
+        let slot = xxh3_64(name.as_bytes()) as usize % SLOTS;
+        let Some(slot) = known.get_mut(slot) else { return NodeId::new(name) };
+        match slot {
             Some(node) if node.as_str() == name => Ok(node.clone()),
-            _ => Ok(place.insert(NodeId::new(name)?).clone()),
+            _ => Ok(slot.insert(NodeId::new(name)?).clone()),
         }
     });
     // The cache is unavailable while the thread is exiting.
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn names_that_meet_at_one_place_do_not_mix() {
-        let names: Vec<String> = (0..NAMES * 4).map(|number| format!("node-{number}")).collect();
+        let names: Vec<String> = (0..SLOTS * 4).map(|number| format!("node-{number}")).collect();
         for name in names.iter().chain(names.iter().rev()) {
             assert_eq!(node_of(name).unwrap().as_str(), name);
         }

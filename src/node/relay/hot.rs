@@ -24,15 +24,15 @@ use crate::node::rules::Mutation;
 use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
-use super::origin::{Question, Way};
+use super::origin::{FirstHop, RouteRequest};
 use super::{NewCast, Relay, Wire};
 
 /// Maximum number of hot groups per origin. Further groups use their routers as usual.
-const MOST: usize = 64;
+const MAX_HOT_GROUPS: usize = 64;
 
 /// The origin's cached holder list for one hot group. Valid only for `router` and the view `hash`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Hot {
+pub(super) struct HotGroup {
     router: Peer,
     hash: ViewHash,
     /// The holders that the router last reported, excluding this node and the router.
@@ -44,34 +44,35 @@ pub(super) struct Hot {
     /// The number of the last broadcast for which `holders` was used.
     last: u64,
     /// The batch most recently held for exactly these holders.
-    pub(super) run: Option<u64>,
+    pub(super) batch: Option<u64>,
 }
 
-impl Hot {
+impl HotGroup {
     /// Starts with an empty holder list, which the router's first response corrects.
     fn new(router: Peer, hash: ViewHash, seq: u64) -> Self {
         let mark = PeersMark::default();
-        Self { router, hash, holders: Vec::new(), mark, since: seq, last: seq, run: None }
+        Self { router, hash, holders: Vec::new(), mark, since: seq, last: seq, batch: None }
     }
 }
 
 impl Relay {
     /// Adds the cached holders to a path through the router if the group is hot, or becomes hot with this
     /// broadcast.
-    pub(super) fn heat(&mut self, cast: &NewCast, way: Way) -> Way {
-        let Way::Router(router, question, nobody) = way else { return way };
+    pub(super) fn add_hot_holders(&mut self, cast: &NewCast, first_hop: FirstHop) -> FirstHop {
+        let FirstHop::Router(router, request, no_holders) = first_hop else { return first_hop };
         // An at-most-once broadcast is not retained, so the origin could not make up for a stale list.
         if cast.at_most_once {
-            return Way::Router(router, question, nobody);
+            return FirstHop::Router(router, request, no_holders);
         }
         let seq = self.next_seq;
         let known = self.hot.get(&cast.group);
-        if known.is_some_and(|hot| hot.router != router || hot.hash != question.hash) {
+        if known.is_some_and(|hot| hot.router != router || hot.hash != request.hash) {
             self.hot.remove(&cast.group);
         }
-        if !self.hot.contains_key(&cast.group) && self.hot.len() < MOST && self.is_hot(&cast.group) {
-            let (router, hash) = (router.clone(), question.hash);
-            let hot = Hot::new(router, hash, seq);
+        if !self.hot.contains_key(&cast.group) && self.hot.len() < MAX_HOT_GROUPS && self.is_hot(&cast.group)
+        {
+            let (router, hash) = (router.clone(), request.hash);
+            let hot = HotGroup::new(router, hash, seq);
             self.hot.insert(cast.group.clone(), hot);
         }
         let links = &self.links;
@@ -81,72 +82,78 @@ impl Relay {
             // links.
             Some(hot) if hot.holders.iter().all(serves) => {
                 hot.last = seq;
-                Way::Router(router, Question { sent_to: Some(hot.mark), ..question }, hot.holders.clone())
+                FirstHop::Router(
+                    router,
+                    RouteRequest { sent_to: Some(hot.mark), ..request },
+                    hot.holders.clone(),
+                )
             }
             hot => {
-                hot.into_iter().for_each(|hot| hot.run = None);
-                Way::Router(router, question, nobody)
+                hot.into_iter().for_each(|hot| hot.batch = None);
+                FirstHop::Router(router, request, no_holders)
             }
         }
     }
 
     /// True if the newest open batch ends with at least `hot_from` broadcasts to `group`.
     fn is_hot(&self, group: &Group) -> bool {
-        let in_a_row = self.open.last().map_or(0, |(_, open)| open.in_a_row(group));
-        in_a_row >= self.hot_from
+        let trailing_count = self.open.last().map_or(0, |(_, open)| open.trailing_count(group));
+        trailing_count >= self.hot_from
     }
 
     /// Records batch `seq` as the one that further broadcasts to its hot group may be appended to.
-    pub(super) fn note_hot_run(&mut self, seq: u64) {
+    pub(super) fn note_hot_batch(&mut self, seq: u64) {
         let Some(open) = self.open.get(seq) else { return };
         if let Some(hot) = self.hot.get_mut(&open.cast.group).filter(|hot| hot.last == seq) {
-            hot.run = Some(seq);
+            hot.batch = Some(seq);
         }
     }
 
     /// Updates the cached holders from the router's response to batch `seq`, and sends new holders the
     /// batches that direct frames could overtake.
-    pub(super) fn learn(&mut self, seq: u64, holders: &[Peer], wire: &mut impl Wire) {
+    pub(super) fn update_holders(&mut self, seq: u64, holders: &[Peer], wire: &mut impl Wire) {
         let Some(group) = self.open.get(seq).map(|open| open.cast.group.clone()) else { return };
         // Bound the list. One more holder than we have links already proves that one is unreachable.
-        let most = self.links.iter().len() + 1;
-        let holders: Vec<Peer> = holders.iter().take(most).cloned().collect();
+        let limit = self.links.iter().len() + 1;
+        let holders: Vec<Peer> = holders.iter().take(limit).cloned().collect();
         let mark = holders.iter().collect();
         // All batches in flight get the same correction; only the first one changes the cache.
-        let news = |hot: &&mut Hot| hot.since <= seq && hot.mark != mark;
-        let Some(hot) = self.hot.get_mut(&group).filter(news) else { return };
+        let changed = |hot: &&mut HotGroup| hot.since <= seq && hot.mark != mark;
+        let Some(hot) = self.hot.get_mut(&group).filter(changed) else { return };
         let before: BTreeSet<Peer> =
             std::mem::replace(&mut hot.holders, holders.clone()).into_iter().collect();
-        (hot.mark, hot.run) = (mark, None);
+        (hot.mark, hot.batch) = (mark, None);
         if self.rules.breaks(Mutation::HotOvertakes) {
             return;
         }
-        let late = self.not_answered(seq, &group);
+        let earlier = self.unanswered_batches(seq, &group);
         for peer in holders.iter().filter(|peer| !before.contains(peer)) {
-            late.iter().rev().for_each(|seq| self.send_or_queue(*seq, peer.clone(), false, wire));
+            earlier.iter().rev().for_each(|seq| self.send_or_queue(*seq, peer.clone(), false, wire));
         }
     }
 
     /// Returns, newest first, batch `seq` and the batches without a router response that contain `group`.
     /// Transitively includes earlier batches that share another group with those.
-    fn not_answered(&self, seq: u64, group: &Group) -> Vec<u64> {
-        let (mut groups, mut late) = (BTreeSet::from([group]), Vec::new());
+    fn unanswered_batches(&self, seq: u64, group: &Group) -> Vec<u64> {
+        let (mut groups, mut earlier) = (BTreeSet::from([group]), Vec::new());
         for (of, open) in self.open.iter().rev() {
             let asked = of == seq || open.receivers.router().is_some();
             if asked && open.cast.items().any(|(_, group)| groups.contains(group)) {
                 groups.extend(open.cast.items().map(|(_, group)| group));
-                late.push(of);
+                earlier.push(of);
             }
         }
-        late
+        earlier
     }
 
     /// Evicts hot groups that were idle for a whole timer tick, and those whose router is disconnected. An
     /// idle group must also have no open broadcast, which the next one could overtake through the router.
-    pub(super) fn cool(&mut self) {
-        let quiet = self.floor().min(std::mem::replace(&mut self.before, self.next_seq));
+    pub(super) fn evict_hot_groups(&mut self) {
+        let idle_below =
+            self.low_watermark().min(std::mem::replace(&mut self.seq_at_last_tick, self.next_seq));
         // A broadcast refused as busy set `last` to a number that has not been assigned yet.
-        let (links, given) = (&self.links, self.next_seq - 1);
-        self.hot.retain(|_, hot| hot.last.min(given) >= quiet && links.get(&hot.router).is_some());
+        let (links, last_assigned) = (&self.links, self.next_seq - 1);
+        self.hot
+            .retain(|_, hot| hot.last.min(last_assigned) >= idle_below && links.get(&hot.router).is_some());
     }
 }

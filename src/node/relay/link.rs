@@ -11,19 +11,19 @@ use std::collections::VecDeque;
 use crate::node::message::Routed;
 use crate::types::Peer;
 
-use super::numbered::Numbered;
-use super::origin::Rest;
-use super::router::Serving;
+use super::origin::FrameKind;
+use super::router::RelayedBatch;
+use super::seq_map::SeqMap;
 
 /// The broadcast to update when a frame is acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Errand {
+pub(super) enum FrameOwner {
     /// The open batch of this node with that number.
     Own(u64),
     /// The batch of that origin and number, which this node forwarded as router.
-    Served(Peer, u64),
+    Relayed(Peer, u64),
     /// An at-most-once frame, which only consumes a frame number.
-    Nobody,
+    Untracked,
 }
 
 /// How an incoming frame number compares with the expected one.
@@ -44,9 +44,9 @@ pub(super) struct Link {
     /// The highest frame number that the peer has acknowledged.
     confirmed: u64,
     /// The unacknowledged tracked frames, by ascending frame number.
-    in_flight: VecDeque<(u64, Errand)>,
+    in_flight: VecDeque<(u64, FrameOwner)>,
     /// This node's batches that wait for send capacity or are held for batching, in send order.
-    pub(super) unsent: VecDeque<(u64, Rest)>,
+    pub(super) unsent: VecDeque<(u64, FrameKind)>,
     /// True if `unsent` is waiting for a release rather than for send capacity.
     pub(super) held: bool,
     /// The number of the last frame received.
@@ -58,7 +58,7 @@ pub(super) struct Link {
     /// Routing results that have not been sent to the peer yet.
     pub(super) answers: VecDeque<Routed>,
     /// The peer's batches that this node is relaying, by their first number.
-    pub(super) serving: Numbered<Serving>,
+    pub(super) relayed: SeqMap<RelayedBatch>,
 }
 
 impl Link {
@@ -75,7 +75,7 @@ impl Link {
             handled: 0,
             acknowledged: 0,
             answers: VecDeque::new(),
-            serving: Numbered::new(),
+            relayed: SeqMap::new(),
         }
     }
 
@@ -93,11 +93,11 @@ impl Link {
     }
 
     /// Records that the transport accepted frame [`Link::next_hop`].
-    pub(super) fn sent(&mut self, errand: Errand) {
+    pub(super) fn sent(&mut self, owner: FrameOwner) {
         self.sent += 1;
         // Tracking at-most-once frames would use unbounded memory if the peer never acknowledged.
-        if errand != Errand::Nobody {
-            self.in_flight.push_back((self.sent, errand));
+        if owner != FrameOwner::Untracked {
+            self.in_flight.push_back((self.sent, owner));
         }
     }
 
@@ -107,13 +107,13 @@ impl Link {
 
     /// Applies a cumulative acknowledgement and returns the owners of the newly acknowledged frames. Returns
     /// `None` if frame `hop` was never sent.
-    pub(super) fn progress(&mut self, hop: u64) -> Option<Vec<Errand>> {
+    pub(super) fn progress(&mut self, hop: u64) -> Option<Vec<FrameOwner>> {
         if hop > self.sent {
             return None;
         }
         self.confirmed = self.confirmed.max(hop);
         let done = self.in_flight.partition_point(|(number, _)| *number <= hop);
-        Some(self.in_flight.drain(..done).map(|(_, errand)| errand).collect())
+        Some(self.in_flight.drain(..done).map(|(_, owner)| owner).collect())
     }
 
     pub(super) fn arrive(&mut self, hop: u64) -> Arrival {

@@ -10,38 +10,38 @@ pub(super) struct Links(Vec<Link>);
 
 /// Number of leading links that a lookup checks by pointer identity before it falls back to binary search.
 /// This avoids string comparisons and covers most clusters entirely.
-const NEAR: usize = 8;
+const POINTER_SCAN_LEN: usize = 8;
 
 impl Links {
     pub(super) fn get(&self, peer: &Peer) -> Option<&Link> {
-        self.0.get(self.place(peer)?)
+        self.0.get(self.index(peer)?)
     }
 
     pub(super) fn get_mut(&mut self, peer: &Peer) -> Option<&mut Link> {
-        let place = self.place(peer)?;
-        self.0.get_mut(place)
+        let index = self.index(peer)?;
+        self.0.get_mut(index)
     }
 
     /// Returns the link to `node`, whatever its incarnation.
-    pub(super) fn named(&self, node: &NodeId) -> Option<&Link> {
+    pub(super) fn by_node(&self, node: &NodeId) -> Option<&Link> {
         self.0.get(self.search(node).ok()?)
     }
 
     /// Adds a link, replacing any link to the same node.
     pub(super) fn insert(&mut self, link: Link) {
         match self.search(&link.peer.node) {
-            Ok(place) => {
-                if let Some(there) = self.0.get_mut(place) {
+            Ok(index) => {
+                if let Some(there) = self.0.get_mut(index) {
                     *there = link;
                 }
             }
-            Err(place) => self.0.insert(place, link),
+            Err(index) => self.0.insert(index, link),
         }
     }
 
     pub(super) fn remove(&mut self, peer: &Peer) {
-        if let Some(place) = self.place(peer) {
-            self.0.remove(place);
+        if let Some(index) = self.index(peer) {
+            self.0.remove(index);
         }
     }
 
@@ -53,11 +53,11 @@ impl Links {
         self.0.iter_mut()
     }
 
-    fn place(&self, peer: &Peer) -> Option<usize> {
-        let near = self.0.iter().take(NEAR).position(|link| link.peer.is_very(peer));
+    fn index(&self, peer: &Peer) -> Option<usize> {
+        let near = self.0.iter().take(POINTER_SCAN_LEN).position(|link| link.peer.ptr_eq(peer));
         near.or_else(|| {
-            let place = self.search(&peer.node).ok()?;
-            self.0.get(place).is_some_and(|link| link.peer == *peer).then_some(place)
+            let index = self.search(&peer.node).ok()?;
+            self.0.get(index).is_some_and(|link| link.peer == *peer).then_some(index)
         })
     }
 
@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn a_link_is_found_by_its_name_and_life_whoever_spells_it() {
-        let peer = |number: usize, life| {
-            Peer::new(NodeId::new(format!("n{number:02}")).unwrap(), Incarnation::new(life).unwrap())
+        let peer = |number: usize, incarnation| {
+            Peer::new(NodeId::new(format!("n{number:02}")).unwrap(), Incarnation::new(incarnation).unwrap())
         };
         let mut links = Links::default();
         for number in (0..30).rev() {
@@ -84,11 +84,11 @@ mod tests {
         links.insert(Link::new(peer(7, 2)));
         assert!(links.iter().map(|link| &link.peer).is_sorted());
         for number in 0..30 {
-            let life = if number == 7 { 2 } else { 1 };
-            let there = links.named(&peer(number, 9).node).unwrap().peer.clone();
-            assert_eq!(there, peer(number, life));
+            let incarnation = if number == 7 { 2 } else { 1 };
+            let there = links.by_node(&peer(number, 9).node).unwrap().peer.clone();
+            assert_eq!(there, peer(number, incarnation));
             // Look up both by the same allocation and by an equal name in another allocation.
-            for asked in [there, peer(number, life)] {
+            for asked in [there, peer(number, incarnation)] {
                 assert_eq!(links.get(&asked).map(|link| &link.peer), Some(&asked));
                 assert_eq!(links.get_mut(&asked).map(|link| link.peer.clone()), Some(asked));
             }
@@ -97,6 +97,6 @@ mod tests {
         links.remove(&peer(7, 1));
         assert!(links.get(&peer(7, 2)).is_some(), "removing another incarnation must have no effect");
         links.remove(&peer(7, 2));
-        assert!(links.named(&peer(7, 2).node).is_none() && links.iter().len() == 29);
+        assert!(links.by_node(&peer(7, 2).node).is_none() && links.iter().len() == 29);
     }
 }

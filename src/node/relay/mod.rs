@@ -49,15 +49,15 @@
 //! * The low watermark never exceeds the number of an open broadcast.
 
 #[cfg(test)]
-mod counting;
+mod accounting_tests;
+mod batch;
 mod hot;
 mod link;
 mod links;
-mod numbered;
 mod origin;
 mod peers;
 mod router;
-mod run;
+mod seq_map;
 #[cfg(test)]
 mod storm;
 #[cfg(test)]
@@ -80,17 +80,17 @@ use super::published::{Flood, Published};
 use super::rules::{Mutation, Rules};
 use super::settings::Settings;
 
-use hot::Hot;
+use hot::HotGroup;
 use link::{Arrival, Link};
 use links::Links;
-use numbered::Numbered;
-use origin::{Open, Question};
+use origin::{OpenBatch, RouteRequest};
+use seq_map::SeqMap;
 use window::{Seen, Window};
 
 /// Maximum number of routing results in one `Progress` message.
-const ANSWERS: usize = 256;
+const MAX_PROGRESS_RESULTS: usize = 256;
 /// Maximum number of peers listed in those results, unless the first result alone has more.
-const NAMES: usize = 4096;
+const MAX_PROGRESS_PEERS: usize = 4096;
 /// Maximum number of deduplication windows. The least recently used one is evicted, after which duplicates of
 /// that origin's open broadcasts go undetected.
 const MAX_WINDOWS: usize = 65_536;
@@ -223,36 +223,36 @@ pub struct Relay {
     window_ttl: Time,
     next_seq: u64,
     /// This node's open batches, by the number of their first broadcast.
-    open: Numbered<Open>,
+    open: SeqMap<OpenBatch>,
     /// Number of broadcasts in `open`, counting each one of a batch.
-    under_way: usize,
+    open_count: usize,
     /// Bytes retained in `open`.
     open_bytes: usize,
     run_from: usize,
     /// True if a batch has been held since the last [`Relay::release`].
     held: bool,
     /// True if an [`Effect::Release`] is due.
-    untold: bool,
+    release_due: bool,
     /// Restricts batches to a single group until the next timer tick. Set when a router fails to reach a
     /// holder of a mixed batch: the origin then has to send it the whole batch, including groups that it does
     /// not hold.
-    apart: bool,
+    single_group_batches: bool,
     /// The groups whose holders this node sends to directly.
-    hot: BTreeMap<Group, Hot>,
+    hot: BTreeMap<Group, HotGroup>,
     hot_from: usize,
     /// The value of `next_seq` at the previous timer tick.
-    before: u64,
+    seq_at_last_tick: u64,
     links: Links,
     /// The deduplication window of each origin.
     windows: BTreeMap<Peer, Window>,
     /// Number of frames between [`Relay::receive`] and [`Relay::dedupe`]. Any of them may be a duplicate, so
     /// no window expires while this is non-zero.
-    undecided: usize,
+    awaiting_dedupe: usize,
     settled: VecDeque<Settled>,
     /// Peers for which a `Progress` message is pending.
     wake: BTreeSet<Peer>,
     /// True if an [`Effect::Room`] is due.
-    room: bool,
+    capacity_freed: bool,
     violations: u64,
 }
 
@@ -267,34 +267,34 @@ impl Relay {
             max_bytes: settings.max_unacknowledged,
             window_ttl: settings.tombstone_ttl,
             next_seq: 1,
-            open: Numbered::new(),
-            under_way: 0,
+            open: SeqMap::new(),
+            open_count: 0,
             open_bytes: 0,
             run_from: settings.run_from,
             held: false,
-            untold: false,
-            apart: false,
+            release_due: false,
+            single_group_batches: false,
             hot: BTreeMap::new(),
             hot_from: settings.hot_from,
-            before: 1,
+            seq_at_last_tick: 1,
             links: Links::default(),
             windows: BTreeMap::new(),
-            undecided: 0,
+            awaiting_dedupe: 0,
             settled: VecDeque::new(),
             wake: BTreeSet::new(),
-            room: false,
+            capacity_freed: false,
             violations: 0,
         }
     }
 
     /// Returns the number of this node's open broadcasts.
     pub fn open(&self) -> usize {
-        self.under_way
+        self.open_count
     }
 
     /// Returns the number of frames that this node has forwarded as router and not yet responded to.
     pub fn serving(&self) -> usize {
-        self.links.iter().map(|link| link.serving.len()).sum()
+        self.links.iter().map(|link| link.relayed.len()).sum()
     }
 
     /// Returns the number of protocol violations by peers: gaps in frame numbers, acknowledgements of unsent
@@ -305,7 +305,7 @@ impl Relay {
 
     /// Returns the total number of entries in all queues, maps and windows. Tests use it to detect leaks.
     pub fn footprint(&self) -> usize {
-        self.under_way
+        self.open_count
             + self.serving()
             + self.windows.values().map(Window::len).sum::<usize>()
             + self.links.iter().map(|l| l.in_flight() + l.unsent.len() + l.answers.len()).sum::<usize>()
@@ -323,8 +323,8 @@ impl Relay {
             return Err(format!("{bytes} bytes are open, but the cached count is {}", self.open_bytes));
         }
         let count: u64 = self.open.iter().map(|(_, open)| open.count()).sum();
-        if count != self.under_way as u64 {
-            return Err(format!("{count} broadcasts are open, but the cached count is {}", self.under_way));
+        if count != self.open_count as u64 {
+            return Err(format!("{count} broadcasts are open, but the cached count is {}", self.open_count));
         }
         if !self.held && self.links.iter().any(|link| link.held) {
             return Err("a link holds a batch, but no release is pending".to_owned());
@@ -337,7 +337,7 @@ impl Relay {
                 return Err(format!("broadcast {seq} is complete but still open"));
             }
         }
-        for (origin, seq, serving) in self.all_serving() {
+        for (origin, seq, serving) in self.relayed_batches() {
             if let Some(gone) = serving.pending.iter().find(|p| self.link(p).is_none_or(|l| l.suspect)) {
                 return Err(format!("{origin}:{seq} waits for {gone}, which is suspect or down"));
             }
@@ -361,7 +361,7 @@ impl Relay {
     }
 
     /// The low watermark: all of this node's broadcasts below this number are closed.
-    fn floor(&self) -> u64 {
+    fn low_watermark(&self) -> u64 {
         if self.rules.breaks(Mutation::FloorRunsAhead) {
             return self.next_seq;
         }
@@ -373,7 +373,7 @@ impl Relay {
 impl Relay {
     /// Creates the link to a newly connected peer. An existing link to that node is first treated as down.
     pub fn handle_peer_up(&mut self, peer: &Peer, wire: &mut impl Wire) {
-        if let Some(earlier) = self.links.named(&peer.node).map(|link| link.peer.clone()) {
+        if let Some(earlier) = self.links.by_node(&peer.node).map(|link| link.peer.clone()) {
             self.handle_peer_down(&earlier, wire);
         }
         self.links.insert(Link::new(peer.clone()));
@@ -384,9 +384,9 @@ impl Relay {
     pub fn handle_peer_suspect(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
         link.suspect = true;
-        self.give_up_serving(peer);
-        self.give_up_router(peer, wire);
-        self.give_receipts();
+        self.fail_relay_target(peer);
+        self.flood_for_lost_router(peer, wire);
+        self.check_all_completions();
     }
 
     /// Clears the suspect flag of a link that lost no frames, and retries its queue.
@@ -404,11 +404,11 @@ impl Relay {
         }
         self.links.remove(peer);
         self.wake.remove(peer);
-        self.give_up_serving(peer);
-        self.give_up_router(peer, wire);
+        self.fail_relay_target(peer);
+        self.flood_for_lost_router(peer, wire);
         self.forget_target(peer);
-        self.give_receipts();
-        self.room = true;
+        self.check_all_completions();
+        self.capacity_freed = true;
     }
 
     /// Handles a data-lane frame: forwards it if it is a route request, and returns the broadcasts that are
@@ -460,11 +460,11 @@ impl Relay {
         let (cast, targeted) = match message {
             DataMessage::Deliver { cast, targeted } => (cast, targeted),
             DataMessage::Route { mut cast, hash, sent_to } => {
-                self.route(from, &mut cast, Question { hash, sent_to }, &body, world, wire);
+                self.route(from, &mut cast, RouteRequest { hash, sent_to }, &body, world, wire);
                 (cast, false)
             }
         };
-        self.undecided += 1;
+        self.awaiting_dedupe += 1;
         Some(LocalDelivery { cast, body, targeted, hop })
     }
 
@@ -474,8 +474,8 @@ impl Relay {
     /// the order of their arrival. Otherwise a later frame could raise the low watermark past a broadcast
     /// that is still queued.
     pub(super) fn dedupe(&mut self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
-        self.undecided = self.undecided.saturating_sub(1);
-        let (cast, body) = self.new_to_us(received.cast, received.body, now)?;
+        self.awaiting_dedupe = self.awaiting_dedupe.saturating_sub(1);
+        let (cast, body) = self.drop_duplicates(received.cast, received.body, now)?;
         Some(LocalDelivery { cast, body, ..received })
     }
 
@@ -511,8 +511,8 @@ impl Relay {
             self.violations += 1;
             return;
         };
-        for errand in done {
-            self.hop_done(from, errand);
+        for owner in done {
+            self.handle_frame_ack(from, owner);
         }
         for answer in progress.routed {
             self.handle_routed(from, answer, wire);
@@ -521,7 +521,7 @@ impl Relay {
             if self.link(from).is_some_and(Link::is_full) {
                 self.handle_room(from, wire);
             }
-            self.room = true;
+            self.capacity_freed = true;
         }
     }
 
@@ -530,13 +530,13 @@ impl Relay {
         if let Some(link) = self.link_mut(peer) {
             link.held = false;
         }
-        while let Some((seq, rest)) = self.link_mut(peer).and_then(|link| link.unsent.pop_front()) {
-            match self.send_own(seq, peer, rest, wire) {
+        while let Some((seq, kind)) = self.link_mut(peer).and_then(|link| link.unsent.pop_front()) {
+            match self.send_own(seq, peer, kind, wire) {
                 Sent::Accepted => {}
-                Sent::NoLink => self.not_sent(seq, rest, wire),
+                Sent::NoLink => self.not_sent(seq, kind, wire),
                 Sent::Busy => {
                     if let Some(link) = self.link_mut(peer) {
-                        link.unsent.push_front((seq, rest));
+                        link.unsent.push_front((seq, kind));
                     }
                     break;
                 }
@@ -547,12 +547,12 @@ impl Relay {
     /// Runs the timers: expires idle hot groups and the windows of disconnected origins, and retries queued
     /// frames.
     pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
-        self.apart = false;
-        self.cool();
+        self.single_group_batches = false;
+        self.evict_hot_groups();
         let (links, ttl) = (&self.links, self.window_ttl);
-        if self.undecided == 0 {
+        if self.awaiting_dedupe == 0 {
             self.windows.retain(|origin, window| {
-                links.get(origin).is_some() || window.used.saturating_add(ttl) > now
+                links.get(origin).is_some() || window.last_used.saturating_add(ttl) > now
             });
         }
         let waiting: Vec<Peer> =
@@ -567,7 +567,7 @@ impl Relay {
     }
 
     /// Records the broadcasts of a frame in their origin's window and returns those not seen before.
-    fn new_to_us(&mut self, cast: Cast, body: Bytes, now: Time) -> Option<(Cast, Bytes)> {
+    fn drop_duplicates(&mut self, cast: Cast, body: Bytes, now: Time) -> Option<(Cast, Bytes)> {
         // The origin has already delivered to its own members.
         if cast.id.origin == self.me {
             return None;
@@ -580,17 +580,17 @@ impl Relay {
             Some(window) => window,
             None => self.new_window(&cast.id.origin, now),
         };
-        let mut strange = 0;
+        let mut out_of_range = 0;
         let mut note = |seq| match window.note(seq, cast.floor, crate::config::MAX_DEDUPE_WINDOW, now) {
             Seen::New => true,
             Seen::Duplicate => false,
             Seen::OutOfRange => {
-                strange += 1;
+                out_of_range += 1;
                 false
             }
         };
         let new: SmallVec<[bool; 64]> = cast.items().map(|(seq, _)| note(seq)).collect();
-        self.violations += strange;
+        self.violations += out_of_range;
         if new.iter().all(|new| *new) {
             return Some((cast, body));
         }
@@ -603,7 +603,8 @@ impl Relay {
 impl Relay {
     fn new_window(&mut self, origin: &Peer, now: Time) -> &mut Window {
         if self.windows.len() >= MAX_WINDOWS {
-            let oldest = self.windows.iter().min_by_key(|(_, window)| window.used).map(|(o, _)| o.clone());
+            let oldest =
+                self.windows.iter().min_by_key(|(_, window)| window.last_used).map(|(o, _)| o.clone());
             oldest.and_then(|origin| self.windows.remove(&origin));
         }
         self.windows.entry(origin.clone()).or_insert_with(|| Window::new(now))
@@ -623,18 +624,28 @@ impl Relay {
         let mut names = 0;
         let fit = |answer: &&Routed| {
             names += answer.named();
-            names <= NAMES
+            names <= MAX_PROGRESS_PEERS
         };
         // Always include the first result, to make progress. Even a list of the whole cluster fits into one
         // message.
-        let count = link.answers.iter().take(ANSWERS).take_while(fit).count().max(1).min(link.answers.len());
+        let count = link
+            .answers
+            .iter()
+            .take(MAX_PROGRESS_RESULTS)
+            .take_while(fit)
+            .count()
+            .max(1)
+            .min(link.answers.len());
         let routed = link.answers.drain(..count).collect();
         Some(Progress { hop: link.acknowledge(), routed })
     }
 
     /// Number of pending effects.
     pub(super) fn effects(&self) -> usize {
-        self.wake.len() + self.settled.len() + usize::from(self.room) + usize::from(self.untold)
+        self.wake.len()
+            + self.settled.len()
+            + usize::from(self.capacity_freed)
+            + usize::from(self.release_due)
     }
 
     /// Returns the next effect: transmit requests first, then the release request, receipts and the capacity
@@ -643,7 +654,7 @@ impl Relay {
         if let Some(peer) = self.poll_wake() {
             return Some(Effect::Transmit(peer));
         }
-        if std::mem::take(&mut self.untold) {
+        if std::mem::take(&mut self.release_due) {
             return Some(Effect::Release);
         }
         match self.poll_settled() {
@@ -660,6 +671,6 @@ impl Relay {
     /// Returns `true` if capacity may have been freed since the last call, so that broadcasts refused with
     /// [`Begun::Busy`] can be retried.
     pub fn poll_room(&mut self) -> bool {
-        std::mem::take(&mut self.room)
+        std::mem::take(&mut self.capacity_freed)
     }
 }

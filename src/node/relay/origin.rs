@@ -33,20 +33,20 @@ use crate::node::rules::Mutation;
 use crate::types::{BroadcastId, Group, Peer};
 use crate::view::ViewHash;
 
-use super::link::{Errand, Link};
+use super::link::{FrameOwner, Link};
 use super::peers::Receivers;
 use super::{Audience, Begun, NewCast, Reach, Relay, Sent, Settled, Wire, World};
 
 /// An open batch of this node's broadcasts. A single broadcast is a batch of one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Open {
+pub(super) struct OpenBatch {
     /// The frame header. `hop` and `floor` are set for each send and are 0 otherwise.
     pub(super) cast: Cast,
     body: Bytes,
     /// The concatenated payloads while the batch is unsealed. `body` is empty until then.
-    joined: Option<Vec<u8>>,
+    unsealed: Option<Vec<u8>>,
     /// Total bytes of the group names in `cast.turns`.
-    named: usize,
+    turn_name_bytes: usize,
     /// One item per broadcast. Emptied when the receipts are issued.
     pub(super) tickets: SmallVec<[Option<Ticket>; 1]>,
     pub(super) receivers: Receivers,
@@ -63,15 +63,15 @@ fn length(payload: &[u8]) -> u32 {
 }
 
 /// The bytes that a broadcast counts against the limit on retained data.
-fn kept_bytes(group: &Group, headers: &[(String, Bytes)], body: &Bytes) -> usize {
+fn retained_bytes(group: &Group, headers: &[(String, Bytes)], body: &Bytes) -> usize {
     let headers: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
     group.as_bytes().len() + headers + body.len()
 }
 
-impl Open {
+impl OpenBatch {
     pub(super) fn size(&self) -> usize {
-        let joined = self.joined.as_ref().map_or(0, Vec::len);
-        kept_bytes(&self.cast.group, &self.cast.headers, &self.body) + self.named + joined
+        let unsealed = self.unsealed.as_ref().map_or(0, Vec::len);
+        retained_bytes(&self.cast.group, &self.cast.headers, &self.body) + self.turn_name_bytes + unsealed
     }
 
     /// Number of broadcasts in the batch.
@@ -80,25 +80,25 @@ impl Open {
     }
 
     /// Turns a single broadcast into an unsealed batch.
-    pub(super) fn hold_back(&mut self) {
+    pub(super) fn start_batch(&mut self) {
         let body = std::mem::take(&mut self.body);
         self.cast.lengths = vec![length(&body)];
-        self.joined = Some(body.into());
+        self.unsealed = Some(body.into());
     }
 
     /// Returns `(broadcasts, bytes)` if the batch is unsealed.
-    pub(super) fn joined(&self) -> Option<(usize, usize)> {
-        self.joined.as_ref().map(|_| (self.cast.lengths.len(), self.size()))
+    pub(super) fn unsealed_size(&self) -> Option<(usize, usize)> {
+        self.unsealed.as_ref().map(|_| (self.cast.lengths.len(), self.size()))
     }
 
     /// Appends a broadcast. No-op if the batch is sealed.
-    pub(super) fn join(&mut self, seq: u64, cast: &NewCast) {
-        let Some(joined) = &mut self.joined else { return };
-        joined.extend_from_slice(&cast.body);
+    pub(super) fn append(&mut self, seq: u64, cast: &NewCast) {
+        let Some(unsealed) = &mut self.unsealed else { return };
+        unsealed.extend_from_slice(&cast.body);
         let turns = self.cast.turns.len();
         self.cast.push(seq, &cast.group, length(&cast.body));
         if self.cast.turns.len() > turns {
-            self.named += cast.group.as_bytes().len();
+            self.turn_name_bytes += cast.group.as_bytes().len();
         }
         self.tickets.push(cast.ticket);
     }
@@ -109,7 +109,7 @@ impl Open {
     }
 
     /// Number of consecutive broadcasts to `group` at the end of the batch.
-    pub(super) fn in_a_row(&self, group: &Group) -> usize {
+    pub(super) fn trailing_count(&self, group: &Group) -> usize {
         let turns = self.cast.turns.iter().map(|turn| (turn.place as usize, &turn.group));
         let places: SmallVec<[_; 4]> = std::iter::once((0, &self.cast.group)).chain(turns).collect();
         let first = places.iter().rev().take_while(|(_, there)| *there == group).last();
@@ -125,8 +125,8 @@ impl Open {
 
     /// Closes the batch to further broadcasts. A batch of one reverts to the single-broadcast encoding.
     pub(super) fn seal(&mut self) {
-        let Some(joined) = self.joined.take() else { return };
-        self.body = joined.into();
+        let Some(unsealed) = self.unsealed.take() else { return };
+        self.body = unsealed.into();
         if self.cast.lengths.len() == 1 {
             self.cast.lengths = Vec::new();
         }
@@ -158,8 +158,8 @@ impl Open {
         Self {
             cast,
             body,
-            joined: None,
-            named: 0,
+            unsealed: None,
+            turn_name_bytes: 0,
             tickets,
             receivers: Receivers::default(),
             reach,
@@ -169,26 +169,26 @@ impl Open {
     }
 
     /// Converts a refused broadcast back into the caller's request.
-    fn back(self, audience: Audience) -> Box<NewCast> {
+    fn into_request(self, audience: Audience) -> Box<NewCast> {
         let Self { cast: Cast { group, except, at_most_once, headers, .. }, body, mut tickets, .. } = self;
         let ticket = tickets.pop().flatten();
         Box::new(NewCast { group, body, except, headers, at_most_once, audience, ticket })
     }
 
     /// Seals the batch and tries to send it as the next frame on `link`.
-    fn send(&mut self, link: &mut Link, floor: u64, rest: Rest, wire: &mut impl Wire) -> Sent {
+    fn send(&mut self, link: &mut Link, floor: u64, kind: FrameKind, wire: &mut impl Wire) -> Sent {
         self.seal();
         (self.cast.hop, self.cast.floor) = (link.next_hop(), floor);
         let cast = &self.cast;
-        let message = match rest {
-            Rest::Route(Question { hash, sent_to }) => DataMessage::Route { cast, hash, sent_to },
-            Rest::Deliver { targeted } => DataMessage::Deliver { cast, targeted },
+        let message = match kind {
+            FrameKind::Route(RouteRequest { hash, sent_to }) => DataMessage::Route { cast, hash, sent_to },
+            FrameKind::Deliver { targeted } => DataMessage::Deliver { cast, targeted },
         };
         let sent = wire.try_send(&link.peer, message, &self.body);
         (self.cast.hop, self.cast.floor) = (0, 0);
         if sent == Sent::Accepted {
             let (once, seq) = (self.cast.at_most_once, self.cast.id.seq);
-            link.sent(if once { Errand::Nobody } else { Errand::Own(seq) });
+            link.sent(if once { FrameOwner::Untracked } else { FrameOwner::Own(seq) });
         }
         sent
     }
@@ -196,14 +196,14 @@ impl Open {
 
 /// The kind of [`DataMessage`] to send, with its fields other than the broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Rest {
-    Route(Question),
+pub(super) enum FrameKind {
+    Route(RouteRequest),
     Deliver { targeted: bool },
 }
 
 /// The parameters of a route request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Question {
+pub(super) struct RouteRequest {
     /// The view in which the receiver is the group's router.
     pub(super) hash: ViewHash,
     /// For a hot group, the checksum of the holders that the origin sends to. `None` asks the router to
@@ -212,9 +212,9 @@ pub(super) struct Question {
 }
 
 /// The first hop of a new broadcast.
-pub(super) enum Way {
+pub(super) enum FirstHop {
     /// To the router, and for a hot group also to the listed holders.
-    Router(Peer, Question, Vec<Peer>),
+    Router(Peer, RouteRequest, Vec<Peer>),
     /// Directly to these peers, because this node is the router or the caller named the node. The number is
     /// the receipt's node count.
     Targets(Vec<Peer>, usize),
@@ -230,13 +230,13 @@ impl Relay {
     pub fn broadcast(&mut self, cast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
         // Receivers deduplicate within a window above the low watermark. The limit is therefore on the
         // distance from the watermark, not on the number of open broadcasts.
-        let full = self.next_seq - self.floor() >= self.window / 2
+        let full = self.next_seq - self.low_watermark() >= self.window / 2
             || (!self.open.is_empty()
-                && self.open_bytes + kept_bytes(&cast.group, &cast.headers, &cast.body) > self.max_bytes);
+                && self.open_bytes + retained_bytes(&cast.group, &cast.headers, &cast.body) > self.max_bytes);
         if full && !cast.at_most_once {
             return Begun::Busy(Box::new(cast));
         }
-        if let Some(id) = self.join_last(&cast, world) {
+        if let Some(id) = self.append_to_newest(&cast, world) {
             return Begun::Sent { id, deliver_here: true };
         }
         let deliver_here = match &cast.audience {
@@ -249,35 +249,35 @@ impl Relay {
         {
             return Begun::NoLink(Box::new(cast));
         }
-        let way = self.way(&cast, world);
-        let way = self.heat(&cast, way);
-        let waits = self.may_wait(&cast, &way);
-        if let Some(id) = waits.then(|| self.join_run(&cast, &way)).flatten() {
+        let first_hop = self.first_hop(&cast, world);
+        let first_hop = self.add_hot_holders(&cast, first_hop);
+        let batching = self.may_batch(&cast, &first_hop);
+        if let Some(id) = batching.then(|| self.append_to_held(&cast, &first_hop)).flatten() {
             return Begun::Sent { id, deliver_here };
         }
-        if !waits {
+        if !batching {
             // Send the held batches first, to preserve order.
             self.release(wire);
         }
         let seq = self.next_seq;
         let id = BroadcastId::new(self.me.clone(), seq);
-        match way {
-            Way::Router(router, question, holders) => {
+        match first_hop {
+            FirstHop::Router(router, request, holders) => {
                 // Refuse before the sequence number is consumed, so that the caller can retry.
                 if self.link(&router).is_some_and(Link::is_full) {
                     return Begun::Busy(Box::new(cast));
                 }
-                if waits {
-                    let mut open = Open::new(cast, id.clone());
+                if batching {
+                    let mut open = OpenBatch::new(cast, id.clone());
                     (open.reach, open.nodes) = (Reach::Targeted, 0);
-                    let rest = Rest::Deliver { targeted: false };
-                    let holders = holders.into_iter().map(|peer| (peer, rest));
-                    self.hold(open, std::iter::once((router, Rest::Route(question))).chain(holders));
-                    self.note_hot_run(seq);
+                    let kind = FrameKind::Deliver { targeted: false };
+                    let holders = holders.into_iter().map(|peer| (peer, kind));
+                    self.hold(open, std::iter::once((router, FrameKind::Route(request))).chain(holders));
+                    self.note_hot_batch(seq);
                     return Begun::Sent { id, deliver_here };
                 }
-                let mut open = Open::new(cast, id.clone());
-                match self.ask_router(&mut open, &router, question, wire) {
+                let mut open = OpenBatch::new(cast, id.clone());
+                match self.send_route_request(&mut open, &router, request, wire) {
                     Sent::Accepted => {
                         self.next_seq += 1;
                         if !open.cast.at_most_once {
@@ -285,22 +285,24 @@ impl Relay {
                             holders.into_iter().for_each(|peer| self.send_or_queue(seq, peer, false, wire));
                         }
                     }
-                    Sent::Busy => return Begun::Busy(open.back(Audience::Group)),
+                    Sent::Busy => return Begun::Busy(open.into_request(Audience::Group)),
                     // The transport is about to report the router as down; flood.
                     Sent::NoLink => self.send_to_peers(self.peers(), false, open, wire),
                 }
             }
-            Way::Targets(targets, nodes) => {
-                let mut open = Open::new(cast, id.clone());
+            FirstHop::Targets(targets, nodes) => {
+                let mut open = OpenBatch::new(cast, id.clone());
                 (open.reach, open.nodes) = (Reach::Targeted, nodes);
-                if waits {
-                    let rest = Rest::Deliver { targeted: true };
-                    self.hold(open, targets.into_iter().map(|peer| (peer, rest)));
+                if batching {
+                    let kind = FrameKind::Deliver { targeted: true };
+                    self.hold(open, targets.into_iter().map(|peer| (peer, kind)));
                 } else {
                     self.send_to_peers(targets, true, open, wire);
                 }
             }
-            Way::Flood => self.send_to_peers(self.peers(), false, Open::new(cast, id.clone()), wire),
+            FirstHop::Flood => {
+                self.send_to_peers(self.peers(), false, OpenBatch::new(cast, id.clone()), wire)
+            }
         }
         Begun::Sent { id, deliver_here }
     }
@@ -321,17 +323,17 @@ impl Relay {
 
     /// Chooses the first hop. Uses a router only if this node is `Ready` and the router's link is not
     /// suspect.
-    pub(super) fn way(&self, cast: &NewCast, world: &impl World) -> Way {
+    pub(super) fn first_hop(&self, cast: &NewCast, world: &impl World) -> FirstHop {
         if let Audience::Node(peer) = &cast.audience {
             let targets: Vec<Peer> = (*peer != self.me).then(|| peer.clone()).into_iter().collect();
-            return Way::Targets(targets, 1);
+            return FirstHop::Targets(targets, 1);
         }
         world.with_published(|published| {
-            let careless = self.rules.breaks(Mutation::UnreadySenderTrusted);
+            let mutated = self.rules.breaks(Mutation::UnreadySenderTrusted);
             let trusted =
-                published.status == Status::Ready || (careless && published.status == Status::Converging);
+                published.status == Status::Ready || (mutated && published.status == Status::Converging);
             if !trusted {
-                return Way::Flood;
+                return FirstHop::Flood;
             }
             let router = published.router(cast.group.as_bytes());
             if *router == self.me {
@@ -339,17 +341,17 @@ impl Relay {
                     Ok(mut targets) => {
                         let nodes = targets.len();
                         targets.retain(|peer| *peer != self.me);
-                        Way::Targets(targets, nodes)
+                        FirstHop::Targets(targets, nodes)
                     }
-                    Err(_) => Way::Flood,
+                    Err(_) => FirstHop::Flood,
                 };
             }
             match self.link(router) {
                 Some(link) if !link.suspect => {
-                    let question = Question { hash: published.hash, sent_to: None };
-                    Way::Router(router.clone(), question, Vec::new())
+                    let request = RouteRequest { hash: published.hash, sent_to: None };
+                    FirstHop::Router(router.clone(), request, Vec::new())
                 }
-                _ => Way::Flood,
+                _ => FirstHop::Flood,
             }
         })
     }
@@ -357,53 +359,53 @@ impl Relay {
 
 // Internal helpers.
 impl Relay {
-    fn ask_router(
+    fn send_route_request(
         &mut self,
-        open: &mut Open,
+        open: &mut OpenBatch,
         router: &Peer,
-        question: Question,
+        request: RouteRequest,
         wire: &mut impl Wire,
     ) -> Sent {
         // The broadcast is not in `open` yet, but the low watermark must not pass it.
-        let floor = self.floor().min(open.cast.id.seq);
+        let floor = self.low_watermark().min(open.cast.id.seq);
         let Some(link) = self.links.get_mut(router) else { return Sent::NoLink };
-        open.send(link, floor, Rest::Route(question), wire)
+        open.send(link, floor, FrameKind::Route(request), wire)
     }
 
-    fn open_with_router(&mut self, router: Peer, mut open: Open) {
+    fn open_with_router(&mut self, router: Peer, mut open: OpenBatch) {
         (open.reach, open.nodes) = (Reach::Targeted, 0);
         open.receivers.insert(router, true);
-        self.keep(open);
+        self.insert_open(open);
     }
 
     /// Registers a new broadcast as open.
-    pub(super) fn keep(&mut self, open: Open) {
-        self.under_way += 1;
+    pub(super) fn insert_open(&mut self, open: OpenBatch) {
+        self.open_count += 1;
         self.open_bytes += open.size();
         self.open.insert(open.cast.id.seq, open);
     }
 
-    fn send_to_peers(&mut self, peers: Vec<Peer>, targeted: bool, open: Open, wire: &mut impl Wire) {
+    fn send_to_peers(&mut self, peers: Vec<Peer>, targeted: bool, open: OpenBatch, wire: &mut impl Wire) {
         self.next_seq += 1;
         let seq = open.cast.id.seq;
         if open.cast.at_most_once {
             self.send_once(&peers, targeted, open, wire);
             return;
         }
-        self.keep(open);
+        self.insert_open(open);
         for peer in peers {
             self.send_or_queue(seq, peer, targeted, wire);
         }
-        self.give_receipt(seq);
+        self.check_completion(seq);
     }
 
     /// Sends an at-most-once broadcast with one attempt per peer. Skips peers with queued frames, which it
     /// must not overtake.
-    fn send_once(&mut self, peers: &[Peer], targeted: bool, mut open: Open, wire: &mut impl Wire) {
-        let floor = self.floor().min(open.cast.id.seq);
+    fn send_once(&mut self, peers: &[Peer], targeted: bool, mut open: OpenBatch, wire: &mut impl Wire) {
+        let floor = self.low_watermark().min(open.cast.id.seq);
         for peer in peers {
             if let Some(link) = self.links.get_mut(peer).filter(|link| link.unsent.is_empty()) {
-                open.send(link, floor, Rest::Deliver { targeted }, wire);
+                open.send(link, floor, FrameKind::Deliver { targeted }, wire);
             }
         }
     }
@@ -411,7 +413,7 @@ impl Relay {
     /// Adds `peer` as a receiver of open batch `seq` and sends to it, or queues behind the link's unsent
     /// frames. No-op if the peer is not connected or is already a receiver.
     pub(super) fn send_or_queue(&mut self, seq: u64, peer: Peer, targeted: bool, wire: &mut impl Wire) {
-        let floor = self.floor().min(seq);
+        let floor = self.low_watermark().min(seq);
         let (links, open) = (&mut self.links, self.open.get_mut(seq));
         let (Some(link), Some(open)) = (links.get_mut(&peer), open) else { return };
         // Seal even if the frame is only queued: later broadcasts are not meant for this additional receiver.
@@ -419,9 +421,9 @@ impl Relay {
         if !open.receivers.insert(peer, false) {
             return;
         }
-        let rest = Rest::Deliver { targeted };
-        if !link.unsent.is_empty() || send_open(open, link, floor, rest, wire) == Sent::Busy {
-            link.unsent.push_back((seq, rest));
+        let kind = FrameKind::Deliver { targeted };
+        if !link.unsent.is_empty() || send_open(open, link, floor, kind, wire) == Sent::Busy {
+            link.unsent.push_back((seq, kind));
         }
     }
 
@@ -429,20 +431,20 @@ impl Relay {
     ///
     /// Does not check for completion. The caller may have more receivers to add, and the batch must not close
     /// before it has.
-    pub(super) fn send_own(&mut self, seq: u64, peer: &Peer, rest: Rest, wire: &mut impl Wire) -> Sent {
-        let floor = self.floor().min(seq);
+    pub(super) fn send_own(&mut self, seq: u64, peer: &Peer, kind: FrameKind, wire: &mut impl Wire) -> Sent {
+        let floor = self.low_watermark().min(seq);
         match (self.links.get_mut(peer), self.open.get_mut(seq)) {
-            (Some(link), Some(open)) => send_open(open, link, floor, rest, wire),
+            (Some(link), Some(open)) => send_open(open, link, floor, kind, wire),
             _ => Sent::NoLink,
         }
     }
 
     /// Handles the acknowledgement of one frame.
-    pub(super) fn hop_done(&mut self, from: &Peer, errand: Errand) {
-        match errand {
-            Errand::Nobody => {}
-            Errand::Served(origin, seq) => self.served(&origin, seq, from),
-            Errand::Own(seq) => {
+    pub(super) fn handle_frame_ack(&mut self, from: &Peer, owner: FrameOwner) {
+        match owner {
+            FrameOwner::Untracked => {}
+            FrameOwner::Relayed(origin, seq) => self.handle_target_ack(&origin, seq, from),
+            FrameOwner::Own(seq) => {
                 let Some(open) = self.open.get_mut(seq) else { return };
                 if !open.receivers.handled(from) {
                     return;
@@ -450,7 +452,7 @@ impl Relay {
                 if open.reach == Reach::Flooded && open.receivers.router().is_none() {
                     open.nodes += 1;
                 }
-                self.give_receipt(seq);
+                self.check_completion(seq);
             }
         }
     }
@@ -458,22 +460,22 @@ impl Relay {
     /// Handles a router's response, and sends directly to the peers that the router did not cover.
     pub(super) fn handle_routed(&mut self, from: &Peer, answer: Routed, wire: &mut impl Wire) {
         let Some(open) = self.open.get_mut(answer.seq) else { return };
-        let Some(router) = open.receivers.get_mut(from).filter(|router| router.asked) else {
+        let Some(router) = open.receivers.get_mut(from).filter(|router| router.response_pending) else {
             return; // the router was given up and the batch flooded
         };
-        router.asked = false;
-        let careless = self.rules.breaks(Mutation::FailedNotResent);
-        let rest = match answer.outcome {
+        router.response_pending = false;
+        let mutated = self.rules.breaks(Mutation::FailedNotResent);
+        let remaining = match answer.outcome {
             RoutedOutcome::Targeted { nodes, turns, failed } => {
                 (open.nodes, open.turns) = (nodes as usize, turns);
                 // The failed holders get the whole batch from us, although they may hold only one of its
                 // groups. Stop mixing groups for a while.
-                self.apart |= !failed.is_empty() && !open.cast.turns.is_empty();
+                self.single_group_batches |= !failed.is_empty() && !open.cast.turns.is_empty();
                 failed
             }
             RoutedOutcome::Holders { nodes, holders } => {
                 open.nodes = nodes as usize;
-                self.learn(answer.seq, &holders, wire);
+                self.update_holders(answer.seq, &holders, wire);
                 holders
             }
             RoutedOutcome::Flooded { covered } => {
@@ -486,37 +488,37 @@ impl Relay {
                 self.peers().into_iter().filter(|peer| !covered.contains(peer)).collect()
             }
         };
-        for peer in rest.into_iter().filter(|_| !careless) {
+        for peer in remaining.into_iter().filter(|_| !mutated) {
             self.send_or_queue(answer.seq, peer, false, wire);
         }
-        self.give_receipt(answer.seq);
+        self.check_completion(answer.seq);
     }
 
     /// Handles a queued frame whose link has closed. If it was the route request, floods the batch.
-    pub(super) fn not_sent(&mut self, seq: u64, rest: Rest, wire: &mut impl Wire) {
-        if matches!(rest, Rest::Route(_))
+    pub(super) fn not_sent(&mut self, seq: u64, kind: FrameKind, wire: &mut impl Wire) {
+        if matches!(kind, FrameKind::Route(_))
             && let Some(open) = self.open.get_mut(seq)
-            && open.receivers.answered().is_some()
+            && open.receivers.clear_router().is_some()
         {
             (open.reach, open.nodes) = (Reach::Flooded, 1 + open.receivers.reached());
             for peer in self.peers() {
                 self.send_or_queue(seq, peer, false, wire);
             }
         }
-        self.give_receipt(seq);
+        self.check_completion(seq);
     }
 
     /// Floods every batch that waits for a response from `router`.
     ///
     /// The router itself is not sent a second frame. If it is only suspect, the route request is still queued
     /// for it and the batch stays open until it is acknowledged.
-    pub(super) fn give_up_router(&mut self, router: &Peer, wire: &mut impl Wire) {
-        let careless = self.rules.breaks(Mutation::NoFloodOnDeadRouter);
+    pub(super) fn flood_for_lost_router(&mut self, router: &Peer, wire: &mut impl Wire) {
+        let mutated = self.rules.breaks(Mutation::NoFloodOnDeadRouter);
         let mut waiting = Vec::new();
         for (seq, open) in self.open.iter_mut().filter(|(_, open)| open.receivers.router() == Some(router)) {
             open.seal();
-            open.receivers.answered();
-            if !careless {
+            open.receivers.clear_router();
+            if !mutated {
                 open.reach = Reach::Flooded;
                 // The router may have acknowledged the frame without having responded yet.
                 open.nodes = 1 + open.receivers.reached();
@@ -540,14 +542,14 @@ impl Relay {
         }
     }
 
-    pub(super) fn give_receipts(&mut self) {
+    pub(super) fn check_all_completions(&mut self) {
         let all: Vec<u64> = self.open.iter().map(|(seq, _)| seq).collect();
-        all.into_iter().for_each(|seq| self.give_receipt(seq));
+        all.into_iter().for_each(|seq| self.check_completion(seq));
     }
 
     /// Checks batch `seq` for completion. Once no router response is pending, issues the receipts if only
     /// suspect peers remain, and closes the batch if none remain.
-    pub(super) fn give_receipt(&mut self, seq: u64) {
+    pub(super) fn check_completion(&mut self, seq: u64) {
         let links = &self.links;
         let Some(open) = self.open.get_mut(seq) else { return };
         if open.receivers.router().is_some() {
@@ -565,17 +567,23 @@ impl Relay {
             }
         }
         if open.receivers.waiting().next().is_none() {
-            self.under_way -= open.count() as usize;
+            self.open_count -= open.count() as usize;
             self.open_bytes -= open.size();
             self.open.discard(seq);
-            self.room = true;
+            self.capacity_freed = true;
         }
     }
 }
 
 /// Sends a batch on `link`, and stops waiting for the peer if the transport has no link to it.
-fn send_open(open: &mut Open, link: &mut Link, floor: u64, rest: Rest, wire: &mut impl Wire) -> Sent {
-    let sent = open.send(link, floor, rest, wire);
+fn send_open(
+    open: &mut OpenBatch,
+    link: &mut Link,
+    floor: u64,
+    kind: FrameKind,
+    wire: &mut impl Wire,
+) -> Sent {
+    let sent = open.send(link, floor, kind, wire);
     if sent == Sent::NoLink {
         open.receivers.lost(&link.peer);
     }

@@ -19,14 +19,14 @@ use crate::node::rules::Mutation;
 use crate::types::Peer;
 use crate::view::ViewHash;
 
-use super::link::Errand;
-use super::origin::Question;
+use super::link::FrameOwner;
+use super::origin::RouteRequest;
 use super::peers::Peers;
 use super::{Relay, Sent, Wire, World};
 
 /// Another node's batch that this node has forwarded and not yet responded to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Serving {
+pub(super) struct RelayedBatch {
     /// Targets that have not acknowledged yet.
     pub(super) pending: Peers,
     /// Targets that have acknowledged. Recorded for floods only.
@@ -43,7 +43,7 @@ struct Decision {
     /// The union of the holders of all its groups.
     targets: Vec<Peer>,
     /// The holders of each segment of the batch. Empty if they are all the same.
-    apart: Vec<Vec<Peer>>,
+    per_segment: Vec<Vec<Peer>>,
     holders: Option<(u32, Vec<u32>)>,
 }
 
@@ -52,7 +52,7 @@ impl Decision {
     fn part(&self, cast: &Cast, body: &Bytes, target: &Peer) -> Option<(Cast, Bytes)> {
         cast.only(body, |place| {
             let turns = cast.turns.partition_point(|turn| turn.place as usize <= place);
-            self.apart.get(turns).is_some_and(|targets| targets.contains(target))
+            self.per_segment.get(turns).is_some_and(|targets| targets.contains(target))
         })
     }
 }
@@ -64,27 +64,27 @@ fn count(peers: &[Peer]) -> u32 {
 /// Looks up the holders of every group in a batch. Fails if any lookup does, so the whole batch is flooded.
 fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, Flood> {
     let first = world.target_peers(cast.group.as_bytes(), hash)?;
-    let (nodes, mut apart) = (count(&first), Vec::new());
+    let (nodes, mut per_segment) = (count(&first), Vec::new());
     let mut last = &cast.group;
     for (place, turn) in cast.turns.iter().enumerate() {
         // This turn only skips sequence numbers, so the holders are unchanged.
-        if turn.group == *last && apart.is_empty() {
+        if turn.group == *last && per_segment.is_empty() {
             continue;
         }
         last = &turn.group;
         let targets = world.target_peers(turn.group.as_bytes(), hash)?;
         // Segments usually share their holders. Keep separate lists only once they differ.
-        if !apart.is_empty() || targets != first {
-            apart.resize(place + 1, first.clone());
-            apart.push(targets);
+        if !per_segment.is_empty() || targets != first {
+            per_segment.resize(place + 1, first.clone());
+            per_segment.push(targets);
         }
     }
-    let holders = Some((nodes, apart.iter().skip(1).map(|targets| count(targets)).collect()));
-    let targets = match apart.is_empty() {
+    let holders = Some((nodes, per_segment.iter().skip(1).map(|targets| count(targets)).collect()));
+    let targets = match per_segment.is_empty() {
         true => first,
-        false => apart.iter().flatten().cloned().collect::<BTreeSet<Peer>>().into_iter().collect(),
+        false => per_segment.iter().flatten().cloned().collect::<BTreeSet<Peer>>().into_iter().collect(),
     };
-    Ok(Decision { targets, apart, holders })
+    Ok(Decision { targets, per_segment, holders })
 }
 
 impl Relay {
@@ -94,7 +94,7 @@ impl Relay {
         &mut self,
         origin: &Peer,
         cast: &mut Cast,
-        question: Question,
+        request: RouteRequest,
         body: &Bytes,
         world: &impl World,
         wire: &mut impl Wire,
@@ -106,48 +106,49 @@ impl Relay {
         }
         let (window, seq) = (self.window, cast.id.seq);
         let Some(link) = self.link(origin) else { return };
-        if link.serving.contains(seq) {
+        if link.relayed.contains(seq) {
             return;
         }
         // Bound the state per origin. Above the limit, all targets are left to the origin.
-        let crowded = link.serving.len() as u64 >= window;
-        let mut decision = decide(cast, question.hash, world).unwrap_or_else(|_| Decision {
+        let over_limit = link.relayed.len() as u64 >= window;
+        let mut decision = decide(cast, request.hash, world).unwrap_or_else(|_| Decision {
             targets: self.peers(),
-            apart: Vec::new(),
+            per_segment: Vec::new(),
             holders: None,
         });
         let (targets, holders) = (std::mem::take(&mut decision.targets), decision.holders.take());
         let targeted = holders.is_some();
-        if let (Some(mark), Some((nodes, _)), true) = (question.sent_to, &holders, decision.apart.is_empty())
+        if let (Some(mark), Some((nodes, _)), true) =
+            (request.sent_to, &holders, decision.per_segment.is_empty())
         {
             return self.confirm(origin, seq, mark, *nodes, targets);
         }
-        let mut serving =
-            Serving { pending: Peers::default(), reached: Vec::new(), failed: Vec::new(), holders };
+        let mut relayed =
+            RelayedBatch { pending: Peers::default(), reached: Vec::new(), failed: Vec::new(), holders };
         // The origin delivers to its own members, and ours are served from the route request itself.
         for peer in targets {
             if peer == *origin || peer == self.me {
                 continue;
             }
-            let part = if decision.apart.is_empty() { None } else { decision.part(cast, body, &peer) };
-            let sent = !crowded
+            let part = if decision.per_segment.is_empty() { None } else { decision.part(cast, body, &peer) };
+            let sent = !over_limit
                 && match part {
-                    None => self.pass_on(cast, seq, &peer, targeted, body, wire),
-                    Some((mut part, body)) => self.pass_on(&mut part, seq, &peer, targeted, &body, wire),
+                    None => self.forward(cast, seq, &peer, targeted, body, wire),
+                    Some((mut part, body)) => self.forward(&mut part, seq, &peer, targeted, &body, wire),
                 };
             if !sent {
-                serving.failed.push(peer);
+                relayed.failed.push(peer);
             } else {
-                serving.pending.insert(peer);
+                relayed.pending.insert(peer);
             }
         }
         if cast.at_most_once {
             return;
         }
-        if serving.pending.is_empty() {
-            self.answer(origin, seq, serving);
+        if relayed.pending.is_empty() {
+            self.answer(origin, seq, relayed);
         } else if let Some(link) = self.link_mut(origin) {
-            link.serving.insert(seq, serving);
+            link.relayed.insert(seq, relayed);
         }
     }
 
@@ -163,12 +164,12 @@ impl Relay {
         self.reply(origin, Routed { seq, outcome });
     }
 
-    /// Forwards a frame to one target. Returns `false` if the link is missing, suspect or full. `whole` is
-    /// the first number of the original batch, of which `cast` may be a part.
-    fn pass_on(
+    /// Forwards a frame to one target. Returns `false` if the link is missing, suspect or full. `batch_seq`
+    /// is the first number of the original batch, of which `cast` may be a part.
+    fn forward(
         &mut self,
         cast: &mut Cast,
-        whole: u64,
+        batch_seq: u64,
         to: &Peer,
         targeted: bool,
         body: &Bytes,
@@ -177,64 +178,64 @@ impl Relay {
         let link = self.links.get_mut(to).filter(|link| !link.suspect && !link.is_full());
         let Some(link) = link else { return false };
         cast.hop = link.next_hop();
-        let errand = match cast.at_most_once {
-            true => Errand::Nobody,
-            false => Errand::Served(cast.id.origin.clone(), whole),
+        let owner = match cast.at_most_once {
+            true => FrameOwner::Untracked,
+            false => FrameOwner::Relayed(cast.id.origin.clone(), batch_seq),
         };
         let message = DataMessage::Deliver { cast: &*cast, targeted };
         let accepted = wire.try_send(to, message, body) == Sent::Accepted;
         if accepted {
-            link.sent(errand);
+            link.sent(owner);
         }
         accepted
     }
 
     /// Handles a target's acknowledgement, and responds to the origin after the last one.
-    pub(super) fn served(&mut self, origin: &Peer, seq: u64, by: &Peer) {
+    pub(super) fn handle_target_ack(&mut self, origin: &Peer, seq: u64, by: &Peer) {
         let Some(link) = self.link_mut(origin) else { return };
-        let Some(serving) = link.serving.get_mut(seq) else { return };
-        if serving.pending.remove(by) && serving.holders.is_none() {
-            serving.reached.push(by.clone());
+        let Some(relayed) = link.relayed.get_mut(seq) else { return };
+        if relayed.pending.remove(by) && relayed.holders.is_none() {
+            relayed.reached.push(by.clone());
         }
-        if serving.pending.is_empty()
-            && let Some(serving) = link.serving.remove(seq)
+        if relayed.pending.is_empty()
+            && let Some(relayed) = link.relayed.remove(seq)
         {
-            self.answer(origin, seq, serving);
+            self.answer(origin, seq, relayed);
         }
     }
 
     /// Marks a suspect or disconnected peer as failed in every relayed batch that waits for it.
-    pub(super) fn give_up_serving(&mut self, peer: &Peer) {
+    pub(super) fn fail_relay_target(&mut self, peer: &Peer) {
         let mut finished = Vec::new();
         for link in self.links.iter_mut() {
             let mut done = Vec::new();
-            for (seq, serving) in link.serving.iter_mut() {
-                if serving.pending.remove(peer) {
-                    serving.failed.push(peer.clone());
-                    if serving.pending.is_empty() {
+            for (seq, relayed) in link.relayed.iter_mut() {
+                if relayed.pending.remove(peer) {
+                    relayed.failed.push(peer.clone());
+                    if relayed.pending.is_empty() {
                         done.push(seq);
                     }
                 }
             }
             finished.extend(done.into_iter().filter_map(|seq| {
-                let serving = link.serving.remove(seq)?;
-                Some((link.peer.clone(), seq, serving))
+                let relayed = link.relayed.remove(seq)?;
+                Some((link.peer.clone(), seq, relayed))
             }));
         }
-        finished.into_iter().for_each(|(origin, seq, serving)| self.answer(&origin, seq, serving));
+        finished.into_iter().for_each(|(origin, seq, relayed)| self.answer(&origin, seq, relayed));
     }
 
     /// Iterates over all relayed batches as `(origin, first number, state)`.
-    pub(super) fn all_serving(&self) -> impl Iterator<Item = (&Peer, u64, &Serving)> {
-        self.links.iter().flat_map(|link| link.serving.iter().map(|(seq, it)| (&link.peer, seq, it)))
+    pub(super) fn relayed_batches(&self) -> impl Iterator<Item = (&Peer, u64, &RelayedBatch)> {
+        self.links.iter().flat_map(|link| link.relayed.iter().map(|(seq, it)| (&link.peer, seq, it)))
     }
 
-    fn answer(&mut self, origin: &Peer, seq: u64, mut serving: Serving) {
-        let outcome = match serving.holders {
-            Some((nodes, turns)) => RoutedOutcome::Targeted { nodes, turns, failed: serving.failed },
+    fn answer(&mut self, origin: &Peer, seq: u64, mut relayed: RelayedBatch) {
+        let outcome = match relayed.holders {
+            Some((nodes, turns)) => RoutedOutcome::Targeted { nodes, turns, failed: relayed.failed },
             None => {
-                serving.reached.insert(0, self.me.clone());
-                RoutedOutcome::Flooded { covered: serving.reached }
+                relayed.reached.insert(0, self.me.clone());
+                RoutedOutcome::Flooded { covered: relayed.reached }
             }
         };
         self.reply(origin, Routed { seq, outcome });

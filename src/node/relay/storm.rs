@@ -23,8 +23,8 @@ use crate::ring::{Ring, RingConfig};
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;
 
-const WINDOW: u64 = 16;
-const BYTES: usize = 64;
+const DEDUPE_WINDOW: u64 = 16;
+const MAX_OPEN_BYTES: usize = 64;
 const GROUPS: usize = 3;
 
 /// The storm's only source of randomness. Changing the generator or the reduction in `below` changes the
@@ -45,9 +45,9 @@ impl Random {
 
 /// One direction of a link, from the local node to the remote node.
 #[derive(Default)]
-struct Way {
+struct Channel {
     /// The local relay considers the remote node connected.
-    told: bool,
+    connected: bool,
     /// The local transport has lost the link, but has not reported that to the relay yet.
     dying: bool,
     suspect: bool,
@@ -58,52 +58,52 @@ struct Way {
 }
 
 struct Net {
-    ways: Vec<Vec<Way>>,
-    lives: Vec<u64>,
-    room: usize,
+    channels: Vec<Vec<Channel>>,
+    incarnations: Vec<u64>,
+    capacity: usize,
 }
 
-struct Out<'a>(&'a mut Net, usize);
+struct TestWire<'a>(&'a mut Net, usize);
 
-fn name(place: usize) -> NodeId {
-    NodeId::new(format!("n{place}")).unwrap()
+fn name(index: usize) -> NodeId {
+    NodeId::new(format!("n{index}")).unwrap()
 }
 
 impl Net {
-    fn peer(&self, place: usize) -> Peer {
-        Peer::new(name(place), Incarnation::new(self.lives[place]).unwrap())
+    fn peer(&self, index: usize) -> Peer {
+        Peer::new(name(index), Incarnation::new(self.incarnations[index]).unwrap())
     }
 }
 
-fn place(peer: &Peer) -> usize {
+fn index(peer: &Peer) -> usize {
     peer.node.as_str()[1..].parse().unwrap()
 }
 
-impl Wire for Out<'_> {
+impl Wire for TestWire<'_> {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
-        let to_place = place(to);
-        let current = self.0.peer(to_place) == *to;
-        let room = self.0.room;
-        let way = &mut self.0.ways[self.1][to_place];
-        if !current || !way.told || way.dying {
+        let to_index = index(to);
+        let current = self.0.peer(to_index) == *to;
+        let capacity = self.0.capacity;
+        let channel = &mut self.0.channels[self.1][to_index];
+        if !current || !channel.connected || channel.dying {
             return Sent::NoLink;
         }
-        if way.data.len() >= room {
+        if channel.data.len() >= capacity {
             return Sent::Busy;
         }
-        way.data.push_back((message.cloned(), body.clone()));
+        channel.data.push_back((message.cloned(), body.clone()));
         Sent::Accepted
     }
 }
 
 /// A mock of the node's routing state, drawn anew for each step.
-struct Here {
+struct MockWorld {
     published: Arc<Published>,
     /// The lookup result for each group.
     targets: Vec<Result<Vec<Peer>, Flood>>,
 }
 
-impl World for Here {
+impl World for MockWorld {
     fn published(&self) -> Arc<Published> {
         self.published.clone()
     }
@@ -113,12 +113,12 @@ impl World for Here {
 }
 
 /// The oracle's record of one broadcast.
-struct Made {
+struct BroadcastRecord {
     origin: usize,
     group: usize,
     once: bool,
     /// The nodes that must receive it, as `(index, incarnation)`.
-    owed: BTreeSet<(usize, u64)>,
+    recipients: BTreeSet<(usize, u64)>,
 }
 
 struct Storm {
@@ -127,20 +127,20 @@ struct Storm {
     net: Net,
     relays: Vec<Option<Relay>>,
     holds: Vec<[bool; GROUPS]>,
-    casts: BTreeMap<(Peer, u64), Made>,
+    broadcasts: BTreeMap<(Peer, u64), BroadcastRecord>,
     /// Delivery counts by broadcast id, then by `(node index, incarnation)`.
-    got: BTreeMap<(Peer, u64), BTreeMap<(usize, u64), u32>>,
+    delivered: BTreeMap<(Peer, u64), BTreeMap<(usize, u64), u32>>,
     /// Maps each awaited ticket to the index of its origin.
     tickets: BTreeMap<u64, usize>,
     next_ticket: u64,
     now: Time,
     begun: u64,
     /// Number of deliveries that arrived in a batch.
-    joined: usize,
+    batched: usize,
     rules: Rules,
     rings: Vec<Ring>,
     /// In a fault-free run, the index of the router of all groups.
-    calm: Option<usize>,
+    fixed_router: Option<usize>,
     /// In a fault-free run, the last sequence number delivered per `(receiver, origin, group)`.
     last: BTreeMap<(usize, usize, usize), u64>,
 }
@@ -148,11 +148,11 @@ struct Storm {
 impl Storm {
     fn new(seed: u64, nodes: usize, rules: Rules) -> Self {
         let mut random = Random::new(seed);
-        let room = 1 + random.below(6);
+        let capacity = 1 + random.below(6);
         let net = Net {
-            ways: (0..nodes).map(|_| (0..nodes).map(|_| Way::default()).collect()).collect(),
-            lives: vec![1; nodes],
-            room,
+            channels: (0..nodes).map(|_| (0..nodes).map(|_| Channel::default()).collect()).collect(),
+            incarnations: vec![1; nodes],
+            capacity,
         };
         let holds = (0..nodes).map(|_| std::array::from_fn(|_| random.one_in(2))).collect();
         let mut storm = Self {
@@ -161,16 +161,16 @@ impl Storm {
             net,
             relays: (0..nodes).map(|_| None).collect(),
             holds,
-            casts: BTreeMap::new(),
-            got: BTreeMap::new(),
+            broadcasts: BTreeMap::new(),
+            delivered: BTreeMap::new(),
             tickets: BTreeMap::new(),
             next_ticket: 1,
             now: Time::ZERO,
             begun: 0,
-            joined: 0,
+            batched: 0,
             rules,
             rings: (0..nodes).map(|n| Ring::of([name(n)], RingConfig::default())).collect(),
-            calm: None,
+            fixed_router: None,
             last: BTreeMap::new(),
         };
         (0..nodes).for_each(|n| storm.start(n));
@@ -190,8 +190,8 @@ impl Storm {
 
     fn start(&mut self, n: usize) {
         let settings = Settings {
-            dedupe_window: WINDOW,
-            max_unacknowledged: BYTES,
+            dedupe_window: DEDUPE_WINDOW,
+            max_unacknowledged: MAX_OPEN_BYTES,
             // Even seeds always batch; odd seeds never do.
             run_from: if self.seed.is_multiple_of(2) { 0 } else { usize::MAX },
             // Groups become hot at once, after one or three broadcasts, or never.
@@ -203,17 +203,17 @@ impl Storm {
     }
 
     /// Applies one input to relay `n`, checks its invariants and collects its outputs.
-    fn step<R>(&mut self, n: usize, act: impl FnOnce(&mut Relay, &mut Out<'_>) -> R) -> Option<R> {
+    fn step<R>(&mut self, n: usize, act: impl FnOnce(&mut Relay, &mut TestWire<'_>) -> R) -> Option<R> {
         let relay = self.relays[n].as_mut()?;
-        let result = act(relay, &mut Out(&mut self.net, n));
+        let result = act(relay, &mut TestWire(&mut self.net, n));
         if let Err(broken) = relay.check_invariants() {
             panic!("seed {}: n{n}: {broken}", self.seed);
         }
         while let Some(peer) = relay.poll_wake() {
-            let to = place(&peer);
+            let to = index(&peer);
             while let Some(progress) = relay.poll_progress(&peer) {
-                if self.net.ways[n][to].told && !self.net.ways[n][to].dying {
-                    self.net.ways[n][to].control.push_back(progress);
+                if self.net.channels[n][to].connected && !self.net.channels[n][to].dying {
+                    self.net.channels[n][to].control.push_back(progress);
                 }
             }
         }
@@ -221,17 +221,17 @@ impl Storm {
             let by = self.tickets.remove(&settled.ticket.0);
             assert_eq!(by, Some(n), "seed {}: unexpected receipt: {settled:?}", self.seed);
             let have =
-                1 + self.got.get(&(settled.id.origin.clone(), settled.id.seq)).map_or(0, BTreeMap::len);
+                1 + self.delivered.get(&(settled.id.origin.clone(), settled.id.seq)).map_or(0, BTreeMap::len);
             let right = settled.reach == Reach::Targeted || settled.nodes <= have;
             assert!(right, "seed {}: receipt exceeds {have} receivers: {settled:?}", self.seed);
         }
         Some(result)
     }
 
-    fn world(&mut self, n: usize) -> Here {
-        let router = self.calm.unwrap_or_else(|| self.random.below(self.nodes()));
+    fn world(&mut self, n: usize) -> MockWorld {
+        let router = self.fixed_router.unwrap_or_else(|| self.random.below(self.nodes()));
         let me = self.net.peer(n);
-        let ready = self.calm.is_some() || !self.random.one_in(6);
+        let ready = self.fixed_router.is_some() || !self.random.one_in(6);
         let published = Published {
             me: me.clone(),
             status: if ready { Status::Ready } else { Status::Rebalancing },
@@ -252,9 +252,9 @@ impl Storm {
             holders.map(|h| self.net.peer(h)).collect()
         };
         let all: [Vec<Peer>; GROUPS] = std::array::from_fn(holders);
-        let mut unsure = || self.calm.is_none() && self.random.one_in(4);
+        let mut unsure = || self.fixed_router.is_none() && self.random.one_in(4);
         let targets = all.into_iter().map(|all| if unsure() { Err(Flood) } else { Ok(all) }).collect();
-        Here { published: Arc::new(published), targets }
+        MockWorld { published: Arc::new(published), targets }
     }
 
     fn broadcast(&mut self, n: usize) {
@@ -279,10 +279,10 @@ impl Storm {
             audience: Audience::Group,
             ticket: (!once).then_some(Ticket(ticket)),
         };
-        let owed = (0..self.nodes())
+        let recipients = (0..self.nodes())
             .filter(|s| *s != n && self.relays[*s].is_some() && self.holds[*s][group])
             .filter(|s| self.linked(n, *s))
-            .map(|s| (s, self.net.lives[s]))
+            .map(|s| (s, self.net.incarnations[s]))
             .collect();
         let world = self.world(n);
         // The ticket was registered above, because this step may already issue the receipt.
@@ -295,7 +295,7 @@ impl Storm {
                     self.step(n, |relay, _| relay.abandon(id.seq));
                 }
                 let key = (id.origin, id.seq);
-                self.casts.insert(key, Made { origin: n, group, once, owed });
+                self.broadcasts.insert(key, BroadcastRecord { origin: n, group, once, recipients });
             }
             _ => {
                 self.tickets.remove(&ticket);
@@ -308,70 +308,72 @@ impl Storm {
         let group = self.random.below(GROUPS);
         self.holds[n][group] = !self.holds[n][group];
         if !self.holds[n][group] {
-            let casts = self.casts.values_mut().filter(|cast| cast.group == group);
-            casts.for_each(|cast| cast.owed.retain(|(s, _)| *s != n));
+            let broadcasts = self.broadcasts.values_mut().filter(|cast| cast.group == group);
+            broadcasts.for_each(|cast| cast.recipients.retain(|(s, _)| *s != n));
         }
     }
 
     fn linked(&self, a: usize, b: usize) -> bool {
-        let (out, back) = (&self.net.ways[a][b], &self.net.ways[b][a]);
-        out.told && back.told && !out.dying && !back.dying
+        let (out, back) = (&self.net.channels[a][b], &self.net.channels[b][a]);
+        out.connected && back.connected && !out.dying && !back.dying
     }
 
     /// Waives the delivery guarantee between `a` and `b` for all earlier broadcasts, because their link
     /// broke.
-    fn excuse(&mut self, a: usize, b: usize) {
-        for cast in self.casts.values_mut() {
+    fn waive_delivery(&mut self, a: usize, b: usize) {
+        for cast in self.broadcasts.values_mut() {
             if cast.origin == a {
-                cast.owed.retain(|(s, _)| *s != b);
+                cast.recipients.retain(|(s, _)| *s != b);
             } else if cast.origin == b {
-                cast.owed.retain(|(s, _)| *s != a);
+                cast.recipients.retain(|(s, _)| *s != a);
             }
         }
     }
 
     fn up(&mut self, a: usize, b: usize) {
-        let back = &self.net.ways[b][a];
-        let fresh = self.net.ways[a][b].data.is_empty() && back.data.is_empty() && back.control.is_empty();
-        if a == b || self.relays[a].is_none() || self.relays[b].is_none() || self.net.ways[a][b].told {
+        let back = &self.net.channels[b][a];
+        let fresh =
+            self.net.channels[a][b].data.is_empty() && back.data.is_empty() && back.control.is_empty();
+        if a == b || self.relays[a].is_none() || self.relays[b].is_none() || self.net.channels[a][b].connected
+        {
             return;
         }
         // A new session starts only after both ends have seen the previous one end, or to complete the other
         // end's handshake.
-        if back.dying || (!back.told && !fresh) {
+        if back.dying || (!back.connected && !fresh) {
             return;
         }
-        self.net.ways[a][b] = Way { told: true, ..Way::default() };
+        self.net.channels[a][b] = Channel { connected: true, ..Channel::default() };
         let peer = self.net.peer(b);
         self.step(a, |relay, out| relay.handle_peer_up(&peer, out));
         // As in the real handshake, both ends see the new session before any frame is sent.
-        if !self.net.ways[b][a].told {
+        if !self.net.channels[b][a].connected {
             self.up(b, a);
         }
     }
 
     /// Reports `b` as down to `a`. Frames that `a` has sent may still arrive until `b` notices too.
     fn down(&mut self, a: usize, b: usize) {
-        if !self.net.ways[a][b].told {
+        if !self.net.channels[a][b].connected {
             return;
         }
-        self.excuse(a, b);
+        self.waive_delivery(a, b);
         let lose = self.random.one_in(2);
-        self.net.ways[a][b].told = false;
-        self.net.ways[a][b].suspect = false;
-        self.net.ways[a][b].blocked = false;
+        self.net.channels[a][b].connected = false;
+        self.net.channels[a][b].suspect = false;
+        self.net.channels[a][b].blocked = false;
         if lose {
-            self.net.ways[a][b].data.clear();
-            self.net.ways[a][b].control.clear();
+            self.net.channels[a][b].data.clear();
+            self.net.channels[a][b].control.clear();
         }
-        self.net.ways[b][a].data.clear();
-        self.net.ways[b][a].control.clear();
+        self.net.channels[b][a].data.clear();
+        self.net.channels[b][a].control.clear();
         // The other end's transport notices the loss, and reports it later.
-        if self.net.ways[b][a].told {
-            self.net.ways[b][a].dying = true;
+        if self.net.channels[b][a].connected {
+            self.net.channels[b][a].dying = true;
         } else {
             for (x, y) in [(a, b), (b, a)] {
-                self.net.ways[x][y] = Way::default();
+                self.net.channels[x][y] = Channel::default();
             }
         }
         let peer = self.net.peer(b);
@@ -384,10 +386,10 @@ impl Storm {
         }
         self.relays[n] = None;
         self.tickets.retain(|_, by| *by != n);
-        for cast in self.casts.values_mut() {
-            cast.owed.retain(|(s, _)| *s != n);
+        for cast in self.broadcasts.values_mut() {
+            cast.recipients.retain(|(s, _)| *s != n);
             if cast.origin == n {
-                cast.owed.clear();
+                cast.recipients.clear();
             }
         }
         for other in 0..self.nodes() {
@@ -395,61 +397,65 @@ impl Storm {
                 continue;
             }
             // Frames from the crashed node may still arrive until the other node notices.
-            if self.net.ways[other][n].told {
-                self.net.ways[other][n].dying = self.random.one_in(2);
-                self.net.ways[n][other].told = false;
-                self.net.ways[other][n].data.clear();
-                self.net.ways[other][n].control.clear();
+            if self.net.channels[other][n].connected {
+                self.net.channels[other][n].dying = self.random.one_in(2);
+                self.net.channels[n][other].connected = false;
+                self.net.channels[other][n].data.clear();
+                self.net.channels[other][n].control.clear();
             } else {
-                self.net.ways[n][other] = Way::default();
-                self.net.ways[other][n] = Way::default();
+                self.net.channels[n][other] = Channel::default();
+                self.net.channels[other][n] = Channel::default();
             }
         }
     }
 
     fn restart(&mut self, n: usize) {
         // A node restarts only after all others have seen its previous incarnation go down.
-        let met = (0..self.nodes()).any(|o| o != n && self.net.ways[o][n].told);
+        let met = (0..self.nodes()).any(|o| o != n && self.net.channels[o][n].connected);
         if self.relays[n].is_some() || met {
             return;
         }
-        self.net.lives[n] += 1;
+        self.net.incarnations[n] += 1;
         self.start(n);
     }
 
     fn deliver(&mut self, from: usize, to: usize) {
-        let way = &self.net.ways[from][to];
-        if way.blocked || !self.net.ways[to][from].told || self.relays[to].is_none() {
+        let channel = &self.net.channels[from][to];
+        if channel.blocked || !self.net.channels[to][from].connected || self.relays[to].is_none() {
             return;
         }
-        let control = !way.control.is_empty() && (way.data.is_empty() || self.random.one_in(2));
+        let control = !channel.control.is_empty() && (channel.data.is_empty() || self.random.one_in(2));
         let peer = self.net.peer(from);
         if control {
-            let Some(progress) = self.net.ways[from][to].control.pop_front() else { return };
+            let Some(progress) = self.net.channels[from][to].control.pop_front() else { return };
             self.step(to, |relay, out| relay.handle_progress(&peer, progress, out));
             return;
         }
-        let Some((message, body)) = self.net.ways[from][to].data.pop_front() else { return };
+        let Some((message, body)) = self.net.channels[from][to].data.pop_front() else { return };
         let world = self.world(to);
         let now = self.now;
         let delivery =
             self.step(to, |relay, out| relay.handle_data(&peer, message, body, &world, out, now)).flatten();
         if let Some(delivery) = delivery {
-            let me = (to, self.net.lives[to]);
+            let me = (to, self.net.incarnations[to]);
             let origin = &delivery.cast.id.origin;
             for (seq, group) in delivery.cast.items() {
-                let count = self.got.entry((origin.clone(), seq)).or_default().entry(me).or_default();
+                let count = self.delivered.entry((origin.clone(), seq)).or_default().entry(me).or_default();
                 *count += 1;
                 assert!(*count == 1, "seed {}: P2: n{to} got {origin}:{seq} again", self.seed);
-                let made = self.casts.get(&(origin.clone(), seq));
-                assert!(made.is_none_or(|made| group.as_bytes() == [made.group as u8]), "seed {}", self.seed);
-                if self.calm.is_some() && !delivery.cast.at_most_once {
-                    let last = self.last.insert((to, place(origin), usize::from(group.as_bytes()[0])), seq);
+                let record = self.broadcasts.get(&(origin.clone(), seq));
+                assert!(
+                    record.is_none_or(|record| group.as_bytes() == [record.group as u8]),
+                    "seed {}",
+                    self.seed
+                );
+                if self.fixed_router.is_some() && !delivery.cast.at_most_once {
+                    let last = self.last.insert((to, index(origin), usize::from(group.as_bytes()[0])), seq);
                     let rises = last.is_none_or(|last| last < seq);
                     assert!(rises, "seed {}: P3: n{to} got {origin}:{seq} after {last:?}", self.seed);
                 }
             }
-            self.joined += delivery.cast.lengths.len();
+            self.batched += delivery.cast.lengths.len();
             let hop = delivery.hop;
             self.step(to, |relay, _| relay.delivered(&peer, hop));
         }
@@ -470,21 +476,23 @@ impl Storm {
             30..85 if faulty => self.deliver(a, b),
             85 if faulty && self.random.one_in(2) => self.down(a, b),
             // The transport loses the link before it reports the loss.
-            86 if faulty && self.net.ways[a][b].told && self.random.one_in(2) => {
-                self.excuse(a, b);
-                self.net.ways[a][b].dying = true;
+            86 if faulty && self.net.channels[a][b].connected && self.random.one_in(2) => {
+                self.waive_delivery(a, b);
+                self.net.channels[a][b].dying = true;
             }
-            87 if faulty && self.net.ways[a][b].dying => self.down(a, b),
+            87 if faulty && self.net.channels[a][b].dying => self.down(a, b),
             88 | 89 => self.up(a, b),
-            90 | 91 if faulty && self.net.ways[a][b].told && !self.net.ways[a][b].suspect => {
-                self.net.ways[a][b].suspect = true;
-                self.net.ways[a][b].blocked = self.random.one_in(2);
-                self.net.ways[b][a].blocked = self.net.ways[b][a].told && self.random.one_in(2);
+            90 | 91 if faulty && self.net.channels[a][b].connected && !self.net.channels[a][b].suspect => {
+                self.net.channels[a][b].suspect = true;
+                self.net.channels[a][b].blocked = self.random.one_in(2);
+                self.net.channels[b][a].blocked = self.net.channels[b][a].connected && self.random.one_in(2);
                 let peer = self.net.peer(b);
                 self.step(a, |relay, out| relay.handle_peer_suspect(&peer, out));
             }
             92..95 if faulty => self.resume(a, b),
-            95 if faulty => self.net.ways[a][b].blocked = self.net.ways[a][b].told && self.random.one_in(3),
+            95 if faulty => {
+                self.net.channels[a][b].blocked = self.net.channels[a][b].connected && self.random.one_in(3)
+            }
             96 if self.random.one_in(4) => self.crash(a),
             97 => self.restart(a),
             98 => {
@@ -501,8 +509,8 @@ impl Storm {
             _ => {}
         }
         for relay in self.relays.iter().flatten() {
-            assert!(relay.open() as u64 <= WINDOW / 2, "seed {}: P7", self.seed);
-            assert!(relay.open_bytes <= BYTES.max(21), "seed {}: P7", self.seed);
+            assert!(relay.open() as u64 <= DEDUPE_WINDOW / 2, "seed {}: P7", self.seed);
+            assert!(relay.open_bytes <= MAX_OPEN_BYTES.max(21), "seed {}: P7", self.seed);
         }
     }
 
@@ -523,43 +531,51 @@ impl Storm {
     }
 
     fn resume(&mut self, a: usize, b: usize) {
-        self.net.ways[a][b].blocked = false;
-        self.net.ways[b][a].blocked = false;
-        if self.net.ways[a][b].suspect {
-            self.net.ways[a][b].suspect = false;
+        self.net.channels[a][b].blocked = false;
+        self.net.channels[b][a].blocked = false;
+        if self.net.channels[a][b].suspect {
+            self.net.channels[a][b].suspect = false;
             let peer = self.net.peer(b);
             self.step(a, |relay, out| relay.handle_peer_resumed(&peer, out));
         }
     }
 
     /// Ends all faults, delivers frames until the network is quiescent, and checks the final state.
-    fn quiet(&mut self) {
+    fn quiesce(&mut self) {
         let pairs: Vec<(usize, usize)> = (0..self.nodes())
             .flat_map(|a| (0..self.nodes()).map(move |b| (a, b)))
             .filter(|(a, b)| a != b)
             .collect();
         for &(a, b) in &pairs {
             // Report link losses that one end has not seen yet.
-            if self.net.ways[a][b].told && (self.net.ways[a][b].dying || !self.net.ways[b][a].told) {
+            if self.net.channels[a][b].connected
+                && (self.net.channels[a][b].dying || !self.net.channels[b][a].connected)
+            {
                 self.down(a, b);
             }
         }
         for &(a, b) in &pairs {
-            if self.net.ways[a][b].told && (self.net.ways[a][b].dying || !self.net.ways[b][a].told) {
+            if self.net.channels[a][b].connected
+                && (self.net.channels[a][b].dying || !self.net.channels[b][a].connected)
+            {
                 self.down(a, b);
             }
             self.resume(a, b);
         }
         for round in 0.. {
             assert!(round < 5_000, "seed {}: network did not quiesce", self.seed);
-            let busy = |way: &Way| way.told && !(way.data.is_empty() && way.control.is_empty());
-            if !self.net.ways.iter().flatten().any(busy) {
-                let before = self.net.ways.iter().flatten().map(|way| way.data.len()).sum::<usize>();
+            let busy = |channel: &Channel| {
+                channel.connected && !(channel.data.is_empty() && channel.control.is_empty())
+            };
+            if !self.net.channels.iter().flatten().any(busy) {
+                let before =
+                    self.net.channels.iter().flatten().map(|channel| channel.data.len()).sum::<usize>();
                 for &(a, b) in &pairs {
                     let peer = self.net.peer(b);
                     self.step(a, |relay, out| relay.handle_room(&peer, out));
                 }
-                let after = self.net.ways.iter().flatten().map(|way| way.data.len()).sum::<usize>();
+                let after =
+                    self.net.channels.iter().flatten().map(|channel| channel.data.len()).sum::<usize>();
                 if after == before {
                     break;
                 }
@@ -569,14 +585,20 @@ impl Storm {
             }
         }
         let seed = self.seed;
-        for ((origin, seq), cast) in &self.casts {
+        for ((origin, seq), cast) in &self.broadcasts {
             if cast.once {
                 continue;
             }
-            for (s, life) in &cast.owed {
-                let got =
-                    self.got.get(&(origin.clone(), *seq)).is_some_and(|by| by.contains_key(&(*s, *life)));
-                assert!(got, "seed {seed}: P1: n{s}#{life} missed {origin}:{seq} of group {}", cast.group);
+            for (s, incarnation) in &cast.recipients {
+                let delivered = self
+                    .delivered
+                    .get(&(origin.clone(), *seq))
+                    .is_some_and(|by| by.contains_key(&(*s, *incarnation)));
+                assert!(
+                    delivered,
+                    "seed {seed}: P1: n{s}#{incarnation} missed {origin}:{seq} of group {}",
+                    cast.group
+                );
             }
         }
         for (n, relay) in self.relays.iter().enumerate() {
@@ -584,9 +606,9 @@ impl Storm {
             assert_eq!((relay.open(), relay.serving()), (0, 0), "seed {seed}: n{n}: {relay:?}");
             for link in relay.links.iter() {
                 assert_eq!(link.in_flight() + link.unsent.len() + link.answers.len(), 0, "seed {seed}: n{n}");
-                assert_eq!(link.serving.len(), 0, "seed {seed}: n{n}");
+                assert_eq!(link.relayed.len(), 0, "seed {seed}: n{n}");
             }
-            assert!(relay.windows.values().all(|w| w.len() as u64 <= WINDOW), "seed {seed}");
+            assert!(relay.windows.values().all(|w| w.len() as u64 <= DEDUPE_WINDOW), "seed {seed}");
             assert_eq!(relay.violations(), 0, "seed {seed}: n{n}");
         }
         assert!(self.tickets.is_empty(), "seed {seed}: P6: receipts never issued: {:?}", self.tickets);
@@ -598,7 +620,7 @@ fn run(seed: u64, rules: Rules) -> (u64, usize) {
     let mut storm = Storm::new(seed, nodes, rules);
     for _ in 0..3 {
         (0..500).for_each(|_| storm.random_step());
-        storm.quiet();
+        storm.quiesce();
     }
     // Once all peers have been disconnected for long enough, their windows must expire too.
     let gone: Vec<(usize, usize)> = (0..nodes).flat_map(|a| (0..nodes).map(move |b| (a, b))).collect();
@@ -613,31 +635,31 @@ fn run(seed: u64, rules: Rules) -> (u64, usize) {
             assert_eq!(relay.footprint(), 0, "seed {seed}");
         }
     }
-    (storm.begun, storm.joined)
+    (storm.begun, storm.batched)
 }
 
 #[test]
 fn a_storm_loses_nothing_doubles_nothing_and_leaves_nothing() {
     let seeds = std::env::var("STORM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(300);
     let from = std::env::var("STORM_FROM").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
-    let (mut begun, mut joined) = (0, 0);
+    let (mut begun, mut batched) = (0, 0);
     for seed in from..from + seeds {
-        let (all, in_runs) = run(seed, Rules::all());
-        (begun, joined) = (begun + all, joined + in_runs);
+        let (all, in_batches) = run(seed, Rules::all());
+        (begun, batched) = (begun + all, batched + in_batches);
     }
     assert!(begun > seeds * 100, "too few broadcasts were accepted: {begun}");
-    assert!(joined as u64 > seeds, "too few deliveries were batched: {joined}");
-    println!("{begun} broadcasts in {seeds} storms, {joined} batched deliveries");
+    assert!(batched as u64 > seeds, "too few deliveries were batched: {batched}");
+    println!("{begun} broadcasts in {seeds} storms, {batched} batched deliveries");
 }
 
 /// Runs without faults but with varying link delays. Membership changes only between the traffic phases.
 fn run_calm(seed: u64, rules: Rules) {
     let nodes = 3 + (seed / 8 % 2) as usize;
     let mut storm = Storm::new(seed, nodes, rules);
-    (storm.net.room, storm.calm) = (usize::MAX, Some(0));
+    (storm.net.capacity, storm.fixed_router) = (usize::MAX, Some(0));
     for _ in 0..3 {
         (0..500).for_each(|_| storm.calm_step());
-        storm.quiet();
+        storm.quiesce();
         (0..nodes).for_each(|n| storm.join_or_leave(n));
     }
 }

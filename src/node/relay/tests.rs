@@ -6,18 +6,18 @@ use crate::config::Config;
 use crate::types::{Incarnation, NodeId};
 
 /// A wire without links.
-struct Nowhere;
+struct NoLinks;
 
-impl Wire for Nowhere {
+impl Wire for NoLinks {
     fn try_send(&mut self, _to: &Peer, _message: DataMessage<&Cast>, _body: &Bytes) -> Sent {
         Sent::NoLink
     }
 }
 
 /// A node that has just started and cannot route.
-struct Lost(Peer);
+struct UnreadyWorld(Peer);
 
-impl World for Lost {
+impl World for UnreadyWorld {
     fn published(&self) -> Arc<Published> {
         let node: crate::node::Node<()> =
             crate::node::Node::new(self.0.clone(), Settings::from(&Config::default()), Time::ZERO);
@@ -50,14 +50,14 @@ fn deliver(hop: u64, seq: u64, origin: &str) -> DataMessage {
 #[test]
 fn a_frame_of_an_unknown_peer_a_repeated_one_and_one_after_a_gap_are_not_handled() {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
-    let world = Lost(peer("a"));
+    let world = UnreadyWorld(peer("a"));
     let take = |relay: &mut Relay, hop, seq| {
         relay
-            .handle_data(&peer("b"), deliver(hop, seq, "c"), Bytes::new(), &world, &mut Nowhere, Time::ZERO)
+            .handle_data(&peer("b"), deliver(hop, seq, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO)
             .map(|delivery| delivery.hop)
     };
     assert_eq!(take(&mut relay, 1, 1), None, "b is not connected");
-    relay.handle_peer_up(&peer("b"), &mut Nowhere);
+    relay.handle_peer_up(&peer("b"), &mut NoLinks);
     assert_eq!(take(&mut relay, 1, 1), Some(1));
     assert_eq!(take(&mut relay, 1, 1), None, "repeated frame number");
     assert_eq!(take(&mut relay, 3, 3), None, "frame 2 is missing");
@@ -73,10 +73,10 @@ fn a_frame_of_an_unknown_peer_a_repeated_one_and_one_after_a_gap_are_not_handled
 #[test]
 fn progress_beyond_what_was_sent_and_answers_to_nothing_are_ignored() {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
-    relay.handle_peer_up(&peer("b"), &mut Nowhere);
+    relay.handle_peer_up(&peer("b"), &mut NoLinks);
     let outcome = super::super::message::RoutedOutcome::Flooded { covered: Vec::new() };
     let routed = vec![super::super::message::Routed { seq: 9, outcome }];
-    relay.handle_progress(&peer("b"), Progress { hop: u64::MAX, routed }, &mut Nowhere);
+    relay.handle_progress(&peer("b"), Progress { hop: u64::MAX, routed }, &mut NoLinks);
     relay.check_invariants().unwrap();
     assert_eq!(relay.footprint(), 0);
 }
@@ -84,12 +84,12 @@ fn progress_beyond_what_was_sent_and_answers_to_nothing_are_ignored() {
 #[test]
 fn an_unreadable_frame_counts_as_handled_and_holds_nothing_back() {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
-    let world = Lost(peer("a"));
-    relay.handle_peer_up(&peer("b"), &mut Nowhere);
+    let world = UnreadyWorld(peer("a"));
+    relay.handle_peer_up(&peer("b"), &mut NoLinks);
     relay.skip(&peer("b"));
     assert_eq!(relay.poll_progress(&peer("b")).map(|p| p.hop), Some(1));
     let delivery =
-        relay.handle_data(&peer("b"), deliver(2, 1, "b"), Bytes::new(), &world, &mut Nowhere, Time::ZERO);
+        relay.handle_data(&peer("b"), deliver(2, 1, "b"), Bytes::new(), &world, &mut NoLinks, Time::ZERO);
     assert_eq!(delivery.map(|delivery| delivery.hop), Some(2));
     assert_eq!(relay.violations(), 0);
 }
@@ -98,13 +98,13 @@ fn an_unreadable_frame_counts_as_handled_and_holds_nothing_back() {
 #[test]
 fn a_second_copy_is_dropped_however_long_it_has_waited() {
     let settings = Settings::from(&Config::default());
-    let (mut relay, world, b) = (Relay::new(peer("a"), &settings), Lost(peer("a")), peer("b"));
-    relay.handle_peer_up(&b, &mut Nowhere);
-    relay.handle_data(&b, deliver(1, 1, "c"), Bytes::new(), &world, &mut Nowhere, Time::ZERO).unwrap();
-    let second = relay.receive(&b, deliver(2, 1, "c"), Bytes::new(), &world, &mut Nowhere).unwrap();
+    let (mut relay, world, b) = (Relay::new(peer("a"), &settings), UnreadyWorld(peer("a")), peer("b"));
+    relay.handle_peer_up(&b, &mut NoLinks);
+    relay.handle_data(&b, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
+    let second = relay.receive(&b, deliver(2, 1, "c"), Bytes::new(), &world, &mut NoLinks).unwrap();
     let late = 2 * settings.tombstone_ttl;
-    relay.handle_timeout(&mut Nowhere, late);
+    relay.handle_timeout(&mut NoLinks, late);
     assert_eq!(relay.dedupe(second, late), None);
-    relay.handle_timeout(&mut Nowhere, 2 * late);
+    relay.handle_timeout(&mut NoLinks, 2 * late);
     assert_eq!(relay.footprint(), 0, "the window must expire afterwards");
 }

@@ -22,36 +22,36 @@ pub(super) enum Seen {
 /// The sequence numbers seen at or above an origin's low watermark. All lower numbers count as duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Window {
-    floor: u64,
+    low_watermark: u64,
     /// One bit per sequence number, starting with the word that contains the watermark. Bits below the
     /// watermark are clear and the last word is non-zero, so equal sets have equal representations.
     seen: VecDeque<u64>,
     /// Time of the last lookup, for expiry and eviction.
-    pub(super) used: Time,
+    pub(super) last_used: Time,
 }
 
 /// Bits per word of the bitmap.
-const WORD: u64 = u64::BITS as u64;
+const WORD_BITS: u64 = u64::BITS as u64;
 
 impl Window {
     pub(super) fn new(now: Time) -> Self {
-        Self { floor: 0, seen: VecDeque::new(), used: now }
+        Self { low_watermark: 0, seen: VecDeque::new(), last_used: now }
     }
 
     pub(super) fn len(&self) -> usize {
         self.seen.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Raises the low watermark to `floor` if that is higher, then classifies and records `seq`. `size`
+    /// Adopts `low_watermark` if it is higher than the current one, then classifies and records `seq`. `size`
     /// limits the distance from the watermark.
-    pub(super) fn note(&mut self, seq: u64, floor: u64, size: u64, now: Time) -> Seen {
-        self.used = now;
-        if floor > self.floor {
-            self.raise(floor);
+    pub(super) fn note(&mut self, seq: u64, low_watermark: u64, size: u64, now: Time) -> Seen {
+        self.last_used = now;
+        if low_watermark > self.low_watermark {
+            self.raise(low_watermark);
         }
-        if seq < self.floor {
+        if seq < self.low_watermark {
             Seen::Duplicate
-        } else if seq - self.floor >= size {
+        } else if seq - self.low_watermark >= size {
             Seen::OutOfRange
         } else if self.insert(seq) {
             Seen::New
@@ -60,13 +60,13 @@ impl Window {
         }
     }
 
-    fn raise(&mut self, floor: u64) {
-        let passed = floor / WORD - self.floor / WORD;
-        self.floor = floor;
+    fn raise(&mut self, low_watermark: u64) {
+        let passed = low_watermark / WORD_BITS - self.low_watermark / WORD_BITS;
+        self.low_watermark = low_watermark;
         let passed = usize::try_from(passed).unwrap_or(usize::MAX).min(self.seen.len());
         self.seen.drain(..passed);
         if let Some(first) = self.seen.front_mut() {
-            *first &= u64::MAX << (floor % WORD);
+            *first &= u64::MAX << (low_watermark % WORD_BITS);
             // Masking can leave a zero last word only if the first word is also the last.
             if *first == 0 && self.seen.len() == 1 {
                 self.seen.clear();
@@ -76,11 +76,11 @@ impl Window {
 
     /// Sets the bit for `seq`, which must not be below the watermark. Returns `true` if it was clear.
     fn insert(&mut self, seq: u64) -> bool {
-        let Ok(at) = usize::try_from(seq / WORD - self.floor / WORD) else { return false };
+        let Ok(at) = usize::try_from(seq / WORD_BITS - self.low_watermark / WORD_BITS) else { return false };
         if at >= self.seen.len() {
             self.seen.resize(at + 1, 0);
         }
-        let bit = 1 << (seq % WORD);
+        let bit = 1 << (seq % WORD_BITS);
         let Some(word) = self.seen.get_mut(at) else { return false };
         let new = *word & bit == 0;
         *word |= bit;
@@ -107,18 +107,19 @@ mod tests {
         fn a_window_is_a_set_above_its_floor(
             steps in proptest::collection::vec((0u64..400, 0u64..8), 0..300),
         ) {
-            let (mut window, mut seen, mut floor) = (Window::new(Time::ZERO), std::collections::BTreeSet::new(), 0);
+            let mut window = Window::new(Time::ZERO);
+            let (mut seen, mut low_watermark) = (std::collections::BTreeSet::new(), 0);
             for (seq, back) in steps {
                 // The watermark rises with the sequence numbers and trails them by a random distance.
-                floor = floor.max(seq.saturating_sub(back * 30));
-                seen.retain(|old| *old >= floor);
+                low_watermark = low_watermark.max(seq.saturating_sub(back * 30));
+                seen.retain(|old| *old >= low_watermark);
                 let expected = match seq {
-                    _ if seq < floor => Seen::Duplicate,
-                    _ if seq - floor >= 100 => Seen::OutOfRange,
+                    _ if seq < low_watermark => Seen::Duplicate,
+                    _ if seq - low_watermark >= 100 => Seen::OutOfRange,
                     _ if seen.insert(seq) => Seen::New,
                     _ => Seen::Duplicate,
                 };
-                proptest::prop_assert_eq!(window.note(seq, floor, 100, Time::ZERO), expected);
+                proptest::prop_assert_eq!(window.note(seq, low_watermark, 100, Time::ZERO), expected);
                 proptest::prop_assert_eq!(window.len(), seen.len());
                 proptest::prop_assert!(window.seen.back() != Some(&0));
             }

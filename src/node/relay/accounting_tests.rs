@@ -9,16 +9,16 @@ use crate::types::{Incarnation, NodeId};
 use crate::view::View;
 
 /// Accepts and records every frame.
-struct All(Vec<(Peer, DataMessage)>);
-impl Wire for All {
+struct RecordingWire(Vec<(Peer, DataMessage)>);
+impl Wire for RecordingWire {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, _body: &Bytes) -> Sent {
         self.0.push((to.clone(), message.cloned()));
         Sent::Accepted
     }
 }
 /// A `Ready` node (the first peer) whose groups are all routed by the second peer.
-struct W(Peer, Peer);
-impl World for W {
+struct FixedWorld(Peer, Peer);
+impl World for FixedWorld {
     fn published(&self) -> Arc<Published> {
         Arc::new(Published {
             me: self.0.clone(),
@@ -52,12 +52,12 @@ fn cast(once: bool, ticket: u64) -> NewCast {
         ticket: (!once).then_some(Ticket(ticket)),
     }
 }
-fn origin() -> (Relay, All, W) {
+fn origin() -> (Relay, RecordingWire, FixedWorld) {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
-    let mut wire = All(Vec::new());
+    let mut wire = RecordingWire(Vec::new());
     relay.handle_peer_up(&peer("r"), &mut wire);
     relay.handle_peer_up(&peer("t"), &mut wire);
-    (relay, wire, W(peer("a"), peer("r")))
+    (relay, wire, FixedWorld(peer("a"), peer("r")))
 }
 
 /// Router r acknowledges the frame but becomes suspect before it responds; t acknowledges the flood. The
@@ -96,9 +96,10 @@ fn frames_that_nobody_waits_for_are_not_kept() {
 }
 
 /// An origin with a hot group that t holds, and a second broadcast to it held for batching.
-fn hot() -> (Relay, All, W) {
+fn hot() -> (Relay, RecordingWire, FixedWorld) {
     let settings = Settings { run_from: 0, hot_from: 0, ..Settings::from(&Config::default()) };
-    let (mut relay, mut wire, world) = (Relay::new(peer("a"), &settings), All(Vec::new()), origin().2);
+    let (mut relay, mut wire, world) =
+        (Relay::new(peer("a"), &settings), RecordingWire(Vec::new()), origin().2);
     ["r", "t", "u"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut wire));
     relay.broadcast(cast(false, 1), &world, &mut wire);
     relay.release(&mut wire);
@@ -127,7 +128,7 @@ fn a_receipt_does_not_count_a_holder_that_went_before_it_had_its_copy() {
 
 #[test]
 fn a_receipt_counts_a_holder_that_had_its_copy_before_the_router_was_gone() {
-    struct NoRouter(All);
+    struct NoRouter(RecordingWire);
     impl Wire for NoRouter {
         fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
             if *to == peer("r") { Sent::NoLink } else { self.0.try_send(to, message, body) }

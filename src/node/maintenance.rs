@@ -16,19 +16,19 @@ use crate::types::Group;
 
 /// The position of a scan over all shards. Entries of `shard` below index `at` are still to be visited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Walk {
+pub(super) struct Cursor {
     pub(super) shard: usize,
     pub(super) at: usize,
 }
 
-impl Walk {
+impl Cursor {
     /// The end of the first shard. Each shard clamps the index to its length.
-    pub(super) const START: Walk = Walk { shard: 0, at: usize::MAX };
+    pub(super) const START: Cursor = Cursor { shard: 0, at: usize::MAX };
 
     /// Moves to index `at`, or to the end of the next shard if `at` is 0.
     pub(super) fn advance(&mut self, at: usize) {
         if at == 0 {
-            *self = Walk { shard: self.shard + 1, at: usize::MAX };
+            *self = Cursor { shard: self.shard + 1, at: usize::MAX };
         } else {
             self.at = at;
         }
@@ -37,13 +37,13 @@ impl Walk {
 
 /// A digest computation in progress: first over the claim shards, then over the routing table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Scan {
-    pub(super) held_walk: Walk,
-    pub(super) seen_walk: Walk,
+pub(super) struct DigestScan {
+    pub(super) claims_cursor: Cursor,
+    pub(super) rows_cursor: Cursor,
     /// Digests of this node's claims, by router.
-    pub(super) held: BTreeMap<NodeId, Digest>,
+    pub(super) claim_digests: BTreeMap<NodeId, Digest>,
     /// Digests of this node's table rows, by source slot.
-    pub(super) seen: BTreeMap<u32, Digest>,
+    pub(super) table_digests: BTreeMap<u32, Digest>,
 }
 
 /// A scan that collects the claimed groups in the buckets that router `to` has requested.
@@ -55,7 +55,7 @@ pub(super) struct RepairScan {
     /// The version of the repair's rows.
     pub(super) version: u64,
     pub(super) buckets: Vec<u8>,
-    pub(super) walk: Walk,
+    pub(super) cursor: Cursor,
     pub(super) groups: Vec<Group>,
 }
 
@@ -67,22 +67,22 @@ impl RepairScan {
 
 /// The next due time of each timer, and the scans in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Chores {
+pub(super) struct Maintenance {
     pub(super) flush_at: Time,
-    pub(super) beat_at: Time,
+    pub(super) heartbeat_at: Time,
     pub(super) sweep_at: Time,
     /// When the node stops waiting for discovery.
     pub(super) singleton_at: Time,
-    pub(super) sweep: Option<Walk>,
-    pub(super) scan: Option<Scan>,
+    pub(super) sweep: Option<Cursor>,
+    pub(super) scan: Option<DigestScan>,
     pub(super) repairs: BTreeMap<NodeId, RepairScan>,
 }
 
-impl Chores {
+impl Maintenance {
     pub(super) fn new(settings: &Settings, now: Time) -> Self {
         Self {
             flush_at: now.saturating_add(settings.flush_interval),
-            beat_at: now.saturating_add(settings.heartbeat_interval),
+            heartbeat_at: now.saturating_add(settings.heartbeat_interval),
             sweep_at: now.saturating_add(settings.sweep_interval),
             singleton_at: now.saturating_add(settings.singleton_timeout),
             sweep: None,
@@ -92,18 +92,18 @@ impl Chores {
     }
 
     /// Restarts the sweep from the beginning.
-    pub(super) fn sweep_again(&mut self) {
-        self.sweep = Some(Walk::START);
+    pub(super) fn restart_sweep(&mut self) {
+        self.sweep = Some(Cursor::START);
     }
 
     /// Starts a digest scan unless one is in progress.
-    pub(super) fn scan_again(&mut self) {
+    pub(super) fn start_scan(&mut self) {
         if self.scan.is_none() {
-            self.scan = Some(Scan {
-                held_walk: Walk::START,
-                seen_walk: Walk::START,
-                held: BTreeMap::new(),
-                seen: BTreeMap::new(),
+            self.scan = Some(DigestScan {
+                claims_cursor: Cursor::START,
+                rows_cursor: Cursor::START,
+                claim_digests: BTreeMap::new(),
+                table_digests: BTreeMap::new(),
             });
         }
     }

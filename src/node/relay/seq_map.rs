@@ -4,22 +4,22 @@
 //! removal. A removed entry leaves a gap until it reaches an end or the deque is compacted.
 //!
 //! Invariants: the first and last entries are live, and the gaps outnumber the live entries by at most
-//! [`GAPS`].
+//! [`GAP_SLACK`].
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
 #[derive(Clone, Debug)]
-pub(super) struct Numbered<T> {
+pub(super) struct SeqMap<T> {
     entries: VecDeque<(u64, Option<T>)>,
     /// Number of live entries.
     count: usize,
 }
 
 /// How far the gaps may outnumber the live entries before the deque is compacted.
-const GAPS: usize = 32;
+const GAP_SLACK: usize = 32;
 
-impl<T> Numbered<T> {
+impl<T> SeqMap<T> {
     pub(super) fn new() -> Self {
         Self { entries: VecDeque::new(), count: 0 }
     }
@@ -42,13 +42,13 @@ impl<T> Numbered<T> {
     }
 
     pub(super) fn get(&self, number: u64) -> Option<&T> {
-        let place = self.place(number).ok()?;
-        self.entries.get(place)?.1.as_ref()
+        let index = self.index(number).ok()?;
+        self.entries.get(index)?.1.as_ref()
     }
 
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut T> {
-        let place = self.place(number).ok()?;
-        self.entries.get_mut(place)?.1.as_mut()
+        let index = self.index(number).ok()?;
+        self.entries.get_mut(index)?.1.as_mut()
     }
 
     /// Returns the entry with the highest key.
@@ -63,30 +63,30 @@ impl<T> Numbered<T> {
             self.count += 1;
             return;
         }
-        match self.place(number) {
-            Ok(place) => {
-                if let Some((_, entry)) = self.entries.get_mut(place) {
+        match self.index(number) {
+            Ok(index) => {
+                if let Some((_, entry)) = self.entries.get_mut(index) {
                     self.count += usize::from(entry.replace(value).is_none());
                 }
             }
-            Err(place) => {
-                self.entries.insert(place, (number, Some(value)));
+            Err(index) => {
+                self.entries.insert(index, (number, Some(value)));
                 self.count += 1;
             }
         }
     }
 
     pub(super) fn remove(&mut self, number: u64) -> Option<T> {
-        let place = self.place(number).ok()?;
-        let value = self.entries.get_mut(place)?.1.take()?;
+        let index = self.index(number).ok()?;
+        let value = self.entries.get_mut(index)?.1.take()?;
         self.removed();
         Some(value)
     }
 
-    /// Like [`Numbered::remove`], but drops the value in place instead of moving it out.
+    /// Like [`SeqMap::remove`], but drops the value in place instead of moving it out.
     pub(super) fn discard(&mut self, number: u64) {
-        let place = self.place(number).ok();
-        if let Some((_, entry)) = place.and_then(|place| self.entries.get_mut(place))
+        let index = self.index(number).ok();
+        if let Some((_, entry)) = index.and_then(|index| self.entries.get_mut(index))
             && entry.is_some()
         {
             *entry = None;
@@ -103,7 +103,7 @@ impl<T> Numbered<T> {
         while self.entries.back().is_some_and(|(_, entry)| entry.is_none()) {
             self.entries.pop_back();
         }
-        if self.entries.len() > 2 * self.count + GAPS {
+        if self.entries.len() > 2 * self.count + GAP_SLACK {
             self.entries.retain(|(_, entry)| entry.is_some());
         }
     }
@@ -119,27 +119,27 @@ impl<T> Numbered<T> {
     }
 
     /// Returns the index of `number`, or the index at which to insert it.
-    fn place(&self, number: u64) -> Result<usize, usize> {
+    fn index(&self, number: u64) -> Result<usize, usize> {
         let ahead = self.first().map_or(0, |first| number.saturating_sub(first));
         // If the keys are consecutive, the offset from the first key is the index.
-        let place = usize::try_from(ahead).unwrap_or(usize::MAX).min(self.entries.len());
-        match self.entries.get(place) {
-            Some((there, _)) if *there == number => Ok(place),
+        let index = usize::try_from(ahead).unwrap_or(usize::MAX).min(self.entries.len());
+        match self.entries.get(index) {
+            Some((there, _)) if *there == number => Ok(index),
             _ => self.entries.binary_search_by_key(&number, |(number, _)| *number),
         }
     }
 }
 
-impl<T: PartialEq> PartialEq for Numbered<T> {
+impl<T: PartialEq> PartialEq for SeqMap<T> {
     /// Compares live entries only; gaps depend on the history of removals.
     fn eq(&self, other: &Self) -> bool {
         self.count == other.count && self.iter().eq(other.iter())
     }
 }
 
-impl<T: Eq> Eq for Numbered<T> {}
+impl<T: Eq> Eq for SeqMap<T> {}
 
-impl<T: Hash> Hash for Numbered<T> {
+impl<T: Hash> Hash for SeqMap<T> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_usize(self.count);
         self.iter().for_each(|entry| entry.hash(state));
@@ -156,50 +156,50 @@ mod tests {
     proptest! {
         #[test]
         fn it_is_a_map(steps in prop::collection::vec((0u8..8, 0u64..300), 0..600)) {
-            let (mut numbered, mut truth, mut next) = (Numbered::new(), BTreeMap::new(), 0);
+            let (mut seq_map, mut truth, mut next) = (SeqMap::new(), BTreeMap::new(), 0);
             for (act, number) in steps {
                 match act {
                     // The common case: append the next key, occasionally skipping one.
                     0..4 => {
                         next += 1 + number / 250;
-                        numbered.insert(next, number);
+                        seq_map.insert(next, number);
                         truth.insert(next, number);
                     }
                     4 => {
-                        numbered.insert(number, number);
+                        seq_map.insert(number, number);
                         truth.insert(number, number);
                     }
                     5 => {
                         let first = truth.first_key_value().map(|(first, _)| *first);
-                        prop_assert_eq!(numbered.first(), first);
+                        prop_assert_eq!(seq_map.first(), first);
                         if let Some(first) = first {
-                            prop_assert_eq!(numbered.remove(first), truth.remove(&first));
+                            prop_assert_eq!(seq_map.remove(first), truth.remove(&first));
                         }
                     }
-                    6 => prop_assert_eq!(numbered.remove(number), truth.remove(&number)),
+                    6 => prop_assert_eq!(seq_map.remove(number), truth.remove(&number)),
                     _ => {
-                        numbered.discard(number);
+                        seq_map.discard(number);
                         truth.remove(&number);
                     }
                 }
-                prop_assert_eq!(numbered.get(number), truth.get(&number));
-                prop_assert_eq!(numbered.get_mut(next), truth.get_mut(&next));
-                prop_assert_eq!(numbered.contains(next), truth.contains_key(&next));
-                prop_assert!(numbered.iter().eq(truth.iter().map(|(number, value)| (*number, value))));
-                prop_assert_eq!((numbered.len(), numbered.is_empty()), (truth.len(), truth.is_empty()));
-                prop_assert!(numbered.entries.len() <= 2 * numbered.len() + GAPS);
+                prop_assert_eq!(seq_map.get(number), truth.get(&number));
+                prop_assert_eq!(seq_map.get_mut(next), truth.get_mut(&next));
+                prop_assert_eq!(seq_map.contains(next), truth.contains_key(&next));
+                prop_assert!(seq_map.iter().eq(truth.iter().map(|(number, value)| (*number, value))));
+                prop_assert_eq!((seq_map.len(), seq_map.is_empty()), (truth.len(), truth.is_empty()));
+                prop_assert!(seq_map.entries.len() <= 2 * seq_map.len() + GAP_SLACK);
                 let there = |end: Option<&(u64, Option<u64>)>| end.is_none_or(|(_, entry)| entry.is_some());
-                prop_assert!(there(numbered.entries.front()) && there(numbered.entries.back()));
+                prop_assert!(there(seq_map.entries.front()) && there(seq_map.entries.back()));
             }
         }
     }
 
     #[test]
     fn equal_is_what_holds_the_same() {
-        let mut gaps = Numbered::new();
+        let mut gaps = SeqMap::new();
         (0..9).for_each(|number| gaps.insert(number, ()));
         gaps.remove(4);
-        let mut none = Numbered::new();
+        let mut none = SeqMap::new();
         (0..9).filter(|number| *number != 4).for_each(|number| none.insert(number, ()));
         assert_eq!(gaps, none);
     }

@@ -20,51 +20,51 @@ use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
 use crate::types::{BroadcastId, Peer};
 
-use super::origin::{Open, Question, Rest, Way};
+use super::origin::{FirstHop, FrameKind, OpenBatch, RouteRequest};
 use super::{Audience, NewCast, Relay, Wire, World};
 
 /// Maximum bytes of payloads and group names in a batch. With the header, this stays below the frame size
 /// that every transport must accept.
-const MOST_BYTES: usize = 32 << 10;
+const MAX_BATCH_BYTES: usize = 32 << 10;
 /// Maximum payload size in bytes for batching. A larger payload is sent alone, without being copied.
-const SHORT: usize = 2 << 10;
+const MAX_BATCHED_PAYLOAD: usize = 2 << 10;
 
 /// Maximum number of batches held on one link. The next broadcast releases them, so a caller that never
 /// yields still sends and sees backpressure.
-const RUNS: usize = 32;
+const MAX_HELD_BATCHES: usize = 32;
 
 /// True if the batch is unsealed and has capacity for this broadcast.
-fn fits(run: &Open, cast: &NewCast) -> bool {
+fn fits(batch: &OpenBatch, cast: &NewCast) -> bool {
     let more = cast.group.as_bytes().len() + cast.body.len();
-    run.joined().is_some_and(|(count, bytes)| count < MOST_IN_RUN && bytes + more <= MOST_BYTES)
+    batch.unsealed_size().is_some_and(|(count, bytes)| count < MOST_IN_RUN && bytes + more <= MAX_BATCH_BYTES)
 }
 
 /// True if a broadcast is eligible for batching: small, acknowledged, for the whole group, and without
 /// headers or an excluded member.
-fn is_plain(cast: &NewCast) -> bool {
+fn is_batchable(cast: &NewCast) -> bool {
     !cast.at_most_once
         && cast.audience == Audience::Group
         && cast.except.is_none()
         && cast.headers.is_empty()
-        && cast.body.len() <= SHORT
+        && cast.body.len() <= MAX_BATCHED_PAYLOAD
 }
 
 impl Relay {
     /// True if this broadcast may be held or appended to a held batch.
-    pub(super) fn may_wait(&self, cast: &NewCast, way: &Way) -> bool {
-        let by = match way {
-            Way::Router(router, _, _) => Some(router),
-            Way::Targets(targets, _) => targets.first(),
-            Way::Flood => return false,
+    pub(super) fn may_batch(&self, cast: &NewCast, first_hop: &FirstHop) -> bool {
+        let by = match first_hop {
+            FirstHop::Router(router, _, _) => Some(router),
+            FirstHop::Targets(targets, _) => targets.first(),
+            FirstHop::Flood => return false,
         };
-        let few = |by| self.link(by).is_none_or(|link| link.unsent.len() < RUNS);
-        self.under_way >= self.run_from && is_plain(cast) && by.is_none_or(few)
+        let few = |by| self.link(by).is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES);
+        self.open_count >= self.run_from && is_batchable(cast) && by.is_none_or(few)
     }
 
     /// Fast path: appends to the newest batch if that is held for a router and ends with the same group.
     /// Skips the ring lookup.
-    pub(super) fn join_last(&mut self, cast: &NewCast, world: &impl World) -> Option<BroadcastId> {
-        if !self.held || !is_plain(cast) {
+    pub(super) fn append_to_newest(&mut self, cast: &NewCast, world: &impl World) -> Option<BroadcastId> {
+        if !self.held || !is_batchable(cast) {
             return None;
         }
         let (first, last) = self.open.last()?;
@@ -73,74 +73,76 @@ impl Relay {
         }
         // An unchanged view implies the same router, which looks up the holders only when the batch arrives.
         let last = self.link(last.receivers.router()?)?.unsent.back();
-        let Some((_, Rest::Route(asked))) = last.filter(|(seq, _)| *seq == first) else { return None };
-        let same = world.with_published(|now| now.status == Status::Ready && now.hash == asked.hash);
-        same.then(|| self.join(first, cast)).flatten()
+        let Some((_, FrameKind::Route(request))) = last.filter(|(seq, _)| *seq == first) else { return None };
+        let same = world.with_published(|now| now.status == Status::Ready && now.hash == request.hash);
+        same.then(|| self.append(first, cast)).flatten()
     }
 
-    /// Appends to a held batch whose path equals `way`, the path just computed for this broadcast. Any other
-    /// batch could miss a member that has joined since it was started.
-    pub(super) fn join_run(&mut self, cast: &NewCast, way: &Way) -> Option<BroadcastId> {
-        let first = match way {
+    /// Appends to a held batch whose path equals `first_hop`, the path just computed for this broadcast. Any
+    /// other batch could miss a member that has joined since it was started.
+    pub(super) fn append_to_held(&mut self, cast: &NewCast, first_hop: &FirstHop) -> Option<BroadcastId> {
+        let first = match first_hop {
             // A hot group has its own batch, because other batches go to other holders.
-            Way::Router(_, Question { sent_to: Some(_), .. }, _) => self.hot.get(&cast.group)?.run?,
-            Way::Router(router, question, _) => self.last_held(router, Rest::Route(*question))?,
-            Way::Targets(targets, nodes) => {
-                let rest = Rest::Deliver { targeted: true };
-                let first = self.last_held(targets.first()?, rest)?;
-                let run = self.open.get(first)?;
-                let same = run.nodes == *nodes && run.receivers.waiting().count() == targets.len();
-                if !same || targets.iter().any(|peer| self.last_held(peer, rest) != Some(first)) {
+            FirstHop::Router(_, RouteRequest { sent_to: Some(_), .. }, _) => {
+                self.hot.get(&cast.group)?.batch?
+            }
+            FirstHop::Router(router, request, _) => self.last_held(router, FrameKind::Route(*request))?,
+            FirstHop::Targets(targets, nodes) => {
+                let kind = FrameKind::Deliver { targeted: true };
+                let first = self.last_held(targets.first()?, kind)?;
+                let batch = self.open.get(first)?;
+                let same = batch.nodes == *nodes && batch.receivers.waiting().count() == targets.len();
+                if !same || targets.iter().any(|peer| self.last_held(peer, kind) != Some(first)) {
                     return None;
                 }
                 first
             }
-            Way::Flood => return None,
+            FirstHop::Flood => return None,
         };
-        let run = self.open.get(first)?;
-        if !fits(run, cast) || (self.apart && *run.last_group() != cast.group) {
+        let batch = self.open.get(first)?;
+        if !fits(batch, cast) || (self.single_group_batches && *batch.last_group() != cast.group) {
             return None;
         }
-        self.join(first, cast)
+        self.append(first, cast)
     }
 
-    /// Returns the last batch held for `peer` with the same kind of frame, if its parameters equal `rest`.
+    /// Returns the last batch held for `peer` with the same kind of frame, if its parameters equal `kind`.
     /// Earlier batches are not candidates: appending to one could overtake a broadcast to the same group.
-    fn last_held(&self, peer: &Peer, rest: Rest) -> Option<u64> {
-        let is_route = |rest| matches!(rest, Rest::Route(_));
+    fn last_held(&self, peer: &Peer, kind: FrameKind) -> Option<u64> {
+        let is_route = |kind| matches!(kind, FrameKind::Route(_));
         let mut late = self.link(peer).filter(|link| link.held)?.unsent.iter().rev();
-        let (first, there) = late.find(|(_, there)| is_route(*there) == is_route(rest))?;
-        (*there == rest).then_some(*first)
+        let (first, there) = late.find(|(_, there)| is_route(*there) == is_route(kind))?;
+        (*there == kind).then_some(*first)
     }
 
-    fn join(&mut self, first: u64, cast: &NewCast) -> Option<BroadcastId> {
+    fn append(&mut self, first: u64, cast: &NewCast) -> Option<BroadcastId> {
         let seq = self.next_seq;
-        let run = self.open.get_mut(first)?;
-        let before = run.size();
-        run.join(seq, cast);
-        self.open_bytes += run.size() - before;
-        self.under_way += 1;
+        let batch = self.open.get_mut(first)?;
+        let before = batch.size();
+        batch.append(seq, cast);
+        self.open_bytes += batch.size() - before;
+        self.open_count += 1;
         self.next_seq += 1;
         Some(BroadcastId::new(self.me.clone(), seq))
     }
 
     /// Opens a batch with one broadcast and queues it, unsent, for the peers in `to`.
-    pub(super) fn hold(&mut self, mut open: Open, to: impl IntoIterator<Item = (Peer, Rest)>) {
+    pub(super) fn hold(&mut self, mut open: OpenBatch, to: impl IntoIterator<Item = (Peer, FrameKind)>) {
         let seq = open.cast.id.seq;
-        open.hold_back();
-        for (peer, rest) in to {
+        open.start_batch();
+        for (peer, kind) in to {
             let Some(link) = self.links.get_mut(&peer) else { continue };
             // A link that is waiting for capacity stays in that state, and the batch queues behind its
             // frames.
             link.held |= link.unsent.is_empty();
-            link.unsent.push_back((seq, rest));
-            open.receivers.insert(peer, matches!(rest, Rest::Route(_)));
-            self.untold |= !self.held;
+            link.unsent.push_back((seq, kind));
+            open.receivers.insert(peer, matches!(kind, FrameKind::Route(_)));
+            self.release_due |= !self.held;
             self.held = true;
         }
         self.next_seq += 1;
-        self.keep(open);
-        self.give_receipt(seq);
+        self.insert_open(open);
+        self.check_completion(seq);
     }
 
     /// Sends the batches that are held for more broadcasts.
@@ -173,18 +175,18 @@ mod tests {
     use crate::view::{View, ViewHash};
 
     #[derive(Default)]
-    struct Out(Vec<(Peer, DataMessage, Bytes)>);
+    struct RecordingWire(Vec<(Peer, DataMessage, Bytes)>);
 
-    impl Wire for Out {
+    impl Wire for RecordingWire {
         fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
             self.0.push((to.clone(), message.cloned(), body.clone()));
             Sent::Accepted
         }
     }
 
-    impl Out {
+    impl RecordingWire {
         /// Takes the frames sent since the last call, as `(recipient, sequence numbers, body)`.
-        fn took(&mut self) -> Vec<(String, Vec<u64>, Bytes)> {
+        fn take_sent(&mut self) -> Vec<(String, Vec<u64>, Bytes)> {
             let all = std::mem::take(&mut self.0).into_iter();
             all.map(|(to, message, body)| {
                 let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = message;
@@ -194,13 +196,13 @@ mod tests {
         }
     }
 
-    struct Here {
+    struct FixedWorld {
         router: Peer,
         hash: u64,
         holders: RefCell<Vec<Peer>>,
     }
 
-    impl World for Here {
+    impl World for FixedWorld {
         fn published(&self) -> Arc<Published> {
             Arc::new(Published {
                 me: peer("a"),
@@ -226,7 +228,7 @@ mod tests {
 
     impl World for ByName {
         fn published(&self) -> Arc<Published> {
-            here("a").published()
+            routed_by("a").published()
         }
         fn target_peers(&self, group: &[u8], _: ViewHash) -> Result<Vec<Peer>, Flood> {
             Ok(group.chunks(1).map(|letter| peer(std::str::from_utf8(letter).unwrap())).collect())
@@ -237,12 +239,12 @@ mod tests {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
     }
 
-    fn here(router: &str) -> Here {
-        Here { router: peer(router), hash: 7, holders: RefCell::new(vec![peer("b")]) }
+    fn routed_by(router: &str) -> FixedWorld {
+        FixedWorld { router: peer(router), hash: 7, holders: RefCell::new(vec![peer("b")]) }
     }
 
     /// A relay with peers b and c that starts batching as soon as one broadcast is open.
-    fn relay(out: &mut Out) -> Relay {
+    fn relay(out: &mut RecordingWire) -> Relay {
         let settings = Settings { run_from: 1, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
         relay.handle_peer_up(&peer("b"), out);
@@ -250,7 +252,13 @@ mod tests {
         relay
     }
 
-    fn cast(relay: &mut Relay, group: &str, payload: &'static str, world: &Here, out: &mut Out) {
+    fn cast(
+        relay: &mut Relay,
+        group: &str,
+        payload: &'static str,
+        world: &FixedWorld,
+        out: &mut RecordingWire,
+    ) {
         let ticket = Some(Ticket(relay.next_seq));
         let cast = NewCast {
             group: Group::from(group),
@@ -271,19 +279,19 @@ mod tests {
 
     #[test]
     fn those_that_are_held_back_travel_as_one_and_each_has_its_receipt() {
-        let (mut out, world) = (Out::default(), here("b"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         cast(&mut relay, "g", "first", &world, &mut out);
-        assert_eq!(out.took(), [sent("b", &[1], "first")], "an idle relay must send at once");
+        assert_eq!(out.take_sent(), [sent("b", &[1], "first")], "an idle relay must send at once");
         assert_eq!(relay.poll_effect(), None);
         for payload in ["two", "", "four"] {
             cast(&mut relay, "g", payload, &world, &mut out);
         }
-        assert_eq!(out.took(), []);
+        assert_eq!(out.take_sent(), []);
         assert_eq!(relay.poll_effect(), Some(super::super::Effect::Release));
         assert_eq!((relay.poll_effect(), relay.open()), (None, 4));
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[2, 3, 4], "twofour")]);
+        assert_eq!(out.take_sent(), [sent("b", &[2, 3, 4], "twofour")]);
         relay.abandon(3);
         let routed = |seq| Routed {
             seq,
@@ -298,7 +306,7 @@ mod tests {
 
     #[test]
     fn none_joins_those_that_go_another_way() {
-        let (mut out, mut world) = (Out::default(), here("b"));
+        let (mut out, mut world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
         // After a view change, the new routers may know members that the old ones do not.
@@ -311,69 +319,72 @@ mod tests {
         relay.release(&mut out);
         let all =
             [sent("b", &[1], "x"), sent("b", &[2, 3], "xx"), sent("b", &[4, 5], "yz"), sent("c", &[6], "!")];
-        assert_eq!(out.took(), all);
+        assert_eq!(out.take_sent(), all);
     }
 
     // Guards against an overloaded holder that keeps receiving whole mixed batches, including groups that it
     // does not hold.
     #[test]
     fn where_a_router_had_no_room_for_a_holder_groups_travel_apart_for_a_while() {
-        let (mut out, world) = (Out::default(), here("b"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         ["g", "g", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
+        assert_eq!(out.take_sent(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
         let outcome = RoutedOutcome::Targeted { nodes: 2, turns: vec![1], failed: vec![peer("c")] };
         let progress = Progress { hop: 2, routed: vec![Routed { seq: 2, outcome }] };
         relay.handle_progress(&peer("b"), progress, &mut out);
-        assert_eq!(out.took(), [sent("c", &[2, 3], "xx")], "a failed holder gets the whole batch");
+        assert_eq!(out.take_sent(), [sent("c", &[2, 3], "xx")], "a failed holder gets the whole batch");
         ["g", "h", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[4], "x"), sent("b", &[5, 6], "xx")]);
+        assert_eq!(out.take_sent(), [sent("b", &[4], "x"), sent("b", &[5, 6], "xx")]);
         relay.handle_timeout(&mut out, Time::ZERO);
         ["g", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[7, 8], "xx")]);
+        assert_eq!(out.take_sent(), [sent("b", &[7, 8], "xx")]);
     }
 
     #[test]
     fn a_hot_group_is_sent_to_its_holders_and_the_router_says_if_they_are_all() {
-        let (mut out, world) = (Out::default(), here("b"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
         ["b", "c", "d"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
-        let answer = |relay: &mut Relay, out: &mut Out, seq, holders: &[&str]| {
+        let answer = |relay: &mut Relay, out: &mut RecordingWire, seq, holders: &[&str]| {
             let holders = holders.iter().map(|name| peer(name)).collect();
             let routed = vec![Routed { seq, outcome: RoutedOutcome::Holders { nodes: 2, holders } }];
             relay.handle_progress(&peer("b"), Progress { hop: 0, routed }, out);
             relay.check_invariants().unwrap();
         };
-        let cast = |relay: &mut Relay, out: &mut Out| cast(relay, "g", "x", &world, out);
+        let cast = |relay: &mut Relay, out: &mut RecordingWire| cast(relay, "g", "x", &world, out);
         (0..3).for_each(|_| cast(&mut relay, &mut out));
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
+        assert_eq!(out.take_sent(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
         // Two consecutive broadcasts made the group hot. The router now returns the holders instead of
         // forwarding.
         (0..2).for_each(|_| cast(&mut relay, &mut out));
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[4, 5], "xx")]);
+        assert_eq!(out.take_sent(), [sent("b", &[4, 5], "xx")]);
         answer(&mut relay, &mut out, 4, &["c"]);
         // The router may still be forwarding the earlier batches to c, so they are sent first.
-        assert_eq!(out.took(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx"), sent("c", &[4, 5], "xx")]);
+        assert_eq!(
+            out.take_sent(),
+            [sent("c", &[1], "x"), sent("c", &[2, 3], "xx"), sent("c", &[4, 5], "xx")]
+        );
         cast(&mut relay, &mut out);
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[6], "x"), sent("c", &[6], "x")]);
+        assert_eq!(out.take_sent(), [sent("b", &[6], "x"), sent("c", &[6], "x")]);
         answer(&mut relay, &mut out, 6, &["c", "d"]);
-        assert_eq!(out.took().last(), Some(&sent("d", &[6], "x")));
+        assert_eq!(out.take_sent().last(), Some(&sent("d", &[6], "x")));
         relay.handle_peer_suspect(&peer("c"), &mut out);
         cast(&mut relay, &mut out);
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[7], "x")], "a suspect holder is left to the router");
+        assert_eq!(out.take_sent(), [sent("b", &[7], "x")], "a suspect holder is left to the router");
     }
 
     #[test]
     fn none_joins_those_that_a_holder_has_lost_with_its_link() {
-        let (mut out, world) = (Out::default(), here("b"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let settings = Settings { run_from: 0, hot_from: 0, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
         ["b", "c"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
@@ -382,20 +393,20 @@ mod tests {
         let outcome = RoutedOutcome::Holders { nodes: 2, holders: vec![peer("c")] };
         let progress = Progress { hop: 0, routed: vec![Routed { seq: 1, outcome }] };
         relay.handle_progress(&peer("b"), progress, &mut out);
-        out.took();
+        out.take_sent();
         cast(&mut relay, "g", "2", &world, &mut out);
         relay.handle_peer_down(&peer("c"), &mut out);
         relay.handle_peer_up(&peer("c"), &mut out);
         cast(&mut relay, "g", "3", &world, &mut out);
         relay.release(&mut out);
-        assert_eq!(out.took(), [sent("b", &[2], "2"), sent("b", &[3], "3"), sent("c", &[3], "3")]);
+        assert_eq!(out.take_sent(), [sent("b", &[2], "2"), sent("b", &[3], "3"), sent("c", &[3], "3")]);
     }
 
     // Guards against reordering the other groups in a mixed batch that is sent directly because of a hot
     // group.
     #[test]
     fn what_goes_past_the_router_with_a_hot_group_overtakes_nothing() {
-        let (mut out, world) = (Out::default(), here("b"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
         ["b", "c"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
@@ -409,19 +420,19 @@ mod tests {
         relay.release(&mut out);
         cast(&mut relay, "g", "x", &world, &mut out);
         relay.release(&mut out);
-        out.took();
+        out.take_sent();
         let outcome = RoutedOutcome::Holders { nodes: 2, holders: vec![peer("c")] };
         let progress = Progress { hop: 0, routed: vec![Routed { seq: 7, outcome }] };
         relay.handle_progress(&peer("b"), progress, &mut out);
         // Broadcast 2, to h, may still be on its way through the router, and must precede 3 and 4.
         assert_eq!(
-            out.took(),
+            out.take_sent(),
             [sent("c", &[2], "x"), sent("c", &[3, 4, 5, 6], "xxxx"), sent("c", &[7], "x")]
         );
     }
 
-    fn run(origin: &str, items: &[(u64, &str, u32)]) -> Cast {
-        let mut run = Cast {
+    fn batch(origin: &str, items: &[(u64, &str, u32)]) -> Cast {
+        let mut batch = Cast {
             hop: 1,
             id: BroadcastId::new(peer(origin), 1),
             floor: 1,
@@ -432,20 +443,20 @@ mod tests {
             lengths: Vec::new(),
             turns: Vec::new(),
         };
-        items.iter().for_each(|(seq, group, length)| run.push(*seq, &Group::from(*group), *length));
-        run
+        items.iter().for_each(|(seq, group, length)| batch.push(*seq, &Group::from(*group), *length));
+        batch
     }
 
     /// The router splits the batch, so each holder receives only its own groups.
     #[test]
     fn a_run_over_groups_of_different_holders() {
-        let mut out = Out::default();
+        let mut out = RecordingWire::default();
         let mut relay = relay(&mut out);
         relay.handle_peer_up(&peer("d"), &mut out);
-        let run = run("d", &[(5, "b", 1), (6, "b", 1), (8, "bc", 1), (9, "c", 1), (11, "b", 1)]);
-        let message = DataMessage::Route { cast: run, hash: ViewHash::from_raw(7), sent_to: None };
+        let batch = batch("d", &[(5, "b", 1), (6, "b", 1), (8, "bc", 1), (9, "c", 1), (11, "b", 1)]);
+        let message = DataMessage::Route { cast: batch, hash: ViewHash::from_raw(7), sent_to: None };
         let delivery = relay.handle_data(&peer("d"), message, "12345".into(), &ByName, &mut out, Time::ZERO);
-        assert_eq!(out.took(), [sent("b", &[5, 6, 8, 11], "1235"), sent("c", &[8, 9], "34")]);
+        assert_eq!(out.take_sent(), [sent("b", &[5, 6, 8, 11], "1235"), sent("c", &[8, 9], "34")]);
         let delivery = delivery.expect("not a duplicate");
         let groups: Vec<_> =
             delivery.cast.items().map(|(seq, group)| (seq, group.as_bytes().len())).collect();
@@ -461,7 +472,7 @@ mod tests {
 
     #[test]
     fn each_receipt_counts_the_holders_of_its_group() {
-        let (mut out, world) = (Out::default(), here("b"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         ["g", "g", "g", "h", "i"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
         relay.release(&mut out);
@@ -477,7 +488,7 @@ mod tests {
 
     #[test]
     fn a_holder_that_is_new_to_the_table_gets_what_begins_after_it() {
-        let (mut out, world) = (Out::default(), here("a"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("a"));
         let mut relay = relay(&mut out);
         (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
         world.holders.borrow_mut().push(peer("c"));
@@ -489,33 +500,33 @@ mod tests {
             sent("b", &[4, 5], "yy"),
             sent("c", &[4, 5], "yy"),
         ];
-        assert_eq!(out.took(), all);
+        assert_eq!(out.take_sent(), all);
     }
 
     #[test]
     fn a_router_that_dies_or_falls_silent_before_it_was_asked() {
         for dies in [true, false] {
-            let (mut out, world) = (Out::default(), here("b"));
+            let (mut out, world) = (RecordingWire::default(), routed_by("b"));
             let mut relay = relay(&mut out);
             (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
-            out.took();
+            out.take_sent();
             match dies {
                 true => relay.handle_peer_down(&peer("b"), &mut out),
                 false => relay.handle_peer_suspect(&peer("b"), &mut out),
             }
             relay.check_invariants().unwrap();
-            assert_eq!(out.took(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx")], "immediate flood");
+            assert_eq!(out.take_sent(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx")], "immediate flood");
             relay.release(&mut out);
             // The route request is kept for a suspect router, and dropped for a dead one.
-            assert_eq!(out.took().len(), usize::from(!dies));
+            assert_eq!(out.take_sent().len(), usize::from(!dies));
         }
     }
 
     #[test]
     fn of_a_run_only_what_is_new_is_delivered() {
-        let (mut out, world) = (Out::default(), here("b"));
+        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
-        let mut whole = run("c", &[(5, "g", 1), (6, "g", 0), (7, "g", 2)]);
+        let mut whole = batch("c", &[(5, "g", 1), (6, "g", 0), (7, "g", 2)]);
         let (part, body) = whole.only(&"abc".into(), |place| place == 1).expect("one");
         let mut take = |from: &str, cast: &Cast, body: &Bytes| {
             let message = DataMessage::Deliver { cast: cast.clone(), targeted: true };
