@@ -19,15 +19,15 @@ use crate::cache::partition::PartitionId;
 use crate::types::Peer;
 
 /// The range of the election timeout in ticks, with an exclusive upper bound.
-const ELECTION: (usize, usize) = (10, 20);
+const ELECTION_TICKS: (usize, usize) = (10, 20);
 /// The heartbeat interval in ticks.
-const HEARTBEAT: usize = 3;
+const HEARTBEAT_TICKS: usize = 3;
 /// The approximate limit on the entries in one message, in bytes.
 const MESSAGE_BYTES: u64 = 64 << 10;
 /// The maximum number of unacknowledged append messages per follower.
-const IN_FLIGHT: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// A learner is promoted only if it is at most this many entries behind the commit index.
-const CAUGHT_UP: u64 = 64;
+const MAX_PROMOTION_LAG: u64 = 64;
 
 pub(super) struct Group {
     pub(super) id: GroupId,
@@ -37,7 +37,7 @@ pub(super) struct Group {
     seed: u64,
     raw: RawNode<Log>,
     /// Recent senders by Raft ID, for replying to members that the log has not introduced yet.
-    heard: BTreeMap<u64, Member>,
+    senders: BTreeMap<u64, Member>,
 }
 
 impl std::fmt::Debug for Group {
@@ -61,8 +61,8 @@ impl Group {
     /// Starts a group with this node as its only voter.
     pub(super) fn found(me: &Member, id: GroupId, founders: Vec<Member>, seed: u64) -> Option<Self> {
         let mut state = State::default();
-        state.member(me, Role::Voter);
-        let mut group = Self::new(me, id, founders, seed, Log::born(raft_id(me), state), 1)?;
+        state.set_role(me, Role::Voter);
+        let mut group = Self::new(me, id, founders, seed, Log::bootstrap(raft_id(me), state), 1)?;
         group.raw.campaign().ok()?;
         Some(group)
     }
@@ -82,21 +82,21 @@ impl Group {
     ) -> Option<Self> {
         let config = raft::Config {
             id: raft_id(me),
-            election_tick: ELECTION.0,
-            heartbeat_tick: HEARTBEAT,
-            min_election_tick: ELECTION.0,
-            max_election_tick: ELECTION.1,
+            election_tick: ELECTION_TICKS.0,
+            heartbeat_tick: HEARTBEAT_TICKS,
+            min_election_tick: ELECTION_TICKS.0,
+            max_election_tick: ELECTION_TICKS.1,
             applied,
             max_size_per_msg: MESSAGE_BYTES,
-            max_inflight_msgs: IN_FLIGHT,
+            max_inflight_msgs: MAX_IN_FLIGHT,
             check_quorum: true,
             pre_vote: true,
             ..raft::Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, log, &logger).ok()?;
-        let mut group = Self { id, founders, me: me.clone(), seed, raw, heard: BTreeMap::new() };
-        group.spread();
+        let mut group = Self { id, founders, me: me.clone(), seed, raw, senders: BTreeMap::new() };
+        group.seed_election_timeout();
         Some(group)
     }
 
@@ -129,31 +129,31 @@ impl Group {
     }
 
     pub(super) fn footprint(&self) -> usize {
-        self.raw.store().len() + self.heard.len() + self.state().configs.len()
+        self.raw.store().len() + self.senders.len() + self.state().configs.len()
     }
 
     // ---- inputs
 
     pub(super) fn tick(&mut self) {
         self.raw.tick();
-        self.spread();
+        self.seed_election_timeout();
     }
 
     pub(super) fn step(&mut self, from: &Member, message: RaftMessage) {
         let (id, mine) = (raft_id(from), raft_id(&self.me));
-        if self.heard.len() > 4096 {
-            self.heard.clear();
+        if self.senders.len() > 4096 {
+            self.senders.clear();
         }
-        self.heard.insert(id, from.clone());
+        self.senders.insert(id, from.clone());
         if let Some(message) = message.into_library(id, mine, &self.raw.raft) {
             // A message that the library refuses counts as lost. Its sender retries.
             let _ = self.raw.step(message);
         }
-        self.spread();
+        self.seed_election_timeout();
     }
 
     /// Tells the library, on the leader, that the messages and any snapshot in flight to `peer` are lost.
-    pub(super) fn lost(&mut self, peer: &Peer) {
+    pub(super) fn report_link_down(&mut self, peer: &Peer) {
         let of_peer = |(_, member): &(&u64, &Member)| member.peer == *peer;
         let ids: Vec<_> = self.state().members.iter().filter(of_peer).map(|(id, _)| *id).collect();
         for id in ids {
@@ -173,15 +173,15 @@ impl Group {
     /// For the mutation `DecideAlone`: applies a change locally without consensus.
     pub(super) fn decide_alone(&mut self, change: Change) -> Option<PartitionId> {
         let partition = change.partition;
-        self.raw.mut_store().state.change(change).then_some(partition)
+        self.raw.mut_store().state.apply_change(change).then_some(partition)
     }
 
     /// Proposes the next membership step, if this node is the leader and no membership change is pending.
-    pub(super) fn tend(&mut self, members: &BTreeSet<Member>, voters: usize) {
+    pub(super) fn manage_membership(&mut self, members: &BTreeSet<Member>, voters: usize) {
         if !self.is_leader() || self.raw.raft.has_pending_conf() {
             return;
         }
-        if let Some(logged) = self.next_step(members, voters) {
+        if let Some(logged) = self.next_membership_step(members, voters) {
             let entry = message::to_entry(&logged);
             let _ = match logged {
                 Logged::Member(peer, role) => {
@@ -197,13 +197,13 @@ impl Group {
 
     /// Picks the first step that applies: add a new member as a learner, promote a learner, mark the group
     /// established, remove or demote a surplus voter, or remove a learner that has left.
-    fn next_step(&self, members: &BTreeSet<Member>, wanted: usize) -> Option<Logged> {
+    fn next_membership_step(&self, members: &BTreeSet<Member>, wanted: usize) -> Option<Logged> {
         let log = self.raw.store();
         let voters: BTreeSet<_> = log.conf().voters.iter().copied().collect();
-        let welcome = |peer: &&Member| log.state.established || self.founders.contains(peer);
+        let admissible = |peer: &&Member| log.state.established || self.founders.contains(peer);
         let known = |peer: &Member| log.state.members.contains_key(&raft_id(peer));
         // If two members hash to the same Raft ID, the second waits until the first is removed.
-        if let Some(new) = members.iter().filter(welcome).find(|peer| !known(peer)) {
+        if let Some(new) = members.iter().filter(admissible).find(|peer| !known(peer)) {
             return Some(Logged::Member(new.clone(), Role::Learner));
         }
         let live = |id: &u64| log.state.members.get(id).is_some_and(|peer| members.contains(peer));
@@ -211,7 +211,7 @@ impl Group {
             let progress = self.raw.raft.prs().get(*id);
             live(id)
                 && progress.is_some_and(|p| {
-                    p.recent_active && p.matched + CAUGHT_UP >= self.raw.raft.raft_log.committed
+                    p.recent_active && p.matched + MAX_PROMOTION_LAG >= self.raw.raft.raft_log.committed
                 })
         };
         let spare = log.conf().learners.iter().find(|id| ready(id)).and_then(|id| log.state.members.get(id));
@@ -247,10 +247,10 @@ impl Group {
 
     /// Replaces the library's random election timeout with one derived from the seed, the member and the
     /// term, so that runs are reproducible.
-    fn spread(&mut self) {
+    fn seed_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let drawn = xxh3_64_with_seed(&raft.term.to_le_bytes(), self.seed ^ raft.id);
-        let timeout = ELECTION.0 + (drawn % (ELECTION.1 - ELECTION.0) as u64) as usize;
+        let timeout = ELECTION_TICKS.0 + (drawn % (ELECTION_TICKS.1 - ELECTION_TICKS.0) as u64) as usize;
         if raft.randomized_election_timeout() != timeout {
             raft.set_randomized_election_timeout(timeout);
         }
@@ -267,7 +267,7 @@ impl Group {
             let snapshot = ready.snapshot();
             if !snapshot.is_empty_snapshot() {
                 let snapshot = snapshot.clone();
-                let state = message::State::decode(&snapshot.data).unwrap_or_default();
+                let state = message::StateCodec::decode(&snapshot.data).unwrap_or_default();
                 self.raw.mut_store().restore(&snapshot, state);
                 progress.restored = true;
             }
@@ -284,7 +284,7 @@ impl Group {
             self.send(light.take_messages(), progress);
             self.apply(light.take_committed_entries(), progress);
             self.raw.advance_apply();
-            self.spread();
+            self.seed_election_timeout();
         }
         self.raw.mut_store().compact();
     }
@@ -300,7 +300,7 @@ impl Group {
                 change.node_id = raft_id(peer);
                 if let Ok(conf) = self.raw.apply_conf_change(&change) {
                     self.raw.mut_store().set_conf(conf);
-                    self.raw.mut_store().state.member(peer, *role);
+                    self.raw.mut_store().state.set_role(peer, *role);
                 }
             }
             let log = self.raw.mut_store();
@@ -308,7 +308,7 @@ impl Group {
                 Some(Logged::Changes(changes)) => {
                     for change in changes {
                         let partition = change.partition;
-                        if log.state.change(change) {
+                        if log.state.apply_change(change) {
                             progress.decided.insert(partition);
                         }
                     }
@@ -323,18 +323,18 @@ impl Group {
     fn send(&self, messages: Vec<Message>, progress: &mut Progress) {
         for message in messages {
             let id = message.to;
-            let Some(to) = self.state().members.get(&id).or_else(|| self.heard.get(&id)) else { continue };
+            let Some(to) = self.state().members.get(&id).or_else(|| self.senders.get(&id)) else { continue };
             let to = to.peer.clone();
             progress.messages.extend(RaftMessage::from_library(message).map(|message| (to, message)));
         }
     }
 }
 
-trait Emptiness {
+trait SnapshotExt {
     fn is_empty_snapshot(&self) -> bool;
 }
 
-impl Emptiness for raft::eraftpb::Snapshot {
+impl SnapshotExt for raft::eraftpb::Snapshot {
     fn is_empty_snapshot(&self) -> bool {
         self.get_metadata().index == 0
     }

@@ -16,26 +16,26 @@ use std::time::Duration;
 use crate::types::Peer;
 
 /// The duration of a lease at its holder.
-pub(crate) const LEASE: Duration = Duration::from_millis(1500);
+pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(1500);
 /// The interval between a primary's lease requests.
-const ASK: Duration = Duration::from_millis(400);
+const RENEW_INTERVAL: Duration = Duration::from_millis(400);
 /// The extra time for which the grantor honours a lease. Clock drift over one lease must be less than this.
-const MARGIN: Duration = Duration::from_millis(190);
+const DRIFT_MARGIN: Duration = Duration::from_millis(190);
 /// The number of grants kept per peer. An older one is needed while the newer ones are not usable yet.
-const KEPT: usize = 4;
+const MAX_GRANTS_PER_PEER: usize = 4;
 
 #[derive(Debug)]
-struct Held {
+struct HeldLease {
     until: Duration,
     /// The Raft index that the holder must have applied before it uses the lease.
-    heard: u64,
+    applied_index: u64,
 }
 
 /// The leases that one node has granted and holds; see the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     granted: BTreeMap<Peer, Duration>,
-    held: BTreeMap<Peer, VecDeque<Held>>,
+    held: BTreeMap<Peer, VecDeque<HeldLease>>,
     next_ask: Option<Duration>,
 }
 
@@ -44,42 +44,42 @@ impl Leases {
 
     /// Records a lease granted to `to` at `now`. An existing lease is never shortened.
     pub(crate) fn grant(&mut self, to: &Peer, now: Duration) {
-        let until = now + LEASE + MARGIN;
+        let until = now + LEASE_DURATION + DRIFT_MARGIN;
         let end = self.granted.entry(to.clone()).or_default();
         *end = until.max(*end);
     }
 
     /// Returns the time until which this node must not take over from `peer`.
-    pub(crate) fn bound_until(&self, peer: &Peer) -> Option<Duration> {
+    pub(crate) fn granted_until(&self, peer: &Peer) -> Option<Duration> {
         self.granted.get(peer).copied()
     }
 
     // ---- as holder
 
-    /// Records a grant for the request sent at `asked`. `heard` is the grantor's applied Raft index.
-    pub(crate) fn granted(&mut self, by: &Peer, asked: Duration, heard: u64, now: Duration) {
+    /// Records a grant for the request sent at `asked`. `applied_index` is the grantor's applied Raft index.
+    pub(crate) fn granted(&mut self, by: &Peer, asked: Duration, applied_index: u64, now: Duration) {
         if asked > now {
             // This node cannot have sent that request.
             return;
         }
         let held = self.held.entry(by.clone()).or_default();
-        held.push_back(Held { until: asked + LEASE, heard });
+        held.push_back(HeldLease { until: asked + LEASE_DURATION, applied_index });
         held.retain(|lease| lease.until > now);
-        if held.len() > KEPT {
+        if held.len() > MAX_GRANTS_PER_PEER {
             held.pop_front();
         }
     }
 
-    /// Returns true if this node, having applied the Raft log up to `heard`, holds an unexpired and usable
-    /// lease from the peer.
-    pub(crate) fn holds(&self, from: &Peer, heard: u64, now: Duration) -> bool {
+    /// Returns true if this node, having applied the Raft log up to `applied_index`, holds an unexpired and
+    /// usable lease from the peer.
+    pub(crate) fn holds(&self, from: &Peer, applied_index: u64, now: Duration) -> bool {
         let held = self.held.get(from).into_iter().flatten();
-        held.into_iter().any(|lease| now < lease.until && lease.heard <= heard)
+        held.into_iter().any(|lease| now < lease.until && lease.applied_index <= applied_index)
     }
 
     /// Records that requests were sent, and schedules the next ones.
     pub(crate) fn asked(&mut self, now: Duration) {
-        self.next_ask = Some(now + ASK);
+        self.next_ask = Some(now + RENEW_INTERVAL);
     }
 
     /// Returns when to send the next requests; `None` until some have been scheduled.
@@ -113,14 +113,14 @@ mod tests {
     fn a_lease_ends_at_its_holder_first() {
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
         let ms = Duration::from_millis;
-        let (mut holder, mut giver) = (Leases::default(), Leases::default());
+        let (mut holder, mut grantor) = (Leases::default(), Leases::default());
         // Requested at 100 ms, granted at 150 ms, received at 700 ms.
-        giver.grant(&peer, ms(150));
+        grantor.grant(&peer, ms(150));
         holder.granted(&peer, ms(100), 7, ms(700));
-        let bound = giver.bound_until(&peer).unwrap();
+        let bound = grantor.granted_until(&peer).unwrap();
         let over = (0..3000).map(ms).find(|now| *now >= ms(700) && !holder.holds(&peer, 7, *now)).unwrap();
         assert!(over < bound, "{over:?} {bound:?}");
-        assert_eq!(over, ms(100) + LEASE);
+        assert_eq!(over, ms(100) + LEASE_DURATION);
         assert!(!holder.holds(&peer, 6, ms(800)), "the holder has not applied the grantor's index");
         holder.granted(&peer, ms(900), 9, ms(950));
         assert!(holder.holds(&peer, 7, ms(960)), "the older grant is still valid");

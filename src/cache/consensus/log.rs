@@ -9,18 +9,18 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-use super::message::State as Encoded;
+use super::message::StateCodec;
 use super::state::State;
 
 /// The number of applied entries retained for lagging members. A member further behind gets a snapshot.
-const KEPT: u64 = 512;
+const RETAINED_ENTRIES: u64 = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Log {
     hard: HardState,
     conf: ConfState,
     /// The index and term of the entry before the first retained one.
-    before: (u64, u64),
+    compacted: (u64, u64),
     entries: VecDeque<Entry>,
     /// The index and term of the last entry applied to `state`.
     pub(super) applied: (u64, u64),
@@ -29,8 +29,8 @@ pub(super) struct Log {
 
 impl Log {
     /// Creates the log of a new group whose only voter is `id`.
-    pub(super) fn born(id: u64, state: State) -> Self {
-        let mut log = Self { before: (1, 1), applied: (1, 1), state, ..Self::default() };
+    pub(super) fn bootstrap(id: u64, state: State) -> Self {
+        let mut log = Self { compacted: (1, 1), applied: (1, 1), state, ..Self::default() };
         // Index 1 stands for the initial state and is already compacted, so a new member receives it as a
         // snapshot.
         log.hard.term = 1;
@@ -56,13 +56,13 @@ impl Log {
     }
 
     fn last(&self) -> u64 {
-        self.before.0 + self.entries.len() as u64
+        self.compacted.0 + self.entries.len() as u64
     }
 
     pub(super) fn append(&mut self, entries: &[Entry]) {
         for entry in entries {
             // An entry replaces any existing entry at its index, and all later ones.
-            let keep = entry.index.saturating_sub(self.before.0 + 1);
+            let keep = entry.index.saturating_sub(self.compacted.0 + 1);
             self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
             self.entries.push_back(entry.clone());
         }
@@ -71,8 +71,8 @@ impl Log {
     /// Replaces the log and the state with a snapshot.
     pub(super) fn restore(&mut self, snapshot: &Snapshot, state: State) {
         let meta = snapshot.get_metadata();
-        self.before = (meta.index, meta.term);
-        self.applied = self.before;
+        self.compacted = (meta.index, meta.term);
+        self.applied = self.compacted;
         self.entries.clear();
         self.conf = meta.get_conf_state().clone();
         self.hard.commit = self.hard.commit.max(meta.index);
@@ -81,9 +81,9 @@ impl Log {
     }
 
     pub(super) fn compact(&mut self) {
-        while self.applied.0.saturating_sub(self.before.0) > KEPT {
+        while self.applied.0.saturating_sub(self.compacted.0) > RETAINED_ENTRIES {
             let Some(entry) = self.entries.pop_front() else { break };
-            self.before = (entry.index, entry.term);
+            self.compacted = (entry.index, entry.term);
         }
     }
 
@@ -92,7 +92,7 @@ impl Log {
     }
 }
 
-fn bound(index: u64) -> usize {
+fn to_usize(index: u64) -> usize {
     usize::try_from(index).unwrap_or(usize::MAX)
 }
 
@@ -108,31 +108,31 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        if low <= self.before.0 {
+        if low <= self.compacted.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        let (first, count) = (bound(low - self.before.0 - 1), bound(high.saturating_sub(low)));
+        let (first, count) = (to_usize(low - self.compacted.0 - 1), to_usize(high.saturating_sub(low)));
         let mut entries: Vec<_> = self.entries.iter().skip(first).take(count).cloned().collect();
         raft::util::limit_size(&mut entries, max_size.into());
         Ok(entries)
     }
 
     fn term(&self, index: u64) -> Result<u64> {
-        if index == self.before.0 {
-            return Ok(self.before.1);
+        if index == self.compacted.0 {
+            return Ok(self.compacted.1);
         }
-        if index < self.before.0 {
+        if index < self.compacted.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
-        let entry = self.entries.get(bound(index - self.before.0 - 1));
+        let entry = self.entries.get(to_usize(index - self.compacted.0 - 1));
         entry.map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.compacted.0 + 1)
     }
 
     fn last_index(&self) -> Result<u64> {
@@ -149,7 +149,7 @@ impl Storage for Log {
         let meta = snapshot.mut_metadata();
         (meta.index, meta.term) = self.applied;
         meta.set_conf_state(self.conf.clone());
-        snapshot.set_data(Encoded::encode(&self.state).into());
+        snapshot.set_data(StateCodec::encode(&self.state).into());
         Ok(snapshot)
     }
 }

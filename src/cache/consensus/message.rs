@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log::Log;
 use super::raft_id;
-use super::state::{Change, Logged, Member, Role, State as Decisions};
+use super::state::{Change, Logged, Member, Role, State};
 
 /// The maximum number of entries in a received message.
 const MAX_ENTRIES: usize = 4096;
@@ -134,7 +134,7 @@ struct GroupSnapshot {
     term: u64,
     voters: Vec<u64>,
     learners: Vec<u64>,
-    state: Decisions,
+    state: State,
 }
 
 const KINDS: [(Kind, MessageType); 10] = [
@@ -151,14 +151,14 @@ const KINDS: [(Kind, MessageType); 10] = [
 ];
 
 /// The codec for the state inside the library's snapshots. These bytes never leave the node.
-pub(super) struct State;
+pub(super) struct StateCodec;
 
-impl State {
-    pub(super) fn encode(state: &Decisions) -> Vec<u8> {
+impl StateCodec {
+    pub(super) fn encode(state: &State) -> Vec<u8> {
         postcard::to_stdvec(state).unwrap_or_default()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Decisions> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<State> {
         postcard::from_bytes(bytes).ok()
     }
 }
@@ -287,8 +287,8 @@ impl RaftMessage {
         let kind = match self.kind {
             // A member may propose only config changes. Membership is up to the leader.
             Kind::Propose => {
-                let wish = |entry: &LogEntry| matches!(entry.logged, Logged::Changes(_));
-                self.term == 0 && !self.entries.is_empty() && self.entries.iter().all(wish)
+                let proposal = |entry: &LogEntry| matches!(entry.logged, Logged::Changes(_));
+                self.term == 0 && !self.entries.is_empty() && self.entries.iter().all(proposal)
             }
             Kind::Append => {
                 let follows = self.entries.iter().zip(1..).all(|(e, at)| e.index == self.index + at);
@@ -329,7 +329,7 @@ impl GroupSnapshot {
             term: meta.term,
             voters: conf.voters.clone(),
             learners: conf.learners.clone(),
-            state: State::decode(&snapshot.data)?,
+            state: StateCodec::decode(&snapshot.data)?,
         })
     }
 
@@ -341,7 +341,7 @@ impl GroupSnapshot {
         let meta = snapshot.mut_metadata();
         (meta.index, meta.term) = (self.index, self.term);
         meta.set_conf_state(conf);
-        snapshot.set_data(State::encode(&self.state).into());
+        snapshot.set_data(StateCodec::encode(&self.state).into());
         snapshot
     }
 
@@ -360,7 +360,7 @@ impl GroupSnapshot {
 #[cfg(test)]
 impl RaftMessage {
     /// Returns messages of every kind that are ordinary except for `number` in some of their numeric fields.
-    pub(super) fn hostile(number: u64, state: &Decisions) -> Vec<Self> {
+    pub(super) fn hostile(number: u64, state: &State) -> Vec<Self> {
         let logged = Logged::Changes(Vec::new());
         let plain = |kind| Self {
             kind,

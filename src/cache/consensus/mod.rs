@@ -90,32 +90,32 @@ use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Mutation, Rules};
 use crate::types::{NodeId, Peer};
 
-mod copy;
 mod group;
 mod lease;
 mod log;
 mod message;
+mod replication;
 mod state;
 #[cfg(test)]
 mod tests;
 
-pub use copy::CopyMessage;
-pub(crate) use copy::{CopyEffect, StrongContext, StrongCopy};
 use group::{Group, Progress};
 pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
+pub use replication::CopyMessage;
+pub(crate) use replication::{CopyEffect, StrongContext, StrongCopy};
 pub use state::{Change, Decided, Member, Role};
 
 /// The interval of the Raft library's logical clock.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// The retransmission interval for `Found` messages and undecided proposals.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns a member's Raft ID: a hash of its node ID, incarnation and opening.
 fn raft_id(member: &Member) -> u64 {
-    let life = [member.peer.incarnation.get(), u64::from(member.opening)].map(u64::to_le_bytes);
+    let identity = [member.peer.incarnation.get(), u64::from(member.opening)].map(u64::to_le_bytes);
     // The library reserves 0 for "no node".
-    xxh3_64_with_seed(member.peer.node.as_bytes(), xxh3_64(life.as_flattened())).max(1)
+    xxh3_64_with_seed(member.peer.node.as_bytes(), xxh3_64(identity.as_flattened())).max(1)
 }
 
 /// An action for the caller of [`Consensus`] to execute.
@@ -134,9 +134,9 @@ pub enum ConsensusEffect {
 
 /// An undecided proposal, and when to submit it again.
 #[derive(Debug)]
-struct Wish {
+struct Proposal {
     change: Change,
-    again: Duration,
+    retry_at: Duration,
 }
 
 /// An attempt by this node to found a group.
@@ -145,7 +145,7 @@ struct Founding {
     group: GroupId,
     founders: Vec<Member>,
     joined: BTreeSet<Member>,
-    again: Duration,
+    retry_at: Duration,
 }
 
 /// One node's member of a cache's Raft group; see the [module](self). Methods are grouped: getters, inputs,
@@ -165,7 +165,7 @@ pub struct Consensus {
     promised: Option<(GroupId, Vec<Member>)>,
     founding: Option<Founding>,
     group: Option<Group>,
-    wishes: BTreeMap<PartitionId, Wish>,
+    proposals: BTreeMap<PartitionId, Proposal>,
     next_tick: Duration,
     effects: VecDeque<ConsensusEffect>,
     rules: Rules,
@@ -187,7 +187,7 @@ impl Consensus {
             promised: None,
             founding: None,
             group: None,
-            wishes: BTreeMap::new(),
+            proposals: BTreeMap::new(),
             next_tick: now + TICK,
             effects: VecDeque::new(),
             rules: Rules::default(),
@@ -254,28 +254,28 @@ impl Consensus {
     /// voters it can have, and none is being replaced. A replacement adds a voter before it removes the lost
     /// one, which raises the majority in the meantime.
     pub fn is_whole(&self) -> bool {
-        let (there, _) = self.quorum();
+        let (present, _) = self.quorum();
         let count = self.active().map_or(0, |group| group.voters().len());
         self.is_established()
             && self.can_decide()
             && count <= self.voters
-            && there >= self.voters.min(self.members.len())
+            && present >= self.voters.min(self.members.len())
     }
 
     /// Returns this node's undecided proposal for the partition.
     pub fn wish(&self, partition: PartitionId) -> Option<&Change> {
-        self.wishes.get(&partition).map(|wish| &wish.change)
+        self.proposals.get(&partition).map(|proposal| &proposal.change)
     }
 
     /// Returns all of this node's undecided proposals.
     pub fn wishes(&self) -> impl Iterator<Item = &Change> {
-        self.wishes.values().map(|wish| &wish.change)
+        self.proposals.values().map(|proposal| &proposal.change)
     }
 
     /// Returns the number of queued effects, proposals, log entries, configs and remembered senders, for
     /// checking that memory stays bounded.
     pub fn footprint(&self) -> usize {
-        self.effects.len() + self.wishes.len() + self.group.as_ref().map_or(0, Group::footprint)
+        self.effects.len() + self.proposals.len() + self.group.as_ref().map_or(0, Group::footprint)
     }
 
     /// Returns the group, unless it is frozen: not established, while this node has promised another one.
@@ -305,16 +305,16 @@ impl Consensus {
     pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
         let _ = peer;
         if let Some(founding) = &mut self.founding {
-            founding.again = now;
+            founding.retry_at = now;
         }
-        self.wishes.values_mut().for_each(|wish| wish.again = now);
+        self.proposals.values_mut().for_each(|proposal| proposal.retry_at = now);
         self.handle_timeout(now);
     }
 
     /// Handles a link that went down. A leader treats its messages in flight to `peer` as lost.
     pub fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
         if let Some(group) = &mut self.group {
-            group.lost(peer);
+            group.report_link_down(peer);
         }
         self.drive(now);
     }
@@ -334,7 +334,7 @@ impl Consensus {
                 let lost = self.founding.as_ref().is_some_and(|founding| founding.group < promised);
                 if lost && !self.is_established() {
                     self.founding = None;
-                    self.raise(promised.attempt);
+                    self.raise_attempt(promised.attempt);
                     self.consider_founding(now);
                 }
             }
@@ -356,9 +356,9 @@ impl Consensus {
             }
         }
         if let Some(founding) = &mut self.founding
-            && founding.again <= now
+            && founding.retry_at <= now
         {
-            founding.again = now + AGAIN;
+            founding.retry_at = now + RETRY_INTERVAL;
             let missing = founding.founders.iter().filter(|peer| !founding.joined.contains(*peer));
             let (group, founders) = (&founding.group, &founding.founders);
             self.effects.extend(missing.map(|to| ConsensusEffect::Send {
@@ -373,7 +373,7 @@ impl Consensus {
 // Founding.
 impl Consensus {
     /// Raises the promised attempt number to `attempt`, so that this node's next attempt exceeds it.
-    fn raise(&mut self, attempt: u64) {
+    fn raise_attempt(&mut self, attempt: u64) {
         let own = self.promised.as_ref().map_or(0, |(group, _)| group.attempt);
         if attempt > own {
             // A placeholder that no node is founding. From now on, only higher groups are joined.
@@ -386,9 +386,9 @@ impl Consensus {
     /// at least `expected` distinct nodes.
     fn consider_founding(&mut self, now: Duration) {
         let names: BTreeSet<&NodeId> = self.members.iter().map(|member| &member.peer.node).collect();
-        let together = self.complete && names.len() == self.members.len() && names.len() >= self.expected;
+        let enough_nodes = self.complete && names.len() == self.members.len() && names.len() >= self.expected;
         let first = self.members.first() == Some(&self.me);
-        if self.is_established() || !together || !first {
+        if self.is_established() || !enough_nodes || !first {
             self.founding = None;
             return;
         }
@@ -402,17 +402,17 @@ impl Consensus {
         let group = GroupId { attempt, founder: self.me.clone() };
         self.promised = Some((group.clone(), founders.clone()));
         let joined = BTreeSet::from([self.me.clone()]);
-        self.founding = Some(Founding { group, founders, joined, again: now });
+        self.founding = Some(Founding { group, founders, joined, retry_at: now });
         self.begin_if_all_joined();
     }
 
     fn handle_found(&mut self, from: &Peer, group: GroupId, founders: Vec<Member>) {
-        let sound = group.founder.peer == *from
+        let valid = group.founder.peer == *from
             && founders.contains(&self.me)
             && founders.contains(&group.founder)
             && founders.len() >= self.expected
             && founders.len() <= 4096;
-        if !sound {
+        if !valid {
             return;
         }
         if let Some(own) = self.group.as_ref().filter(|group| group.state().established) {
@@ -507,14 +507,14 @@ impl Consensus {
     /// from `change.expect`, whether through this proposal or another node's. A submitted proposal cannot be
     /// recalled: it may be decided even after it was replaced or withdrawn.
     pub fn propose(&mut self, change: Change, now: Duration) {
-        self.wishes.insert(change.partition, Wish { change, again: now });
+        self.proposals.insert(change.partition, Proposal { change, retry_at: now });
         self.drive(now);
     }
 
     /// Stops resubmitting `change`. It may still be decided.
     pub fn withdraw(&mut self, change: &Change) {
         if self.wish(change.partition) == Some(change) {
-            self.wishes.remove(&change.partition);
+            self.proposals.remove(&change.partition);
         }
     }
 }
@@ -529,7 +529,7 @@ impl Consensus {
     /// Returns when to call [`Consensus::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let tick = self.active().map(|_| self.next_tick);
-        let founding = self.founding.as_ref().map(|founding| founding.again);
+        let founding = self.founding.as_ref().map(|founding| founding.retry_at);
         tick.into_iter().chain(founding).min()
     }
 
@@ -541,13 +541,13 @@ impl Consensus {
         let Some(group) = self.group.as_mut().filter(|_| !frozen) else { return };
         let mut progress = Progress::default();
         group.advance(&mut progress);
-        group.tend(members, voters);
+        group.manage_membership(members, voters);
         if group.state().established && group.has_leader() {
-            let due = self.wishes.values_mut().filter(|wish| wish.again <= now);
+            let due = self.proposals.values_mut().filter(|proposal| proposal.retry_at <= now);
             let mut changes: Vec<_> = due
-                .map(|wish| {
-                    wish.again = now + AGAIN;
-                    wish.change.clone()
+                .map(|proposal| {
+                    proposal.retry_at = now + RETRY_INTERVAL;
+                    proposal.change.clone()
                 })
                 .collect();
             while !changes.is_empty() {
@@ -555,8 +555,8 @@ impl Consensus {
                 group.propose(std::mem::replace(&mut changes, rest));
             }
         } else if group.state().established && self.rules.breaks(Mutation::DecideAlone) {
-            let wishes = self.wishes.values().map(|wish| wish.change.clone());
-            progress.decided.extend(wishes.filter_map(|wish| group.decide_alone(wish)));
+            let changes = self.proposals.values().map(|proposal| proposal.change.clone());
+            progress.decided.extend(changes.filter_map(|change| group.decide_alone(change)));
         }
         group.advance(&mut progress);
         let established = group.state().established;
@@ -571,9 +571,9 @@ impl Consensus {
             self.effects.push_back(ConsensusEffect::Send { to, message });
         }
         let state = group.state();
-        self.wishes.retain(|partition, wish| {
+        self.proposals.retain(|partition, proposal| {
             let current = state.configs.get(partition).map(|config| &config.epoch);
-            current == wish.change.expect.as_ref()
+            current == proposal.change.expect.as_ref()
         });
         if progress.restored {
             progress.decided.extend(state.configs.keys());

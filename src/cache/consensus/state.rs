@@ -136,7 +136,7 @@ pub(super) struct State {
 
 impl State {
     /// Applies `change` if it is allowed. Returns true if it was applied.
-    pub(super) fn change(&mut self, change: Change) -> bool {
+    pub(super) fn apply_change(&mut self, change: Change) -> bool {
         let allowed = self.established && change.is_allowed(self.configs.get(&change.partition));
         if allowed {
             self.configs.insert(change.partition, change.config);
@@ -144,7 +144,7 @@ impl State {
         allowed
     }
 
-    pub(super) fn member(&mut self, member: &Member, role: Role) {
+    pub(super) fn set_role(&mut self, member: &Member, role: Role) {
         match role {
             Role::Voter | Role::Learner => drop(self.members.insert(raft_id(member), member.clone())),
             Role::Gone => drop(self.members.remove(&raft_id(member))),
@@ -182,27 +182,33 @@ mod tests {
     fn only_what_follows_from_the_current_config_is_decided() {
         let mut state = State::default();
         let birth = change("a", None, config(1, &["a", "b", "c"], 1));
-        assert!(!state.change(birth.clone()), "not before the group is established");
+        assert!(!state.apply_change(birth.clone()), "not before the group is established");
         state.established = true;
-        assert!(state.change(birth.clone()));
-        assert!(!state.change(birth), "a partition is created only once");
+        assert!(state.apply_change(birth.clone()));
+        assert!(!state.apply_change(birth), "a partition is created only once");
         for counter in [u64::MAX / 2 + 1, u64::MAX] {
             assert!(!config(counter, &["a"], 1).is_sound(), "counter {counter} is out of range");
         }
         let first = Some((1, "a"));
-        assert!(!state.change(change("d", first, config(2, &["d"], 1))), "takeover by a non-owner");
-        assert!(!state.change(change("b", first, config(2, &["b", "d"], 1))), "a follower adds an owner");
-        assert!(!state.change(change("b", first, config(3, &["b"], 1))), "skipped epoch counter");
-        assert!(!state.change(change("a", first, config(2, &["d", "a"], 1))), "hand-over to a non-owner");
-        assert!(!state.change(change("a", first, config(2, &["a", "b", "b"], 1))), "duplicate owner");
-        assert!(state.change(change("b", first, config(2, &["b", "c"], 1))));
-        assert!(!state.change(change("c", first, config(2, &["c"], 1))), "stale expected epoch");
+        assert!(!state.apply_change(change("d", first, config(2, &["d"], 1))), "takeover by a non-owner");
+        assert!(
+            !state.apply_change(change("b", first, config(2, &["b", "d"], 1))),
+            "a follower adds an owner"
+        );
+        assert!(!state.apply_change(change("b", first, config(3, &["b"], 1))), "skipped epoch counter");
+        assert!(
+            !state.apply_change(change("a", first, config(2, &["d", "a"], 1))),
+            "hand-over to a non-owner"
+        );
+        assert!(!state.apply_change(change("a", first, config(2, &["a", "b", "b"], 1))), "duplicate owner");
+        assert!(state.apply_change(change("b", first, config(2, &["b", "c"], 1))));
+        assert!(!state.apply_change(change("c", first, config(2, &["c"], 1))), "stale expected epoch");
         let second = Some((2, "b"));
         assert!(
-            state.change(change("b", second, config(3, &["b", "c", "d"], 1))),
+            state.apply_change(change("b", second, config(3, &["b", "c", "d"], 1))),
             "the primary adds an owner"
         );
-        assert!(state.change(change("b", Some((3, "b")), config(4, &["d", "b", "c"], 1))), "hand-over");
-        assert!(state.change(change("e", Some((4, "d")), config(5, &["e"], 5))), "accepted loss");
+        assert!(state.apply_change(change("b", Some((3, "b")), config(4, &["d", "b", "c"], 1))), "hand-over");
+        assert!(state.apply_change(change("e", Some((4, "d")), config(5, &["e"], 5))), "accepted loss");
     }
 }

@@ -8,13 +8,13 @@ use super::*;
 use crate::cache::version::Epoch;
 use crate::types::Incarnation;
 
-fn peer(node: usize, life: u64) -> Peer {
-    let incarnation = Incarnation::new(life).unwrap();
+fn peer(node: usize, incarnation: u64) -> Peer {
+    let incarnation = Incarnation::new(incarnation).unwrap();
     Peer::new(NodeId::new(format!("n{node}")).unwrap(), incarnation)
 }
 
-fn member(node: usize, life: u64) -> Member {
-    Member { peer: peer(node, life), opening: node as u32 + 7 }
+fn member(node: usize, incarnation: u64) -> Member {
+    Member { peer: peer(node, incarnation), opening: node as u32 + 7 }
 }
 
 struct Rng(u64);
@@ -28,35 +28,35 @@ impl Rng {
 
 struct Cluster {
     nodes: Vec<Option<Consensus>>,
-    lives: Vec<u64>,
+    incarnations: Vec<u64>,
     expected: usize,
     replicas: usize,
     cut: BTreeSet<(usize, usize)>,
     /// The messages in flight with their arrival times, in order for each sender and receiver.
-    flying: BTreeMap<(usize, usize), VecDeque<(Duration, ConsensusMessage)>>,
+    in_flight: BTreeMap<(usize, usize), VecDeque<(Duration, ConsensusMessage)>>,
     now: Duration,
     rng: Rng,
     /// The configs decided, by partition and epoch counter. All nodes must agree on them.
     decided: BTreeMap<(PartitionId, u64), Decided>,
     established: BTreeSet<GroupId>,
     /// True if the test forges messages, which disables the agreement checks.
-    liar: bool,
+    forged: bool,
 }
 
 impl Cluster {
     fn new(count: usize, expected: usize, replicas: usize, seed: u64) -> Self {
         let mut cluster = Self {
             nodes: Vec::new(),
-            lives: vec![0; count],
+            incarnations: vec![0; count],
             expected,
             replicas,
             cut: BTreeSet::new(),
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             now: Duration::ZERO,
             rng: Rng(seed),
             decided: BTreeMap::new(),
             established: BTreeSet::new(),
-            liar: false,
+            forged: false,
         };
         cluster.nodes.resize_with(count, || None);
         (0..count).for_each(|node| cluster.start(node));
@@ -65,15 +65,15 @@ impl Cluster {
     }
 
     fn start(&mut self, node: usize) {
-        self.lives[node] += 1;
+        self.incarnations[node] += 1;
         let seed = self.rng.below(u64::MAX);
-        let me = member(node, self.lives[node]);
+        let me = member(node, self.incarnations[node]);
         self.nodes[node] = Some(Consensus::new(me, self.expected, self.replicas, seed, self.now));
     }
 
     fn crash(&mut self, node: usize) {
         self.nodes[node] = None;
-        self.flying.retain(|(from, to), _| *from != node && *to != node);
+        self.in_flight.retain(|(from, to), _| *from != node && *to != node);
     }
 
     fn linked(&self, a: usize, b: usize) -> bool {
@@ -91,7 +91,7 @@ impl Cluster {
             }
         }
         let cut = self.cut.clone();
-        self.flying.retain(|(a, b), _| !cut.contains(&(*a.min(b), *a.max(b))));
+        self.in_flight.retain(|(a, b), _| !cut.contains(&(*a.min(b), *a.max(b))));
         self.views();
     }
 
@@ -100,7 +100,7 @@ impl Cluster {
         let count = self.nodes.len();
         for node in 0..count {
             let there = (0..count).filter(|other| *other == node || self.linked(node, *other));
-            let members: BTreeSet<_> = there.map(|other| member(other, self.lives[other])).collect();
+            let members: BTreeSet<_> = there.map(|other| member(other, self.incarnations[other])).collect();
             let now = self.now;
             if let Some(machine) = &mut self.nodes[node] {
                 let before = machine.members.clone();
@@ -108,19 +108,20 @@ impl Cluster {
                 machine.handle_members(&members, true, now);
                 members.difference(&before).for_each(|new| machine.handle_peer_up(&new.peer, now));
             }
-            self.carry_out(node);
+            self.execute_effects(node);
         }
     }
 
-    fn carry_out(&mut self, node: usize) {
+    fn execute_effects(&mut self, node: usize) {
         while let Some(effect) = self.nodes[node].as_mut().and_then(Consensus::poll_effect) {
             match effect {
                 ConsensusEffect::Send { to, message } => {
-                    let target = (0..self.nodes.len()).find(|other| peer(*other, self.lives[*other]) == to);
+                    let target =
+                        (0..self.nodes.len()).find(|other| peer(*other, self.incarnations[*other]) == to);
                     let Some(target) = target.filter(|target| self.linked(node, *target)) else { continue };
                     let bytes = postcard::to_stdvec(&message).unwrap();
                     let message = postcard::from_bytes(&bytes).unwrap();
-                    let lane = self.flying.entry((node, target)).or_default();
+                    let lane = self.in_flight.entry((node, target)).or_default();
                     let after = lane.back().map_or(Duration::ZERO, |(at, _)| *at);
                     let at = self.now + Duration::from_millis(1 + self.rng.below(40));
                     lane.push_back((at.max(after), message));
@@ -130,7 +131,7 @@ impl Cluster {
                     let place = (partition, config.epoch.counter);
                     let known = self.decided.entry(place).or_insert_with(|| config.clone());
                     assert!(
-                        self.liar || *known == config,
+                        self.forged || *known == config,
                         "two configs decided for one epoch counter: {known:?}, {config:?}"
                     );
                 }
@@ -139,21 +140,21 @@ impl Cluster {
         let Some(machine) = &self.nodes[node] else { return };
         if machine.is_established() {
             self.established.insert(machine.group().unwrap().0.clone());
-            assert!(self.liar || self.established.len() == 1, "two groups are established");
+            assert!(self.forged || self.established.len() == 1, "two groups are established");
         }
     }
 
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            let arrival = self.flying.values().filter_map(|lane| lane.front().map(|(at, _)| *at)).min();
+            let arrival = self.in_flight.values().filter_map(|lane| lane.front().map(|(at, _)| *at)).min();
             let timeout = self.nodes.iter().flatten().filter_map(Consensus::poll_timeout).min();
             let Some(next) = arrival.into_iter().chain(timeout).min().filter(|next| *next <= end) else {
                 break;
             };
             self.now = self.now.max(next);
             let due: Vec<_> = self
-                .flying
+                .in_flight
                 .iter_mut()
                 .filter_map(|(pair, lane)| {
                     let due = lane.front().is_some_and(|(at, _)| *at <= next);
@@ -161,18 +162,18 @@ impl Cluster {
                 })
                 .collect();
             for ((from, to), message) in due {
-                let sender = peer(from, self.lives[from]);
+                let sender = peer(from, self.incarnations[from]);
                 if let Some(machine) = &mut self.nodes[to] {
                     machine.handle_message(&sender, message, self.now);
                 }
-                self.carry_out(to);
+                self.execute_effects(to);
             }
             for node in 0..self.nodes.len() {
                 if let Some(machine) = &mut self.nodes[node]
                     && machine.poll_timeout().is_some_and(|at| at <= self.now)
                 {
                     machine.handle_timeout(self.now);
-                    self.carry_out(node);
+                    self.execute_effects(node);
                 }
             }
         }
@@ -180,7 +181,7 @@ impl Cluster {
     }
 
     /// Proposes the partition's next config, with `node` as primary and its other members as owners.
-    fn wish(&mut self, node: usize, partition: u32) {
+    fn propose(&mut self, node: usize, partition: u32) {
         let now = self.now;
         let partition = PartitionId::new(partition);
         let Some(machine) = &mut self.nodes[node] else { return };
@@ -195,7 +196,7 @@ impl Cluster {
         // Restart the partition each time, because any node may propose that.
         let config = Decided { epoch, owners, born: counter };
         machine.propose(Change { partition, expect, by, config }, now);
-        self.carry_out(node);
+        self.execute_effects(node);
     }
 
     fn machine(&self, node: usize) -> &Consensus {
@@ -221,8 +222,8 @@ fn a_group_is_founded_when_all_expected_nodes_are_together_and_decides() {
     let mut cluster = Cluster::new(3, 3, 2, 1);
     cluster.run(5 * SECOND);
     cluster.assert_agreed(1);
-    cluster.wish(2, 7);
-    cluster.wish(1, 7);
+    cluster.propose(2, 7);
+    cluster.propose(1, 7);
     cluster.run(SECOND);
     cluster.assert_agreed(1);
     assert_eq!(cluster.decided.len(), 1, "exactly one of two competing proposals is decided");
@@ -264,7 +265,7 @@ fn a_restarted_voter_is_a_new_member_and_the_group_outlives_all_its_first_voters
         cluster.crash(node);
         cluster.views();
         cluster.run(3 * SECOND);
-        cluster.wish((node + 1) % 3, round as u32);
+        cluster.propose((node + 1) % 3, round as u32);
         cluster.run(SECOND);
         cluster.start(node);
         cluster.views();
@@ -306,7 +307,7 @@ fn without_a_majority_of_voters_nothing_is_decided() {
     cluster.run(5 * SECOND);
     assert!(!cluster.machine(2).can_decide());
     assert_eq!(cluster.machine(2).quorum(), (1, 2));
-    cluster.wish(2, 1);
+    cluster.propose(2, 1);
     cluster.start(0);
     cluster.start(1);
     cluster.views();
@@ -331,7 +332,7 @@ fn a_long_log_is_cut_and_a_newcomer_gets_a_snapshot() {
     let mut cluster = Cluster::new(3, 3, 2, 11);
     cluster.run(5 * SECOND);
     for round in 0..1200 {
-        cluster.wish((round % 3) as usize, round % 10);
+        cluster.propose((round % 3) as usize, round % 10);
         cluster.run(Duration::from_millis(50));
     }
     assert!(cluster.machine(0).footprint() < 700, "{}", cluster.machine(0).footprint());
@@ -377,7 +378,7 @@ fn splits_crashes_and_late_views_never_give_two_decisions() {
             for _ in 0..3 {
                 let (node, partition) =
                     (cluster.rng.below(count as u64) as usize, cluster.rng.below(4) as u32);
-                cluster.wish(node, partition);
+                cluster.propose(node, partition);
             }
             let time = Duration::from_millis(cluster.rng.below(3000));
             cluster.run(time);
@@ -399,12 +400,12 @@ fn changed_messages_do_no_harm_to_the_library() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(3, 3, 2, seed);
         cluster.run(3 * SECOND);
-        cluster.liar = true;
+        cluster.forged = true;
         for round in 0..300 {
-            cluster.wish((round % 3) as usize, round % 5);
+            cluster.propose((round % 3) as usize, round % 5);
             let time = Duration::from_millis(cluster.rng.below(60));
             cluster.run(time);
-            let lanes: Vec<_> = cluster.flying.iter().filter(|(_, lane)| !lane.is_empty()).collect();
+            let lanes: Vec<_> = cluster.in_flight.iter().filter(|(_, lane)| !lane.is_empty()).collect();
             if lanes.is_empty() {
                 continue;
             }
@@ -417,7 +418,7 @@ fn changed_messages_do_no_harm_to_the_library() {
             }
             if let Ok(message) = postcard::from_bytes::<ConsensusMessage>(&bytes) {
                 taken += 1;
-                let (sender, now) = (peer(from, cluster.lives[from]), cluster.now);
+                let (sender, now) = (peer(from, cluster.incarnations[from]), cluster.now);
                 cluster.nodes[to].as_mut().unwrap().handle_message(&sender, message, now);
                 // Discard the effects: this test checks only for panics, not for agreement.
                 while cluster.nodes[to].as_mut().unwrap().poll_effect().is_some() {}
@@ -431,28 +432,28 @@ fn changed_messages_do_no_harm_to_the_library() {
 #[test]
 fn numbers_that_nobody_counts_to_are_refused() {
     for number in [u64::MAX / 2 + 1, u64::MAX - 1, u64::MAX] {
-        let liar = member(1, 1);
-        let group = GroupId { attempt: number, founder: liar.clone() };
+        let faulty = member(1, 1);
+        let group = GroupId { attempt: number, founder: faulty.clone() };
         let founders: Vec<_> = (0..3).map(|node| member(node, 1)).collect();
-        let mut told = vec![
+        let mut messages = vec![
             ConsensusMessage::Found { group: group.clone(), founders },
-            ConsensusMessage::Joined { group: group.clone(), opening: liar.opening },
+            ConsensusMessage::Joined { group: group.clone(), opening: faulty.opening },
             ConsensusMessage::Refused { promised: group.clone() },
             ConsensusMessage::Established { group: group.clone() },
         ];
         let raft = |group: &GroupId, message| ConsensusMessage::Raft {
             group: group.clone(),
-            opening: liar.opening,
+            opening: faulty.opening,
             established: true,
             message: Box::new(message),
         };
         let any = RaftMessage::hostile(1, &state::State::default()).remove(0);
-        told.push(raft(&group, any));
-        for message in told {
+        messages.push(raft(&group, any));
+        for message in messages {
             let mut cluster = Cluster::new(3, 3, 2, 13);
             for node in [0, 2] {
                 let now = cluster.now;
-                cluster.nodes[node].as_mut().unwrap().handle_message(&liar.peer, message.clone(), now);
+                cluster.nodes[node].as_mut().unwrap().handle_message(&faulty.peer, message.clone(), now);
             }
             // The nodes have not promised the invalid group, so they can still found one.
             cluster.split(&[1]);
@@ -470,7 +471,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
             for node in [0, 2] {
                 let now = cluster.now;
                 let message = raft(&own, message.clone());
-                cluster.nodes[node].as_mut().unwrap().handle_message(&liar.peer, message, now);
+                cluster.nodes[node].as_mut().unwrap().handle_message(&faulty.peer, message, now);
             }
         }
         assert_eq!(terms(&cluster), before);

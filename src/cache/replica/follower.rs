@@ -18,7 +18,7 @@ use super::effect::Coverage;
 use super::history::contains;
 use super::log::Log;
 use super::message::{Config, ReplicaMessage, Writes, next_counter};
-use super::snapshot::Incoming;
+use super::snapshot::IncomingSnapshot;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::{SnapshotHeader, Step, Store, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -26,14 +26,14 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 /// The maximum delay of an acknowledgement that the primary is not waiting for.
-const IN_A_WHILE: Duration = Duration::from_millis(50);
+const ACK_DELAY: Duration = Duration::from_millis(50);
 /// Delayed acknowledgements are due at multiples of this, so that those of different partitions share a
 /// frame.
-const AT_ONCE: Duration = Duration::from_millis(10);
+const ACK_ALIGNMENT: Duration = Duration::from_millis(10);
 
-fn in_a_while(now: Duration) -> Duration {
-    let late = now.saturating_add(IN_A_WHILE);
-    let beyond = late.as_nanos() % AT_ONCE.as_nanos();
+fn delayed_ack_deadline(now: Duration) -> Duration {
+    let late = now.saturating_add(ACK_DELAY);
+    let beyond = late.as_nanos() % ACK_ALIGNMENT.as_nanos();
     late.saturating_sub(Duration::from_nanos(u64::try_from(beyond).unwrap_or(0)))
 }
 
@@ -45,19 +45,19 @@ pub(super) struct Following {
     pub(super) stream: u64,
     /// The primary's history.
     pub(super) lineage: Lineage,
-    pub(super) incoming: Option<Incoming>,
+    pub(super) incoming: Option<IncomingSnapshot>,
     /// The low watermark last received: every owner has all writes up to here.
     pub(super) all_have: Option<Version>,
     pub(super) purge_at: Option<Duration>,
     /// True after reporting the position. Writes that do not fit are then ignored until the primary resumes
     /// from there.
-    pub(super) asked: bool,
+    pub(super) position_sent: bool,
     /// The deadline of the pending delayed acknowledgement.
-    pub(super) owes: Option<Duration>,
+    pub(super) ack_due: Option<Duration>,
 }
 
 /// The payload of a received [`ReplicaMessage::Append`].
-pub(super) struct Part {
+pub(super) struct AppendArgs {
     pub(super) epoch: Epoch,
     pub(super) prev: Option<Version>,
     pub(super) entries: Writes,
@@ -66,7 +66,7 @@ pub(super) struct Part {
 }
 
 /// The payload of a received [`ReplicaMessage::NewConfig`].
-pub(super) struct Beginning {
+pub(super) struct NewConfigArgs {
     pub(super) config: Config,
     pub(super) lineage: Lineage,
     pub(super) since: Epoch,
@@ -75,7 +75,7 @@ pub(super) struct Beginning {
     pub(super) stream: u64,
 }
 
-impl Beginning {
+impl NewConfigArgs {
     fn is_sound(&self, from: &Peer) -> bool {
         let Self { config, lineage, since, .. } = self;
         config.is_sound()
@@ -88,14 +88,14 @@ impl Beginning {
 }
 
 impl Replica {
-    pub(super) fn on_new_config(&mut self, from: &Peer, beginning: Beginning, ctx: Context<'_>) {
-        if !beginning.is_sound(from) {
+    pub(super) fn on_new_config(&mut self, from: &Peer, args: NewConfigArgs, ctx: Context<'_>) {
+        if !args.is_sound(from) {
             return;
         }
-        let epoch = beginning.config.epoch.clone();
-        self.seen = self.seen.max(epoch.counter);
+        let epoch = args.config.epoch.clone();
+        self.highest_counter = self.highest_counter.max(epoch.counter);
         let promised = self.promised.as_ref();
-        let allowed = promised == Some(&epoch) || promised <= Some(&beginning.since);
+        let allowed = promised == Some(&epoch) || promised <= Some(&args.since);
         if !allowed && !ctx.rules.breaks(Mutation::NoEpochCheck) {
             return self.reject(from, epoch);
         }
@@ -103,22 +103,22 @@ impl Replica {
         self.promised = Some(epoch.clone());
         self.inquiry = None;
         self.nominated = None;
-        self.handed = None;
+        self.awaited_successor = None;
         self.offer = None;
-        self.take_birth(&beginning, ctx);
-        let (goes_on, stream) = (beginning.goes_on, beginning.stream);
-        let lineage = beginning.lineage;
-        self.learn(beginning.config, beginning.effective);
+        self.init_if_new_partition(&args, ctx);
+        let (goes_on, stream) = (args.goes_on, args.stream);
+        let lineage = args.lineage;
+        self.learn(args.config, args.effective);
         self.changed = true;
         match &mut self.role {
             Role::Following(following)
-                if goes_on && following.epoch == beginning.since && following.stream == stream =>
+                if goes_on && following.epoch == args.since && following.stream == stream =>
             {
                 following.epoch = epoch;
                 following.lineage = lineage;
                 // Earlier writes may have been rejected. The next one then reveals a gap, which must be
                 // reported.
-                following.asked = false;
+                following.position_sent = false;
                 self.acknowledge(from);
             }
             Role::Idle | Role::Following(_) | Role::Leading(_) => {
@@ -129,21 +129,21 @@ impl Replica {
                     incoming: None,
                     all_have: None,
                     purge_at: None,
-                    asked: true,
-                    owes: None,
+                    position_sent: true,
+                    ack_due: None,
                 };
                 self.role = Role::Following(Box::new(following));
-                self.tell_position(from);
+                self.send_position(from);
             }
         }
     }
 
     /// Marks an initial owner of a new partition as complete: there are no writes to miss.
-    fn take_birth(&mut self, beginning: &Beginning, ctx: Context<'_>) {
-        let config = &beginning.config;
-        let born = config.base.is_none() && beginning.lineage.entries().len() == 1;
+    fn init_if_new_partition(&mut self, args: &NewConfigArgs, ctx: Context<'_>) {
+        let config = &args.config;
+        let born = config.base.is_none() && args.lineage.entries().len() == 1;
         if born && !self.whole && config.owners.contains(ctx.me) {
-            self.drop_copy(ctx);
+            self.drop_replica(ctx);
             self.whole = true;
         }
     }
@@ -159,7 +159,7 @@ impl Replica {
     }
 
     /// Sends this replica's position to the primary.
-    pub(super) fn tell_position(&mut self, to: &Peer) {
+    pub(super) fn send_position(&mut self, to: &Peer) {
         let Some(epoch) = self.config().map(|config| config.epoch.clone()) else { return };
         let stream = match &self.role {
             Role::Following(following) if following.epoch == epoch => Some(following.stream),
@@ -172,7 +172,7 @@ impl Replica {
 
     pub(super) fn acknowledge(&mut self, to: &Peer) {
         let Role::Following(following) = &mut self.role else { return };
-        following.owes = None;
+        following.ack_due = None;
         let epoch = following.epoch.clone();
         let (end, whole) = match &following.incoming {
             Some(incoming) => (incoming.store.applied(), false),
@@ -183,9 +183,9 @@ impl Replica {
     }
 
     /// Sends the delayed acknowledgement if it is due, or arms the timer for it.
-    pub(super) fn acknowledge_in_time(&mut self, ctx: Context<'_>) {
+    pub(super) fn acknowledge_if_due(&mut self, ctx: Context<'_>) {
         let Role::Following(following) = &self.role else { return };
-        match following.owes {
+        match following.ack_due {
             Some(at) if at <= ctx.now => {
                 let primary = following.epoch.primary.clone();
                 self.acknowledge(&primary);
@@ -216,24 +216,24 @@ impl Replica {
         }
         if !follows && epoch.primary == *from && self.config().is_some_and(|config| config.epoch == *epoch) {
             // This node has left the stream, and the primary does not know yet.
-            self.tell_position(from);
+            self.send_position(from);
         }
         follows
     }
 
     /// Applies the writes of an `Append`. Returns true if only the replica's position changed, so that the
     /// fast path suffices.
-    pub(super) fn on_append(&mut self, from: &Peer, part: Part, ctx: Context<'_>) -> bool {
-        let Part { epoch, prev, entries, all_have, awaited } = part;
+    pub(super) fn on_append(&mut self, from: &Peer, args: AppendArgs, ctx: Context<'_>) -> bool {
+        let AppendArgs { epoch, prev, entries, all_have, awaited } = args;
         if !self.accepts_from(from, &epoch, ctx) {
             return false;
         }
         // An active owner stays active across in-order writes, unless a takeover is in progress.
-        let flows = self.is_active() && !self.stands() && self.promised.as_ref() == Some(&epoch);
+        let fast_path = self.is_active() && !self.is_taking_over() && self.promised.as_ref() == Some(&epoch);
         let Role::Following(following) = &mut self.role else { return false };
         if following.incoming.is_none() && !self.whole {
             if prev.is_some() {
-                return self.ask_again(from);
+                return self.report_gap(from);
             }
             // The stream starts at the partition's first write, so an empty replica is complete.
             self.store = Store::new(ctx.config);
@@ -249,18 +249,18 @@ impl Replica {
         };
         if store.applied() != prev.as_ref() {
             if ctx.rules.breaks(Mutation::OutOfOrder) {
-                jump(store, prev.as_ref(), &following.lineage, ctx);
+                skip_to(store, prev.as_ref(), &following.lineage, ctx);
                 self.log = Log::from(store.applied().cloned());
             } else {
-                return self.ask_again(from);
+                return self.report_gap(from);
             }
         }
-        following.asked = false;
+        following.position_sent = false;
         for (version, write) in entries {
-            match follow(store, &following.lineage, &version, &write, ctx) {
+            match apply_streamed(store, &following.lineage, &version, &write, ctx) {
                 Some(Step::Applied { .. }) if own => self.log.push(version, write, ctx.config.max_log_bytes),
                 Some(_) => {}
-                None => return self.ask_again(from),
+                None => return self.report_gap(from),
             }
         }
         if all_have.is_some() {
@@ -268,27 +268,27 @@ impl Replica {
         }
         if let Some(all_have) = all_have.filter(|_| own) {
             self.purge_through(&all_have, ctx);
-            self.log.forget_through(&all_have, Some(&epoch), ctx.config.max_log_bytes);
+            self.log.evict_through(&all_have, Some(&epoch), ctx.config.max_log_bytes);
         }
         self.finish_snapshot();
-        let flows = flows && own && !self.changed;
+        let fast_path = fast_path && own && !self.changed;
         match &mut self.role {
-            Role::Following(following) if flows && !awaited => {
-                following.owes.get_or_insert(in_a_while(ctx.now));
-                self.acknowledge_in_time(ctx);
+            Role::Following(following) if fast_path && !awaited => {
+                following.ack_due.get_or_insert(delayed_ack_deadline(ctx.now));
+                self.acknowledge_if_due(ctx);
             }
             _ => self.acknowledge(from),
         }
-        flows
+        fast_path
     }
 
     /// Handles a gap: drops any partial snapshot and reports the position, once per gap. Always returns
     /// false, for [`Self::on_append`] to pass on.
-    fn ask_again(&mut self, from: &Peer) -> bool {
+    fn report_gap(&mut self, from: &Peer) -> bool {
         let Role::Following(following) = &mut self.role else { return false };
-        if !std::mem::replace(&mut following.asked, true) {
+        if !std::mem::replace(&mut following.position_sent, true) {
             following.incoming = None;
-            self.tell_position(from);
+            self.send_position(from);
         }
         false
     }
@@ -302,10 +302,10 @@ impl Replica {
             return;
         }
         if self.config().is_some_and(|known| known.epoch > config.epoch) {
-            return self.correct(from, config.epoch, ctx);
+            return self.notify_deposed(from, config.epoch, ctx);
         }
         let same_primary = self.follows(from);
-        self.hear(Some(config.clone()), true, ctx);
+        self.observe_config(Some(config.clone()), true, ctx);
         if let Role::Leading(_) = self.role {
             return;
         }
@@ -313,14 +313,14 @@ impl Replica {
         let holds = self.whole || matches!(&self.role, Role::Following(_));
         let offering = self.offer.as_ref().is_some_and(|offer| offer.epoch == config.epoch);
         if holds && !config.owners.contains(ctx.me) && (settled || !same_primary) && !offering {
-            self.tell_position(from);
+            self.send_position(from);
         }
     }
 
     /// Informs a deposed primary, which announced the outdated `epoch`, of the newer config.
-    fn correct(&mut self, from: &Peer, epoch: Epoch, ctx: Context<'_>) {
+    fn notify_deposed(&mut self, from: &Peer, epoch: Epoch, ctx: Context<'_>) {
         match &mut self.role {
-            Role::Leading(leading) if leading.effective && ctx.members.reach(from) => {
+            Role::Leading(leading) if leading.effective && ctx.members.can_reach(from) => {
                 // The next `announce` includes this peer again.
                 leading.announced.remove(from);
             }
@@ -339,7 +339,7 @@ impl Replica {
         }
         self.role = Role::Idle;
         self.offer = None;
-        self.drop_copy(ctx);
+        self.drop_replica(ctx);
     }
 
     /// Begins the next epoch at the primary's request, unless this node has promised a later epoch in the
@@ -354,16 +354,16 @@ impl Replica {
             return self.reject(from, ended.clone());
         }
         let Some(config) = self.config().filter(|config| config.epoch == *ended).cloned() else { return };
-        self.seen = self.seen.max(epoch.counter);
+        self.highest_counter = self.highest_counter.max(epoch.counter);
         let others = config.owners.iter().filter(|owner| *owner != ctx.me).cloned();
         let owners = std::iter::once(ctx.me.clone()).chain(others).collect();
-        self.begin(epoch, ended.clone(), owners, vec![config.owners]);
+        self.begin_epoch(epoch, ended.clone(), owners, vec![config.owners]);
     }
 }
 
 /// Applies one streamed write, first opening its epoch if necessary. Returns `None` if the write does not
 /// fit.
-fn follow(
+fn apply_streamed(
     store: &mut Store,
     lineage: &Lineage,
     version: &Version,
@@ -378,7 +378,7 @@ fn follow(
 }
 
 /// For [`Mutation::OutOfOrder`]: moves the store's position to `to`, skipping the missing writes.
-fn jump(store: &mut Store, to: Option<&Version>, lineage: &Lineage, ctx: Context<'_>) {
+fn skip_to(store: &mut Store, to: Option<&Version>, lineage: &Lineage, ctx: Context<'_>) {
     let mut header = store.snapshot_header();
     header.applied = to.cloned();
     if to.is_some_and(|to| contains(&header.lineage, Some(to), to) != Coverage::Yes) {

@@ -5,20 +5,20 @@
 
 use std::collections::VecDeque;
 
-use super::stream::SMALL_COPY;
+use super::stream::SMALL_PARTITION_BYTES;
 use crate::cache::store::{Entry, Write};
 use crate::cache::version::{Epoch, Version};
 
 /// The estimated bytes per write, in memory and on the wire, in addition to its records.
-const OVERHEAD: usize = 128;
+const OVERHEAD_BYTES: usize = 128;
 /// Writes that all owners have are retained only while the log is within `max_log_bytes` divided by this.
-const KEPT: usize = 8;
+const RETENTION_DIVISOR: usize = 8;
 /// The capacity, in entries, to which a mostly empty log shrinks.
-const ROOM: usize = 128;
+const MIN_CAPACITY: usize = 128;
 
 /// A log entry. `bytes` is its [`write_len`].
 #[derive(Clone, Debug)]
-pub(super) struct Logged {
+pub(super) struct LogEntry {
     pub(super) version: Version,
     pub(super) write: Write,
     pub(super) bytes: usize,
@@ -28,13 +28,13 @@ pub(super) struct Logged {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
     start: Option<Version>,
-    entries: VecDeque<Logged>,
+    entries: VecDeque<LogEntry>,
     bytes: usize,
 }
 
 /// Estimates the size of a write on the wire, in bytes.
 pub(super) fn write_len(write: &Write) -> usize {
-    OVERHEAD
+    OVERHEAD_BYTES
         + match write {
             Write::Put(record) => record.encoded_len(),
             Write::DeleteKeys(keys) => keys.iter().map(|key| key.encoded_len()).sum(),
@@ -46,7 +46,7 @@ pub(super) fn write_len(write: &Write) -> usize {
 
 /// Estimates the size of a snapshot or merge entry on the wire, in bytes.
 pub(crate) fn entry_len(entry: &Entry) -> usize {
-    OVERHEAD
+    OVERHEAD_BYTES
         + match entry {
             Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => record.encoded_len(),
             Entry::DeletedKey { key, .. } => key.encoded_len(),
@@ -73,13 +73,13 @@ impl Log {
     pub(super) fn push(&mut self, version: Version, write: Write, max_bytes: usize) {
         let bytes = write_len(&write);
         self.bytes += bytes;
-        self.entries.push_back(Logged { version, write, bytes });
+        self.entries.push_back(LogEntry { version, write, bytes });
         while self.bytes > max_bytes && self.entries.len() > 1 {
-            self.forget_oldest();
+            self.evict_oldest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some(oldest) = self.entries.pop_front() {
             self.bytes -= oldest.bytes;
             self.start = Some(oldest.version);
@@ -88,29 +88,29 @@ impl Log {
 
     /// Returns true if the log is worth retaining for a node that is not an owner. Otherwise it only needs
     /// the writes that some owner lacks.
-    fn is_kept(&self, settled: Option<&Epoch>, max_bytes: usize) -> bool {
+    fn is_retained(&self, settled: Option<&Epoch>, max_bytes: usize) -> bool {
         let first = self.start.as_ref().or(self.entries.front().map(|entry| &entry.version));
         // Useful to a returning owner of an earlier epoch, or to a learner whose link broke.
         let reaches_back = first.is_some_and(|first| Some(&first.epoch) != settled);
-        let fills_a_new_copy = self.start.is_none() && self.bytes as u64 <= SMALL_COPY;
-        (reaches_back || fills_a_new_copy) && self.bytes <= max_bytes / KEPT
+        let fills_a_new_copy = self.start.is_none() && self.bytes as u64 <= SMALL_PARTITION_BYTES;
+        (reaches_back || fills_a_new_copy) && self.bytes <= max_bytes / RETENTION_DIVISOR
     }
 
     /// Evicts the entries up to `all_have`, which all owners have, unless the log [is
-    /// retained](Log::is_kept). `settled` is the current epoch, or `None` if other nodes are known to be
+    /// retained](Log::is_retained). `settled` is the current epoch, or `None` if other nodes are known to be
     /// about to become owners.
-    pub(super) fn forget_through(&mut self, all_have: &Version, settled: Option<&Epoch>, max_bytes: usize) {
-        let is_had = |oldest: &Logged| oldest.version.seq <= all_have.seq;
-        while self.entries.front().is_some_and(is_had) && !self.is_kept(settled, max_bytes) {
-            self.forget_oldest();
+    pub(super) fn evict_through(&mut self, all_have: &Version, settled: Option<&Epoch>, max_bytes: usize) {
+        let is_replicated = |oldest: &LogEntry| oldest.version.seq <= all_have.seq;
+        while self.entries.front().is_some_and(is_replicated) && !self.is_retained(settled, max_bytes) {
+            self.evict_oldest();
         }
-        if self.entries.capacity() > ROOM.max(16 * self.entries.len()) {
-            self.entries.shrink_to(ROOM);
+        if self.entries.capacity() > MIN_CAPACITY.max(16 * self.entries.len()) {
+            self.entries.shrink_to(MIN_CAPACITY);
         }
     }
 
     #[cfg(test)]
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn capacity(&self) -> usize {
         self.entries.capacity()
     }
 
@@ -118,7 +118,7 @@ impl Log {
     pub(super) fn after<'a>(
         &'a self,
         version: Option<&Version>,
-    ) -> Option<impl Iterator<Item = &'a Logged> + use<'a>> {
+    ) -> Option<impl Iterator<Item = &'a LogEntry> + use<'a>> {
         let from = if version == self.start.as_ref() {
             0
         } else {

@@ -34,31 +34,31 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 /// The maximum number of chunks scanned for one `Offer`. If none has a divergent entry, the offer is empty.
-const PASSED_OVER: usize = 64;
+const MAX_CHUNKS_PER_OFFER: usize = 64;
 /// The maximum number of conflicts remembered for deduplication. Further ones may be reported repeatedly.
-const REPORTED: usize = 1 << 16;
+const MAX_REPORTED_CONFLICTS: usize = 1 << 16;
 
 /// The primary's state for merging one diverged replica.
 #[derive(Debug)]
-pub(super) struct Merging {
+pub(super) struct IncomingMerge {
     header: SnapshotHeader,
     /// `None` until `Want` has been sent.
     plan: Option<MergePlan>,
     /// The number of the next chunk.
-    expecting: u64,
+    next_chunk_number: u64,
     /// The number of the chunk that awaits its commit, and whether it is the final one.
     pending: Option<(u64, bool)>,
 }
 
-impl Merging {
+impl IncomingMerge {
     pub(super) fn new(header: SnapshotHeader) -> Self {
-        Self { header, plan: None, expecting: 0, pending: None }
+        Self { header, plan: None, next_chunk_number: 0, pending: None }
     }
 }
 
 /// A diverged replica's state while it sends its entries. `lineage` and `end` describe the primary's history.
 #[derive(Debug)]
-pub(super) struct Offer {
+pub(super) struct OutgoingOffer {
     pub(super) to: Peer,
     pub(super) epoch: Epoch,
     lineage: Lineage,
@@ -70,15 +70,15 @@ pub(super) struct Offer {
 
 /// Records `loser` as reported, and returns true if it was new. Every replica on the losing side offers the
 /// same writes.
-fn first_time(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool {
+fn mark_reported(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool {
     let key = loser.key.as_ref().map_or(0, Term::stable_hash);
     let record = loser.record.as_ref().map_or(1, Record::stable_hash);
     let write = (loser.version.clone(), key.rotate_left(1) ^ record);
-    if reported.len() >= REPORTED { !reported.contains(&write) } else { reported.insert(write) }
+    if reported.len() >= MAX_REPORTED_CONFLICTS { !reported.contains(&write) } else { reported.insert(write) }
 }
 
 /// The payload of a received [`ReplicaMessage::Offer`].
-pub(super) struct Offered {
+pub(super) struct OfferArgs {
     pub(super) number: u64,
     pub(super) entries: Vec<Entry>,
     pub(super) last: bool,
@@ -88,9 +88,9 @@ impl Replica {
     // ---- the primary
 
     /// Plans each new merge and sends `Want`, or steps down if the other replica must replace this one.
-    pub(super) fn want_offers(&mut self, ctx: Context<'_>) {
+    pub(super) fn request_offers(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
-        if !leading.effective || leading.handing.is_some() {
+        if !leading.effective || leading.pending_hand_over.is_some() {
             return;
         }
         let mut wanted = Vec::new();
@@ -118,7 +118,7 @@ impl Replica {
         }
         let (epoch, lineage) = (leading.config.epoch.clone(), leading.history(&self.store));
         for (owner, common) in discarded {
-            self.tell(CacheEvent::Discarded { partition: self.id, owner, common });
+            self.emit(CacheEvent::Discarded { partition: self.id, owner, common });
         }
         for peer in wanted {
             let (epoch, lineage, end) = (epoch.clone(), lineage.clone(), self.end().cloned());
@@ -126,39 +126,41 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_offer(&mut self, from: &Peer, epoch: &Epoch, offered: Offered, ctx: Context<'_>) {
+    pub(super) fn on_offer(&mut self, from: &Peer, epoch: &Epoch, offered: OfferArgs, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if leading.config.epoch != *epoch || !leading.effective {
             return;
         }
         let Some(merging) = leading.merges.get_mut(from) else { return };
         let Some(plan) = merging.plan.as_ref().filter(|_| merging.pending.is_none()) else { return };
-        if merging.expecting != offered.number {
+        if merging.next_chunk_number != offered.number {
             return;
         }
         let Ok((write, losers)) = self.store.plan_merge(plan, &offered.entries) else { return };
         merging.pending = Some((offered.number, offered.last));
         // If both writes are in the offering replica's history, one simply overwrote the other. That is not a
         // conflict, even if they arrive in different chunks.
-        let there = |write: &Version| {
+        let in_their_history = |write: &Version| {
             let header = &merging.header;
             header.lineage.surely_contains(header.applied.as_ref(), write)
         };
-        let conflicts = losers.into_iter().filter(|loser| !(there(&loser.version) && there(&loser.by)));
+        let conflicts = losers
+            .into_iter()
+            .filter(|loser| !(in_their_history(&loser.version) && in_their_history(&loser.by)));
         let reported = &mut leading.reported;
-        let news = conflicts.filter(|loser| first_time(reported, loser)).collect::<Vec<_>>();
-        for loser in news {
-            self.tell(CacheEvent::Conflict { partition: self.id, loser });
+        let unreported = conflicts.filter(|loser| mark_reported(reported, loser)).collect::<Vec<_>>();
+        for loser in unreported {
+            self.emit(CacheEvent::Conflict { partition: self.id, loser });
         }
-        let news = !matches!(&write, Write::Merge(entries) if entries.is_empty());
-        if news && self.append(write, ctx).is_err() {
+        let changes_store = !matches!(&write, Write::Merge(entries) if entries.is_empty());
+        if changes_store && self.append(write, ctx).is_err() {
             return;
         }
-        let version = self.end().cloned().filter(|_| news);
+        let version = self.end().cloned().filter(|_| changes_store);
         match (&mut self.role, version) {
             (Role::Leading(leading), Some(version)) => {
                 let (peer, number) = (from.clone(), offered.number);
-                leading.waiting.push(version, Waiter::Merge { peer, number });
+                leading.waiters.push(version, Waiter::Merge { peer, number });
             }
             _ => self.acknowledge_offer(from, offered.number),
         }
@@ -170,7 +172,7 @@ impl Replica {
         let epoch = leading.config.epoch.clone();
         let Some(merging) = leading.merges.get_mut(peer) else { return };
         let Some((_, last)) = merging.pending.take_if(|(of, _)| *of == number) else { return };
-        merging.expecting += 1;
+        merging.next_chunk_number += 1;
         if last {
             leading.merges.remove(peer);
         }
@@ -192,13 +194,13 @@ impl Replica {
             return;
         }
         if !self.whole {
-            return self.tell_position(from);
+            return self.send_position(from);
         }
         if ctx.rules.breaks(Mutation::CopyNotOffered) {
             return self.resync(from, ctx);
         }
         let to = from.clone();
-        let offer = Offer { to, epoch, lineage, end, cursor: None, number: 0, last: false };
+        let offer = OutgoingOffer { to, epoch, lineage, end, cursor: None, number: 0, last: false };
         self.offer = Some(Box::new(offer));
         self.offer_next(ctx);
     }
@@ -206,7 +208,7 @@ impl Replica {
     fn offer_next(&mut self, ctx: Context<'_>) {
         let Some(offer) = &mut self.offer else { return };
         let mut entries = Vec::new();
-        for _ in 0..PASSED_OVER {
+        for _ in 0..MAX_CHUNKS_PER_OFFER {
             let chunk = self.store.chunk(offer.cursor.as_ref(), ctx.config.chunk_bytes);
             let own = |entry: &Entry| !offer.lineage.surely_contains(offer.end.as_ref(), entry.version());
             entries.extend(chunk.entries.into_iter().filter(own));
@@ -235,10 +237,10 @@ impl Replica {
 
     /// Drops the replica. A follower reports its empty position, so that the primary rebuilds it.
     fn resync(&mut self, from: &Peer, ctx: Context<'_>) {
-        self.drop_copy(ctx);
+        self.drop_replica(ctx);
         if let Role::Following(following) = &mut self.role {
-            following.asked = true;
-            self.tell_position(from);
+            following.position_sent = true;
+            self.send_position(from);
         }
     }
 }

@@ -81,7 +81,7 @@
 //!
 //! # Source files
 //! Each file gives its part of the argument in detail: `takeover` (starting an epoch), `primary` (serving and
-//! committing), `stream` and `snapshot` (replication), `follower` (fencing), `change` (reconfiguration,
+//! committing), `stream` and `snapshot` (replication), `follower` (fencing), `reconfigure` (owner changes,
 //! hand-over, purging tombstones) and `merge`.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -97,7 +97,6 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 mod budget;
-mod change;
 mod effect;
 mod follower;
 mod history;
@@ -105,6 +104,7 @@ mod log;
 mod merge;
 mod message;
 mod primary;
+mod reconfigure;
 mod rules;
 mod snapshot;
 mod stream;
@@ -123,7 +123,7 @@ use history::is_prefix;
 use log::Log;
 #[cfg(feature = "consensus")]
 pub(crate) use log::entry_len;
-use merge::Offer;
+use merge::OutgoingOffer;
 pub use message::{Config, ReplicaMessage, Report, Writes};
 use primary::Leading;
 pub use rules::{Mutation, Rules};
@@ -131,7 +131,7 @@ use takeover::{Inquiry, Nomination};
 
 /// The modulus that reduces an incarnation to an initial epoch counter. A Unix time in nanoseconds stays
 /// below it until the year 2116.
-const FIRST_COUNTERS: u64 = 1 << 62;
+const INITIAL_COUNTER_LIMIT: u64 = 1 << 62;
 
 /// One node's view of the nodes that have the cache open.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -149,13 +149,13 @@ pub(crate) struct Members {
 
 impl Members {
     /// Returns true if `peer` is in the view and its link is up.
-    fn reach(&self, peer: &Peer) -> bool {
+    fn can_reach(&self, peer: &Peer) -> bool {
         self.live.contains(peer) && self.up.contains(peer)
     }
 
     /// Returns true if `peer` is certainly dead, not just unreachable: the view holds a later incarnation of
     /// its node.
-    fn has_died(&self, peer: &Peer) -> bool {
+    fn has_restarted(&self, peer: &Peer) -> bool {
         self.live.iter().any(|live| live.node == peer.node && live.incarnation > peer.incarnation)
     }
 }
@@ -176,7 +176,7 @@ pub(crate) struct Context<'a> {
 
 /// The newest config that a node has learned of.
 #[derive(Clone, Debug)]
-struct Known {
+struct KnownConfig {
     config: Config,
     /// True if the config is known to be effective. False means unknown.
     effective: bool,
@@ -207,23 +207,23 @@ pub(crate) struct Replica {
     log: Log,
     /// The fence: messages of an older epoch are rejected.
     promised: Option<Epoch>,
-    known: Option<Box<Known>>,
+    known: Option<Box<KnownConfig>>,
     role: Role,
     inquiry: Option<Box<Inquiry>>,
     nominated: Option<Box<Nomination>>,
     /// The transfer of this replica's divergent writes to the primary, during a merge.
-    offer: Option<Box<Offer>>,
+    offer: Option<Box<OutgoingOffer>>,
     /// The successor of a hand-over, and the deadline for it to begin its epoch.
-    handed: Option<(Peer, Duration)>,
+    awaited_successor: Option<(Peer, Duration)>,
     /// The candidate and the epoch of the last `Known` message, so that it is sent only once.
-    reminded: Option<(Peer, Epoch)>,
+    notified_candidate: Option<(Peer, Epoch)>,
     /// A promise above the followed epoch, and when to report it to the primary. `Duration::MAX` once it has
     /// been reported.
-    overdue: Option<(Epoch, Duration)>,
+    stale_promise: Option<(Epoch, Duration)>,
     /// The number of streams that this node has opened as primary, and so the ID of the latest.
-    streams: u64,
+    last_stream_id: u64,
     /// The highest epoch counter seen.
-    seen: u64,
+    highest_counter: u64,
     /// The earliest time for the next inquiry.
     retry_at: Duration,
     /// Back-offs since the last new config; the exponent of the next one.
@@ -253,14 +253,14 @@ impl Replica {
             inquiry: None,
             nominated: None,
             offer: None,
-            handed: None,
-            reminded: None,
-            overdue: None,
-            streams: 0,
+            awaited_successor: None,
+            notified_candidate: None,
+            stale_promise: None,
+            last_stream_id: 0,
             // A reopened cache is the same peer and must not reuse an epoch, so the counter grows with the
             // node's uptime. Where incarnations are timestamps, a partition that is recreated after the loss
             // of all replicas also gets later epochs than the lost ones.
-            seen: born_after(ctx),
+            highest_counter: initial_counter(ctx),
             retry_at: Duration::ZERO,
             attempts: 0,
             stalled: None,
@@ -366,21 +366,21 @@ impl Replica {
             self.wanted = wanted.to_vec();
         }
         self.forget_unreachable(ctx);
-        self.settle(ctx);
+        self.reconcile(ctx);
     }
 
     /// Handles a link that came up. `ctx.members.up` already contains `peer`.
     pub(crate) fn handle_peer_up(&mut self, peer: &Peer, ctx: Context<'_>) {
         // Messages in flight on an earlier link are lost, even if no link-down was reported.
         self.forget_peer(peer, ctx);
-        self.settle(ctx);
+        self.reconcile(ctx);
     }
 
     /// Handles a link that went down, losing the messages in flight. `ctx.members.up` no longer contains
     /// `peer`.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer, ctx: Context<'_>) {
         self.forget_peer(peer, ctx);
-        self.settle(ctx);
+        self.reconcile(ctx);
     }
 
     /// Handles a message. One with an out-of-range counter or sequence number is ignored.
@@ -389,25 +389,25 @@ impl Replica {
         if !message.is_bounded() {
             return;
         }
-        let flows = match message {
+        let fast_path = match message {
             M::Append { epoch, prev, entries, all_have, awaited } => {
-                self.on_append(from, follower::Part { epoch, prev, entries, all_have, awaited }, ctx)
+                self.on_append(from, follower::AppendArgs { epoch, prev, entries, all_have, awaited }, ctx)
             }
             M::Ack { epoch, end, whole } => self.on_ack(from, &epoch, end, whole, ctx),
             other => {
-                self.handle_rare(from, other, ctx);
+                self.handle_control_message(from, other, ctx);
                 false
             }
         };
-        if flows {
-            self.flow(ctx);
+        if fast_path {
+            self.advance_replication(ctx);
         } else {
-            self.settle(ctx);
+            self.reconcile(ctx);
         }
     }
 
     /// Dispatches every message except `Append` and `Ack`, which are on the path of each write.
-    fn handle_rare(&mut self, from: &Peer, message: ReplicaMessage, ctx: Context<'_>) {
+    fn handle_control_message(&mut self, from: &Peer, message: ReplicaMessage, ctx: Context<'_>) {
         use ReplicaMessage as M;
         match message {
             M::Append { .. } | M::Ack { .. } => {}
@@ -423,16 +423,21 @@ impl Replica {
             M::NewConfig { config, lineage, since, effective, goes_on, stream } => {
                 self.on_new_config(
                     from,
-                    follower::Beginning { config, lineage, since, effective, goes_on, stream },
+                    follower::NewConfigArgs { config, lineage, since, effective, goes_on, stream },
                     ctx,
                 );
             }
             M::SnapshotBegin { epoch, header } => self.on_snapshot_begin(from, &epoch, header, ctx),
             M::SnapshotChunk { epoch, number, entries, last, through } => {
-                self.on_snapshot_chunk(from, &epoch, snapshot::Piece { number, entries, last, through }, ctx);
+                self.on_snapshot_chunk(
+                    from,
+                    &epoch,
+                    snapshot::SnapshotChunkArgs { number, entries, last, through },
+                    ctx,
+                );
             }
             M::Position { epoch, header, whole, follows, stream } => {
-                self.on_position(from, &epoch, stream::Place { header, whole, follows, stream }, ctx);
+                self.on_position(from, &epoch, stream::PositionArgs { header, whole, follows, stream }, ctx);
             }
             M::SnapshotAck { epoch, number } => self.on_snapshot_ack(from, &epoch, number),
             M::Reject { epoch, promised, config, effective } => {
@@ -442,10 +447,10 @@ impl Replica {
             M::Release { epoch } => self.on_release(from, &epoch, ctx),
             M::Want { epoch, lineage, end } => self.on_want(from, epoch, lineage, end, ctx),
             M::Offer { epoch, number, entries, last } => {
-                self.on_offer(from, &epoch, merge::Offered { number, entries, last }, ctx);
+                self.on_offer(from, &epoch, merge::OfferArgs { number, entries, last }, ctx);
             }
             M::OfferAck { epoch, number } => self.on_offer_ack(from, &epoch, number, ctx),
-            M::Known { config, effective } => self.hear(Some(config), effective, ctx),
+            M::Known { config, effective } => self.observe_config(Some(config), effective, ctx),
             M::HandOver { from: ended, epoch } => self.on_hand_over(from, &ended, epoch, ctx),
         }
     }
@@ -453,7 +458,7 @@ impl Replica {
     /// Handles the timers that are due at `ctx.now`.
     pub(crate) fn handle_timeout(&mut self, ctx: Context<'_>) {
         self.expire(ctx);
-        self.settle(ctx);
+        self.reconcile(ctx);
     }
 
     // ---- commands
@@ -472,13 +477,13 @@ impl Replica {
         deadline: Duration,
         ctx: Context<'_>,
     ) -> Result<Option<Reply>, CacheError> {
-        self.carry_out(ticket, op, mode, deadline, ctx)
+        self.execute_write(ticket, op, mode, deadline, ctx)
     }
 
     /// Cancels the reply for `ticket`. The write stays applied and is still replicated.
     pub(crate) fn forget(&mut self, ticket: u64) {
         if let Role::Leading(leading) = &mut self.role {
-            leading.waiting.forget(ticket);
+            leading.waiters.forget(ticket);
         }
         self.effects
             .retain(|effect| !matches!(effect, ReplicaEffect::Written { ticket: of, .. } if *of == ticket));
@@ -488,7 +493,7 @@ impl Replica {
     /// operator may call this on any node.
     pub(crate) fn accept_loss(&mut self, ctx: Context<'_>) {
         self.on_accept_loss(ctx);
-        self.settle(ctx);
+        self.reconcile(ctx);
     }
 
     // ---- outputs
@@ -504,11 +509,11 @@ impl Replica {
 
     /// Returns when to call [`Replica::handle_timeout`] next.
     pub(crate) fn poll_timeout(&self) -> Option<Duration> {
-        let waiting = match &self.role {
-            Role::Leading(leading) => leading.waiting.deadline(),
+        let waiters = match &self.role {
+            Role::Leading(leading) => leading.waiters.deadline(),
             Role::Idle | Role::Following(_) => None,
         };
-        earliest(self.wake, waiting)
+        earliest(self.wake, waiters)
     }
 
     // ---- internals
@@ -517,35 +522,35 @@ impl Replica {
         self.effects.push_back(ReplicaEffect::Send { to: to.clone(), lane, message });
     }
 
-    fn tell(&mut self, event: CacheEvent) {
+    fn emit(&mut self, event: CacheEvent) {
         self.effects.push_back(ReplicaEffect::Event(event));
     }
 
     /// Re-evaluates the role, the timers and the owner state. Runs after every input that does not take the
-    /// fast path, [`Self::flow`].
-    fn settle(&mut self, ctx: Context<'_>) {
+    /// fast path, [`Self::advance_replication`].
+    fn reconcile(&mut self, ctx: Context<'_>) {
         self.wake = None;
         match self.role {
-            Role::Leading(_) => self.lead(ctx),
-            Role::Idle | Role::Following(_) => self.stand(ctx),
+            Role::Leading(_) => self.run_primary(ctx),
+            Role::Idle | Role::Following(_) => self.advance_takeover(ctx),
         }
-        self.mind_promise(ctx);
+        self.report_stale_promise(ctx);
         self.plan_purge(ctx);
-        self.acknowledge_in_time(ctx);
-        let state = self.find_state(ctx);
+        self.acknowledge_if_due(ctx);
+        let state = self.compute_state(ctx);
         if state != self.state {
             self.state = state;
             self.changed = true;
-            self.tell(CacheEvent::State { partition: self.id, state });
+            self.emit(CacheEvent::State { partition: self.id, state });
         }
     }
 
     /// The fast path after a write, `Append` or `Ack` that only advanced a replica's position. The role, the
     /// owners and the owner state are unchanged, so all timers stay armed.
-    fn flow(&mut self, ctx: Context<'_>) {
+    fn advance_replication(&mut self, ctx: Context<'_>) {
         if let Role::Leading(_) = self.role {
-            self.pump(ctx);
-            self.confirm(ctx);
+            self.send_pending(ctx);
+            self.commit(ctx);
         }
         self.plan_purge(ctx);
     }
@@ -554,11 +559,11 @@ impl Replica {
         self.wake = earliest(self.wake, Some(at));
     }
 
-    fn find_state(&self, ctx: Context<'_>) -> OwnerState {
+    fn compute_state(&self, ctx: Context<'_>) -> OwnerState {
         let owner = self.config().is_some_and(|config| config.owners.contains(ctx.me));
         let (active, filling) = match &self.role {
             Role::Leading(leading) => (leading.effective, true),
-            Role::Following(following) => (self.is_in_line(following), following.incoming.is_some()),
+            Role::Following(following) => (self.is_in_history(following), following.incoming.is_some()),
             Role::Idle => (false, false),
         };
         if owner && self.whole && active {
@@ -572,7 +577,7 @@ impl Replica {
 
     /// Returns true if the replica belongs to the followed config's history: it has the base, and no write
     /// that the history lacks.
-    fn is_in_line(&self, following: &Following) -> bool {
+    fn is_in_history(&self, following: &Following) -> bool {
         let Some(config) = self.config() else { return false };
         let (lineage, end) = (self.store.lineage(), self.end());
         let base = config.base.as_ref();
@@ -587,7 +592,7 @@ impl Replica {
     fn forget_unreachable(&mut self, ctx: Context<'_>) {
         let mut gone: BTreeSet<Peer> = BTreeSet::new();
         let mut look = |peer: &Peer| {
-            if !ctx.members.reach(peer) && peer != ctx.me {
+            if !ctx.members.can_reach(peer) && peer != ctx.me {
                 gone.insert(peer.clone());
             }
         };
@@ -597,10 +602,10 @@ impl Replica {
         if let Some(inquiry) = &self.inquiry {
             inquiry.peers().for_each(&mut look);
         }
-        if let Some((to, _)) = &self.handed {
+        if let Some((to, _)) = &self.awaited_successor {
             look(to);
         }
-        if let Some((of, _)) = &self.reminded {
+        if let Some((of, _)) = &self.notified_candidate {
             look(of);
         }
         gone.iter().for_each(|peer| self.forget_peer(peer, ctx));
@@ -614,31 +619,31 @@ impl Replica {
         if let Some(inquiry) = &mut self.inquiry {
             inquiry.forget_peer(peer);
         }
-        if self.handed.as_ref().is_some_and(|(to, _)| to == peer) {
-            self.handed = None;
+        if self.awaited_successor.as_ref().is_some_and(|(to, _)| to == peer) {
+            self.awaited_successor = None;
         }
         if self.offer.as_ref().is_some_and(|offer| offer.to == *peer) {
             self.offer = None;
         }
-        if self.reminded.as_ref().is_some_and(|(of, _)| of == peer) {
-            self.reminded = None;
+        if self.notified_candidate.as_ref().is_some_and(|(of, _)| of == peer) {
+            self.notified_candidate = None;
         }
     }
 
     /// Records `config` unless a newer one is known. Returns true if it is new or newly known to be
     /// effective.
     fn learn(&mut self, config: Config, effective: bool) -> bool {
-        self.seen = self.seen.max(config.epoch.counter);
+        self.highest_counter = self.highest_counter.max(config.epoch.counter);
         match &mut self.known {
             Some(known) if known.config.epoch > config.epoch => false,
             Some(known) if known.config.epoch == config.epoch => {
-                let news = effective && !known.effective;
+                let is_new = effective && !known.effective;
                 known.effective |= effective;
-                self.changed |= news;
-                news
+                self.changed |= is_new;
+                is_new
             }
             _ => {
-                self.known = Some(Box::new(Known { config, effective }));
+                self.known = Some(Box::new(KnownConfig { config, effective }));
                 self.attempts = 0;
                 self.retry_at = Duration::ZERO;
                 self.stalled = None;
@@ -658,7 +663,7 @@ impl Replica {
     }
 
     /// Discards the data and the log.
-    fn drop_copy(&mut self, ctx: Context<'_>) {
+    fn drop_replica(&mut self, ctx: Context<'_>) {
         self.store = Store::new(ctx.config);
         self.log = Log::default();
         self.whole = false;
@@ -668,9 +673,9 @@ impl Replica {
 
 /// Returns the node's initial epoch counter: its incarnation plus its uptime in microseconds. Both are
 /// bounded, because an incarnation may be any number and peers ignore counters that are out of range.
-fn born_after(ctx: Context<'_>) -> u64 {
-    (ctx.me.incarnation.get() % FIRST_COUNTERS)
-        .saturating_add(u64::try_from(ctx.now.as_micros()).unwrap_or(0).min(FIRST_COUNTERS / 4))
+fn initial_counter(ctx: Context<'_>) -> u64 {
+    (ctx.me.incarnation.get() % INITIAL_COUNTER_LIMIT)
+        .saturating_add(u64::try_from(ctx.now.as_micros()).unwrap_or(0).min(INITIAL_COUNTER_LIMIT / 4))
 }
 
 /// Returns the earlier of two optional deadlines.

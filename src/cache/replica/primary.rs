@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::history::{majority, quorum, with_epoch};
-use super::merge::Merging;
+use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage, next_counter};
 use super::stream::Stream;
 use super::takeover::BACK_OFF;
@@ -48,13 +48,13 @@ pub(super) enum Waiter {
 /// The uncommitted writes that have a waiter, by sequence number. Callers are also indexed by deadline and by
 /// ticket.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct Waiters {
     by_seq: BTreeMap<u64, (Version, Waiter)>,
     by_deadline: BTreeSet<(Duration, u64)>,
     by_ticket: BTreeMap<u64, u64>,
 }
 
-impl Waiting {
+impl Waiters {
     pub(super) fn is_empty(&self) -> bool {
         self.by_seq.is_empty()
     }
@@ -118,7 +118,7 @@ impl Waiting {
 /// A hand-over in progress. The primary accepts no operations until it completes or is aborted, at `until` at
 /// the latest.
 #[derive(Debug)]
-pub(super) struct Handing {
+pub(super) struct PendingHandOver {
     pub(super) to: Peer,
     pub(super) until: Duration,
 }
@@ -138,11 +138,11 @@ pub(super) struct Leading {
     pub(super) streams: BTreeMap<Peer, Stream>,
     /// The members that were sent this config, each with the `settled` flag that was sent.
     pub(super) announced: BTreeMap<Peer, bool>,
-    pub(super) waiting: Waiting,
-    pub(super) handing: Option<Handing>,
+    pub(super) waiters: Waiters,
+    pub(super) pending_hand_over: Option<PendingHandOver>,
     /// The earliest time for the next hand-over, after one was aborted.
     pub(super) next_hand_over: Duration,
-    pub(super) merges: BTreeMap<Peer, Merging>,
+    pub(super) merges: BTreeMap<Peer, IncomingMerge>,
     /// The version and content hash of each write reported as a conflict. Other replicas from the same side
     /// of the split offer the same writes again.
     pub(super) reported: BTreeSet<(Version, u64)>,
@@ -164,8 +164,8 @@ impl Leading {
             settled: false,
             streams: BTreeMap::new(),
             announced: BTreeMap::new(),
-            waiting: Waiting::default(),
-            handing: None,
+            waiters: Waiters::default(),
+            pending_hand_over: None,
             next_hand_over: Duration::ZERO,
             merges: BTreeMap::new(),
             reported: BTreeSet::new(),
@@ -178,13 +178,16 @@ impl Leading {
     /// Returns true in the steady state: the owners are settled, this node is the ring's first owner, and no
     /// hand-over or merge is in progress. An acknowledgement can then only commit writes and open the send
     /// window.
-    pub(super) fn rests(&self, wanted: &[Peer], me: &Peer) -> bool {
-        self.settled && self.handing.is_none() && self.merges.is_empty() && wanted.first() == Some(me)
+    pub(super) fn is_steady(&self, wanted: &[Peer], me: &Peer) -> bool {
+        self.settled
+            && self.pending_hand_over.is_none()
+            && self.merges.is_empty()
+            && wanted.first() == Some(me)
     }
 
     /// Returns true if the primary accepts operations now.
     pub(super) fn accepts(&self) -> bool {
-        self.serving && self.handing.is_none()
+        self.serving && self.pending_hand_over.is_none()
     }
 
     pub(super) fn peers(&self) -> impl Iterator<Item = &Peer> {
@@ -193,7 +196,7 @@ impl Leading {
 
     /// Schedules another `Announce` for a peer that acknowledged data of a closed stream. It got the last
     /// announcement while it had no replica, and would otherwise keep its new one forever.
-    pub(super) fn tell_again(&mut self, peer: &Peer) {
+    pub(super) fn announce_again(&mut self, peer: &Peer) {
         self.announced.remove(peer);
     }
 
@@ -208,9 +211,9 @@ impl Leading {
         }
         self.announced.remove(peer);
         self.merges.remove(peer);
-        self.waiting.forget_merges_of(peer);
-        if self.handing.as_ref().is_some_and(|handing| handing.to == *peer) {
-            self.handing = None;
+        self.waiters.forget_merges_of(peer);
+        if self.pending_hand_over.as_ref().is_some_and(|pending_hand_over| pending_hand_over.to == *peer) {
+            self.pending_hand_over = None;
         }
     }
 
@@ -221,7 +224,7 @@ impl Leading {
 
     /// Returns the last sequence number that `owner` has, or `None` if its replica does not count. `end` is
     /// the primary's own.
-    fn has(&self, owner: &Peer, me: &Peer, end: u64) -> Option<u64> {
+    fn acked_by(&self, owner: &Peer, me: &Peer, end: u64) -> Option<u64> {
         if owner == me {
             return Some(end);
         }
@@ -230,7 +233,7 @@ impl Leading {
 
     /// Returns the number of owners that have the write `seq`.
     pub(super) fn count(&self, seq: u64, me: &Peer, end: u64) -> usize {
-        self.config.owners.iter().filter(|owner| self.has(owner, me, end) >= Some(seq)).count()
+        self.config.owners.iter().filter(|owner| self.acked_by(owner, me, end) >= Some(seq)).count()
     }
 
     pub(super) fn check(&self, end: Option<&Version>) -> Result<(), String> {
@@ -250,7 +253,13 @@ fn seq_of(version: Option<&Version>) -> u64 {
 
 impl Replica {
     /// Makes this node the primary of `epoch`, authorized by `since`. The replica must be complete.
-    pub(super) fn begin(&mut self, epoch: Epoch, since: Epoch, owners: Vec<Peer>, before: Vec<Vec<Peer>>) {
+    pub(super) fn begin_epoch(
+        &mut self,
+        epoch: Epoch,
+        since: Epoch,
+        owners: Vec<Peer>,
+        before: Vec<Vec<Peer>>,
+    ) {
         let config = Config { epoch: epoch.clone(), base: self.end().cloned(), owners, before };
         if !self.log.ends_with(self.end()) {
             self.log = super::Log::from(self.end().cloned());
@@ -258,7 +267,7 @@ impl Replica {
         self.promised = Some(epoch);
         self.inquiry = None;
         self.nominated = None;
-        self.handed = None;
+        self.awaited_successor = None;
         self.offer = None;
         self.learn(config.clone(), false);
         self.stalled = None;
@@ -268,7 +277,7 @@ impl Replica {
 
     /// Moves this primary to its next epoch, with new owners. Returns false if this node is not the primary
     /// or the epoch counter is exhausted.
-    pub(super) fn begin_next(&mut self, owners: Vec<Peer>, before: Vec<Vec<Peer>>) -> bool {
+    pub(super) fn begin_next_epoch(&mut self, owners: Vec<Peer>, before: Vec<Vec<Peer>>) -> bool {
         let base = self.end().cloned();
         let Role::Leading(leading) = &mut self.role else { return false };
         let since = leading.config.epoch.clone();
@@ -292,23 +301,23 @@ impl Replica {
 
     /// Runs all of the primary's duties: activation, streams, reconfiguration, commits, announcements, merges
     /// and hand-over.
-    pub(super) fn lead(&mut self, ctx: Context<'_>) {
+    pub(super) fn run_primary(&mut self, ctx: Context<'_>) {
         // A reconfiguration restarts these steps. The next one normally has to wait for acknowledgements, so
         // a few iterations suffice.
         for _ in 0..4 {
             self.check_effective(ctx);
             if let Role::Idle | Role::Following(_) = self.role {
-                return self.stand(ctx);
+                return self.advance_takeover(ctx);
             }
-            self.keep_streams(ctx);
+            self.update_streams(ctx);
             if !self.change_owners(ctx) {
                 break;
             }
         }
-        self.pump(ctx);
-        self.confirm(ctx);
+        self.send_pending(ctx);
+        self.commit(ctx);
         self.announce(ctx);
-        self.want_offers(ctx);
+        self.request_offers(ctx);
         if let Role::Leading(_) = self.role {
             self.hand_over(ctx);
         }
@@ -324,7 +333,7 @@ impl Replica {
         let follows =
             |peer: &&Peer| *peer == ctx.me || leading.streams.get(*peer).is_some_and(|stream| stream.adopted);
         // A node that follows this epoch, or is dead, acknowledges no write of an older epoch.
-        let fenced = |peer: &&Peer| follows(peer) || ctx.members.has_died(peer);
+        let fenced = |peer: &&Peer| follows(peer) || ctx.members.has_restarted(peer);
         let before = &leading.config.before;
         let old = before.iter().all(|set| set.iter().filter(fenced).count() >= quorum(set.len()));
         let base = seq_of(leading.config.base.as_ref());
@@ -332,7 +341,7 @@ impl Replica {
         if !(old && new) {
             // If too many owners have left in the meantime, a new inquiry must find the survivors.
             let lives = |peer: &&Peer| ctx.members.live.contains(*peer);
-            let known = |peer: &&Peer| lives(peer) || ctx.members.has_died(peer);
+            let known = |peer: &&Peer| lives(peer) || ctx.members.has_restarted(peer);
             let owners = &leading.config.owners;
             // A diverged owner counts only after its merge, which itself needs an effective config.
             let may_count = |peer: &&Peer| lives(peer) && !leading.merges.contains_key(*peer);
@@ -345,7 +354,7 @@ impl Replica {
             }
             return;
         }
-        let news = !leading.serving;
+        let is_new = !leading.serving;
         leading.effective = true;
         leading.serving = true;
         leading.accept_loss = false;
@@ -354,8 +363,8 @@ impl Replica {
             known.effective = true;
         }
         self.changed = true;
-        if news {
-            self.tell(CacheEvent::Primary { partition: self.id, epoch });
+        if is_new {
+            self.emit(CacheEvent::Primary { partition: self.id, epoch });
         }
     }
 
@@ -367,9 +376,9 @@ impl Replica {
         }
         let (config, settled) = (leading.config.clone(), leading.settled);
         let mut to = Vec::new();
-        for peer in ctx.members.live.iter().filter(|peer| *peer != ctx.me && ctx.members.reach(peer)) {
-            let told = leading.announced.get(peer);
-            if told.is_none() || (settled && told == Some(&false)) {
+        for peer in ctx.members.live.iter().filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)) {
+            let announced = leading.announced.get(peer);
+            if announced.is_none() || (settled && announced == Some(&false)) {
                 leading.announced.insert(peer.clone(), settled);
                 to.push(peer.clone());
             }
@@ -381,7 +390,7 @@ impl Replica {
 
     // ---- writes
 
-    pub(super) fn carry_out(
+    pub(super) fn execute_write(
         &mut self,
         ticket: u64,
         op: &WriteOp,
@@ -400,12 +409,12 @@ impl Replica {
         let at_once = mode == WriteMode::Async || ctx.rules.breaks(Mutation::AckBeforeMajority);
         let reply = match (&mut self.role, version) {
             (Role::Leading(leading), Some(version)) if !at_once => {
-                leading.waiting.push(version, Waiter::Caller { ticket, outcome, deadline });
+                leading.waiters.push(version, Waiter::Caller { ticket, outcome, deadline });
                 None
             }
             (_, version) => Some(Reply { outcome, version }),
         };
-        self.flow(ctx);
+        self.advance_replication(ctx);
         Ok(reply)
     }
 
@@ -422,7 +431,7 @@ impl Replica {
         if got < need {
             return Err(CacheError::NoQuorum { got, need });
         }
-        match enough_nodes(ctx) {
+        match check_expected_nodes(ctx) {
             Err(error) if mode != WriteMode::Async => Err(error),
             _ => Ok(()),
         }
@@ -450,8 +459,8 @@ impl Replica {
             Err(_) => return Err(CacheError::NotActive { partition: self.id }),
         };
         self.log.push(version, write, ctx.config.max_log_bytes);
-        if let Some(all_have) = self.all_streams_have(ctx) {
-            self.log.forget_through(&all_have, leading.settled.then_some(epoch), ctx.config.max_log_bytes);
+        if let Some(all_have) = self.stream_watermark(ctx) {
+            self.log.evict_through(&all_have, leading.settled.then_some(epoch), ctx.config.max_log_bytes);
         }
         Ok(removed)
     }
@@ -461,20 +470,21 @@ impl Replica {
     /// `min_copies` is checked again here, because owners may have left since the write started, which
     /// shrinks the majority. A merge needs only the majority, because the replica that it comes from can
     /// count as an owner only afterwards.
-    pub(super) fn confirm(&mut self, ctx: Context<'_>) {
+    pub(super) fn commit(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
-        if !leading.effective || leading.waiting.is_empty() {
+        if !leading.effective || leading.waiters.is_empty() {
             return;
         }
-        let has = |owner: &Peer| leading.has(owner, ctx.me, end).unwrap_or(0);
+        let has = |owner: &Peer| leading.acked_by(owner, ctx.me, end).unwrap_or(0);
         let mut ends: Vec<u64> = leading.config.owners.iter().map(has).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
         let of = |copies: usize| ends.get(copies.saturating_sub(1)).copied().unwrap_or(0);
         let merges = of(majority(ends.len()));
-        let confirmed = if enough_nodes(ctx).is_ok() { of(need(&leading.config, ctx)) } else { 0 };
+        let committed =
+            if check_expected_nodes(ctx).is_ok() { of(required_acks(&leading.config, ctx)) } else { 0 };
         let (mut callers, mut merged) = (Vec::new(), Vec::new());
-        while let Some((version, waiter)) = leading.waiting.pop_through(confirmed, merges) {
+        while let Some((version, waiter)) = leading.waiters.pop_through(committed, merges) {
             match waiter {
                 Waiter::Caller { ticket, outcome, .. } => callers.push((ticket, outcome, version)),
                 Waiter::Merge { peer, number } => merged.push((peer, number)),
@@ -495,9 +505,9 @@ impl Replica {
         self.purge(ctx);
         let Role::Leading(leading) = &mut self.role else { return };
         let mut late = Vec::new();
-        while let Some((version, waiter)) = leading.waiting.pop_expired(ctx.now) {
+        while let Some((version, waiter)) = leading.waiters.pop_expired(ctx.now) {
             if let Waiter::Caller { ticket, .. } = waiter {
-                late.push((ticket, leading.not_enough(&version, ctx, end)));
+                late.push((ticket, leading.not_enough_acks(&version, ctx, end)));
             }
         }
         for (ticket, error) in late {
@@ -510,9 +520,9 @@ impl Replica {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
         let mut lost = Vec::new();
-        while let Some((version, waiter)) = leading.waiting.pop() {
+        while let Some((version, waiter)) = leading.waiters.pop() {
             if let Waiter::Caller { ticket, .. } = waiter {
-                lost.push((ticket, leading.not_enough(&version, ctx, end)));
+                lost.push((ticket, leading.not_enough_acks(&version, ctx, end)));
             }
         }
         for (ticket, error) in lost {
@@ -531,7 +541,7 @@ impl Replica {
         effective: bool,
         ctx: Context<'_>,
     ) {
-        self.seen = self.seen.max(promised.counter);
+        self.highest_counter = self.highest_counter.max(promised.counter);
         if let Role::Leading(leading) = &mut self.role {
             if leading.config.epoch < *promised && *epoch <= leading.config.epoch {
                 self.step_down(ctx);
@@ -544,15 +554,15 @@ impl Replica {
                 }
             }
         }
-        self.hear(config, effective, ctx);
+        self.observe_config(config, effective, ctx);
     }
 }
 
 impl Leading {
     /// Builds the error for a write that was applied but not committed.
-    fn not_enough(&self, version: &Version, ctx: Context<'_>, end: u64) -> CacheError {
-        let (got, need) = (self.count(version.seq, ctx.me, end), need(&self.config, ctx));
-        match enough_nodes(ctx) {
+    fn not_enough_acks(&self, version: &Version, ctx: Context<'_>, end: u64) -> CacheError {
+        let (got, need) = (self.count(version.seq, ctx.me, end), required_acks(&self.config, ctx));
+        match check_expected_nodes(ctx) {
             // Enough owners have the write, but too few nodes are in the view. Report the same numbers as for
             // a write that is refused at the start.
             Err(CacheError::NoQuorum { got: here, need: expected }) if got >= need => {
@@ -566,13 +576,13 @@ impl Leading {
 }
 
 /// Returns the number of owners that must have a `Sync` write before it is answered.
-fn need(config: &Config, ctx: Context<'_>) -> usize {
+fn required_acks(config: &Config, ctx: Context<'_>) -> usize {
     let least = if ctx.rules.breaks(Mutation::MinCopiesForgotten) { 0 } else { ctx.config.min_copies };
     majority(config.owners.len()).max(least)
 }
 
 /// Fails with `NoQuorum` unless `expected_nodes` is unset or more than half of them are in the view.
-pub(super) fn enough_nodes(ctx: Context<'_>) -> Result<(), CacheError> {
+pub(super) fn check_expected_nodes(ctx: Context<'_>) -> Result<(), CacheError> {
     let (got, expected) = (ctx.members.live.len(), ctx.config.expected_nodes.unwrap_or(0));
     if got * 2 <= expected && expected > 0 && !ctx.rules.breaks(Mutation::ExpectedIgnored) {
         return Err(CacheError::NoQuorum { got, need: expected / 2 + 1 });

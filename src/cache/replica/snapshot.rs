@@ -20,7 +20,7 @@ use crate::types::Peer;
 
 /// The primary's state for a snapshot that it is sending.
 #[derive(Debug)]
-pub(super) struct Sending {
+pub(super) struct OutgoingSnapshot {
     /// The epoch in which the snapshot started. An acknowledgement from an older epoch belongs to another
     /// snapshot.
     began: Epoch,
@@ -35,7 +35,7 @@ pub(super) struct Sending {
     finished: bool,
 }
 
-impl Sending {
+impl OutgoingSnapshot {
     pub(super) fn new(began: Epoch) -> Self {
         Self { began, begun: false, cursor: None, in_flight: None, slot: None, finished: false }
     }
@@ -43,7 +43,7 @@ impl Sending {
 
 /// The follower's state for a snapshot that it is receiving.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct IncomingSnapshot {
     pub(super) store: Store,
     /// The expected chunk number; `None` before the first chunk, which may have any number.
     next: Option<u64>,
@@ -52,7 +52,7 @@ pub(super) struct Incoming {
 }
 
 /// The payload of a received [`ReplicaMessage::SnapshotChunk`].
-pub(super) struct Piece {
+pub(super) struct SnapshotChunkArgs {
     pub(super) number: u64,
     pub(super) entries: Vec<Entry>,
     pub(super) last: bool,
@@ -70,7 +70,7 @@ impl Replica {
         let mut messages = Vec::new();
         if !sending.begun {
             sending.begun = true;
-            stream.next = self.store.applied().cloned();
+            stream.last_sent = self.store.applied().cloned();
             let header = self.store.snapshot_header();
             messages.push(ReplicaMessage::SnapshotBegin { epoch: epoch.clone(), header });
         }
@@ -92,8 +92,8 @@ impl Replica {
                 if ctx.rules.breaks(Mutation::PutsOnly) {
                     entries.retain(|entry| matches!(entry, Entry::Put { .. }));
                 }
-                let (number, last) = (stream.pieces, chunk.next.is_none());
-                stream.pieces += 1;
+                let (number, last) = (stream.next_chunk, chunk.next.is_none());
+                stream.next_chunk += 1;
                 sending.in_flight = Some(number);
                 sending.finished = last;
                 sending.cursor = chunk.next;
@@ -111,7 +111,7 @@ impl Replica {
 
     pub(super) fn on_snapshot_ack(&mut self, from: &Peer, epoch: &Epoch, number: u64) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let Some(stream) = leading.streams.get_mut(from) else { return leading.tell_again(from) };
+        let Some(stream) = leading.streams.get_mut(from) else { return leading.announce_again(from) };
         let Some(sending) = &mut stream.snapshot else { return };
         if *epoch < sending.began || sending.in_flight != Some(number) {
             return;
@@ -136,29 +136,35 @@ impl Replica {
         }
         let Ok(store) = Store::from_header(ctx.config, header) else { return };
         let Role::Following(following) = &mut self.role else { return };
-        following.asked = false;
-        following.incoming = Some(Incoming { store, next: None, through: None });
+        following.position_sent = false;
+        following.incoming = Some(IncomingSnapshot { store, next: None, through: None });
     }
 
-    pub(super) fn on_snapshot_chunk(&mut self, from: &Peer, epoch: &Epoch, piece: Piece, ctx: Context<'_>) {
+    pub(super) fn on_snapshot_chunk(
+        &mut self,
+        from: &Peer,
+        epoch: &Epoch,
+        chunk: SnapshotChunkArgs,
+        ctx: Context<'_>,
+    ) {
         if !self.accepts_from(from, epoch, ctx) {
             return;
         }
         let Role::Following(following) = &mut self.role else { return };
         let Some(incoming) = &mut following.incoming else { return };
-        let expected = incoming.next.unwrap_or(piece.number);
-        if piece.number != expected || incoming.through.is_some() {
+        let expected = incoming.next.unwrap_or(chunk.number);
+        if chunk.number != expected || incoming.through.is_some() {
             return;
         }
-        if incoming.store.install(&piece.entries, ctx.now).is_err() {
+        if incoming.store.install(&chunk.entries, ctx.now).is_err() {
             return;
         }
-        incoming.next = Some(piece.number.saturating_add(1));
-        if piece.last {
-            incoming.through = Some(piece.through);
+        incoming.next = Some(chunk.number.saturating_add(1));
+        if chunk.last {
+            incoming.through = Some(chunk.through);
         }
         let epoch = following.epoch.clone();
-        self.send(from, Lane::Control, ReplicaMessage::SnapshotAck { epoch, number: piece.number });
+        self.send(from, Lane::Control, ReplicaMessage::SnapshotAck { epoch, number: chunk.number });
         if self.finish_snapshot() {
             self.acknowledge(from);
         }

@@ -18,10 +18,10 @@ use smallvec::SmallVec;
 
 use super::history::is_prefix;
 use super::log::Log;
-use super::merge::Merging;
+use super::merge::IncomingMerge;
 use super::message::{ReplicaMessage, Writes};
-use super::primary::enough_nodes;
-use super::snapshot::Sending;
+use super::primary::check_expected_nodes;
+use super::snapshot::OutgoingSnapshot;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::SnapshotHeader;
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -29,16 +29,16 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 /// The send window, in bytes of unacknowledged writes. A smaller `max_log_bytes` lowers it.
-const WINDOW: usize = 1 << 20;
+const WINDOW_BYTES: usize = 1 << 20;
 /// The largest partition, in bytes, that an empty follower receives from the log. A larger one is sent as a
 /// rate-limited snapshot, even if the log has all its writes.
-pub(super) const SMALL_COPY: u64 = 64 << 10;
+pub(super) const SMALL_PARTITION_BYTES: u64 = 64 << 10;
 
 /// The state of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Waiting for the follower's `Position`.
-    Asked,
+    AwaitingPosition,
     /// Sending writes, and possibly a snapshot.
     Open,
     /// The follower has writes outside the primary's history, which must be merged first.
@@ -52,15 +52,15 @@ pub(super) struct Stream {
     /// True once the follower has confirmed that it follows the current epoch.
     pub(super) adopted: bool,
     /// True once `NewConfig` has been sent for the current epoch.
-    told: bool,
+    config_sent: bool,
     pub(super) phase: Phase,
     /// Send an `Append` even without writes, and request an immediate acknowledgement. Such a probe completes
     /// an empty replica, carries the low watermark, or reveals a gap.
-    pub(super) greet: bool,
+    pub(super) probe: bool,
     /// The low watermark (`all_have`) that was last sent.
-    told_have: Option<Version>,
+    sent_watermark: Option<Version>,
     /// The last write sent.
-    pub(super) next: Option<Version>,
+    pub(super) last_sent: Option<Version>,
     /// The last write acknowledged.
     acked: Option<Version>,
     /// True if the follower's replica is complete and has not diverged.
@@ -69,9 +69,9 @@ pub(super) struct Stream {
     in_flight: VecDeque<(u64, usize)>,
     /// The sum of the sizes in `in_flight`.
     bytes: usize,
-    pub(super) snapshot: Option<Sending>,
+    pub(super) snapshot: Option<OutgoingSnapshot>,
     /// The number of the next snapshot chunk. It is not reset between snapshots.
-    pub(super) pieces: u64,
+    pub(super) next_chunk: u64,
 }
 
 impl Stream {
@@ -79,17 +79,17 @@ impl Stream {
         Self {
             number,
             adopted: false,
-            told: false,
-            phase: Phase::Asked,
-            greet: false,
-            told_have: None,
-            next: None,
+            config_sent: false,
+            phase: Phase::AwaitingPosition,
+            probe: false,
+            sent_watermark: None,
+            last_sent: None,
             acked: None,
             whole: false,
             in_flight: VecDeque::new(),
             bytes: 0,
             snapshot: None,
-            pieces: 0,
+            next_chunk: 0,
         }
     }
 
@@ -108,15 +108,18 @@ impl Stream {
     }
 
     /// Returns true if the follower counts and lacks only writes that are already in flight.
-    pub(super) fn is_close(&self, end: Option<&Version>) -> bool {
-        self.counts() && self.phase == Phase::Open && self.snapshot.is_none() && self.next.as_ref() == end
+    pub(super) fn is_caught_up(&self, end: Option<&Version>) -> bool {
+        self.counts()
+            && self.phase == Phase::Open
+            && self.snapshot.is_none()
+            && self.last_sent.as_ref() == end
     }
 
     pub(super) fn next_epoch(&mut self) {
         self.adopted = false;
-        self.told = false;
+        self.config_sent = false;
         if self.phase != Phase::Open {
-            self.phase = Phase::Asked;
+            self.phase = Phase::AwaitingPosition;
         }
     }
 
@@ -126,20 +129,20 @@ impl Stream {
     }
 
     /// Returns true if there may be something to send.
-    fn lacks(&self, end: Option<&Version>) -> bool {
-        self.next.as_ref() != end || self.greet || self.snapshot.is_some()
+    fn has_unsent(&self, end: Option<&Version>) -> bool {
+        self.last_sent.as_ref() != end || self.probe || self.snapshot.is_some()
     }
 
     fn restart(&mut self) {
         self.forget_in_flight();
         self.snapshot = None;
-        self.greet = false;
-        self.told_have = None;
+        self.probe = false;
+        self.sent_watermark = None;
     }
 
     /// Returns true if the follower counts and has not been sent this low watermark.
-    pub(super) fn is_untold(&self, all_have: &Option<Version>) -> bool {
-        self.counts() && self.phase == Phase::Open && self.told_have != *all_have
+    pub(super) fn lacks_watermark(&self, all_have: &Option<Version>) -> bool {
+        self.counts() && self.phase == Phase::Open && self.sent_watermark != *all_have
     }
 
     pub(super) fn check(&self, end: Option<&Version>) -> Result<(), String> {
@@ -148,18 +151,18 @@ impl Stream {
             return Err(format!("counted {} bytes in flight, but the entries sum to {bytes}", self.bytes));
         }
         let largest = self.in_flight.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        if bytes > WINDOW + largest {
+        if bytes > WINDOW_BYTES + largest {
             return Err(format!("{bytes} bytes in flight exceed the window"));
         }
-        if self.phase == Phase::Open && self.next.as_ref() > end {
-            return Err(format!("sent {:?}, but the store ends at {end:?}", self.next));
+        if self.phase == Phase::Open && self.last_sent.as_ref() > end {
+            return Err(format!("sent {:?}, but the store ends at {end:?}", self.last_sent));
         }
         Ok(())
     }
 }
 
 /// The payload of a received [`ReplicaMessage::Position`].
-pub(super) struct Place {
+pub(super) struct PositionArgs {
     pub(super) header: SnapshotHeader,
     pub(super) whole: bool,
     pub(super) follows: bool,
@@ -169,12 +172,12 @@ pub(super) struct Place {
 impl Replica {
     /// Keeps a stream to each reachable owner and wanted node, and to the preceding owners until the config
     /// is effective. Closes all others, and sends `NewConfig` where it is due.
-    pub(super) fn keep_streams(&mut self, ctx: Context<'_>) {
+    pub(super) fn update_streams(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let old = leading.config.before.iter().flatten().filter(|_| !leading.effective);
         let peers = leading.config.owners.iter().chain(old).chain(&self.wanted);
         let mut peers: SmallVec<[&Peer; 8]> =
-            peers.filter(|peer| *peer != ctx.me && ctx.members.reach(peer)).collect();
+            peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).collect();
         peers.sort_unstable();
         peers.dedup();
         let lives = |peer: &Peer| ctx.members.live.contains(peer) && ctx.rules.breaks(Mutation::OutOfOrder);
@@ -191,24 +194,24 @@ impl Replica {
         let new: Vec<Peer> =
             peers.into_iter().filter(|peer| !leading.streams.contains_key(*peer)).cloned().collect();
         for peer in new {
-            self.streams += 1;
-            leading.streams.insert(peer, Stream::new(self.streams));
+            self.last_stream_id += 1;
+            leading.streams.insert(peer, Stream::new(self.last_stream_id));
         }
-        let untold: Vec<(Peer, bool, u64)> = leading
+        let unconfigured: Vec<(Peer, bool, u64)> = leading
             .streams
             .iter_mut()
-            .filter(|(_, stream)| !stream.told)
+            .filter(|(_, stream)| !stream.config_sent)
             .map(|(peer, stream)| {
-                stream.told = true;
+                stream.config_sent = true;
                 (peer.clone(), stream.phase == Phase::Open, stream.number)
             })
             .collect();
-        if untold.is_empty() {
+        if unconfigured.is_empty() {
             return;
         }
         let (config, since, effective) = (leading.config.clone(), leading.since.clone(), leading.effective);
         let lineage = leading.history(&self.store);
-        for (peer, goes_on, stream) in untold {
+        for (peer, goes_on, stream) in unconfigured {
             let (config, since, lineage) = (config.clone(), since.clone(), lineage.clone());
             let message = ReplicaMessage::NewConfig { config, lineage, since, effective, goes_on, stream };
             self.send(&peer, Lane::Bulk, message);
@@ -217,25 +220,31 @@ impl Replica {
 
     /// Handles the position of a follower, or of a non-owner that still holds a replica: resumes the stream,
     /// starts a merge, or releases the replica.
-    pub(super) fn on_position(&mut self, from: &Peer, epoch: &Epoch, place: Place, ctx: Context<'_>) {
+    pub(super) fn on_position(
+        &mut self,
+        from: &Peer,
+        epoch: &Epoch,
+        position: PositionArgs,
+        ctx: Context<'_>,
+    ) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let Place { header, whole, follows, stream: number } = place;
+        let PositionArgs { header, whole, follows, stream: number } = position;
         if leading.config.epoch != *epoch || !header.lineage.is_sound() || from == ctx.me {
             return;
         }
         let history = leading.history(&self.store);
         let diverged = whole && !is_prefix(&history, self.store.applied(), header.applied.as_ref());
         leading.merges.remove(from);
-        leading.waiting.forget_merges_of(from);
+        leading.waiters.forget_merges_of(from);
         let follows = follows && leading.streams.get(from).is_none_or(|stream| stream.number == number);
         match leading.streams.get_mut(from) {
             // `NewConfig` is on its way, and the peer will answer it with another position.
-            Some(stream) if !follows && stream.phase == Phase::Asked => {}
+            Some(stream) if !follows && stream.phase == Phase::AwaitingPosition => {}
             Some(stream) if !follows => {
                 stream.restart();
                 stream.whole = false;
-                stream.phase = Phase::Asked;
-                stream.told = false;
+                stream.phase = Phase::AwaitingPosition;
+                stream.config_sent = false;
             }
             Some(stream) => {
                 stream.adopted = true;
@@ -243,17 +252,17 @@ impl Replica {
                 stream.whole = whole && !diverged;
                 if diverged {
                     stream.phase = Phase::Diverged;
-                    leading.merges.insert(from.clone(), Merging::new(header));
+                    leading.merges.insert(from.clone(), IncomingMerge::new(header));
                 } else {
                     let applied = header.applied.filter(|_| whole);
                     stream.phase = Phase::Open;
                     stream.acked = applied.clone();
-                    let by_log = applied.is_some() || self.store.bytes() <= SMALL_COPY;
-                    stream.place(applied, by_log, &self.log, &history, self.store.applied());
+                    let by_log = applied.is_some() || self.store.bytes() <= SMALL_PARTITION_BYTES;
+                    stream.resume_from(applied, by_log, &self.log, &history, self.store.applied());
                 }
             }
             None if diverged => {
-                leading.merges.insert(from.clone(), Merging::new(header));
+                leading.merges.insert(from.clone(), IncomingMerge::new(header));
             }
             // All wanted owners are active, so this replica is not needed.
             None if leading.settled => {
@@ -279,17 +288,17 @@ impl Replica {
         ctx: Context<'_>,
     ) -> bool {
         let Role::Leading(leading) = &mut self.role else { return false };
-        let rests = leading.rests(&self.wanted, ctx.me);
+        let is_steady = leading.is_steady(&self.wanted, ctx.me);
         let Some(stream) = leading.streams.get_mut(from) else {
-            leading.tell_again(from);
+            leading.announce_again(from);
             return false;
         };
         if leading.config.epoch != *epoch {
             return false;
         }
-        let flows = rests && whole && stream.counts();
+        let fast_path = is_steady && whole && stream.counts();
         stream.adopted = true;
-        if stream.phase != Phase::Open || end > stream.next {
+        if stream.phase != Phase::Open || end > stream.last_sent {
             return false;
         }
         stream.whole = whole;
@@ -299,72 +308,72 @@ impl Replica {
             stream.in_flight.pop_front();
         }
         stream.acked = end;
-        let all_sent = stream.next.as_ref() == self.store.applied();
+        let all_sent = stream.last_sent.as_ref() == self.store.applied();
         if !whole && stream.snapshot.is_none() && stream.in_flight.is_empty() && all_sent {
             // Everything sent has arrived, yet the replica is incomplete. Ask for its position again.
             stream.restart();
-            stream.phase = Phase::Asked;
-            stream.told = false;
+            stream.phase = Phase::AwaitingPosition;
+            stream.config_sent = false;
         }
-        flows
+        fast_path
     }
 
     /// Sends writes and snapshot chunks on every open stream, as far as its window allows.
-    pub(super) fn pump(&mut self, ctx: Context<'_>) {
+    pub(super) fn send_pending(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &self.role else { return };
         let end = self.store.applied();
         let open = leading.streams.iter().filter(|(_, stream)| stream.phase == Phase::Open);
         let peers: SmallVec<[Peer; 4]> =
-            open.filter(|(_, stream)| stream.lacks(end)).map(|(peer, _)| peer.clone()).collect();
-        let all_have = if peers.is_empty() { None } else { self.all_have(ctx) };
+            open.filter(|(_, stream)| stream.has_unsent(end)).map(|(peer, _)| peer.clone()).collect();
+        let all_have = if peers.is_empty() { None } else { self.low_watermark(ctx) };
         for peer in peers {
-            self.pump_one(&peer, all_have.as_ref(), ctx);
+            self.send_writes(&peer, all_have.as_ref(), ctx);
             self.send_snapshot(&peer, ctx);
         }
     }
 
-    fn pump_one(&mut self, peer: &Peer, all_have: Option<&Version>, ctx: Context<'_>) {
-        let window = WINDOW.min(ctx.config.max_log_bytes);
+    fn send_writes(&mut self, peer: &Peer, all_have: Option<&Version>, ctx: Context<'_>) {
+        let window = WINDOW_BYTES.min(ctx.config.max_log_bytes);
         loop {
             let Role::Leading(leading) = &mut self.role else { return };
             let epoch = leading.config.epoch.clone();
-            let quiet = leading.waiting.is_empty() && leading.rests(&self.wanted, ctx.me);
+            let quiet = leading.waiters.is_empty() && leading.is_steady(&self.wanted, ctx.me);
             let Some(stream) = leading.streams.get_mut(peer) else { return };
-            if stream.next.as_ref() == self.store.applied() && !stream.greet {
+            if stream.last_sent.as_ref() == self.store.applied() && !stream.probe {
                 return;
             }
-            let Some(after) = self.log.after(stream.next.as_ref()) else {
+            let Some(after) = self.log.after(stream.last_sent.as_ref()) else {
                 // The log no longer reaches back to the follower's position.
                 stream.restart();
-                stream.next = self.store.applied().cloned();
-                stream.snapshot = Some(Sending::new(epoch));
+                stream.last_sent = self.store.applied().cloned();
+                stream.snapshot = Some(OutgoingSnapshot::new(epoch));
                 return;
             };
-            let prev = stream.next.clone();
+            let prev = stream.last_sent.clone();
             let mut entries = Writes::new();
             let mut bytes = 0;
             for logged in after {
                 // Up to a quarter of the window, no acknowledgement may have been requested. Admit a write of
                 // any size then, or a large one would wait for the delayed acknowledgement.
-                let room = stream.bytes <= window / 4 || stream.bytes + logged.bytes <= window;
-                if !room || (bytes > 0 && bytes + logged.bytes > ctx.config.chunk_bytes) {
+                let fits = stream.bytes <= window / 4 || stream.bytes + logged.bytes <= window;
+                if !fits || (bytes > 0 && bytes + logged.bytes > ctx.config.chunk_bytes) {
                     break;
                 }
                 bytes += logged.bytes;
                 stream.bytes += logged.bytes;
                 stream.in_flight.push_back((logged.version.seq, logged.bytes));
-                stream.next = Some(logged.version.clone());
+                stream.last_sent = Some(logged.version.clone());
                 entries.push((logged.version.clone(), logged.write.clone()));
             }
-            if entries.is_empty() && !stream.greet {
+            if entries.is_empty() && !stream.probe {
                 return;
             }
             // Request an acknowledgement well before the window is full, or writes would stall on the delayed
             // one.
-            let awaited = !quiet || stream.greet || stream.bytes > window / 4;
-            stream.greet = false;
+            let awaited = !quiet || stream.probe || stream.bytes > window / 4;
+            stream.probe = false;
             let all_have = all_have.cloned();
-            stream.told_have.clone_from(&all_have);
+            stream.sent_watermark.clone_from(&all_have);
             self.send(peer, Lane::Bulk, ReplicaMessage::Append { epoch, prev, entries, all_have, awaited });
         }
     }
@@ -374,12 +383,12 @@ impl Replica {
     ///
     /// Returns `None` if the config is not effective, an owner does not count, too few nodes are in the view,
     /// or a snapshot or merge is in progress, because that replica may have missed the deletes.
-    pub(super) fn all_have(&self, ctx: Context<'_>) -> Option<Version> {
+    pub(super) fn low_watermark(&self, ctx: Context<'_>) -> Option<Version> {
         let Role::Leading(leading) = &self.role else { return None };
         let busy = leading.streams.values().any(|stream| stream.snapshot.is_some());
         // A minority side must not purge: the majority would then have missed purged deletes, and the merge
         // would discard its replica.
-        if !leading.effective || busy || !leading.merges.is_empty() || enough_nodes(ctx).is_err() {
+        if !leading.effective || busy || !leading.merges.is_empty() || check_expected_nodes(ctx).is_err() {
             return None;
         }
         let mut all = self.store.applied()?.clone();
@@ -392,20 +401,20 @@ impl Replica {
 
     /// Returns the low watermark over all open streams, including learners. Evicting log entries beyond it
     /// would force a learner to take a snapshot.
-    pub(super) fn all_streams_have(&self, ctx: Context<'_>) -> Option<Version> {
+    pub(super) fn stream_watermark(&self, ctx: Context<'_>) -> Option<Version> {
         let Role::Leading(leading) = &self.role else { return None };
         let mut open = leading.streams.values().filter(|stream| stream.phase == Phase::Open);
-        open.try_fold(self.all_have(ctx)?, |all, stream| Some(all.min(stream.acked.clone()?)))
+        open.try_fold(self.low_watermark(ctx)?, |all, stream| Some(all.min(stream.acked.clone()?)))
     }
 
     /// Schedules a probe for each follower that lacks this low watermark, so that an idle partition purges
     /// its tombstones too.
-    pub(super) fn greet_owners(&mut self, all_have: &Option<Version>) {
+    pub(super) fn probe_for_watermark(&mut self, all_have: &Option<Version>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if all_have.is_none() {
             return;
         }
-        leading.streams.values_mut().filter(|s| s.is_untold(all_have)).for_each(|s| s.greet = true);
+        leading.streams.values_mut().filter(|s| s.lacks_watermark(all_have)).for_each(|s| s.probe = true);
     }
 }
 
@@ -417,8 +426,8 @@ impl Replica {
         let Role::Leading(leading) = &mut self.role else { return };
         let stream = leading.streams.get_mut(owner).filter(|stream| stream.phase == Phase::Open);
         let Some(stream) = stream.filter(|stream| stream.counts()) else { return };
-        stream.greet = true;
-        self.settle(ctx);
+        stream.probe = true;
+        self.reconcile(ctx);
     }
 
     /// Returns each lagging owner with its number of unacknowledged writes; `None` if this node is not the
@@ -437,7 +446,7 @@ impl Replica {
 impl Stream {
     /// Resumes the stream after `at`: from the log if `by_log` allows it and the log reaches back that far,
     /// and otherwise by a snapshot.
-    fn place(
+    fn resume_from(
         &mut self,
         at: Option<Version>,
         by_log: bool,
@@ -453,12 +462,12 @@ impl Stream {
                 .is_some_and(|mut after| after.next().is_none_or(|first| known(&first.version.epoch)));
         if from_log {
             // The follower is catching up, so request an immediate acknowledgement.
-            self.greet = !self.whole || at.as_ref() != end;
-            self.next = at;
+            self.probe = !self.whole || at.as_ref() != end;
+            self.last_sent = at;
         } else {
-            self.next = end.cloned();
+            self.last_sent = end.cloned();
             let began = history.epoch().cloned();
-            self.snapshot = began.map(Sending::new);
+            self.snapshot = began.map(OutgoingSnapshot::new);
         }
     }
 }

@@ -43,7 +43,7 @@ use std::time::Duration;
 
 use super::history::{is_prefix, quorum};
 use super::message::{Config, ReplicaMessage, Report, next_counter};
-use super::{CacheEvent, Context, Known, Mutation, Replica, Role};
+use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
 use crate::ring::key_hash;
 use crate::transport::Lane;
@@ -52,11 +52,11 @@ use crate::types::Peer;
 /// The initial back-off of a refused candidate. It doubles up to five times, and jitter adds up to 100%.
 pub(super) const BACK_OFF: Duration = Duration::from_millis(50);
 /// How long a candidate waits for its nominee before it inquires again.
-const NOMINEE_TIME: Duration = Duration::from_secs(1);
+const NOMINEE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a follower waits for a promised takeover before it reports the promise to its primary.
-const PROMISE_TIME: Duration = Duration::from_secs(1);
+const PROMISE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a nomination stays valid.
-const NOMINATION_TIME: Duration = Duration::from_secs(3);
+const NOMINATION_TTL: Duration = Duration::from_secs(3);
 
 /// A candidate's attempt to begin an epoch.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl Inquiry {
     }
 
     /// Returns the owner sets that each need a quorum, by the rules in the [module](self) documentation.
-    fn sets_to_ask(&self, known: &Known) -> Vec<Vec<Peer>> {
+    fn required_owner_sets(&self, known: &KnownConfig) -> Vec<Vec<Peer>> {
         let config = &known.config;
         if known.effective {
             return vec![config.owners.clone()];
@@ -109,25 +109,25 @@ pub(super) struct Nomination {
 
 impl Nomination {
     pub(super) fn new(accept_loss: bool, replace: bool, ctx: Context<'_>) -> Self {
-        Self { accept_loss, replace, until: ctx.now.saturating_add(NOMINATION_TIME) }
+        Self { accept_loss, replace, until: ctx.now.saturating_add(NOMINATION_TTL) }
     }
 }
 
 impl Replica {
     /// Advances the takeover on a node that is not the primary: checks its candidacy, runs the inquiry, and
     /// decides.
-    pub(super) fn stand(&mut self, ctx: Context<'_>) {
+    pub(super) fn advance_takeover(&mut self, ctx: Context<'_>) {
         if self.nominated.as_ref().is_some_and(|nominated| nominated.until <= ctx.now) {
             self.nominated = None;
         }
-        if let Some((_, until)) = self.handed {
+        if let Some((_, until)) = self.awaited_successor {
             if ctx.now < until {
                 return self.wake_at(until);
             }
-            self.handed = None;
+            self.awaited_successor = None;
         }
         if !self.is_candidate(ctx) {
-            return self.stand_back(ctx);
+            return self.abandon_inquiry(ctx);
         }
         if let Some(nominated) = &self.nominated {
             self.wake_at(nominated.until);
@@ -136,57 +136,57 @@ impl Replica {
             if ctx.now < self.retry_at {
                 return self.wake_at(self.retry_at);
             }
-            self.inquire(ctx);
+            self.start_inquiry(ctx);
         }
-        self.ask(ctx);
+        self.send_inquiries(ctx);
         self.decide(ctx);
         if let Role::Leading(_) = self.role {
-            self.lead(ctx);
+            self.run_primary(ctx);
         }
     }
 
     /// Returns true while this node is inquiring, is nominated, or awaits its successor after a hand-over.
-    pub(super) fn stands(&self) -> bool {
-        self.inquiry.is_some() || self.nominated.is_some() || self.handed.is_some()
+    pub(super) fn is_taking_over(&self) -> bool {
+        self.inquiry.is_some() || self.nominated.is_some() || self.awaited_successor.is_some()
     }
 
     /// Abandons the inquiry because another node is the candidate. This node's promise to itself still holds,
     /// so it notifies the primary that it follows now, instead of rejecting that primary's next write.
-    fn stand_back(&mut self, ctx: Context<'_>) {
-        self.remind(ctx);
+    fn abandon_inquiry(&mut self, ctx: Context<'_>) {
+        self.notify_candidate(ctx);
         if self.inquiry.take().is_none() {
             return;
         }
         let Role::Following(following) = &self.role else { return };
         let epoch = following.epoch.clone();
-        if self.promised.as_ref() > Some(&epoch) && ctx.members.reach(&epoch.primary) {
+        if self.promised.as_ref() > Some(&epoch) && ctx.members.can_reach(&epoch.primary) {
             self.reject(&epoch.primary.clone(), epoch);
         }
     }
 
     /// Reports a promise to the followed primary, once, if the takeover has not happened after
-    /// [`PROMISE_TIME`]. The takeover may have been abandoned, and the primary would otherwise learn of the
-    /// promise only when its next write is rejected.
-    pub(super) fn mind_promise(&mut self, ctx: Context<'_>) {
+    /// [`PROMISE_TIMEOUT`]. The takeover may have been abandoned, and the primary would otherwise learn of
+    /// the promise only when its next write is rejected.
+    pub(super) fn report_stale_promise(&mut self, ctx: Context<'_>) {
         let (Role::Following(following), Some(promised)) = (&self.role, &self.promised) else {
-            self.overdue = None;
+            self.stale_promise = None;
             return;
         };
         let epoch = following.epoch.clone();
-        if *promised <= epoch || !ctx.members.reach(&epoch.primary) {
-            self.overdue = None;
+        if *promised <= epoch || !ctx.members.can_reach(&epoch.primary) {
+            self.stale_promise = None;
             return;
         }
-        match &self.overdue {
+        match &self.stale_promise {
             Some((of, until)) if of == promised && *until == Duration::MAX => {}
             Some((of, until)) if of == promised && *until <= ctx.now => {
-                self.overdue = Some((promised.clone(), Duration::MAX));
+                self.stale_promise = Some((promised.clone(), Duration::MAX));
                 self.reject(&epoch.primary.clone(), epoch);
             }
             Some((of, until)) if of == promised => self.wake_at(*until),
             _ => {
-                let until = ctx.now.saturating_add(PROMISE_TIME);
-                self.overdue = Some((promised.clone(), until));
+                let until = ctx.now.saturating_add(PROMISE_TIMEOUT);
+                self.stale_promise = Some((promised.clone(), until));
                 self.wake_at(until);
             }
         }
@@ -194,22 +194,22 @@ impl Replica {
 
     /// Sends the newest config to its first owner in the view, if its primary is gone. That owner must take
     /// over, but may know only an older config in which another node comes first.
-    fn remind(&mut self, ctx: Context<'_>) {
+    fn notify_candidate(&mut self, ctx: Context<'_>) {
         let Some(known) = &self.known else { return };
-        let Known { config, effective } = &**known;
+        let KnownConfig { config, effective } = &**known;
         let Some(first) = config.owners.iter().find(|owner| ctx.members.live.contains(*owner)) else {
             return;
         };
-        let reminded = (first.clone(), config.epoch.clone());
-        if *first == config.epoch.primary || first == ctx.me || !ctx.members.reach(first) {
+        let notified_candidate = (first.clone(), config.epoch.clone());
+        if *first == config.epoch.primary || first == ctx.me || !ctx.members.can_reach(first) {
             return;
         }
-        if self.reminded.as_ref() == Some(&reminded) {
+        if self.notified_candidate.as_ref() == Some(&notified_candidate) {
             return;
         }
         let message = ReplicaMessage::Known { config: config.clone(), effective: *effective };
         let to = first.clone();
-        self.reminded = Some(reminded);
+        self.notified_candidate = Some(notified_candidate);
         self.send(&to, Lane::Control, message);
     }
 
@@ -220,9 +220,9 @@ impl Replica {
     /// itself would only prevent it from following another primary.
     fn is_candidate(&self, ctx: Context<'_>) -> bool {
         let live = &ctx.members.live;
-        let hasty =
+        let skip_checks =
             ctx.rules.breaks(Mutation::BirthUnasked) || ctx.rules.breaks(Mutation::QuorumCountsSilence);
-        if !live.contains(ctx.me) || !(ctx.members.complete || hasty) {
+        if !live.contains(ctx.me) || !(ctx.members.complete || skip_checks) {
             return false;
         }
         let owners = self.config().map_or(&[][..], |config| &config.owners);
@@ -232,11 +232,11 @@ impl Replica {
     }
 
     /// Starts an inquiry for an epoch above all that this node has seen, and promises that epoch itself.
-    fn inquire(&mut self, ctx: Context<'_>) {
+    fn start_inquiry(&mut self, ctx: Context<'_>) {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
-        let Some(counter) = next_counter(self.seen.max(promised)) else { return };
+        let Some(counter) = next_counter(self.highest_counter.max(promised)) else { return };
         let attempt = Epoch::new(counter, ctx.me.clone());
-        self.seen = counter;
+        self.highest_counter = counter;
         self.promised = Some(attempt.clone());
         let answers = BTreeMap::from([(ctx.me.clone(), self.report())]);
         self.inquiry = Some(Box::new(Inquiry { attempt, asked: BTreeSet::new(), answers }));
@@ -252,10 +252,10 @@ impl Replica {
     }
 
     /// Sends `Inquire` to each reachable member that has not been asked yet.
-    fn ask(&mut self, ctx: Context<'_>) {
+    fn send_inquiries(&mut self, ctx: Context<'_>) {
         let known = self.config().map(|config| config.epoch.clone());
         let Some(inquiry) = &mut self.inquiry else { return };
-        let others = ctx.members.live.iter().filter(|peer| *peer != ctx.me && ctx.members.reach(peer));
+        let others = ctx.members.live.iter().filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer));
         let new: Vec<Peer> = others.filter(|peer| inquiry.asked.insert((*peer).clone())).cloned().collect();
         let attempt = inquiry.attempt.clone();
         for peer in new {
@@ -293,7 +293,7 @@ impl Replica {
             return self.send(from, Lane::Control, message);
         }
         if self.promised.as_ref() < Some(&attempt) {
-            self.seen = self.seen.max(attempt.counter);
+            self.highest_counter = self.highest_counter.max(attempt.counter);
             self.promised = Some(attempt.clone());
             self.step_down(ctx);
             if self.inquiry.is_some() {
@@ -339,7 +339,8 @@ impl Replica {
         effective: bool,
         ctx: Context<'_>,
     ) {
-        self.seen = self.seen.max(promised.as_ref().map_or(0, |promised| promised.counter));
+        self.highest_counter =
+            self.highest_counter.max(promised.as_ref().map_or(0, |promised| promised.counter));
         let ours = self.inquiry.as_ref().is_some_and(|inquiry| inquiry.attempt == *attempt);
         let leads =
             |config: &Config| config.epoch.primary == *from && promised.as_ref() == Some(&config.epoch);
@@ -351,12 +352,12 @@ impl Replica {
             self.back_off(ctx);
         }
         // A newer config cancels the back-off.
-        self.hear(config, effective, ctx);
+        self.observe_config(config, effective, ctx);
     }
 
     /// Records a config learned outside a stream. A newer one than was known ends this node's inquiry,
     /// nomination and leadership.
-    pub(super) fn hear(&mut self, config: Option<Config>, effective: bool, ctx: Context<'_>) {
+    pub(super) fn observe_config(&mut self, config: Option<Config>, effective: bool, ctx: Context<'_>) {
         let Some(config) = config.filter(Config::is_sound) else { return };
         let overtaken = self.config().is_none_or(|known| known.epoch < config.epoch);
         let epoch = config.epoch.clone();
@@ -383,8 +384,8 @@ impl Replica {
         if let Role::Leading(_) = self.role {
             return;
         }
-        self.hear(config, effective, ctx);
-        self.seen = self.seen.max(seen.counter);
+        self.observe_config(config, effective, ctx);
+        self.highest_counter = self.highest_counter.max(seen.counter);
         self.inquiry = None;
         self.retry_at = Duration::ZERO;
         self.nominated = Some(Box::new(nomination));
@@ -399,7 +400,7 @@ impl Replica {
         let (config, effective) = self.known_config();
         let owners = config.as_ref().map_or(&[][..], |config| &config.owners);
         let first = owners.iter().find(|owner| ctx.members.live.contains(*owner));
-        let first = first.filter(|first| *first != ctx.me && ctx.members.reach(first)).cloned();
+        let first = first.filter(|first| *first != ctx.me && ctx.members.can_reach(first)).cloned();
         let (Some(first), Some(config)) = (first, config) else { return self.accept_loss_here(ctx) };
         self.send(&first, Lane::Control, ReplicaMessage::Known { config, effective });
         self.send(&first, Lane::Control, ReplicaMessage::AcceptLoss);
@@ -423,23 +424,23 @@ impl Replica {
     fn decide(&mut self, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
         let all = ctx.members.live.iter().all(|peer| inquiry.answers.contains_key(peer));
-        let hasty = match &self.known {
+        let skip_checks = match &self.known {
             None => ctx.rules.breaks(Mutation::BirthUnasked),
             Some(_) => ctx.rules.breaks(Mutation::QuorumCountsSilence),
         };
         let everybody = all && ctx.members.complete;
-        if !everybody && !hasty {
+        if !everybody && !skip_checks {
             return;
         }
         match self.known.clone() {
-            None => self.give_birth(ctx),
-            Some(known) => self.succeed(&known, ctx),
+            None => self.create_partition(ctx),
+            Some(known) => self.take_over(&known, ctx),
         }
     }
 
     /// Creates the partition empty, on this node and the wanted owners that answered. Stalls unless more than
     /// half of `expected_nodes` answered or the operator accepted the loss.
-    fn give_birth(&mut self, ctx: Context<'_>) {
+    fn create_partition(&mut self, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
         let (got, expected) = (inquiry.answers.len(), ctx.config.expected_nodes.unwrap_or(0));
         let ignored = ctx.rules.breaks(Mutation::ExpectedIgnored);
@@ -450,17 +451,17 @@ impl Replica {
         let others = self.wanted.iter().filter(|peer| *peer != ctx.me && inquiry.answers.contains_key(*peer));
         let owners = std::iter::once(ctx.me).chain(others).take(ctx.config.replicas).cloned().collect();
         let attempt = inquiry.attempt.clone();
-        self.drop_copy(ctx);
+        self.drop_replica(ctx);
         self.whole = true;
-        self.begin(attempt.clone(), attempt, owners, Vec::new());
+        self.begin_epoch(attempt.clone(), attempt, owners, Vec::new());
     }
 
     /// Concludes an inquiry about an existing partition: begins the epoch, nominates a more advanced replica,
     /// or stalls.
-    fn succeed(&mut self, known: &Known, ctx: Context<'_>) {
+    fn take_over(&mut self, known: &KnownConfig, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
         let config = &known.config;
-        let sets = inquiry.sets_to_ask(known);
+        let sets = inquiry.required_owner_sets(known);
         let early = ctx.rules.breaks(Mutation::ServeBeforeActive);
         let nominated = self.nominated.clone();
         let forced = nominated.as_ref().is_some_and(|nominated| nominated.accept_loss);
@@ -473,10 +474,10 @@ impl Replica {
         {
             return self.stall(got, need);
         }
-        let sides = || std::iter::once(&config.owners).chain(&config.before).flatten();
-        let in_sets = |peer: &Peer| sides().any(|owner| owner == peer);
+        let all_owners = || std::iter::once(&config.owners).chain(&config.before).flatten();
+        let in_sets = |peer: &Peer| all_owners().any(|owner| owner == peer);
         let may_lead = |(peer, report): &(&Peer, &Report)| {
-            report.whole && (forced || (in_sets(peer) && in_line(report.end.as_ref(), config)))
+            report.whole && (forced || (in_sets(peer) && fits_history(report.end.as_ref(), config)))
         };
         // Ties go to this node, then to the earliest owner.
         let rank = |peer: &Peer| config.owners.iter().position(|owner| owner == peer).unwrap_or(usize::MAX);
@@ -487,7 +488,7 @@ impl Replica {
             .map(|(peer, report)| (peer.clone(), report.end.clone()))
             .or_else(|| early.then(|| (ctx.me.clone(), None)))
         else {
-            return if forced { self.give_birth(ctx) } else { self.stall(0, 1) };
+            return if forced { self.create_partition(ctx) } else { self.stall(0, 1) };
         };
         // The base of an effective config reached a majority, so a replica that ends before it has lost
         // writes.
@@ -499,12 +500,12 @@ impl Replica {
             return self.nominate(&best, false, ctx);
         }
         let (lineage, mine) = (self.store.lineage(), self.end());
-        let goes_along = |peer: &&Peer| {
+        let is_compatible = |peer: &&Peer| {
             let report = inquiry.answers.get(*peer);
             *peer != ctx.me && report.is_some_and(|r| r.whole && is_prefix(lineage, mine, r.end.as_ref()))
         };
         let mut owners = vec![ctx.me.clone()];
-        for peer in sides().filter(goes_along) {
+        for peer in all_owners().filter(is_compatible) {
             if !owners.contains(peer) {
                 owners.push(peer.clone());
             }
@@ -512,22 +513,22 @@ impl Replica {
         let attempt = inquiry.attempt.clone();
         let before = if forced { Vec::new() } else { sets };
         if early && !self.whole {
-            self.drop_copy(ctx);
+            self.drop_replica(ctx);
             self.whole = true;
         }
-        self.begin(attempt.clone(), attempt, owners, before);
+        self.begin_epoch(attempt.clone(), attempt, owners, before);
     }
 
-    /// Asks `peer` to take over, and suspends this node's own candidacy for [`NOMINEE_TIME`].
+    /// Asks `peer` to take over, and suspends this node's own candidacy for [`NOMINEE_TIMEOUT`].
     pub(super) fn nominate(&mut self, peer: &Peer, replace: bool, ctx: Context<'_>) {
-        let seen = self.promised.clone().unwrap_or_else(|| Epoch::new(self.seen, ctx.me.clone()));
+        let seen = self.promised.clone().unwrap_or_else(|| Epoch::new(self.highest_counter, ctx.me.clone()));
         let accept_loss = self.nominated.as_ref().is_some_and(|nominated| nominated.accept_loss);
         let (config, effective) = self.known_config();
         let message = ReplicaMessage::Nominate { seen, config, effective, accept_loss, replace };
         self.send(peer, Lane::Control, message);
         self.inquiry = None;
         self.nominated = None;
-        self.retry_at = ctx.now.saturating_add(NOMINEE_TIME);
+        self.retry_at = ctx.now.saturating_add(NOMINEE_TIMEOUT);
         self.wake_at(self.retry_at);
     }
 
@@ -536,14 +537,14 @@ impl Replica {
         if self.stalled != Some((got, need)) {
             self.stalled = Some((got, need));
             self.changed = true;
-            self.tell(CacheEvent::Stalled { partition: self.id, got, need });
+            self.emit(CacheEvent::Stalled { partition: self.id, got, need });
         }
     }
 }
 
 /// Returns true if a replica that ends at `end` can belong to the config's history: it has writes of that
 /// epoch or a later one, or none after the base.
-fn in_line(end: Option<&Version>, config: &Config) -> bool {
+fn fits_history(end: Option<&Version>, config: &Config) -> bool {
     end.is_none_or(|end| end.epoch >= config.epoch) || end <= config.base.as_ref()
 }
 

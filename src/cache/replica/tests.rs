@@ -10,13 +10,13 @@ use crate::cache::term::{Record, Term};
 use crate::record;
 use crate::types::{Incarnation, NodeId};
 
-mod deletes;
-mod expected;
+mod accept_loss;
+mod counter_limits;
+mod delayed_acks;
+mod expected_nodes;
 mod fencing;
-mod late;
-mod loss;
-mod numbers;
-mod quiet;
+mod late_messages;
+mod tombstones;
 
 /// A deterministic random generator.
 struct Dice(u64);
@@ -40,7 +40,7 @@ struct Node {
 
 /// A view that is queued for delivery to a node.
 #[derive(Clone)]
-struct Told {
+struct PendingView {
     live: BTreeSet<Peer>,
     wanted: Vec<Peer>,
     complete: bool,
@@ -54,10 +54,10 @@ struct Net {
     nodes: BTreeMap<Peer, Node>,
     links: BTreeSet<(Peer, Peer)>,
     queues: BTreeMap<(Peer, Peer, Lane), VecDeque<ReplicaMessage>>,
-    views: BTreeMap<Peer, VecDeque<Told>>,
+    views: BTreeMap<Peer, VecDeque<PendingView>>,
     draining: BTreeSet<Peer>,
     /// The writes issued, by ticket: the key, and true for a put or false for a delete.
-    asked: BTreeMap<u64, (i64, bool)>,
+    issued: BTreeMap<u64, (i64, bool)>,
     answers: BTreeMap<u64, Result<Reply, CacheError>>,
     budget: Budget,
     losers: Vec<Loser>,
@@ -68,8 +68,8 @@ struct Net {
     tickets: u64,
 }
 
-fn peer(name: &str, life: u64) -> Peer {
-    Peer::new(NodeId::new(name).unwrap(), Incarnation::new(life).unwrap())
+fn peer(name: &str, incarnation: u64) -> Peer {
+    Peer::new(NodeId::new(name).unwrap(), Incarnation::new(incarnation).unwrap())
 }
 
 impl Net {
@@ -84,7 +84,7 @@ impl Net {
             queues: BTreeMap::new(),
             views: BTreeMap::new(),
             draining: BTreeSet::new(),
-            asked: BTreeMap::new(),
+            issued: BTreeMap::new(),
             answers: BTreeMap::new(),
             budget: Budget::default(),
             losers: Vec::new(),
@@ -175,8 +175,8 @@ impl Net {
             }
         }
         for me in peers {
-            let told = |complete| Told { live: live.clone(), wanted: wanted.clone(), complete };
-            self.views.insert(me.clone(), VecDeque::from([told(false), told(true)]));
+            let view = |complete| PendingView { live: live.clone(), wanted: wanted.clone(), complete };
+            self.views.insert(me.clone(), VecDeque::from([view(false), view(true)]));
         }
     }
 
@@ -230,12 +230,12 @@ impl Net {
     /// Delivers one message or view, or else fires the next timer. Returns false if there is nothing to do.
     fn step(&mut self) -> bool {
         let views: Vec<Peer> =
-            self.views.iter().filter(|(_, told)| !told.is_empty()).map(|(p, _)| p.clone()).collect();
+            self.views.iter().filter(|(_, view)| !view.is_empty()).map(|(p, _)| p.clone()).collect();
         let queues: Vec<_> =
             self.queues.iter().filter(|(_, queue)| !queue.is_empty()).map(|(k, _)| k.clone()).collect();
         let choices = views.len() + queues.len();
         if choices == 0 {
-            return self.wait();
+            return self.fire_next_timer();
         }
         if self.dice.roll(200) == 0 {
             self.now += Duration::from_millis(1 + self.dice.roll(20) as u64);
@@ -253,20 +253,20 @@ impl Net {
     fn view(&mut self, me: &Peer) {
         let first = self.views.get(me).and_then(VecDeque::front).unwrap();
         // A view is settled only after all its members have received it.
-        let unsettled = |peer: &Peer| self.views.get(peer).is_some_and(|told| told.len() == 2);
+        let unsettled = |peer: &Peer| self.views.get(peer).is_some_and(|view| view.len() == 2);
         if first.complete && first.live.iter().any(unsettled) {
             return;
         }
-        let told = self.views.get_mut(me).unwrap().pop_front().unwrap();
+        let view = self.views.get_mut(me).unwrap().pop_front().unwrap();
         let node = self.nodes.get_mut(me).unwrap();
-        node.members.live = told.live;
-        node.members.complete = told.complete;
-        node.wanted = told.wanted.clone();
-        self.with(me, |replica, ctx| replica.handle_members(&told.wanted, ctx));
+        node.members.live = view.live;
+        node.members.complete = view.complete;
+        node.wanted = view.wanted.clone();
+        self.with(me, |replica, ctx| replica.handle_members(&view.wanted, ctx));
     }
 
     /// Advances the clock to the earliest timer and fires it. Returns false if none is armed.
-    fn wait(&mut self) -> bool {
+    fn fire_next_timer(&mut self) -> bool {
         let timers =
             self.nodes.iter().filter_map(|(me, node)| Some((node.replica.poll_timeout()?, me.clone())));
         let Some((at, me)) = timers.min() else { return false };
@@ -303,9 +303,19 @@ impl Net {
         for (me, node) in &self.nodes {
             let r = &node.replica;
             text.push_str(&format!(
-                "{me}: {:?} serving {:?} end {:?} whole {} promised {:?} known {:?} wanted {:?} live {:?} complete {} role {:?} inquiry {:?}\n\n",
-                r.state, r.serving(), r.end(), r.whole, r.promised, r.known, node.wanted, node.members.live,
-                node.members.complete, r.role, r.inquiry
+                "{me}: {:?} serving {:?} end {:?} whole {} promised {:?} known {:?} wanted {:?} \
+                 live {:?} complete {} role {:?} inquiry {:?}\n\n",
+                r.state,
+                r.serving(),
+                r.end(),
+                r.whole,
+                r.promised,
+                r.known,
+                node.wanted,
+                node.members.live,
+                node.members.complete,
+                r.role,
+                r.inquiry
             ));
         }
         text
@@ -332,7 +342,7 @@ impl Net {
             })
     }
 
-    fn ask(&mut self, key: i64, put: bool, mode: WriteMode) -> Option<u64> {
+    fn write(&mut self, key: i64, put: bool, mode: WriteMode) -> Option<u64> {
         let serving: Vec<Peer> = self
             .nodes
             .iter()
@@ -340,10 +350,10 @@ impl Net {
             .map(|(me, _)| me.clone())
             .collect();
         let at = serving.get(self.dice.roll(serving.len()))?.clone();
-        self.ask_at(&at, key, put, mode).ok()
+        self.write_at(&at, key, put, mode).ok()
     }
 
-    fn ask_at(&mut self, at: &Peer, key: i64, put: bool, mode: WriteMode) -> Result<u64, CacheError> {
+    fn write_at(&mut self, at: &Peer, key: i64, put: bool, mode: WriteMode) -> Result<u64, CacheError> {
         self.tickets += 1;
         let ticket = self.tickets;
         let op = if put {
@@ -356,11 +366,11 @@ impl Net {
         if let Some(reply) = reply {
             assert!(self.answers.insert(ticket, Ok(reply)).is_none(), "write answered twice");
         }
-        self.asked.insert(ticket, (key, put));
+        self.issued.insert(ticket, (key, put));
         Ok(ticket)
     }
 
-    fn confirmed(&self, ticket: u64) -> bool {
+    fn is_acknowledged(&self, ticket: u64) -> bool {
         matches!(self.answers.get(&ticket), Some(Ok(_)))
     }
 
@@ -373,10 +383,10 @@ impl Net {
     /// is put once and deleted at most once.
     fn check(&self) {
         let asked_delete: BTreeSet<i64> =
-            self.asked.values().filter(|(_, put)| !put).map(|(key, _)| *key).collect();
-        for (ticket, (key, put)) in &self.asked {
+            self.issued.values().filter(|(_, put)| !put).map(|(key, _)| *key).collect();
+        for (ticket, (key, put)) in &self.issued {
             let lost = self.losers.iter().any(|loser| loser.key == Some(Term::from(*key)));
-            if !self.confirmed(*ticket) || lost {
+            if !self.is_acknowledged(*ticket) || lost {
                 continue;
             }
             let held = self.held(*key).is_some();
@@ -393,10 +403,10 @@ impl Net {
         for _ in 0..count {
             if *keys > 1 && self.dice.roll(4) == 0 {
                 let key = 1 + self.dice.roll(*keys as usize) as i64;
-                if !self.asked.values().any(|(of, put)| *of == key && !put) {
-                    self.ask(key, false, mode);
+                if !self.issued.values().any(|(of, put)| *of == key && !put) {
+                    self.write(key, false, mode);
                 }
-            } else if self.ask(*keys + 1, true, mode).is_some() {
+            } else if self.write(*keys + 1, true, mode).is_some() {
                 *keys += 1;
             }
             let steps = self.dice.roll(30);
@@ -417,9 +427,9 @@ fn a_partition_is_born_once_and_served_by_the_rings_first() {
         let mut net = Net::new(seed, &NAMES[..3], config(3));
         net.settle();
         assert_eq!(net.primaries.len(), 1);
-        let ticket = net.ask(1, true, WriteMode::Sync).unwrap();
+        let ticket = net.write(1, true, WriteMode::Sync).unwrap();
         net.settle();
-        assert!(net.confirmed(ticket));
+        assert!(net.is_acknowledged(ticket));
         net.check();
     }
 }
@@ -429,12 +439,12 @@ fn a_write_is_confirmed_by_a_majority_and_not_before() {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
     let primary = net.primary().unwrap();
-    let ticket = net.ask_at(&primary, 1, true, WriteMode::Sync).unwrap();
+    let ticket = net.write_at(&primary, 1, true, WriteMode::Sync).unwrap();
     assert_eq!(net.answers.get(&ticket), None, "only the primary has the write");
-    let at_once = net.ask_at(&primary, 2, true, WriteMode::Async).unwrap();
-    assert!(net.confirmed(at_once));
+    let at_once = net.write_at(&primary, 2, true, WriteMode::Async).unwrap();
+    assert!(net.is_acknowledged(at_once));
     net.settle();
-    assert!(net.confirmed(ticket));
+    assert!(net.is_acknowledged(ticket));
 }
 
 fn crashes(seed: u64, replicas: usize, nodes: usize, rules: Rules) -> Net {
@@ -549,7 +559,7 @@ fn cache_06_owners_that_go_do_not_make_a_write_need_fewer_copies() {
     net.settle();
     let primary = net.primary().unwrap();
     let other = net.peers().into_iter().find(|peer| *peer != primary).unwrap();
-    let ticket = net.ask_at(&primary, 1, true, WriteMode::Sync).unwrap();
+    let ticket = net.write_at(&primary, 1, true, WriteMode::Sync).unwrap();
     net.crash(&other);
     net.heal();
     while !net.answers.contains_key(&ticket) {

@@ -8,7 +8,7 @@ use super::*;
 
 impl Net {
     /// Delivers the messages now queued from `from` to `to`, but not the responses.
-    pub(super) fn carry(&mut self, from: &Peer, to: &Peer) {
+    pub(super) fn deliver_queued(&mut self, from: &Peer, to: &Peer) {
         let queues = self.queues.iter_mut().filter(|((a, b, _), _)| a == from && b == to);
         let messages: Vec<ReplicaMessage> = queues.flat_map(|(_, queue)| queue.drain(..)).collect();
         for message in messages {
@@ -16,7 +16,7 @@ impl Net {
         }
     }
 
-    pub(super) fn tell_view(&mut self, me: &Peer, live: &[&Peer]) {
+    pub(super) fn set_view(&mut self, me: &Peer, live: &[&Peer]) {
         let node = self.nodes.get_mut(me).unwrap();
         node.members.live = live.iter().copied().cloned().collect();
         let wanted = node.wanted.clone();
@@ -27,27 +27,27 @@ impl Net {
 /// Cuts the link between the old primary and the candidate, while the third owner reaches both. After the
 /// third owner has promised, the old primary accepts a write. Returns whether that write is committed, and
 /// whether the candidate ends up serving without it.
-fn written_behind_a_promise(rules: Rules) -> (bool, bool) {
+fn write_after_promise(rules: Rules) -> (bool, bool) {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
     net.rules = rules;
     let owners = net.nodes[&net.primary().unwrap()].replica.config().unwrap().owners.clone();
     let [old, next, third] = &owners[..] else { panic!("three owners: {owners:?}") };
     net.link(old, next, false);
-    net.tell_view(next, &[next, third]);
-    net.carry(next, third);
+    net.set_view(next, &[next, third]);
+    net.deliver_queued(next, third);
     assert_eq!(
         net.nodes[third].replica.promised.as_ref().unwrap().primary,
         *next,
         "the third owner has promised"
     );
-    let ticket = net.ask_at(old, 1, true, WriteMode::Sync).unwrap();
-    net.carry(old, third);
-    net.carry(third, old);
-    let confirmed = net.confirmed(ticket);
+    let ticket = net.write_at(old, 1, true, WriteMode::Sync).unwrap();
+    net.deliver_queued(old, third);
+    net.deliver_queued(third, old);
+    let confirmed = net.is_acknowledged(ticket);
     for _ in 0..4 {
-        net.carry(third, next);
-        net.carry(next, third);
+        net.deliver_queued(third, next);
+        net.deliver_queued(next, third);
     }
     let next = &net.nodes[next].replica;
     (confirmed, next.serving().is_some() && next.store().is_empty())
@@ -55,8 +55,8 @@ fn written_behind_a_promise(rules: Rules) -> (bool, bool) {
 
 #[test]
 fn an_owner_confirms_nothing_behind_its_promise() {
-    assert_eq!(written_behind_a_promise(Rules::all()), (false, true));
-    let (confirmed, _) = written_behind_a_promise(Rules::broken(Mutation::NoEpochCheck));
+    assert_eq!(write_after_promise(Rules::all()), (false, true));
+    let (confirmed, _) = write_after_promise(Rules::broken(Mutation::NoEpochCheck));
     assert!(
         confirmed,
         "without fencing, the write is committed although no report to the candidate includes it"

@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns true if a primary that is cut off from both other owners commits a write. The flags say whether
 /// the operator accepted the loss before the split and during it.
-fn confirms_alone(accepted_before: bool, accepted_since: bool) -> bool {
+fn commits_alone(accepted_before: bool, accepted_since: bool) -> bool {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
     let primary = net.primary().unwrap();
@@ -19,21 +19,21 @@ fn confirms_alone(accepted_before: bool, accepted_since: bool) -> bool {
         accept(&mut net);
         net.run(2_000);
     }
-    let Ok(ticket) = net.ask_at(&primary, 1, true, WriteMode::Sync) else { return false };
+    let Ok(ticket) = net.write_at(&primary, 1, true, WriteMode::Sync) else { return false };
     net.run(2_000);
-    net.confirmed(ticket)
+    net.is_acknowledged(ticket)
 }
 
 // caught by: remembering an `accept_loss` until the partition next stalls
 #[test]
 fn what_an_operator_accepts_of_a_partition_that_is_well_is_not_kept() {
-    assert!(!confirms_alone(false, false));
-    assert!(!confirms_alone(true, false), "accept_loss does not carry over to a later split");
-    assert!(confirms_alone(false, true));
+    assert!(!commits_alone(false, false));
+    assert!(!commits_alone(true, false), "accept_loss does not carry over to a later split");
+    assert!(commits_alone(false, true));
 }
 
 /// Returns a healthy network, its primary and one follower.
-fn well() -> (Net, Peer, Peer) {
+fn healthy() -> (Net, Peer, Peer) {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
     let primary = net.primary().unwrap();
@@ -44,7 +44,7 @@ fn well() -> (Net, Peer, Peer) {
 // caught by: acting on `AcceptLoss` at any node that receives it (simulation seed 9001349)
 #[test]
 fn an_operators_word_that_comes_to_a_follower_does_not_disturb_the_primary() {
-    let (mut net, primary, follower) = well();
+    let (mut net, primary, follower) = healthy();
     let epochs = net.primaries.len();
     net.with(&follower, |replica, ctx| replica.handle_message(&primary, ReplicaMessage::AcceptLoss, ctx));
     net.run(5_000);
@@ -55,7 +55,7 @@ fn an_operators_word_that_comes_to_a_follower_does_not_disturb_the_primary() {
 // caught by: keeping a nomination after the primary has refused the inquiry (simulation seed 9001349)
 #[test]
 fn a_nominee_that_the_primary_refuses_asks_once() {
-    let (mut net, primary, follower) = well();
+    let (mut net, primary, follower) = healthy();
     let (epochs, began) = (net.primaries.len(), net.now);
     let seen = net.nodes[&primary].replica.serving().cloned().unwrap();
     let nominate =

@@ -15,25 +15,25 @@ use crate::cache::store::{Entry, SnapshotHeader, Step, Store, Write};
 use crate::cache::version::{Epoch, Version};
 
 /// The maximum number of tombstones examined for purging with each applied write.
-const PURGE: usize = 8;
+const PURGE_PER_WRITE: usize = 8;
 /// The maximum number of tombstones examined in one timer-driven purge.
-const PURGE_LATER: usize = 4096;
+const PURGE_BATCH: usize = 4096;
 /// The minimum and maximum interval between timer-driven purges. The minimum also applies after a full batch.
-const LOOK: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+const PURGE_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 #[derive(Clone, Debug)]
-pub(super) struct Pending {
+pub(super) struct TailEntry {
     pub(super) version: Version,
     pub(super) write: Arc<Write>,
     pub(super) bytes: usize,
 }
 
 #[derive(Debug)]
-pub(super) struct Data {
+pub(super) struct ReplicaData {
     /// The committed writes, which reads see.
     pub(super) store: Store,
     /// The logged writes that follow them.
-    tail: VecDeque<Pending>,
+    tail: VecDeque<TailEntry>,
     bytes: usize,
     /// The time of the next purge; `None` while there are no tombstones.
     purge_at: Option<Duration>,
@@ -43,11 +43,11 @@ pub(super) struct Data {
 
 /// The estimated bytes per write in addition to its payload. The store charges the same for a record or a
 /// tombstone.
-pub(super) const OVERHEAD: usize = 128;
+pub(super) const OVERHEAD_BYTES: usize = 128;
 
 /// Estimates the size of a write, in bytes.
 pub(super) fn write_len(write: &Write) -> usize {
-    OVERHEAD
+    OVERHEAD_BYTES
         + match write {
             Write::Put(record) => record.encoded_len(),
             Write::DeleteKeys(keys) => keys.iter().map(|key| key.encoded_len()).sum(),
@@ -56,9 +56,9 @@ pub(super) fn write_len(write: &Write) -> usize {
         }
 }
 
-impl Data {
+impl ReplicaData {
     /// Creates the complete, empty replica of a new partition.
-    pub(super) fn born(config: &CacheConfig) -> Self {
+    pub(super) fn empty(config: &CacheConfig) -> Self {
         Self { store: Store::new(config), tail: VecDeque::new(), bytes: 0, purge_at: None, whole: true }
     }
 
@@ -85,33 +85,33 @@ impl Data {
         self.tail.len()
     }
 
-    pub(super) fn after(&self, seq: u64) -> impl Iterator<Item = &Pending> {
+    pub(super) fn after(&self, seq: u64) -> impl Iterator<Item = &TailEntry> {
         let skip = usize::try_from(seq.saturating_sub(self.applied())).unwrap_or(usize::MAX);
         self.tail.iter().skip(skip)
     }
 
     /// Returns the epoch counter of the last logged write.
-    pub(super) fn newest(&self) -> Option<u64> {
+    pub(super) fn last_epoch_counter(&self) -> Option<u64> {
         let last = self.tail.back().map(|pending| &pending.version).or(self.store.applied());
         last.map(|version| version.epoch.counter)
     }
 
     /// Summarizes the tail: each of its epochs with that epoch's last sequence number.
-    pub(super) fn runs(&self) -> Vec<(Epoch, u64)> {
-        let mut runs: Vec<(Epoch, u64)> = Vec::new();
-        for Pending { version, .. } in &self.tail {
-            match runs.last_mut() {
+    pub(super) fn tail_epochs(&self) -> Vec<(Epoch, u64)> {
+        let mut tail_epochs: Vec<(Epoch, u64)> = Vec::new();
+        for TailEntry { version, .. } in &self.tail {
+            match tail_epochs.last_mut() {
                 Some((epoch, last)) if *epoch == version.epoch => *last = version.seq,
-                _ => runs.push((version.epoch.clone(), version.seq)),
+                _ => tail_epochs.push((version.epoch.clone(), version.seq)),
             }
         }
-        runs
+        tail_epochs
     }
 
     /// Returns the sequence number of the last write shared with a follower, given the follower's last
     /// applied write and its tail summary. Returns `None` if the stream cannot resume from this log, so that
     /// the follower needs a snapshot.
-    pub(super) fn common(&self, applied: Option<&Version>, tail: &[(Epoch, u64)]) -> Option<u64> {
+    pub(super) fn common_prefix(&self, applied: Option<&Version>, tail: &[(Epoch, u64)]) -> Option<u64> {
         let first = applied.map_or(0, |version| version.seq);
         let theirs = |seq: u64| {
             if seq <= first {
@@ -144,12 +144,12 @@ impl Data {
         }
         let bytes = write_len(&write);
         self.bytes += bytes;
-        self.tail.push_back(Pending { version, write, bytes });
+        self.tail.push_back(TailEntry { version, write, bytes });
     }
 
     /// Applies the oldest logged write. Returns its version and the number of records removed.
     pub(super) fn apply_next(&mut self, config: &CacheConfig, now: Duration) -> Option<(Version, u64)> {
-        let Pending { version, write, bytes } = self.tail.pop_front()?;
+        let TailEntry { version, write, bytes } = self.tail.pop_front()?;
         self.bytes -= bytes;
         if self.store.epoch() != Some(&version.epoch) {
             let base = self.store.applied().cloned();
@@ -166,7 +166,7 @@ impl Data {
             },
         };
         // Every owner has logged each applied write, so no replica that missed a delete can become primary.
-        self.store.purge(now, config.tombstone_ttl, &version, PURGE);
+        self.store.purge(now, config.tombstone_ttl, &version, PURGE_PER_WRITE);
         self.plan_purge(config, now);
         Some((version, removed))
     }
@@ -184,7 +184,7 @@ impl Data {
 
     fn plan_purge(&mut self, config: &CacheConfig, now: Duration) {
         if self.purge_at.is_none() && self.store.tombstones() > 0 {
-            let wait = (config.tombstone_ttl / 4).clamp(LOOK.0, LOOK.1);
+            let wait = (config.tombstone_ttl / 4).clamp(PURGE_INTERVAL.0, PURGE_INTERVAL.1);
             self.purge_at = Some(now.saturating_add(wait));
         }
     }
@@ -201,10 +201,9 @@ impl Data {
             return;
         }
         let all_have = self.store.applied().filter(|_| self.whole).cloned();
-        let forgotten =
-            all_have.map_or(0, |all| self.store.purge(now, config.tombstone_ttl, &all, PURGE_LATER));
-        if forgotten >= PURGE_LATER {
-            self.purge_at = Some(now.saturating_add(LOOK.0));
+        let purged = all_have.map_or(0, |all| self.store.purge(now, config.tombstone_ttl, &all, PURGE_BATCH));
+        if purged >= PURGE_BATCH {
+            self.purge_at = Some(now.saturating_add(PURGE_INTERVAL.0));
         }
         self.plan_purge(config, now);
     }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::data::Data;
+use super::data::ReplicaData;
 use super::{CopyEffect, CopyMessage, Decided, StrongContext, StrongCopy};
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::Version;
@@ -15,7 +15,7 @@ use crate::types::Peer;
 
 /// The stream that this replica follows.
 #[derive(Debug)]
-pub(super) struct Follow {
+pub(super) struct FollowerState {
     pub(super) primary: Peer,
     stream: u64,
     /// The log matches the primary's up to this sequence number. `None` before the stream's first `Append` or
@@ -46,21 +46,22 @@ impl StrongCopy {
         // A primary's messages arrive in order. If this replica has writes of a later epoch, this `Open`
         // therefore predates another primary's takeover, and its stream would overwrite that primary's
         // writes.
-        let newest = self.data.as_ref().filter(|data| data.whole).and_then(|data| data.newest());
-        if newest.is_some_and(|newest| newest > config.epoch.counter) {
+        let last_epoch_counter =
+            self.data.as_ref().filter(|data| data.whole).and_then(|data| data.last_epoch_counter());
+        if last_epoch_counter.is_some_and(|last_epoch_counter| last_epoch_counter > config.epoch.counter) {
             return;
         }
         self.adopt(config, ctx);
-        self.follow = Some(Follow { primary: from.clone(), stream, verified: None });
+        self.follow = Some(FollowerState { primary: from.clone(), stream, verified: None });
         let whole = self.data.as_ref().filter(|data| data.whole);
         let opened = CopyMessage::Opened {
             stream,
             whole: whole.is_some(),
             applied: whole.and_then(|data| data.store.applied().cloned()),
-            tail: whole.map(|data| data.runs()).unwrap_or_default(),
+            tail: whole.map(|data| data.tail_epochs()).unwrap_or_default(),
         };
         self.reply(from, opened);
-        self.review(ctx);
+        self.reconcile(ctx);
     }
 
     pub(super) fn handle_snapshot(
@@ -74,13 +75,13 @@ impl StrongCopy {
             return;
         }
         let applied = header.applied.as_ref().map_or(0, |version| version.seq);
-        let Ok(data) = Data::filling(ctx.base.config, header) else { return };
+        let Ok(data) = ReplicaData::filling(ctx.base.config, header) else { return };
         self.data = Some(Box::new(data));
         self.data_born = self.config.as_ref().map_or(0, |config| config.born);
         if let Some(follow) = &mut self.follow {
             follow.verified = Some(applied);
         }
-        self.tell_state(ctx);
+        self.report_state(ctx);
     }
 
     pub(super) fn handle_piece(
@@ -100,7 +101,7 @@ impl StrongCopy {
         }
         data.whole = last;
         self.reply(from, CopyMessage::PieceIn { stream });
-        self.tell_state(ctx);
+        self.report_state(ctx);
     }
 
     pub(super) fn handle_append(

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use super::history::quorum;
 use super::message::{ReplicaMessage, next_counter};
-use super::primary::Handing;
+use super::primary::PendingHandOver;
 use super::stream::Stream;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::Store;
@@ -28,15 +28,15 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 /// How long a hand-over may block operations before it is aborted.
-const HAND_OVER_TIME: Duration = Duration::from_secs(1);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between an aborted hand-over and the next attempt.
-const HAND_OVER_PAUSE: Duration = Duration::from_secs(2);
+const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a former primary waits for its successor to begin.
-const SUCCESSOR_TIME: Duration = Duration::from_secs(2);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of tombstones purged in one step.
-const FORGOTTEN: usize = 4096;
+const PURGE_BATCH: usize = 4096;
 /// The minimum and maximum interval between purges. Within these bounds it is `tombstone_ttl / 4`.
-const LOOK: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+const PURGE_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 impl Replica {
     /// Begins a new epoch if the owners should change or the epoch must be renewed. Returns true if it did.
@@ -44,7 +44,7 @@ impl Replica {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return false };
         leading.settled = false;
-        if !leading.effective || leading.handing.is_some() {
+        if !leading.effective || leading.pending_hand_over.is_some() {
             return false;
         }
         let owners = &leading.config.owners;
@@ -52,7 +52,7 @@ impl Replica {
         let ready = |peer: &Peer| match stream(peer) {
             _ if peer == ctx.me => true,
             Some(stream) if owners.contains(peer) => stream.counts(),
-            Some(stream) => stream.is_close(end),
+            Some(stream) => stream.is_caught_up(end),
             None => false,
         };
         let live = |peer: &&Peer| ctx.members.live.contains(*peer);
@@ -78,7 +78,7 @@ impl Replica {
             return false;
         }
         // Count the owners that follow this epoch, and the dead ones, which cannot follow another.
-        let dead = |peer: &&Peer| ctx.members.has_died(peer);
+        let dead = |peer: &&Peer| ctx.members.has_restarted(peer);
         let agree = |peer: &&Peer| *peer == ctx.me || stream(peer).is_some_and(|stream| stream.adopted);
         let (got, need) = (
             owners.iter().filter(|peer| dead(peer) || (live(peer) && agree(peer))).count(),
@@ -98,63 +98,67 @@ impl Replica {
         }
         let before = if forced { Vec::new() } else { vec![owners.clone()] };
         self.stalled = None;
-        self.begin_next(target, before)
+        self.begin_next_epoch(target, before)
     }
 
     /// Starts, aborts or completes a hand-over to the ring's first owner.
     pub(super) fn hand_over(&mut self, ctx: Context<'_>) {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return };
-        let wish =
+        let successor =
             self.wanted.first().filter(|first| *first != ctx.me && ctx.members.complete && leading.effective);
-        if let Some(handing) = &leading.handing {
-            if wish != Some(&handing.to) || handing.until <= ctx.now {
-                leading.handing = None;
-                leading.next_hand_over = ctx.now.saturating_add(HAND_OVER_PAUSE);
+        if let Some(pending_hand_over) = &leading.pending_hand_over {
+            if successor != Some(&pending_hand_over.to) || pending_hand_over.until <= ctx.now {
+                leading.pending_hand_over = None;
+                leading.next_hand_over = ctx.now.saturating_add(HAND_OVER_RETRY_DELAY);
                 self.changed = true;
             }
         }
-        let Some(to) = wish else { return };
-        let hasty = ctx.rules.breaks(Mutation::HandOverUnflushed);
-        if leading.handing.is_none() {
+        let Some(to) = successor else { return };
+        let skip_checks = ctx.rules.breaks(Mutation::HandOverUnflushed);
+        if leading.pending_hand_over.is_none() {
             let counts = |peer: &Peer| {
-                peer == ctx.me || leading.streams.get(peer).is_some_and(Stream::counts) || hasty
+                peer == ctx.me || leading.streams.get(peer).is_some_and(Stream::counts) || skip_checks
             };
             let are_owners =
                 self.wanted.iter().all(|peer| leading.config.owners.contains(peer) && counts(peer));
-            let close = leading.streams.get(to).is_some_and(|stream| stream.is_close(end)) || hasty;
-            if !are_owners || !close || !leading.merges.is_empty() {
+            let caught_up =
+                leading.streams.get(to).is_some_and(|stream| stream.is_caught_up(end)) || skip_checks;
+            if !are_owners || !caught_up || !leading.merges.is_empty() {
                 return;
             }
             if ctx.now < leading.next_hand_over {
                 let at = leading.next_hand_over;
                 return self.wake_at(at);
             }
-            let until = ctx.now.saturating_add(HAND_OVER_TIME);
-            leading.handing = Some(Handing { to: to.clone(), until });
+            let until = ctx.now.saturating_add(HAND_OVER_TIMEOUT);
+            leading.pending_hand_over = Some(PendingHandOver { to: to.clone(), until });
             self.changed = true;
             // The successor may be delaying its acknowledgement, so probe it.
             if let Some(stream) = leading.streams.get_mut(to) {
-                stream.greet |= !stream.has_all(end);
+                stream.probe |= !stream.has_all(end);
             }
         }
-        let Some(until) = leading.handing.as_ref().map(|handing| handing.until) else { return };
+        let Some(until) = leading.pending_hand_over.as_ref().map(|pending_hand_over| pending_hand_over.until)
+        else {
+            return;
+        };
         let has_all = leading.streams.get(to).is_some_and(|stream| stream.has_all(end));
-        let flushed = has_all && leading.waiting.is_empty();
-        if !flushed && !hasty {
-            self.pump(ctx);
+        let flushed = has_all && leading.waiters.is_empty();
+        if !flushed && !skip_checks {
+            self.send_pending(ctx);
             return self.wake_at(until);
         }
         let to = to.clone();
         let from = leading.config.epoch.clone();
         let Some(counter) = next_counter(from.counter) else { return };
         let epoch = Epoch::new(counter, to.clone());
-        self.seen = self.seen.max(epoch.counter);
+        self.highest_counter = self.highest_counter.max(epoch.counter);
         self.promised = Some(epoch.clone());
         self.step_down(ctx);
         self.send(&to, Lane::Bulk, ReplicaMessage::HandOver { from, epoch });
-        let until = ctx.now.saturating_add(SUCCESSOR_TIME);
-        self.handed = Some((to, until));
+        let until = ctx.now.saturating_add(SUCCESSOR_TIMEOUT);
+        self.awaited_successor = Some((to, until));
         self.wake_at(until);
     }
 
@@ -171,13 +175,15 @@ impl Replica {
             // Already armed. The conditions are checked again when it fires.
             return self.wake_at(at);
         }
-        let all_have = self.all_have(ctx);
+        let all_have = self.low_watermark(ctx);
         let tombstones = self.store.tombstones() > 0;
-        let now = ctx.now.saturating_add((ctx.config.tombstone_ttl / 4).clamp(LOOK.0, LOOK.1));
+        let now =
+            ctx.now.saturating_add((ctx.config.tombstone_ttl / 4).clamp(PURGE_INTERVAL.0, PURGE_INTERVAL.1));
         let purge_at = match &mut self.role {
             Role::Leading(leading) => {
-                let untold = all_have.is_some() && leading.streams.values().any(|s| s.is_untold(&all_have));
-                (tombstones || untold).then_some(&mut leading.purge_at)
+                let watermark_due =
+                    all_have.is_some() && leading.streams.values().any(|s| s.lacks_watermark(&all_have));
+                (tombstones || watermark_due).then_some(&mut leading.purge_at)
             }
             Role::Following(following) => {
                 (tombstones && following.all_have.is_some()).then_some(&mut following.purge_at)
@@ -204,8 +210,8 @@ impl Replica {
             Role::Following(following) if following.incoming.is_none() => following.all_have.clone(),
             Role::Following(_) | Role::Idle => None,
             Role::Leading(_) => {
-                let all_have = self.all_have(ctx);
-                self.greet_owners(&all_have);
+                let all_have = self.low_watermark(ctx);
+                self.probe_for_watermark(&all_have);
                 let early = ctx.rules.breaks(Mutation::TombstoneDroppedEarly);
                 self.end().cloned().filter(|_| early).or(all_have)
             }
@@ -218,10 +224,10 @@ impl Replica {
     pub(super) fn purge_through(&mut self, all_have: &Version, ctx: Context<'_>) {
         let early = ctx.rules.breaks(Mutation::TombstoneDroppedEarly);
         let ttl = if early { Duration::ZERO } else { ctx.config.tombstone_ttl };
-        let forgotten = self.store.purge(ctx.now, ttl, all_have, FORGOTTEN);
-        if forgotten >= FORGOTTEN {
+        let purged = self.store.purge(ctx.now, ttl, all_have, PURGE_BATCH);
+        if purged >= PURGE_BATCH {
             // More may be due. Continue soon, or tombstones could accumulate faster than they are purged.
-            let soon = ctx.now.saturating_add(LOOK.0);
+            let soon = ctx.now.saturating_add(PURGE_INTERVAL.0);
             match &mut self.role {
                 Role::Leading(leading) => leading.purge_at = Some(soon),
                 Role::Following(following) => following.purge_at = Some(soon),
@@ -229,7 +235,7 @@ impl Replica {
             }
             self.wake_at(soon);
         }
-        if early && forgotten > 0 {
+        if early && purged > 0 {
             // The mutation also erases the record of the purge, which a merge would check.
             let mut header = self.store.snapshot_header();
             header.purged_through = None;

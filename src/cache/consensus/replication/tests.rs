@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::cache::config::{CacheConfig, WriteMode};
-use crate::cache::consensus::{ConsensusEffect, Member, Wish};
+use crate::cache::consensus::{ConsensusEffect, Member, Proposal};
 use crate::cache::error::Applied;
 use crate::cache::replica::{Budget, Members, Rules};
 use crate::cache::store::{SnapshotHeader, Write};
@@ -30,12 +30,12 @@ struct Net {
     members: Vec<Members>,
     frozen: BTreeSet<usize>,
     /// The nodes that use `leaderless` instead of `group`.
-    lost: BTreeSet<usize>,
+    without_leader: BTreeSet<usize>,
     /// If true, proposals stay pending.
     stuck: bool,
     leases: Leases,
     budget: Budget,
-    flying: VecDeque<(usize, Peer, CopyMessage)>,
+    in_flight: VecDeque<(usize, Peer, CopyMessage)>,
     written: Vec<(u64, Result<Reply, CacheError>)>,
     now: Duration,
 }
@@ -57,11 +57,11 @@ impl Net {
             copies: Vec::new(),
             members: vec![members; count],
             frozen: BTreeSet::new(),
-            lost: BTreeSet::new(),
+            without_leader: BTreeSet::new(),
             stuck: false,
             leases: Leases::default(),
             budget: Budget::default(),
-            flying: VecDeque::new(),
+            in_flight: VecDeque::new(),
             written: Vec::new(),
             now,
         };
@@ -86,24 +86,25 @@ impl Net {
         let (me, rules) = (&peer(node), Rules::default());
         let (config, members, budget) = (&self.config, &self.members[node], &self.budget);
         let base = Context { me, config, now: self.now, members, rules, budget };
-        let consensus = if self.lost.contains(&node) { &self.leaderless } else { &self.group };
+        let consensus = if self.without_leader.contains(&node) { &self.leaderless } else { &self.group };
         let result = input(&mut self.copies[node], StrongContext { base, consensus, leases: &self.leases });
         self.copies[node].check_invariants().unwrap();
-        self.carry_out(node);
+        self.execute_effects(node);
         result
     }
 
-    fn carry_out(&mut self, node: usize) {
+    fn execute_effects(&mut self, node: usize) {
         while let Some(effect) = self.copies[node].poll_effect() {
-            let group = if self.lost.contains(&node) { &mut self.leaderless } else { &mut self.group };
+            let group =
+                if self.without_leader.contains(&node) { &mut self.leaderless } else { &mut self.group };
             match effect {
                 CopyEffect::Send { to, message, .. } => {
                     if self.members[node].up.contains(&to) {
-                        self.flying.push_back((node, to, message));
+                        self.in_flight.push_back((node, to, message));
                     }
                 }
                 CopyEffect::Propose(change) if self.stuck => {
-                    group.wishes.insert(id(), Wish { change, again: Duration::MAX });
+                    group.proposals.insert(id(), Proposal { change, retry_at: Duration::MAX });
                 }
                 CopyEffect::Propose(change) => group.propose(change, self.now),
                 CopyEffect::Withdraw(change) => group.withdraw(&change),
@@ -118,11 +119,11 @@ impl Net {
         loop {
             if let Some(effect) = self.group.poll_effect() {
                 if matches!(effect, ConsensusEffect::Decided(_)) {
-                    let hears: Vec<_> =
-                        (0..self.copies.len()).filter(|node| !self.lost.contains(node)).collect();
-                    hears.into_iter().for_each(|node| self.with(node, StrongCopy::handle_decided));
+                    let recipients: Vec<_> =
+                        (0..self.copies.len()).filter(|node| !self.without_leader.contains(node)).collect();
+                    recipients.into_iter().for_each(|node| self.with(node, StrongCopy::handle_decided));
                 }
-            } else if let Some((from, to, message)) = self.flying.pop_front() {
+            } else if let Some((from, to, message)) = self.in_flight.pop_front() {
                 let to = (0..self.copies.len()).find(|node| peer(*node) == to).unwrap();
                 if !self.frozen.contains(&to) {
                     self.with(to, |copy, ctx| copy.handle_message(&peer(from), message, ctx));
@@ -148,7 +149,7 @@ impl Net {
     }
 
     /// Sets the view and the links of `node` to `others`, which must include `node` itself.
-    fn sees(&mut self, node: usize, others: &[usize]) {
+    fn set_view(&mut self, node: usize, others: &[usize]) {
         let seen: BTreeSet<Peer> = others.iter().copied().map(peer).collect();
         let before = std::mem::replace(&mut self.members[node].live, seen.clone());
         self.members[node].up.clone_from(&seen);
@@ -185,7 +186,7 @@ fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
     // A pattern delete depends on the preceding write, so it stays queued.
     net.write(3, &WriteOp::DeleteMatch(pattern![_, _].try_into().unwrap())).unwrap();
     assert_eq!(net.written, []);
-    net.sees(0, &[0]);
+    net.set_view(0, &[0]);
     net.wait(1000);
     assert_eq!(net.group.config(id()).unwrap().owners, [peer(0)]);
     let few = CacheError::NotEnoughAcks { got: 1, need: 2 };
@@ -247,7 +248,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
         net.with(2, |copy, ctx| {
             copy.handle_message(&from, CopyMessage::Open { stream: 9, config: config(u64::MAX / 2) }, ctx);
         });
-        net.sees(2, &[2]);
+        net.set_view(2, &[2]);
         let _ = net.with(2, StrongCopy::accept_loss);
         net.wait(1000);
     }
@@ -258,37 +259,37 @@ fn numbers_that_nobody_counts_to_are_refused() {
 fn an_accepted_loss_is_decided_at_once_or_never() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
-    net.sees(2, &[2]);
+    net.set_view(2, &[2]);
     let before = net.group.config(id()).cloned();
     // Without a leader the call is refused, and leaves no proposal behind.
-    net.lost.insert(2);
+    net.without_leader.insert(2);
     let refused = net.with(2, StrongCopy::accept_loss);
     assert!(matches!(refused, Err(CacheError::NoQuorum { .. })), "{refused:?}");
     assert_eq!(net.leaderless.wish(id()), None);
-    net.lost.clear();
+    net.without_leader.clear();
     net.stuck = true;
-    let word = |net: &mut Net| {
+    let accept_loss = |net: &mut Net| {
         net.with(2, StrongCopy::accept_loss).unwrap();
         net.wait(3000);
         net.group.wish(id()).expect("the proposal stays pending").clone()
     };
     // An owner returns.
-    let wish = word(&mut net);
-    assert_eq!(wish.config.owners, [peer(2)]);
-    net.sees(2, &[1, 2]);
+    let proposal = accept_loss(&mut net);
+    assert_eq!(proposal.config.owners, [peer(2)]);
+    net.set_view(2, &[1, 2]);
     assert_eq!(net.group.wish(id()), None);
-    net.sees(2, &[2]);
+    net.set_view(2, &[2]);
     // The node loses its leader. When a split heals, a leader may appear before the owners do.
-    let wish = word(&mut net);
-    net.leaderless.wishes.insert(id(), Wish { change: wish, again: Duration::MAX });
-    net.lost.insert(2);
+    let proposal = accept_loss(&mut net);
+    net.leaderless.proposals.insert(id(), Proposal { change: proposal, retry_at: Duration::MAX });
+    net.without_leader.insert(2);
     net.wait(500);
     assert_eq!(net.leaderless.wish(id()), None);
     assert_eq!(net.group.config(id()).cloned(), before);
     // If no owner returns, the partition restarts empty.
-    net.lost.clear();
+    net.without_leader.clear();
     net.stuck = false;
-    net.group.wishes.clear();
+    net.group.proposals.clear();
     net.with(2, StrongCopy::accept_loss).unwrap();
     net.wait(1000);
     let config = net.group.config(id()).unwrap();
@@ -334,7 +335,7 @@ fn a_stream_from_before_another_primary_took_over_is_refused() {
     let decided = net.group.config(id()).unwrap().clone();
     let primary = decided.epoch.primary.clone();
     net.write(1, &put(1)).unwrap();
-    assert_eq!(net.copies[1].data.as_ref().unwrap().newest(), Some(decided.epoch.counter));
+    assert_eq!(net.copies[1].data.as_ref().unwrap().last_epoch_counter(), Some(decided.epoch.counter));
     // Pretend that this primary also led an earlier epoch, with another primary in between.
     let mut late = decided.clone();
     late.epoch.counter -= 1;
@@ -351,7 +352,7 @@ fn last(net: &Net, node: usize) -> Version {
 }
 
 /// Hands the partition back and forth within `pair` until all earlier epochs have left the lineage.
-fn hand_to_and_fro(net: &mut Net, pair: [usize; 2]) {
+fn hand_back_and_forth(net: &mut Net, pair: [usize; 2]) {
     for round in 0..2 * MAX_LINEAGE {
         let [first, second] = [pair[round % 2], pair[(round + 1) % 2]];
         let wanted = [peer(first), peer(second)];
@@ -369,12 +370,12 @@ fn a_session_has_its_write_through_takeovers_and_hand_overs_without_number() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     let write = last(&net, 0);
-    net.sees(1, &[1, 2]);
+    net.set_view(1, &[1, 2]);
     net.wait(1000);
     assert!(net.copies[1].serving().is_some(), "the second owner takes over");
     assert_eq!(net.copies[1].covers(&write), Coverage::Yes);
-    net.sees(1, &[0, 1, 2]);
-    hand_to_and_fro(&mut net, [0, 1]);
+    net.set_view(1, &[0, 1, 2]);
+    hand_back_and_forth(&mut net, [0, 1]);
     for node in [0, 1] {
         assert!(net.copies[node].store().lineage().entries()[0].0 > write.epoch, "the epoch is truncated");
         assert_eq!(net.copies[node].covers(&write), Coverage::Yes);
@@ -389,7 +390,7 @@ fn a_session_is_told_that_an_accepted_loss_took_its_write() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     let write = last(&net, 0);
-    net.sees(2, &[2]);
+    net.set_view(2, &[2]);
     net.with(2, StrongCopy::accept_loss).unwrap();
     net.wait(1000);
     let deadline = net.now + Duration::from_secs(60);
@@ -399,8 +400,8 @@ fn a_session_is_told_that_an_accepted_loss_took_its_write() {
     let later = last(&net, 2);
     assert_eq!(net.copies[2].covers(&later), Coverage::Yes);
     // The answer stays the same after the lineage is truncated.
-    net.sees(2, &[0, 1, 2]);
-    hand_to_and_fro(&mut net, [1, 2]);
+    net.set_view(2, &[0, 1, 2]);
+    hand_back_and_forth(&mut net, [1, 2]);
     for node in [1, 2] {
         assert_eq!(net.copies[node].covers(&write), Coverage::Lost);
         assert_eq!(net.copies[node].covers(&later), Coverage::Yes);
@@ -424,7 +425,7 @@ fn a_primary_that_may_read_knows_every_write_there_is() {
     net.leases.granted(&peer(1), now, 0, now);
     assert!(would_know(&mut net, &old(90, &dead)));
     assert!(!would_know(&mut net, &old(90, &peer(2))), "a live node may have accepted a loss");
-    net.lost.insert(0);
+    net.without_leader.insert(0);
     assert!(!would_know(&mut net, &old(90, &dead)), "without a leader, decisions may be missed");
 }
 
@@ -452,7 +453,7 @@ fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
     net.with(0, |copy, _| copy.forget(refused - 1));
     assert_eq!(net.write(9001, &WriteOp::DeleteKeys(vec![1.into()])), Ok(()));
     assert_eq!(net.write(9002, &put(1)), Ok(()));
-    net.sees(0, &[0]);
+    net.set_view(0, &[0]);
     net.wait(1000);
     assert_eq!(net.written.len() as u64, refused - 2 + 2);
     assert!(net.written.iter().all(|(_, result)| result.is_ok()), "{:?}", net.written);
@@ -468,7 +469,7 @@ fn what_waits_does_not_fill_a_partition_beyond_its_size() {
     let (refused, error) = fill(&mut net, 1000);
     assert_eq!(error, CacheError::Busy, "pending writes may replace records, so the size is unknown");
     assert!((80..=100).contains(&refused), "{refused}");
-    net.sees(0, &[0]);
+    net.set_view(0, &[0]);
     net.wait(1000);
     assert_eq!(net.written.len() as u64, refused - 1);
     assert!(net.copies[0].store().bytes() <= 100_000);

@@ -10,7 +10,7 @@ fn a_write_that_owners_confirm_and_too_few_nodes_are_there_for_says_how_many_nod
     net.settle();
     let primary = net.primary().unwrap();
     let owners = net.nodes[&primary].replica.config().unwrap().owners.clone();
-    let ticket = net.ask_at(&primary, 1, true, WriteMode::Sync).unwrap();
+    let ticket = net.write_at(&primary, 1, true, WriteMode::Sync).unwrap();
     net.group(&owners);
     while !net.answers.contains_key(&ticket) {
         assert!(net.step(), "the write was never answered:\n{}", net.dump());
@@ -19,6 +19,6 @@ fn a_write_that_owners_confirm_and_too_few_nodes_are_there_for_says_how_many_nod
     assert_eq!(held, 2, "both owners have the write");
     assert_eq!(net.answers[&ticket], Err(CacheError::NotEnoughAcks { got: 2, need: 3 }));
     // A write that is refused at the start reports the same numbers.
-    let refused = net.ask_at(&primary, 2, true, WriteMode::Sync);
+    let refused = net.write_at(&primary, 2, true, WriteMode::Sync);
     assert_eq!(refused, Err(CacheError::NoQuorum { got: 2, need: 3 }));
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 impl Net {
-    fn want(&mut self, me: &Peer, wanted: &[Peer]) {
+    fn set_wanted(&mut self, me: &Peer, wanted: &[Peer]) {
         self.nodes.get_mut(me).unwrap().wanted = wanted.to_vec();
         self.with(me, |replica, ctx| replica.handle_members(wanted, ctx));
     }
@@ -14,19 +14,19 @@ impl Net {
 fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
     net.settle();
-    let ticket = net.ask(1, true, WriteMode::Sync).unwrap();
+    let ticket = net.write(1, true, WriteMode::Sync).unwrap();
     net.settle();
-    assert!(net.confirmed(ticket));
+    assert!(net.is_acknowledged(ticket));
     let primary = net.primary().unwrap();
     let owners = net.nodes[&primary].replica.config().unwrap().owners.clone();
     let outsider = net.peers().into_iter().find(|peer| !owners.contains(peer)).unwrap();
     let more: Vec<Peer> = owners.iter().chain([&outsider]).cloned().collect();
-    net.want(&primary, &more);
-    net.carry(&primary, &outsider);
-    net.carry(&outsider, &primary);
+    net.set_wanted(&primary, &more);
+    net.deliver_queued(&primary, &outsider);
+    net.deliver_queued(&outsider, &primary);
     // The writes are now in flight.
-    net.want(&primary, &owners);
-    net.carry(&primary, &outsider);
+    net.set_wanted(&primary, &owners);
+    net.deliver_queued(&primary, &outsider);
     assert!(!net.nodes[&outsider].replica.store().is_empty(), "the writes arrived");
     net.settle();
     assert!(net.nodes[&outsider].replica.store().is_empty(), "{}", net.dump());
@@ -39,38 +39,38 @@ fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
 fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
     net.settle();
-    let ticket = net.ask(1, true, WriteMode::Sync).unwrap();
+    let ticket = net.write(1, true, WriteMode::Sync).unwrap();
     net.settle();
-    assert!(net.confirmed(ticket));
+    assert!(net.is_acknowledged(ticket));
     let primary = net.primary().unwrap();
     let owners = net.nodes[&primary].replica.config().unwrap().owners.clone();
     let third = net.peers().into_iter().find(|peer| !owners.contains(peer)).unwrap();
     let all: Vec<Peer> = owners.iter().chain([&third]).cloned().collect();
     for node in &all {
-        net.want(node, &all);
+        net.set_wanted(node, &all);
     }
     net.settle();
     assert_eq!(net.nodes[&third].replica.state(), OwnerState::Active);
     // The ring drops the third node, and the remaining owners adopt the new config.
-    net.want(&primary, &owners);
+    net.set_wanted(&primary, &owners);
     for _ in 0..4 {
-        net.carry(&primary, &owners[1]);
-        net.carry(&owners[1], &primary);
+        net.deliver_queued(&primary, &owners[1]);
+        net.deliver_queued(&owners[1], &primary);
     }
-    net.carry(&primary, &third);
-    let twice = net.with(&third, |replica, _| replica.tell_position(&primary));
+    net.deliver_queued(&primary, &third);
+    let twice = net.with(&third, |replica, _| replica.send_position(&primary));
     assert!(twice.is_some());
     // The first position gets the replica released. The second arrives when the node is wanted again.
     let queue = net.queues.get_mut(&(third.clone(), primary.clone(), Lane::Control)).unwrap();
     let last = queue.pop_back().unwrap();
-    net.carry(&third, &primary);
-    net.want(&primary, &all);
+    net.deliver_queued(&third, &primary);
+    net.set_wanted(&primary, &all);
     net.with(&primary, |replica, ctx| replica.handle_message(&third, last, ctx));
     let counted = |net: &Net| net.nodes[&primary].replica.config().unwrap().owners.contains(&third);
     assert!(!counted(&net), "the position of a released replica does not make its node an owner");
     net.settle();
-    let copy = &net.nodes[&third].replica;
-    assert!(copy.state() == OwnerState::Active && !copy.store().is_empty(), "{}", net.dump());
+    let follower = &net.nodes[&third].replica;
+    assert!(follower.state() == OwnerState::Active && !follower.store().is_empty(), "{}", net.dump());
     assert!(counted(&net));
     net.check();
 }
@@ -84,23 +84,22 @@ fn a_node_whose_stream_ends_between_two_pieces_is_told_anew_who_keeps_the_partit
     let mut net = Net::new(1, &NAMES[..3], slow);
     net.settle();
     for key in 0..100 {
-        net.ask(key, true, WriteMode::Async).unwrap();
+        net.write(key, true, WriteMode::Async).unwrap();
     }
     net.settle();
     let primary = net.primary().unwrap();
     let owners = net.nodes[&primary].replica.config().unwrap().owners.clone();
     let outsider = net.peers().into_iter().find(|peer| !owners.contains(peer)).unwrap();
     let more: Vec<Peer> = owners.iter().chain([&outsider]).cloned().collect();
-    net.want(&primary, &more);
+    net.set_wanted(&primary, &more);
     for _ in 0..4 {
-        net.carry(&primary, &outsider);
-        net.carry(&outsider, &primary);
+        net.deliver_queued(&primary, &outsider);
+        net.deliver_queued(&outsider, &primary);
     }
-    assert!(
-        matches!(&net.nodes[&outsider].replica.role, Role::Following(following) if following.incoming.is_some())
-    );
+    let role = &net.nodes[&outsider].replica.role;
+    assert!(matches!(role, Role::Following(following) if following.incoming.is_some()));
     assert!(net.queues.values().all(VecDeque::is_empty), "no message to the primary is in flight");
-    net.want(&primary, &owners);
+    net.set_wanted(&primary, &owners);
     net.settle();
     assert_eq!(net.nodes[&outsider].replica.state(), OwnerState::Absent);
     assert!(matches!(&net.nodes[&outsider].replica.role, Role::Idle), "{}", net.dump());

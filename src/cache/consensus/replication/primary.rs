@@ -10,7 +10,7 @@
 //! * The primary stops serving before it proposes a hand-over, because the proposal may be decided at any
 //!   time afterwards.
 
-use super::data::{OVERHEAD, write_len};
+use super::data::{OVERHEAD_BYTES, write_len};
 use super::{
     BTreeMap, BTreeSet, CopyEffect, CopyMessage, Duration, Epoch, Peer, StrongContext, StrongCopy, VecDeque,
     Version, WriteOp,
@@ -23,17 +23,17 @@ use crate::transport::Lane;
 use std::sync::Arc;
 
 /// The limit on logged but uncommitted writes, in bytes. Further writes stay queued.
-const WINDOW: usize = 1 << 20;
+const WINDOW_BYTES: usize = 1 << 20;
 /// The approximate limit on the entries of one `Append`, in bytes.
-const MESSAGE: usize = 256 << 10;
+const MESSAGE_BYTES: usize = 256 << 10;
 /// The maximum number of queued writes, and of entries by which a stream may lag before new writes stay
 /// queued.
-const QUEUE: usize = 4096;
+const MAX_QUEUED_WRITES: usize = 4096;
 /// The limit on queued plus uncommitted writes, in bytes. At this limit new writes fail with `Busy`.
-const QUEUE_BYTES: usize = 16 << 20;
+const MAX_PENDING_BYTES: usize = 16 << 20;
 
 #[derive(Debug)]
-struct Queued {
+struct QueuedWrite {
     ticket: Option<u64>,
     op: WriteOp,
     deadline: Duration,
@@ -43,23 +43,23 @@ struct Queued {
 /// The writes that have been accepted but not yet logged.
 #[derive(Debug, Default)]
 struct Queue {
-    writes: VecDeque<Queued>,
+    writes: VecDeque<QueuedWrite>,
     bytes: usize,
 }
 
 impl Queue {
-    fn push(&mut self, write: Queued) {
+    fn push(&mut self, write: QueuedWrite) {
         self.bytes += write.bytes;
         self.writes.push_back(write);
     }
 
-    fn pop(&mut self) -> Option<Queued> {
+    fn pop(&mut self) -> Option<QueuedWrite> {
         let write = self.writes.pop_front()?;
         self.bytes -= write.bytes;
         Some(write)
     }
 
-    fn retain(&mut self, mut kept: impl FnMut(&Queued) -> bool) {
+    fn retain(&mut self, mut kept: impl FnMut(&QueuedWrite) -> bool) {
         let bytes = &mut self.bytes;
         self.writes.retain(|write| {
             let kept = kept(write);
@@ -71,7 +71,7 @@ impl Queue {
 
 /// An operation that is logged but not yet committed.
 #[derive(Debug)]
-struct Running {
+struct UncommittedWrite {
     /// `None` once the caller has gone or has been answered with a timeout.
     ticket: Option<u64>,
     op: WriteOp,
@@ -85,10 +85,10 @@ struct Running {
 #[derive(Debug)]
 enum Phase {
     /// Waiting for `Opened`.
-    Asked,
-    /// Sending a snapshot. `under_way`: a chunk is unacknowledged. `done`: the final chunk has been sent.
-    /// `slot`: the rate limiter's reservation for the next chunk.
-    Filling { cursor: Option<Cursor>, under_way: bool, done: bool, slot: Option<Slot> },
+    AwaitingPosition,
+    /// Sending a snapshot. `chunk_in_flight`: a chunk is unacknowledged. `done`: the final chunk has been
+    /// sent. `slot`: the rate limiter's reservation for the next chunk.
+    SendingSnapshot { cursor: Option<Cursor>, chunk_in_flight: bool, done: bool, slot: Option<Slot> },
     /// The follower has a complete replica.
     Whole,
 }
@@ -103,35 +103,35 @@ pub(super) struct Stream {
     /// The last sequence number acknowledged.
     logged: u64,
     /// The commit point last sent.
-    told_commit: Option<u64>,
+    sent_commit: Option<u64>,
 }
 
 /// The state of a primary, apart from the data.
 #[derive(Debug)]
-pub(super) struct Lead {
+pub(super) struct PrimaryState {
     /// The sequence number of this primary's first entry.
-    opening: u64,
+    first_seq: u64,
     /// True once that entry is committed.
     effective: bool,
     pub(super) streams: BTreeMap<Peer, Stream>,
     queue: Queue,
-    running: VecDeque<Running>,
+    running: VecDeque<UncommittedWrite>,
     /// The nodes proposed as owners since the last config. The group may already have decided them, so
     /// commits and reads must include them.
-    maybe_owners: BTreeSet<Peer>,
+    proposed_owners: BTreeSet<Peer>,
     /// True while a hand-over drains the log. Queued writes are not started.
-    pausing: bool,
+    draining_log: bool,
     /// True once a hand-over has been proposed. The successor may already be the primary.
-    given_up: bool,
+    hand_over_proposed: bool,
 }
 
-impl Lead {
+impl PrimaryState {
     pub(super) fn is_serving(&self) -> bool {
-        self.effective && !self.given_up
+        self.effective && !self.hand_over_proposed
     }
 
-    pub(super) fn maybe_owners(&self) -> impl Iterator<Item = &Peer> {
-        self.maybe_owners.iter()
+    pub(super) fn proposed_owners(&self) -> impl Iterator<Item = &Peer> {
+        self.proposed_owners.iter()
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -139,7 +139,7 @@ impl Lead {
         let known = self
             .streams
             .values()
-            .all(|stream| stream.logged <= stream.sent || matches!(stream.phase, Phase::Asked));
+            .all(|stream| stream.logged <= stream.sent || matches!(stream.phase, Phase::AwaitingPosition));
         let bytes: usize = self.queue.writes.iter().map(|write| write.bytes).sum();
         if bytes != self.queue.bytes {
             return Err("byte count of the write queue does not match its entries".into());
@@ -150,51 +150,51 @@ impl Lead {
     pub(super) fn next_timeout(&self) -> Option<Duration> {
         let queued = self.queue.writes.iter().filter(|op| op.ticket.is_some()).map(|op| op.deadline);
         let running = self.running.iter().filter(|op| op.ticket.is_some()).map(|op| op.deadline);
-        let pieces = self.streams.values().filter_map(|stream| match &stream.phase {
-            Phase::Filling { slot: Some(slot), .. } => Some(slot.at),
-            Phase::Filling { .. } | Phase::Asked | Phase::Whole => None,
+        let chunk_slots = self.streams.values().filter_map(|stream| match &stream.phase {
+            Phase::SendingSnapshot { slot: Some(slot), .. } => Some(slot.at),
+            Phase::SendingSnapshot { .. } | Phase::AwaitingPosition | Phase::Whole => None,
         });
-        queued.chain(running).chain(pieces).min()
+        queued.chain(running).chain(chunk_slots).min()
     }
 }
 
 /// Estimates the size of a queued operation, in bytes.
 fn op_len(op: &WriteOp) -> usize {
-    let each = |len: usize| OVERHEAD + len;
+    let each = |len: usize| OVERHEAD_BYTES + len;
     match op {
         WriteOp::Put(records) => records.iter().map(|record| each(record.encoded_len())).sum(),
-        WriteOp::DeleteKeys(keys) => OVERHEAD + keys.iter().map(|key| key.encoded_len()).sum::<usize>(),
+        WriteOp::DeleteKeys(keys) => OVERHEAD_BYTES + keys.iter().map(|key| key.encoded_len()).sum::<usize>(),
         WriteOp::DeleteMatch(pattern) => each(pattern.wire_len()),
-        WriteOp::DeleteAll => OVERHEAD,
+        WriteOp::DeleteAll => OVERHEAD_BYTES,
     }
 }
 
 // Starting and ending leadership.
 impl StrongCopy {
     /// Becomes primary, and logs the empty entry whose commit also commits all inherited entries.
-    pub(super) fn begin_to_lead(&mut self, ctx: StrongContext<'_>) {
+    pub(super) fn start_leading(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(data)) = (&self.config, &mut self.data) else { return };
-        let opening = data.end() + 1;
-        data.log(Version::new(config.epoch.clone(), opening), Arc::new(Write::Nothing));
-        self.lead = Some(Box::new(Lead {
-            opening,
+        let first_seq = data.end() + 1;
+        data.log(Version::new(config.epoch.clone(), first_seq), Arc::new(Write::Nothing));
+        self.lead = Some(Box::new(PrimaryState {
+            first_seq,
             effective: ctx.base.rules.breaks(Mutation::ServeBeforeAll),
             streams: BTreeMap::new(),
             queue: Queue::default(),
             running: VecDeque::new(),
-            maybe_owners: BTreeSet::new(),
-            pausing: false,
-            given_up: false,
+            proposed_owners: BTreeSet::new(),
+            draining_log: false,
+            hand_over_proposed: false,
         }));
         self.open_streams(ctx);
         self.advance(ctx);
     }
 
     /// Continues as primary in a new config. Every earlier proposal is now either decided or void.
-    pub(super) fn go_on_leading(&mut self) {
+    pub(super) fn continue_leading(&mut self) {
         if let Some(lead) = &mut self.lead {
-            lead.maybe_owners.clear();
-            (lead.pausing, lead.given_up) = (false, false);
+            lead.proposed_owners.clear();
+            (lead.draining_log, lead.hand_over_proposed) = (false, false);
         }
     }
 
@@ -218,7 +218,7 @@ impl StrongCopy {
     /// Proposes the next change of the owners, in this order of priority: remove those that have left the
     /// view, add a wanted node that has caught up, hand over to the ring's first owner, remove surplus
     /// owners. Returns true if work remains.
-    pub(super) fn tend(&mut self, ctx: StrongContext<'_>) -> bool {
+    pub(super) fn reconfigure(&mut self, ctx: StrongContext<'_>) -> bool {
         self.open_streams(ctx);
         self.advance(ctx);
         let (me, live) = (ctx.base.me, &ctx.base.members.live);
@@ -229,7 +229,7 @@ impl StrongCopy {
         let living: Vec<_> =
             config.owners.iter().filter(|o| *o == me || live.contains(*o)).cloned().collect();
         if living.len() < config.owners.len() {
-            if let Some(next) = self.next(me, living).filter(|_| can_decide) {
+            if let Some(next) = self.next_config(me, living).filter(|_| can_decide) {
                 self.propose(next, ctx);
             }
             return true;
@@ -239,49 +239,49 @@ impl StrongCopy {
         }
         let missing: Vec<_> = self.wanted.iter().filter(|peer| !config.has(peer)).cloned().collect();
         if !missing.is_empty() {
-            lead.pausing = false;
+            lead.draining_log = false;
             let ready = missing.into_iter().find(|peer| {
                 lead.streams
                     .get(peer)
                     .is_some_and(|s| matches!(s.phase, Phase::Whole) && s.logged >= data.applied())
             });
-            if let Some(new) = ready.filter(|_| can_decide && !lead.given_up) {
+            if let Some(new) = ready.filter(|_| can_decide && !lead.hand_over_proposed) {
                 // From now on, every commit needs this node's acknowledgement.
-                lead.maybe_owners.insert(new.clone());
+                lead.proposed_owners.insert(new.clone());
                 let mut owners = config.owners.clone();
                 owners.push(new);
-                if let Some(next) = self.next(me, owners) {
+                if let Some(next) = self.next_config(me, owners) {
                     self.propose(next, ctx);
                 }
             }
             return true;
         }
         let first = self.wanted.first().cloned();
-        if let Some(heir) = first.filter(|first| first != me && config.has(first)) {
-            lead.pausing = true;
+        if let Some(successor) = first.filter(|first| first != me && config.has(first)) {
+            lead.draining_log = true;
             let idle = data.tail_len() == 0 && lead.running.is_empty();
-            if idle && can_decide && (lead.given_up || lead.maybe_owners.is_empty()) {
-                lead.given_up = true;
-                let mut owners = vec![heir.clone()];
-                owners.extend(config.owners.iter().filter(|owner| **owner != heir).cloned());
-                if let Some(next) = self.next(&heir, owners) {
+            if idle && can_decide && (lead.hand_over_proposed || lead.proposed_owners.is_empty()) {
+                lead.hand_over_proposed = true;
+                let mut owners = vec![successor.clone()];
+                owners.extend(config.owners.iter().filter(|owner| **owner != successor).cloned());
+                if let Some(next) = self.next_config(&successor, owners) {
                     self.propose(next, ctx);
                 }
                 self.effects.push_back(CopyEffect::Changed);
             }
             return true;
         }
-        lead.pausing = false;
+        lead.draining_log = false;
         let extra = self.wanted.contains(me) && config.owners.len() > self.wanted.len();
-        if extra && can_decide && !lead.given_up {
+        if extra && can_decide && !lead.hand_over_proposed {
             let mut owners = vec![me.clone()];
             owners.extend(self.wanted.iter().filter(|peer| *peer != me).cloned());
-            if let Some(next) = self.next(me, owners) {
+            if let Some(next) = self.next_config(me, owners) {
                 self.propose(next, ctx);
             }
         }
         // Keep retrying until an outstanding hand-over or addition is decided or superseded.
-        extra || lead_is_waiting(self.lead.as_deref())
+        extra || has_undecided_proposal(self.lead.as_deref())
     }
 
     /// Opens a stream to each connected owner and proposed owner, and to the wanted nodes once this primary
@@ -289,12 +289,12 @@ impl StrongCopy {
     fn open_streams(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(lead)) = (&self.config, &mut self.lead) else { return };
         let up = &ctx.base.members.up;
-        let shall = self.wanted.iter().filter(|_| lead.effective);
+        let learners = self.wanted.iter().filter(|_| lead.effective);
         let desired: BTreeSet<&Peer> = config
             .owners
             .iter()
-            .chain(&lead.maybe_owners)
-            .chain(shall)
+            .chain(&lead.proposed_owners)
+            .chain(learners)
             .filter(|peer| *peer != ctx.base.me)
             .collect();
         let unneeded: Vec<_> = lead.streams.keys().filter(|peer| !desired.contains(peer)).cloned().collect();
@@ -308,7 +308,8 @@ impl StrongCopy {
         for peer in missing {
             self.last_stream += 1;
             let number = self.last_stream;
-            let stream = Stream { number, phase: Phase::Asked, sent: 0, logged: 0, told_commit: None };
+            let stream =
+                Stream { number, phase: Phase::AwaitingPosition, sent: 0, logged: 0, sent_commit: None };
             lead.streams.insert(peer.clone(), stream);
             let message = CopyMessage::Open { stream: number, config: config.clone() };
             self.effects.push_back(CopyEffect::Send { to: peer.clone(), lane: Lane::Bulk, message });
@@ -316,8 +317,8 @@ impl StrongCopy {
     }
 }
 
-fn lead_is_waiting(lead: Option<&Lead>) -> bool {
-    lead.is_some_and(|lead| lead.given_up || !lead.maybe_owners.is_empty())
+fn has_undecided_proposal(lead: Option<&PrimaryState>) -> bool {
+    lead.is_some_and(|lead| lead.hand_over_proposed || !lead.proposed_owners.is_empty())
 }
 
 // Streams.
@@ -336,36 +337,38 @@ impl StrongCopy {
         ctx: StrongContext<'_>,
     ) {
         let Some(data) = &self.data else { return };
-        let common = data.common(applied, tail).filter(|_| whole);
+        let common = data.common_prefix(applied, tail).filter(|_| whole);
         let (header, base) = (data.store.snapshot_header(), data.applied());
-        let Some(stream) = self.stream(from, number).filter(|stream| matches!(stream.phase, Phase::Asked))
+        let Some(stream) =
+            self.stream(from, number).filter(|stream| matches!(stream.phase, Phase::AwaitingPosition))
         else {
             return;
         };
         if let Some(common) = common {
             (stream.sent, stream.logged, stream.phase) = (common, common, Phase::Whole);
         } else {
-            stream.phase = Phase::Filling { cursor: None, under_way: false, done: false, slot: None };
+            stream.phase =
+                Phase::SendingSnapshot { cursor: None, chunk_in_flight: false, done: false, slot: None };
             (stream.sent, stream.logged) = (base, base);
             let message = CopyMessage::Snapshot { stream: number, header };
             self.effects.push_back(CopyEffect::Send { to: from.clone(), lane: Lane::Bulk, message });
         }
         self.advance(ctx);
-        self.review(ctx);
+        self.reconcile(ctx);
     }
 
     pub(super) fn handle_piece_in(&mut self, from: &Peer, number: u64, ctx: StrongContext<'_>) {
         let Some(stream) = self.stream(from, number) else { return };
-        let Phase::Filling { under_way, done, .. } = &mut stream.phase else { return };
-        if !std::mem::take(under_way) {
+        let Phase::SendingSnapshot { chunk_in_flight, done, .. } = &mut stream.phase else { return };
+        if !std::mem::take(chunk_in_flight) {
             return;
         }
         if *done {
             stream.phase = Phase::Whole;
             self.advance(ctx);
-            self.review(ctx);
+            self.reconcile(ctx);
         } else {
-            self.pump(ctx);
+            self.send_pending(ctx);
         }
     }
 
@@ -375,13 +378,13 @@ impl StrongCopy {
             return;
         }
         stream.logged = stream.logged.max(end);
-        let waited = self.lead.as_ref().is_some_and(|lead| lead.pausing || !lead.effective);
+        let waited = self.lead.as_ref().is_some_and(|lead| lead.draining_log || !lead.effective);
         self.advance(ctx);
         if waited
             || self.wanted.iter().any(|peer| peer == from)
                 && !self.config.as_ref().is_some_and(|c| c.has(from))
         {
-            self.review(ctx);
+            self.reconcile(ctx);
         }
     }
 
@@ -393,7 +396,7 @@ impl StrongCopy {
                 break;
             }
         }
-        self.pump(ctx);
+        self.send_pending(ctx);
     }
 
     /// Returns each lagging owner with its number of unacknowledged writes; `None` if this node is not the
@@ -413,11 +416,11 @@ impl StrongCopy {
     /// Applies and answers the writes that all owners have logged. Returns true if any entry was committed.
     fn commit(&mut self, ctx: StrongContext<'_>) -> bool {
         // Send first: committed entries leave the log, and a learner could not get them afterwards.
-        self.pump(ctx);
+        self.send_pending(ctx);
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &mut self.data) else {
             return false;
         };
-        let others = config.owners.iter().chain(&lead.maybe_owners).filter(|owner| *owner != ctx.base.me);
+        let others = config.owners.iter().chain(&lead.proposed_owners).filter(|owner| *owner != ctx.base.me);
         let logged = |peer: &Peer| match lead.streams.get(peer) {
             Some(Stream { phase: Phase::Whole, logged, .. }) => *logged,
             // An incomplete replica does not count.
@@ -448,19 +451,19 @@ impl StrongCopy {
                 self.effects.extend(done.ticket.map(|ticket| CopyEffect::Written { ticket, result }));
             }
         }
-        if !lead.effective && data.applied() >= lead.opening {
+        if !lead.effective && data.applied() >= lead.first_seq {
             lead.effective = true;
             let (partition, epoch) = (self.id, config.epoch.clone());
             self.effects.push_back(CopyEffect::Event(CacheEvent::Primary { partition, epoch }));
             self.effects.push_back(CopyEffect::Changed);
             // Streams to learners can be opened now.
-            self.review_at = Some(ctx.base.now);
+            self.reconcile_at = Some(ctx.base.now);
         }
         data.applied() > before
     }
 
     /// Sends each follower its next snapshot chunk, the entries it has not been sent, and the commit point.
-    pub(super) fn pump(&mut self, ctx: StrongContext<'_>) {
+    pub(super) fn send_pending(&mut self, ctx: StrongContext<'_>) {
         let (Some(lead), Some(data)) = (&mut self.lead, &self.data) else { return };
         let (end, commit, now) = (data.end(), data.applied(), ctx.base.now);
         for (peer, stream) in &mut lead.streams {
@@ -468,10 +471,10 @@ impl StrongCopy {
                 self.effects.push_back(CopyEffect::Send { to: peer.clone(), lane: Lane::Bulk, message })
             };
             match &mut stream.phase {
-                Phase::Asked => continue,
+                Phase::AwaitingPosition => continue,
                 Phase::Whole => {}
-                Phase::Filling { cursor, under_way, done, slot } => {
-                    if !*under_way && !*done {
+                Phase::SendingSnapshot { cursor, chunk_in_flight, done, slot } => {
+                    if !*chunk_in_flight && !*done {
                         let (chunk, rate) = (ctx.base.config.chunk_bytes, ctx.base.config.transfer_rate);
                         let turn = slot.take().unwrap_or_else(|| {
                             let left = usize::try_from(data.store.bytes()).unwrap_or(usize::MAX);
@@ -480,13 +483,13 @@ impl StrongCopy {
                         if turn.at > now {
                             *slot = Some(turn);
                         } else {
-                            let piece = data.store.chunk(cursor.as_ref(), chunk);
-                            turn.spend(piece.entries.iter().map(entry_len).sum(), rate);
-                            (*done, *under_way) = (piece.next.is_none(), true);
-                            *cursor = piece.next;
+                            let next_chunk = data.store.chunk(cursor.as_ref(), chunk);
+                            turn.spend(next_chunk.entries.iter().map(entry_len).sum(), rate);
+                            (*done, *chunk_in_flight) = (next_chunk.next.is_none(), true);
+                            *cursor = next_chunk.next;
                             send(CopyMessage::Piece {
                                 stream: stream.number,
-                                entries: piece.entries,
+                                entries: next_chunk.entries,
                                 last: *done,
                             });
                         }
@@ -494,12 +497,12 @@ impl StrongCopy {
                 }
             }
             debug_assert!(stream.sent >= commit, "what was committed was not sent");
-            while (commit..end).contains(&stream.sent) || stream.told_commit != Some(commit) {
+            while (commit..end).contains(&stream.sent) || stream.sent_commit != Some(commit) {
                 let (mut bytes, after) = (0, stream.sent);
-                let fits = |pending: &&super::data::Pending| {
+                let fits = |pending: &&super::data::TailEntry| {
                     let first = bytes == 0;
                     bytes += pending.bytes;
-                    first || bytes <= MESSAGE
+                    first || bytes <= MESSAGE_BYTES
                 };
                 let entries: Vec<_> = data
                     .after(after)
@@ -507,7 +510,7 @@ impl StrongCopy {
                     .map(|pending| (pending.version.clone(), (*pending.write).clone()))
                     .collect();
                 stream.sent += entries.len() as u64;
-                stream.told_commit = Some(commit);
+                stream.sent_commit = Some(commit);
                 send(CopyMessage::Append { stream: stream.number, after, entries, commit });
             }
         }
@@ -543,19 +546,19 @@ impl StrongCopy {
         if got < need {
             return Err(CacheError::NoQuorum { got, need });
         }
-        let (waits, bytes) = (data.tail_bytes() + lead.queue.bytes, op_len(op));
+        let (pending_bytes, bytes) = (data.tail_bytes() + lead.queue.bytes, op_len(op));
         let max = ctx.base.config.max_partition_bytes;
         op.check_room(&data.store, max)?;
         if let WriteOp::Put(records) = op {
             let given = data.store.bytes_with(records, max);
-            if waits > 0 && given.saturating_add(waits as u64) > max {
+            if pending_bytes > 0 && given.saturating_add(pending_bytes as u64) > max {
                 return Err(CacheError::Busy);
             }
         }
-        if lead.queue.writes.len() >= QUEUE || waits >= QUEUE_BYTES {
+        if lead.queue.writes.len() >= MAX_QUEUED_WRITES || pending_bytes >= MAX_PENDING_BYTES {
             return Err(CacheError::Busy);
         }
-        lead.queue.push(Queued { ticket: Some(ticket), op: op.clone(), deadline, bytes });
+        lead.queue.push(QueuedWrite { ticket: Some(ticket), op: op.clone(), deadline, bytes });
         self.advance(ctx);
         Ok(())
     }
@@ -566,15 +569,18 @@ impl StrongCopy {
             else {
                 return;
             };
-            let slowest = lead.streams.values().filter(|stream| !matches!(stream.phase, Phase::Asked));
+            let slowest =
+                lead.streams.values().filter(|stream| !matches!(stream.phase, Phase::AwaitingPosition));
             let behind = slowest.map(|stream| data.end().saturating_sub(stream.logged)).max().unwrap_or(0);
-            let room = data.tail_bytes() < WINDOW && behind < QUEUE as u64;
+            let has_capacity = data.tail_bytes() < WINDOW_BYTES && behind < MAX_QUEUED_WRITES as u64;
             // A pattern is matched against the applied data, so all earlier writes must commit first.
-            let alone = matches!(lead.queue.writes.front(), Some(Queued { op: WriteOp::DeleteMatch(_), .. }));
-            if lead.pausing || lead.given_up || !room || (alone && data.tail_len() > 0) {
+            let alone =
+                matches!(lead.queue.writes.front(), Some(QueuedWrite { op: WriteOp::DeleteMatch(_), .. }));
+            if lead.draining_log || lead.hand_over_proposed || !has_capacity || (alone && data.tail_len() > 0)
+            {
                 return;
             }
-            let Some(Queued { ticket, op, deadline, .. }) = lead.queue.pop() else { return };
+            let Some(QueuedWrite { ticket, op, deadline, .. }) = lead.queue.pop() else { return };
             // Owners may have been removed while the write was queued.
             let (got, need) = (config.owners.len(), ctx.base.config.min_copies);
             let plan = match got < need {
@@ -594,9 +600,9 @@ impl StrongCopy {
                 let version = Version::new(config.epoch.clone(), data.end() + 1);
                 data.log(version, Arc::new(write));
             }
-            lead.running.push_back(Running { ticket, op, deadline, last: data.end(), removed: 0 });
+            lead.running.push_back(UncommittedWrite { ticket, op, deadline, last: data.end(), removed: 0 });
             // A sole owner needs no acknowledgement.
-            if config.owners.len() == 1 && lead.maybe_owners.is_empty() {
+            if config.owners.len() == 1 && lead.proposed_owners.is_empty() {
                 self.commit(ctx);
             }
         }

@@ -9,7 +9,7 @@ use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::{Epoch, Version};
 
 /// The maximum number of epochs in the `tail` of a received `Opened`.
-const MAX_RUNS: usize = 4096;
+const MAX_TAIL_EPOCHS: usize = 4096;
 /// The maximum number of entries in a received `Append` or `Piece`.
 const MAX_ENTRIES: usize = 1 << 20;
 
@@ -94,7 +94,7 @@ impl CopyMessage {
             CopyMessage::Opened { applied, tail, .. } => {
                 let bounded =
                     |(epoch, last): &(Epoch, u64)| epoch.counter <= MAX_NUMBER && *last <= MAX_NUMBER;
-                tail.len() <= MAX_RUNS
+                tail.len() <= MAX_TAIL_EPOCHS
                     && applied.iter().all(is_bounded)
                     && tail.iter().all(bounded)
                     && tail.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1)

@@ -20,8 +20,8 @@
 //!   is decided, the new owner has every committed write. The primary also removes owners that have left the
 //!   view, and hands over to the ring's first owner once no write is in progress.
 //! * **Takeover.** An owner with a complete replica proposes itself as primary when the primary has left its
-//!   view, the [`lease`](super::lease) that it granted has expired, and it has waited [`TURN`] for each
-//!   earlier owner in the view. It drops the other missing owners and adds none.
+//!   view, the [`lease`](super::lease) that it granted has expired, and it has waited [`TAKEOVER_STAGGER`]
+//!   for each earlier owner in the view. It drops the other missing owners and adds none.
 //! * **Recovery.** A new primary has every committed write, and possibly uncommitted ones. It appends an
 //!   empty entry of its own epoch and makes every other owner's log match its own; entries that differ were
 //!   never committed and are truncated. When all owners have that entry, the whole log is committed and the
@@ -52,21 +52,21 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 mod data;
-mod follow;
-mod lead;
+mod follower;
 mod message;
+mod primary;
 #[cfg(test)]
 mod tests;
 
-use data::Data;
-use follow::Follow;
-use lead::Lead;
+use data::ReplicaData;
+use follower::FollowerState;
 pub use message::CopyMessage;
+use primary::PrimaryState;
 
 /// The delay before a pending step, such as a takeover or a change of owners, is evaluated again.
-const AGAIN: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The time that each earlier owner in the view gets to take over before the next one tries.
-const TURN: Duration = Duration::from_millis(1000);
+const TAKEOVER_STAGGER: Duration = Duration::from_millis(1000);
 
 /// The node-wide state that a replica borrows for each input.
 #[derive(Clone, Copy, Debug)]
@@ -104,20 +104,20 @@ pub(crate) struct StrongCopy {
     wanted: Vec<Peer>,
     config: Option<Decided>,
     /// `config` in the form that the other write modes report.
-    shown: Option<Config>,
-    data: Option<Box<Data>>,
+    reported_config: Option<Config>,
+    data: Option<Box<ReplicaData>>,
     /// The [`Decided::born`] that `data` belongs to.
     data_born: u64,
-    lead: Option<Box<Lead>>,
-    follow: Option<Follow>,
+    lead: Option<Box<PrimaryState>>,
+    follow: Option<FollowerState>,
     /// The config with which this node has proposed to create or restart the partition.
-    birth: Option<Decided>,
+    creation: Option<Decided>,
     /// When this node first saw the primary missing from its view.
     gone_since: Option<Duration>,
-    review_at: Option<Duration>,
+    reconcile_at: Option<Duration>,
     last_stream: u64,
     /// The state last reported in an event.
-    told: OwnerState,
+    reported_state: OwnerState,
     /// The epoch counter for which `Stalled` was last emitted.
     stalled: Option<u64>,
     effects: VecDeque<CopyEffect>,
@@ -131,16 +131,16 @@ impl StrongCopy {
             empty: Store::new(ctx.config),
             wanted: Vec::new(),
             config: None,
-            shown: None,
+            reported_config: None,
             data: None,
             data_born: 0,
             lead: None,
             follow: None,
-            birth: None,
+            creation: None,
             gone_since: None,
-            review_at: None,
+            reconcile_at: None,
             last_stream: 0,
-            told: OwnerState::Absent,
+            reported_state: OwnerState::Absent,
             stalled: None,
             effects: VecDeque::new(),
         }
@@ -157,11 +157,12 @@ impl StrongCopy {
     pub(crate) fn may_read(&self, ctx: StrongContext<'_>) -> bool {
         let (Some(config), Some(lead)) = (&self.config, &self.lead) else { return false };
         let unleased = ctx.base.rules.breaks(Mutation::ReadWithoutLease);
-        let heard = ctx.consensus.heard();
+        let applied_index = ctx.consensus.heard();
         // A proposed owner may already have been decided, and could then take over.
         let mut others =
-            config.owners.iter().chain(lead.maybe_owners()).filter(|owner| *owner != ctx.base.me);
-        lead.is_serving() && (unleased || others.all(|owner| ctx.leases.holds(owner, heard, ctx.base.now)))
+            config.owners.iter().chain(lead.proposed_owners()).filter(|owner| *owner != ctx.base.me);
+        lead.is_serving()
+            && (unleased || others.all(|owner| ctx.leases.holds(owner, applied_index, ctx.base.now)))
     }
 
     pub(crate) fn is_active(&self) -> bool {
@@ -169,11 +170,11 @@ impl StrongCopy {
     }
 
     pub(crate) fn state(&self) -> OwnerState {
-        self.told
+        self.reported_state
     }
 
     pub(crate) fn config(&self) -> Option<&Config> {
-        self.shown.as_ref()
+        self.reported_config.as_ref()
     }
 
     /// Returns the committed data; empty if this node holds no replica.
@@ -224,12 +225,12 @@ impl StrongCopy {
 impl StrongCopy {
     pub(crate) fn handle_members(&mut self, wanted: &[Peer], ctx: StrongContext<'_>) {
         self.wanted = wanted.to_vec();
-        self.review(ctx);
+        self.reconcile(ctx);
     }
 
     pub(crate) fn handle_peer_up(&mut self, peer: &Peer, ctx: StrongContext<'_>) {
         let _ = peer;
-        self.review(ctx);
+        self.reconcile(ctx);
     }
 
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer, ctx: StrongContext<'_>) {
@@ -239,7 +240,7 @@ impl StrongCopy {
         if self.follow.as_ref().is_some_and(|follow| follow.primary == *peer) {
             self.follow = None;
         }
-        self.review(ctx);
+        self.reconcile(ctx);
     }
 
     /// Handles a decision of the group about this partition.
@@ -248,7 +249,7 @@ impl StrongCopy {
             let config = config.clone();
             self.adopt(config, ctx);
         }
-        self.review(ctx);
+        self.reconcile(ctx);
     }
 
     pub(crate) fn handle_message(&mut self, from: &Peer, message: CopyMessage, ctx: StrongContext<'_>) {
@@ -272,7 +273,7 @@ impl StrongCopy {
             CopyMessage::Drop { stream } => {
                 if self.follows(from, stream) {
                     self.follow = None;
-                    self.review(ctx);
+                    self.reconcile(ctx);
                 }
             }
         }
@@ -283,9 +284,9 @@ impl StrongCopy {
         if let Some(data) = &mut self.data {
             data.purge(ctx.base.config, ctx.base.now);
         }
-        self.pump(ctx);
-        if self.review_at.is_some_and(|at| at <= ctx.base.now) {
-            self.review(ctx);
+        self.send_pending(ctx);
+        if self.reconcile_at.is_some_and(|at| at <= ctx.base.now) {
+            self.reconcile(ctx);
         }
     }
 
@@ -301,12 +302,12 @@ impl StrongCopy {
             self.stop_leading();
             (self.data, self.follow) = (None, None);
         }
-        if self.birth.take().is_some_and(|birth| birth == config) {
-            self.data = Some(Box::new(Data::born(ctx.base.config)));
+        if self.creation.take().is_some_and(|creation| creation == config) {
+            self.data = Some(Box::new(ReplicaData::empty(ctx.base.config)));
             self.data_born = config.born;
         }
         let primary = config.epoch.primary.clone();
-        self.shown = Some(Config {
+        self.reported_config = Some(Config {
             epoch: config.epoch.clone(),
             base: None,
             owners: config.owners.clone(),
@@ -320,42 +321,46 @@ impl StrongCopy {
         if primary != *ctx.base.me {
             self.stop_leading();
         } else if self.lead.is_some() {
-            self.go_on_leading();
+            self.continue_leading();
         } else if self.data.as_ref().is_some_and(|data| data.whole) {
             self.follow = None;
-            self.begin_to_lead(ctx);
+            self.start_leading(ctx);
         }
         self.effects.push_back(CopyEffect::Changed);
     }
 
     /// Takes the next step for this node's role, and arms the retry timer if anything remains pending.
-    fn review(&mut self, ctx: StrongContext<'_>) {
+    fn reconcile(&mut self, ctx: StrongContext<'_>) {
         let waits = self.reconsider_loss(ctx);
         let unsettled = match &self.config {
-            None => self.consider_birth(ctx),
-            Some(config) if config.epoch.primary == *ctx.base.me && self.lead.is_some() => self.tend(ctx),
-            Some(config) if config.epoch.primary == *ctx.base.me => self.yield_to_another(ctx),
+            None => self.consider_creation(ctx),
+            Some(config) if config.epoch.primary == *ctx.base.me && self.lead.is_some() => {
+                self.reconfigure(ctx)
+            }
+            Some(config) if config.epoch.primary == *ctx.base.me => self.hand_over_without_data(ctx),
             Some(_) => self.consider_takeover(ctx),
         };
-        self.drop_what_nobody_needs(ctx);
-        self.tell_state(ctx);
-        self.review_at = (unsettled || waits).then(|| ctx.base.now + AGAIN);
+        self.drop_unneeded_data(ctx);
+        self.report_state(ctx);
+        self.reconcile_at = (unsettled || waits).then(|| ctx.base.now + RETRY_INTERVAL);
     }
 
     /// Withdraws an undecided `accept_loss` if an owner is back or the group cannot decide: by the time it
     /// can again, after a split, the owners may be back too. Returns true if the proposal is still pending.
     fn reconsider_loss(&mut self, ctx: StrongContext<'_>) -> bool {
-        let is_loss = |wish: &&Change| wish.expect.is_some() && wish.config.born == wish.config.epoch.counter;
-        let Some(wish) = ctx.consensus.wish(self.id).filter(is_loss) else { return false };
-        if ctx.consensus.can_decide() && !self.owner_is_there(ctx) {
+        let is_loss = |proposal: &&Change| {
+            proposal.expect.is_some() && proposal.config.born == proposal.config.epoch.counter
+        };
+        let Some(proposal) = ctx.consensus.wish(self.id).filter(is_loss) else { return false };
+        if ctx.consensus.can_decide() && !self.has_available_owner(ctx) {
             return true;
         }
-        self.effects.push_back(CopyEffect::Withdraw(wish.clone()));
+        self.effects.push_back(CopyEffect::Withdraw(proposal.clone()));
         false
     }
 
     /// Returns true if another owner is in the view, or this node is an owner with a complete replica.
-    fn owner_is_there(&self, ctx: StrongContext<'_>) -> bool {
+    fn has_available_owner(&self, ctx: StrongContext<'_>) -> bool {
         let mut owners = self.config.iter().flat_map(|config| &config.owners);
         owners.any(|owner| match owner == ctx.base.me {
             true => self.data.as_ref().is_some_and(|data| data.whole),
@@ -372,7 +377,7 @@ impl StrongCopy {
     }
 
     /// Builds the successor of the current config.
-    fn next(&self, primary: &Peer, owners: Vec<Peer>) -> Option<Decided> {
+    fn next_config(&self, primary: &Peer, owners: Vec<Peer>) -> Option<Decided> {
         let current = self.config.as_ref()?;
         let epoch = Epoch::new(current.epoch.counter.saturating_add(1), primary.clone());
         Some(Decided { epoch, owners, born: current.born })
@@ -380,22 +385,22 @@ impl StrongCopy {
 
     /// Proposes to create the partition, if this node is the ring's first owner. Returns true if a retry is
     /// needed.
-    fn consider_birth(&mut self, ctx: StrongContext<'_>) -> bool {
+    fn consider_creation(&mut self, ctx: StrongContext<'_>) -> bool {
         if self.wanted.first() != Some(ctx.base.me) {
             return false;
         }
-        if ctx.consensus.can_decide() && self.birth.is_none() {
+        if ctx.consensus.can_decide() && self.creation.is_none() {
             let epoch = Epoch::new(1, ctx.base.me.clone());
-            let birth = Decided { epoch, owners: vec![ctx.base.me.clone()], born: 1 };
-            self.birth = Some(birth.clone());
-            self.propose(birth, ctx);
+            let creation = Decided { epoch, owners: vec![ctx.base.me.clone()], born: 1 };
+            self.creation = Some(creation.clone());
+            self.propose(creation, ctx);
         }
         true
     }
 
     /// Proposes a hand-over because this node is the decided primary but has no complete replica, as after
     /// reopening the cache. Returns true if a retry is needed.
-    fn yield_to_another(&mut self, ctx: StrongContext<'_>) -> bool {
+    fn hand_over_without_data(&mut self, ctx: StrongContext<'_>) -> bool {
         let Some(config) = &self.config else { return false };
         let others: Vec<_> = config
             .owners
@@ -407,7 +412,7 @@ impl StrongCopy {
             self.stall();
             return true;
         };
-        if let Some(config) = self.next(&next, others).filter(|_| ctx.consensus.can_decide()) {
+        if let Some(config) = self.next_config(&next, others).filter(|_| ctx.consensus.can_decide()) {
             self.propose(config, ctx);
         }
         true
@@ -432,12 +437,12 @@ impl StrongCopy {
         let Some(rank) = living.iter().position(|owner| *owner == me) else { return false };
         let whole = self.data.as_ref().is_some_and(|data| data.whole);
         let unbound = ctx.base.rules.breaks(Mutation::TakeoverUnderLease);
-        let bound = !unbound && ctx.leases.bound_until(primary).is_some_and(|until| now <= until);
-        let turn = now >= since + TURN * u32::try_from(rank).unwrap_or(u32::MAX);
+        let bound = !unbound && ctx.leases.granted_until(primary).is_some_and(|until| now <= until);
+        let turn = now >= since + TAKEOVER_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX);
         if whole && !bound && turn && ctx.consensus.can_decide() {
             let mut owners = vec![me.clone()];
             owners.extend(living.into_iter().filter(|owner| *owner != me).cloned());
-            if let Some(config) = self.next(me, owners) {
+            if let Some(config) = self.next_config(me, owners) {
                 self.propose(config, ctx);
             }
         }
@@ -458,22 +463,22 @@ impl StrongCopy {
     }
 
     /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring.
-    fn drop_what_nobody_needs(&mut self, ctx: StrongContext<'_>) {
+    fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) {
         let owner = self.config.as_ref().is_some_and(|config| config.has(ctx.base.me));
         if !owner && self.follow.is_none() && !self.wanted.contains(ctx.base.me) {
             self.data = None;
         }
     }
 
-    fn tell_state(&mut self, ctx: StrongContext<'_>) {
+    fn report_state(&mut self, ctx: StrongContext<'_>) {
         let owner = self.config.as_ref().is_some_and(|config| config.has(ctx.base.me));
         let state = match &self.data {
             None => OwnerState::Absent,
             Some(data) if data.whole && owner => OwnerState::Active,
             Some(_) => OwnerState::Syncing,
         };
-        if state != self.told {
-            self.told = state;
+        if state != self.reported_state {
+            self.reported_state = state;
             self.effects.push_back(CopyEffect::Event(CacheEvent::State { partition: self.id, state }));
             self.effects.push_back(CopyEffect::Changed);
         }
@@ -493,13 +498,15 @@ impl StrongCopy {
             let (got, need) = ctx.consensus.quorum();
             return Err(CacheError::NoQuorum { got, need });
         }
-        let Some(config) = self.config.as_ref().filter(|_| !self.owner_is_there(ctx)) else { return Ok(()) };
+        let Some(config) = self.config.as_ref().filter(|_| !self.has_available_owner(ctx)) else {
+            return Ok(());
+        };
         let counter = config.epoch.counter.saturating_add(1);
         let epoch = Epoch::new(counter, ctx.base.me.clone());
-        let birth = Decided { epoch, owners: vec![ctx.base.me.clone()], born: counter };
-        self.birth = Some(birth.clone());
-        self.propose(birth, ctx);
-        self.review_at = Some(ctx.base.now + AGAIN);
+        let creation = Decided { epoch, owners: vec![ctx.base.me.clone()], born: counter };
+        self.creation = Some(creation.clone());
+        self.propose(creation, ctx);
+        self.reconcile_at = Some(ctx.base.now + RETRY_INTERVAL);
         Ok(())
     }
 }
@@ -513,6 +520,6 @@ impl StrongCopy {
     pub(crate) fn poll_timeout(&self) -> Option<Duration> {
         let lead = self.lead.as_ref().and_then(|lead| lead.next_timeout());
         let purge = self.data.as_ref().and_then(|data| data.purge_at());
-        self.review_at.into_iter().chain(lead).chain(purge).min()
+        self.reconcile_at.into_iter().chain(lead).chain(purge).min()
     }
 }

@@ -8,16 +8,16 @@ use smallvec::smallvec;
 
 /// Returns true if the partition recovers from a crash of its primary after a faulty peer has sent the given
 /// message to every node.
-fn takes_over(said: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
+fn takes_over(make_message: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
     let mut net = Net::new(1, &NAMES[..3], config(3));
     net.settle();
-    let ticket = net.ask(1, true, WriteMode::Sync).unwrap();
+    let ticket = net.write(1, true, WriteMode::Sync).unwrap();
     net.settle();
-    assert!(net.confirmed(ticket));
+    assert!(net.is_acknowledged(ticket));
     let primary = net.primary().unwrap();
     let broken = peer("z", 1);
     for to in net.peers() {
-        let message = said(&broken, &to);
+        let message = make_message(&broken, &to);
         net.with(&to, |replica, ctx| replica.handle_message(&broken, message, ctx));
     }
     net.crash(&primary);
@@ -149,14 +149,14 @@ fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
 #[test]
 fn nodes_whose_incarnations_are_no_time_count_in_range() {
     let mut net = Net::new(1, &[], config(2));
-    for (name, life) in [("a", u64::MAX), ("b", u64::MAX / 2), ("c", u64::MAX - 1)] {
-        net.start(peer(name, life));
+    for (name, incarnation) in [("a", u64::MAX), ("b", u64::MAX / 2), ("c", u64::MAX - 1)] {
+        net.start(peer(name, incarnation));
     }
     net.heal();
     net.settle();
-    let ticket = net.ask(1, true, WriteMode::Sync).unwrap();
+    let ticket = net.write(1, true, WriteMode::Sync).unwrap();
     net.settle();
-    assert!(net.confirmed(ticket));
+    assert!(net.is_acknowledged(ticket));
     let primary = net.primary().unwrap();
     net.crash(&primary);
     net.heal();

@@ -8,18 +8,18 @@ impl Net {
         let mut net = Self::new(1, &NAMES[..2], config(2));
         net.settle();
         let primary = net.primary().unwrap();
-        let copy = net.peers().into_iter().find(|peer| *peer != primary).unwrap();
-        (net, primary, copy)
+        let follower = net.peers().into_iter().find(|peer| *peer != primary).unwrap();
+        (net, primary, follower)
     }
 
     /// Issues `count` writes, which the follower applies but does not acknowledge yet.
-    fn write_quietly(&mut self, primary: &Peer, copy: &Peer, count: i64) {
+    fn write_unacknowledged(&mut self, primary: &Peer, follower: &Peer, count: i64) {
         for key in 0..count {
-            self.ask_at(primary, key, true, WriteMode::Async).unwrap();
-            self.carry(primary, copy);
+            self.write_at(primary, key, true, WriteMode::Async).unwrap();
+            self.deliver_queued(primary, follower);
         }
         assert_eq!(
-            self.nodes[copy].replica.store().len(),
+            self.nodes[follower].replica.store().len(),
             count as u64,
             "the follower applies writes at once"
         );
@@ -34,49 +34,49 @@ impl Net {
 // caught by: acknowledging each write separately; never acknowledging
 #[test]
 fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
-    let (mut net, primary, copy) = Net::pair();
-    net.write_quietly(&primary, &copy, 20);
+    let (mut net, primary, follower) = Net::pair();
+    net.write_unacknowledged(&primary, &follower, 20);
     assert_eq!(net.lag(&primary), 20);
     let began = net.now;
     while net.queues.values().all(VecDeque::is_empty) {
-        assert!(net.wait());
+        assert!(net.fire_next_timer());
     }
     assert!(net.now - began <= Duration::from_millis(50), "{:?}", net.now - began);
     assert_eq!(net.queues.values().map(VecDeque::len).sum::<usize>(), 1);
-    net.carry(&copy, &primary);
+    net.deliver_queued(&follower, &primary);
     assert_eq!(net.lag(&primary), 0);
 }
 
 // caught by: delaying an acknowledgement that the primary is waiting for
 #[test]
 fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() {
-    let (mut net, primary, copy) = Net::pair();
-    net.write_quietly(&primary, &copy, 5);
-    let ticket = net.ask_at(&primary, 9, true, WriteMode::Sync).unwrap();
-    net.carry(&primary, &copy);
-    net.carry(&copy, &primary);
-    assert!(net.confirmed(ticket));
+    let (mut net, primary, follower) = Net::pair();
+    net.write_unacknowledged(&primary, &follower, 5);
+    let ticket = net.write_at(&primary, 9, true, WriteMode::Sync).unwrap();
+    net.deliver_queued(&primary, &follower);
+    net.deliver_queued(&follower, &primary);
+    assert!(net.is_acknowledged(ticket));
     assert_eq!(net.lag(&primary), 0);
 }
 
 // caught by: a hand-over that blocks writes while it waits for a delayed acknowledgement
 #[test]
 fn a_hand_over_asks_how_far_the_copy_is() {
-    let (mut net, primary, copy) = Net::pair();
-    net.write_quietly(&primary, &copy, 5);
-    let turned = [copy.clone(), primary.clone()];
+    let (mut net, primary, follower) = Net::pair();
+    net.write_unacknowledged(&primary, &follower, 5);
+    let turned = [follower.clone(), primary.clone()];
     for me in &turned {
         net.with(me, |replica, ctx| replica.handle_members(&turned, ctx));
     }
     for _ in 0..6 {
-        net.carry(&primary, &copy);
-        net.carry(&copy, &primary);
+        net.deliver_queued(&primary, &follower);
+        net.deliver_queued(&follower, &primary);
     }
-    assert!(net.nodes[&copy].replica.serving().is_some(), "the hand-over needs no timer\n{}", net.dump());
+    assert!(net.nodes[&follower].replica.serving().is_some(), "the hand-over needs no timer\n{}", net.dump());
 }
 
 /// Issues an `Async` put of about 1,000 bytes.
-fn put_much(net: &mut Net, primary: &Peer, key: i64) {
+fn put_1kb(net: &mut Net, primary: &Peer, key: i64) {
     let op = WriteOp::Put(vec![record![key, "x".repeat(1000)]]);
     let deadline = net.now + Duration::from_secs(5);
     let write = |replica: &mut Replica, ctx: Context<'_>| {
@@ -88,31 +88,31 @@ fn put_much(net: &mut Net, primary: &Peer, key: i64) {
 // caught by: a window that fills up while the follower delays its acknowledgement
 #[test]
 fn many_bytes_are_acknowledged_before_the_window_is_full() {
-    let (mut net, primary, copy) = Net::pair();
+    let (mut net, primary, follower) = Net::pair();
     for key in 0..3000 {
-        put_much(&mut net, &primary, key);
-        net.carry(&primary, &copy);
-        net.carry(&copy, &primary);
-        assert_eq!(net.nodes[&copy].replica.end(), net.nodes[&primary].replica.end(), "write {key}");
+        put_1kb(&mut net, &primary, key);
+        net.deliver_queued(&primary, &follower);
+        net.deliver_queued(&follower, &primary);
+        assert_eq!(net.nodes[&follower].replica.end(), net.nodes[&primary].replica.end(), "write {key}");
     }
 }
 
 // caught by: retaining acknowledged log entries as long as unacknowledged ones
 #[test]
 fn of_what_all_owners_have_little_is_kept() {
-    let (mut net, primary, copy) = Net::pair();
+    let (mut net, primary, follower) = Net::pair();
     let log = |net: &Net, peer: &Peer| net.nodes[peer].replica.log.bytes();
     let bound = net.config.max_log_bytes;
     for key in 0..3000 {
-        put_much(&mut net, &primary, key % 10);
-        net.carry(&primary, &copy);
-        net.carry(&copy, &primary);
-        let kept = (log(&net, &primary), log(&net, &copy));
+        put_1kb(&mut net, &primary, key % 10);
+        net.deliver_queued(&primary, &follower);
+        net.deliver_queued(&follower, &primary);
+        let kept = (log(&net, &primary), log(&net, &follower));
         assert!(kept.0 <= bound / 4 && kept.1 <= bound / 4, "write {key}: {kept:?} of {bound}");
     }
     // The writes that the follower lacks are retained.
-    let (lacks, end) = (1500, net.nodes[&copy].replica.end().cloned());
-    (0..lacks).for_each(|key| put_much(&mut net, &primary, key % 10));
+    let (lacks, end) = (1500, net.nodes[&follower].replica.end().cloned());
+    (0..lacks).for_each(|key| put_1kb(&mut net, &primary, key % 10));
     let after = net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count);
     assert_eq!(after, Some(lacks as usize));
 }
@@ -120,16 +120,16 @@ fn of_what_all_owners_have_little_is_kept() {
 // caught by: a large write that does not fit the window behind small ones whose acknowledgement is delayed
 #[test]
 fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
-    let (mut net, primary, copy) = Net::pair();
-    net.write_quietly(&primary, &copy, 1);
+    let (mut net, primary, follower) = Net::pair();
+    net.write_unacknowledged(&primary, &follower, 1);
     let op = WriteOp::Put(vec![record![9, "x".repeat(1 << 20)]]);
     let deadline = net.now + Duration::from_secs(5);
     let write = |replica: &mut Replica, ctx: Context<'_>| {
         replica.write(1, &op, WriteMode::Sync, deadline, ctx).unwrap()
     };
     net.with(&primary, write).unwrap();
-    net.carry(&primary, &copy);
-    assert_eq!(net.nodes[&copy].replica.end(), net.nodes[&primary].replica.end(), "sent without delay");
+    net.deliver_queued(&primary, &follower);
+    assert_eq!(net.nodes[&follower].replica.end(), net.nodes[&primary].replica.end(), "sent without delay");
 }
 
 // caught by: retaining log entries for owners but not for learners
@@ -138,28 +138,28 @@ fn what_a_learner_lacks_is_kept() {
     let mut net = Net::new(1, &["a"], CacheConfig::new("c").replicas(2));
     while net.step() {}
     let (primary, learner) = (peer("a", 1), peer("b", 1));
-    put_much(&mut net, &primary, 0);
+    put_1kb(&mut net, &primary, 0);
     net.start(learner.clone());
     net.heal();
     while net.nodes[&learner].replica.end().is_none() {
         assert!(net.step());
     }
     let end = net.nodes[&learner].replica.end().cloned();
-    (0..1500).for_each(|key| put_much(&mut net, &primary, key % 10));
+    (0..1500).for_each(|key| put_1kb(&mut net, &primary, key % 10));
     assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(1500));
 }
 
 // caught by: retaining log entries that no node can need
 #[test]
 fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
-    let (mut net, primary, copy) = Net::pair();
-    (0..100).for_each(|key| put_much(&mut net, &primary, key));
+    let (mut net, primary, follower) = Net::pair();
+    (0..100).for_each(|key| put_1kb(&mut net, &primary, key));
     while net.lag(&primary) > 0 {
         assert!(net.step());
     }
-    put_much(&mut net, &primary, 0);
-    net.carry(&primary, &copy);
-    for owner in [primary, copy] {
+    put_1kb(&mut net, &primary, 0);
+    net.deliver_queued(&primary, &follower);
+    for owner in [primary, follower] {
         assert!(net.nodes[&owner].replica.log.bytes() < 2000, "{owner} keeps more than one write");
     }
 }
@@ -167,16 +167,16 @@ fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
 // caught by: evicting all that the remaining owners have, just after an owner has left
 #[test]
 fn what_is_written_while_an_owner_is_away_is_kept_for_a_while() {
-    let (mut net, primary, copy) = Net::pair();
-    put_much(&mut net, &primary, 0);
+    let (mut net, primary, follower) = Net::pair();
+    put_1kb(&mut net, &primary, 0);
     net.settle();
-    let end = net.nodes[&copy].replica.end().cloned();
-    net.crash(&copy);
+    let end = net.nodes[&follower].replica.end().cloned();
+    net.crash(&follower);
     net.heal();
     net.settle();
-    (0..100).for_each(|key| put_much(&mut net, &primary, key));
+    (0..100).for_each(|key| put_1kb(&mut net, &primary, key));
     assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(100));
-    (0..1000).for_each(|key| put_much(&mut net, &primary, key % 10));
+    (0..1000).for_each(|key| put_1kb(&mut net, &primary, key % 10));
     assert_eq!(net.nodes[&primary].replica.log.bytes(), 0, "past the retention limit the log is emptied");
-    assert!(net.nodes[&primary].replica.log.room() <= 128, "the log's capacity shrinks");
+    assert!(net.nodes[&primary].replica.log.capacity() <= 128, "the log's capacity shrinks");
 }

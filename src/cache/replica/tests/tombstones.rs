@@ -4,11 +4,11 @@ use super::*;
 
 impl Net {
     /// Advances the clock by `time`, even if no timer is armed.
-    fn pass(&mut self, time: Duration) {
+    fn advance_by(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
             let waits = self.queues.values().any(|queue| !queue.is_empty())
-                || self.views.values().any(|told| !told.is_empty());
+                || self.views.values().any(|view| !view.is_empty());
             let next = self.nodes.values().filter_map(|node| node.replica.poll_timeout()).min();
             if !waits && next.is_none_or(|next| next > until) {
                 self.now = self.now.max(until);
@@ -30,18 +30,18 @@ fn split_for_long(expected_nodes: usize) -> (Net, u64) {
     let mut net = Net::new(1, &NAMES[..3], config);
     net.settle();
     let primary = net.primary().unwrap();
-    let first = net.ask_at(&primary, 1, true, WriteMode::Sync).unwrap();
+    let first = net.write_at(&primary, 1, true, WriteMode::Sync).unwrap();
     net.settle();
-    assert!(net.confirmed(first));
+    assert!(net.is_acknowledged(first));
     let others: Vec<Peer> = net.peers().into_iter().filter(|peer| *peer != primary).collect();
     net.group(std::slice::from_ref(&primary));
     net.group(&others);
-    net.pass(Duration::from_secs(3));
-    net.ask_at(&primary, 1, false, WriteMode::Async).unwrap();
+    net.advance_by(Duration::from_secs(3));
+    net.write_at(&primary, 1, false, WriteMode::Async).unwrap();
     let next = others.iter().find(|peer| net.nodes[*peer].replica.serving().is_some()).unwrap().clone();
-    let ticket = net.ask_at(&next, 2, true, WriteMode::Sync).unwrap();
-    net.pass(ttl * 20);
-    assert!(net.confirmed(ticket));
+    let ticket = net.write_at(&next, 2, true, WriteMode::Sync).unwrap();
+    net.advance_by(ttl * 20);
+    assert!(net.is_acknowledged(ticket));
     net.heal();
     net.settle();
     (net, ticket)
