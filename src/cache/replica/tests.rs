@@ -3,6 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 use super::*;
 use crate::cache::operation::Reply;
 use crate::cache::store::Loser;
@@ -17,19 +20,6 @@ mod expected_nodes;
 mod fencing;
 mod late_messages;
 mod tombstones;
-
-/// A deterministic random generator.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % sides.max(1) as u64) as usize
-    }
-}
 
 struct Node {
     replica: Replica,
@@ -49,7 +39,7 @@ struct PendingView {
 struct Net {
     config: CacheConfig,
     rules: Rules,
-    dice: Dice,
+    rng: SplitMix64,
     now: Duration,
     nodes: BTreeMap<Peer, Node>,
     links: BTreeSet<(Peer, Peer)>,
@@ -77,7 +67,7 @@ impl Net {
         let mut net = Self {
             config,
             rules: Rules::all(),
-            dice: Dice(seed),
+            rng: SplitMix64::seed_from_u64(seed),
             now: Duration::ZERO,
             nodes: BTreeMap::new(),
             links: BTreeSet::new(),
@@ -105,6 +95,11 @@ impl Net {
         let replica = Replica::new(PartitionId::new(7), ctx);
         let node = Node { replica, members, wanted: Vec::new(), served: None };
         self.nodes.insert(me, node);
+    }
+
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
+    fn random_below(&mut self, bound: usize) -> usize {
+        (self.rng.next_u64() % bound.max(1) as u64) as usize
     }
 
     fn peers(&self) -> Vec<Peer> {
@@ -237,10 +232,11 @@ impl Net {
         if choices == 0 {
             return self.fire_next_timer();
         }
-        if self.dice.roll(200) == 0 {
-            self.now += Duration::from_millis(1 + self.dice.roll(20) as u64);
+        if self.random_below(200) == 0 {
+            let delay_ms = 1 + self.random_below(20) as u64;
+            self.now += Duration::from_millis(delay_ms);
         }
-        let choice = self.dice.roll(choices);
+        let choice = self.random_below(choices);
         if let Some(me) = views.get(choice).cloned() {
             self.view(&me);
         } else if let Some(key) = queues.get(choice - views.len()).cloned() {
@@ -349,7 +345,7 @@ impl Net {
             .filter(|(_, node)| node.replica.serving().is_some())
             .map(|(me, _)| me.clone())
             .collect();
-        let at = serving.get(self.dice.roll(serving.len()))?.clone();
+        let at = serving.get(self.random_below(serving.len()))?.clone();
         self.write_at(&at, key, put, mode).ok()
     }
 
@@ -401,15 +397,15 @@ impl Net {
 
     fn write_some(&mut self, keys: &mut i64, count: usize, mode: WriteMode) {
         for _ in 0..count {
-            if *keys > 1 && self.dice.roll(4) == 0 {
-                let key = 1 + self.dice.roll(*keys as usize) as i64;
+            if *keys > 1 && self.random_below(4) == 0 {
+                let key = 1 + self.random_below(*keys as usize) as i64;
                 if !self.issued.values().any(|(of, put)| *of == key && !put) {
                     self.write(key, false, mode);
                 }
             } else if self.write(*keys + 1, true, mode).is_some() {
                 *keys += 1;
             }
-            let steps = self.dice.roll(30);
+            let steps = self.random_below(30);
             self.run(steps);
         }
     }
@@ -456,20 +452,20 @@ fn crashes(seed: u64, replicas: usize, nodes: usize, rules: Rules) -> Net {
         net.write_some(&mut keys, 12, WriteMode::Sync);
         net.settle();
         net.check();
-        let many = 1 + net.dice.roll((replicas / 2).max(1));
+        let many = 1 + net.random_below((replicas / 2).max(1));
         let mut down = Vec::new();
         for _ in 0..many {
             net.write_some(&mut keys, 3, WriteMode::Sync);
             let peers = net.peers();
-            let victim = peers[net.dice.roll(peers.len())].clone();
+            let victim = peers[net.random_below(peers.len())].clone();
             net.crash(&victim);
             down.push(victim);
             net.heal();
-            let steps = net.dice.roll(40);
+            let steps = net.random_below(40);
             net.run(steps);
         }
         net.write_some(&mut keys, 6, WriteMode::Sync);
-        if net.dice.roll(2) == 0 {
+        if net.random_below(2) == 0 {
             net.settle();
             net.check();
         }
@@ -502,15 +498,15 @@ fn sides_of_a_split_come_together_and_keep_what_both_wrote() {
                 net.write_some(&mut keys, 10, WriteMode::Sync);
                 let (mut left, mut right) = (Vec::new(), Vec::new());
                 for peer in net.peers() {
-                    if net.dice.roll(2) == 0 { left.push(peer) } else { right.push(peer) }
+                    if net.random_below(2) == 0 { left.push(peer) } else { right.push(peer) }
                 }
                 net.group(&left);
                 net.group(&right);
-                let steps = net.dice.roll(600);
+                let steps = net.random_below(600);
                 net.run(steps);
                 net.write_some(&mut keys, 10, WriteMode::Sync);
                 net.heal();
-                let steps = net.dice.roll(300);
+                let steps = net.random_below(300);
                 net.run(steps);
             }
             net.settle();
@@ -536,7 +532,7 @@ fn joins_and_drains_move_the_partition_without_a_loss() {
         while net.nodes.len() - net.draining.len() > 2 {
             let stay: Vec<Peer> =
                 net.peers().into_iter().filter(|peer| !net.draining.contains(peer)).collect();
-            let goes = stay[net.dice.roll(stay.len())].clone();
+            let goes = stay[net.random_below(stay.len())].clone();
             net.draining.insert(goes.clone());
             net.heal();
             net.write_some(&mut keys, 10, WriteMode::Sync);
