@@ -4,6 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 use super::*;
 use crate::cache::version::Epoch;
 use crate::types::Incarnation;
@@ -17,13 +20,9 @@ fn member(node: usize, incarnation: u64) -> Member {
     Member { peer: peer(node, incarnation), opening: node as u32 + 7 }
 }
 
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        xxh3_64(&self.0.to_le_bytes()) % bound
-    }
+/// Returns a random number in `0..bound`.
+fn below(rng: &mut SplitMix64, bound: u64) -> u64 {
+    rng.next_u64() % bound
 }
 
 struct Cluster {
@@ -35,7 +34,7 @@ struct Cluster {
     /// The messages in flight with their arrival times, in order for each sender and receiver.
     in_flight: BTreeMap<(usize, usize), VecDeque<(Duration, ConsensusMessage)>>,
     now: Duration,
-    rng: Rng,
+    rng: SplitMix64,
     /// The configs decided, by partition and epoch counter. All nodes must agree on them.
     decided: BTreeMap<(PartitionId, u64), Decided>,
     established: BTreeSet<GroupId>,
@@ -53,7 +52,7 @@ impl Cluster {
             cut: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             now: Duration::ZERO,
-            rng: Rng(seed),
+            rng: SplitMix64::seed_from_u64(seed),
             decided: BTreeMap::new(),
             established: BTreeSet::new(),
             forged: false,
@@ -66,7 +65,7 @@ impl Cluster {
 
     fn start(&mut self, node: usize) {
         self.incarnations[node] += 1;
-        let seed = self.rng.below(u64::MAX);
+        let seed = below(&mut self.rng, u64::MAX);
         let me = member(node, self.incarnations[node]);
         self.nodes[node] = Some(Consensus::new(me, self.expected, self.replicas, seed, self.now));
     }
@@ -123,7 +122,7 @@ impl Cluster {
                     let message = postcard::from_bytes(&bytes).unwrap();
                     let lane = self.in_flight.entry((node, target)).or_default();
                     let after = lane.back().map_or(Duration::ZERO, |(at, _)| *at);
-                    let at = self.now + Duration::from_millis(1 + self.rng.below(40));
+                    let at = self.now + Duration::from_millis(1 + below(&mut self.rng, 40));
                     lane.push_back((at.max(after), message));
                 }
                 ConsensusEffect::Decided(partition) => {
@@ -236,7 +235,7 @@ fn a_group_is_founded_when_all_expected_nodes_are_together_and_decides() {
 fn two_sides_of_a_split_never_both_begin() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(5, 5, 3, seed);
-        let side: Vec<_> = (0..5).filter(|_| cluster.rng.below(2) == 0).collect();
+        let side: Vec<_> = (0..5).filter(|_| below(&mut cluster.rng, 2) == 0).collect();
         cluster.split(&side);
         cluster.run(5 * SECOND);
         if !side.is_empty() && side.len() < 5 {
@@ -244,9 +243,9 @@ fn two_sides_of_a_split_never_both_begin() {
         }
         cluster.split(&[]);
         // Split again in the middle of the founding.
-        let after = Duration::from_millis(cluster.rng.below(1500));
+        let after = Duration::from_millis(below(&mut cluster.rng, 1500));
         cluster.run(after);
-        let side: Vec<_> = (0..5).filter(|_| cluster.rng.below(2) == 0).collect();
+        let side: Vec<_> = (0..5).filter(|_| below(&mut cluster.rng, 2) == 0).collect();
         cluster.split(&side);
         cluster.run(5 * SECOND);
         cluster.split(&[]);
@@ -284,9 +283,9 @@ fn a_restarted_voter_is_a_new_member_and_the_group_outlives_all_its_first_voters
 fn a_founder_that_dies_in_the_middle_is_followed_by_another_founding() {
     for seed in 0..30 {
         let mut cluster = Cluster::new(3, 3, 2, seed);
-        let after = Duration::from_millis(cluster.rng.below(1000));
+        let after = Duration::from_millis(below(&mut cluster.rng, 1000));
         cluster.run(after);
-        let node = cluster.rng.below(3) as usize;
+        let node = below(&mut cluster.rng, 3) as usize;
         cluster.crash(node);
         cluster.views();
         cluster.run(2 * SECOND);
@@ -353,16 +352,16 @@ fn splits_crashes_and_late_views_never_give_two_decisions() {
         cluster.run(6 * SECOND);
         let mut down = None;
         for _ in 0..30 {
-            match cluster.rng.below(5) {
+            match below(&mut cluster.rng, 5) {
                 0 => {
-                    let side: Vec<_> = (0..count).filter(|_| cluster.rng.below(2) == 0).collect();
+                    let side: Vec<_> = (0..count).filter(|_| below(&mut cluster.rng, 2) == 0).collect();
                     cluster.split(&side);
                 }
                 1 => cluster.split(&[]),
                 // Crash one node at a time, and only after the previous one has rejoined the group.
                 2 if down.is_none() && cluster.cut.is_empty() => {
                     cluster.run(5 * SECOND);
-                    let node = cluster.rng.below(count as u64) as usize;
+                    let node = below(&mut cluster.rng, count as u64) as usize;
                     cluster.crash(node);
                     cluster.views();
                     down = Some(node);
@@ -377,10 +376,10 @@ fn splits_crashes_and_late_views_never_give_two_decisions() {
             }
             for _ in 0..3 {
                 let (node, partition) =
-                    (cluster.rng.below(count as u64) as usize, cluster.rng.below(4) as u32);
+                    (below(&mut cluster.rng, count as u64) as usize, below(&mut cluster.rng, 4) as u32);
                 cluster.propose(node, partition);
             }
-            let time = Duration::from_millis(cluster.rng.below(3000));
+            let time = Duration::from_millis(below(&mut cluster.rng, 3000));
             cluster.run(time);
         }
         if let Some(node) = down {
@@ -403,7 +402,7 @@ fn changed_messages_do_no_harm_to_the_library() {
         cluster.forged = true;
         for round in 0..300 {
             cluster.propose((round % 3) as usize, round % 5);
-            let time = Duration::from_millis(cluster.rng.below(60));
+            let time = Duration::from_millis(below(&mut cluster.rng, 60));
             cluster.run(time);
             let lanes: Vec<_> = cluster.in_flight.iter().filter(|(_, lane)| !lane.is_empty()).collect();
             if lanes.is_empty() {
@@ -412,9 +411,9 @@ fn changed_messages_do_no_harm_to_the_library() {
             let pick = lanes[round as usize % lanes.len()];
             let ((from, to), message) = (*pick.0, pick.1[0].1.clone());
             let mut bytes = postcard::to_stdvec(&message).unwrap();
-            for _ in 0..1 + cluster.rng.below(3) {
-                let at = cluster.rng.below(bytes.len() as u64) as usize;
-                bytes[at] = bytes[at].wrapping_add(1 + cluster.rng.below(255) as u8);
+            for _ in 0..1 + below(&mut cluster.rng, 3) {
+                let at = below(&mut cluster.rng, bytes.len() as u64) as usize;
+                bytes[at] = bytes[at].wrapping_add(1 + below(&mut cluster.rng, 255) as u8);
             }
             if let Ok(message) = postcard::from_bytes::<ConsensusMessage>(&bytes) {
                 taken += 1;
