@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::{DecodeError, Engine};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::session::WriteVersions;
@@ -152,21 +154,10 @@ impl SessionToken {
     }
 }
 
-const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-
 /// Formats the token as unpadded URL-safe base64.
 impl fmt::Display for SessionToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = String::new();
-        for three in self.encode().chunks(3) {
-            let bits =
-                three.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - three.len()));
-            for place in 0..=three.len() {
-                let digit = (bits >> (18 - 6 * place)) & 63;
-                text.extend(DIGITS.get(digit as usize).map(|digit| char::from(*digit)));
-            }
-        }
-        f.write_str(&text)
+        f.write_str(&URL_SAFE_NO_PAD.encode(self.encode()))
     }
 }
 
@@ -177,28 +168,16 @@ impl FromStr for SessionToken {
         if text.len() > MAX_BYTES.div_ceil(3) * 4 {
             return Err(invalid_token("it is too long"));
         }
-        let mut bytes = Vec::with_capacity(text.len() / 4 * 3 + 2);
-        for four in text.as_bytes().chunks(4) {
-            let mut bits = 0u32;
-            for digit in four {
-                let place = DIGITS.iter().position(|known| known == digit);
-                bits = bits << 6
-                    | place.ok_or_else(|| invalid_token("it contains an invalid character"))? as u32;
-            }
-            bits <<= 6 * (4 - four.len());
-            let [_, a, b, c] = bits.to_be_bytes();
-            let (kept, rest) = match four.len() {
-                4 => ([a, b, c].to_vec(), 0),
-                3 => (vec![a, b], c),
-                2 => (vec![a], b | c),
-                _ => return Err(invalid_token("it is truncated")),
-            };
-            // reject non-zero trailing bits, so that each byte string has exactly one text form
-            if rest != 0 {
-                return Err(invalid_token("it is malformed"));
-            }
-            bytes.extend(kept);
-        }
+        // the engine rejects padding and non-zero trailing bits, so each byte string has one text form
+        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|error| {
+            invalid_token(match error {
+                DecodeError::InvalidByte(..) | DecodeError::InvalidPadding => {
+                    "it contains an invalid character"
+                }
+                DecodeError::InvalidLength(_) => "it is truncated",
+                DecodeError::InvalidLastSymbol(..) => "it is malformed",
+            })
+        })?;
         Self::decode(&bytes)
     }
 }
@@ -245,7 +224,7 @@ mod tests {
             token(&[(3, 9, "b", 300), (200, u64::MAX, "a", u64::MAX), (65_535, 1, "b", 0)]),
         ] {
             let text = token.to_string();
-            assert!(text.bytes().all(|byte| DIGITS.contains(&byte)), "{text}");
+            assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)), "{text}");
             assert_eq!(text.parse::<SessionToken>().unwrap(), token);
             assert_eq!(SessionToken::decode(&token.encode()).unwrap(), token);
             let json = serde_json::to_string(&token).unwrap();
@@ -258,6 +237,20 @@ mod tests {
     fn golden_token() {
         let text = "AQV1c2VycwEBYQEBAgMIAKwCCAAAAg";
         assert_eq!(token(&[(3, 9, "a", 300), (8, 1, "a", 2)]).to_string(), text);
+    }
+
+    /// Covers all three lengths of the last base64 group, and the two URL-safe characters.
+    #[test]
+    fn golden_tokens_of_each_length() {
+        for (seq, text) in [
+            (127, "AQV1c2VycwEBYQEJAQMAAH8"),
+            (8063, "AQV1c2VycwEBYQEJAQMAAP8-"),
+            (1032063, "AQV1c2VycwEBYQEJAQMAAP_-Pg"),
+        ] {
+            let token = token(&[(3, 9, "a", seq)]);
+            assert_eq!(token.to_string(), text);
+            assert_eq!(text.parse::<SessionToken>().unwrap(), token);
+        }
     }
 
     #[test]
