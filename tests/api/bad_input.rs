@@ -1,7 +1,4 @@
 //! Bad input: each gets the error or the policy that the documentation names, and nobody else notices.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -13,7 +10,8 @@ use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::transport::{Frame, Lane, Transport, TransportError};
 use muster_router::*;
-use support::*;
+
+use crate::support::*;
 
 // ---- starting
 

@@ -1,7 +1,4 @@
 //! The public handle, as users see it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -12,7 +9,8 @@ use futures_util::{FutureExt, StreamExt};
 use muster_router::transport::Lane;
 use muster_router::transport::memory::Network;
 use muster_router::*;
-use support::*;
+
+use crate::support::*;
 
 #[tokio::test(start_paused = true)]
 async fn a_broadcast_reaches_every_member_on_every_node_once() {

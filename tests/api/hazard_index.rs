@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-const GUIDE: &str = include_str!("../src/guide/protocol.md");
-const CACHE: &str = include_str!("../src/guide/cache.md");
+const GUIDE: &str = include_str!("../../src/guide/protocol.md");
+const CACHE: &str = include_str!("../../src/guide/cache.md");
 
 /// The names of all tests under a folder, this file apart.
 fn tests_below(folder: &Path, into: &mut BTreeSet<String>) {

@@ -1,7 +1,4 @@
 //! A group with 100,000 members on one node (2000 in a debug build, which checks the tables after every input).
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod support;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use support::{PATIENCE, cluster};
+use crate::support::{PATIENCE, cluster, waiting};
 
 const MEMBERS: usize = if cfg!(debug_assertions) { 2_000 } else { 100_000 };
 const CASTS: usize = 20;
@@ -36,7 +33,7 @@ async fn subscribe(muster: &Muster, count: usize) -> Vec<Subscription> {
 
 /// The numbers that have come.
 fn numbers(inbox: &mut Subscription) -> Vec<usize> {
-    support::waiting(inbox).iter().map(|text| text.parse().unwrap()).collect()
+    waiting(inbox).iter().map(|text| text.parse().unwrap()).collect()
 }
 
 struct Course {

@@ -1,7 +1,4 @@
 //! Start, end, and start again.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,7 +9,8 @@ use muster_router::transport::Lane;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::*;
-use support::*;
+
+use crate::support::*;
 
 fn tasks() -> usize {
     tokio::runtime::Handle::current().metrics().num_alive_tasks()

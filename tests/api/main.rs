@@ -1,5 +1,7 @@
 //! The public API on the memory transport.
 
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
 mod bad_input;
 mod compatibility;
 mod handle;

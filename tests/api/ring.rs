@@ -1,6 +1,5 @@
 //! The ring and the view hash, as a cluster relies on them: the same everywhere, for ever, and changing no
 //! more than they must.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet};
 

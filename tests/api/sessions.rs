@@ -1,13 +1,6 @@
 //! A session that replaces another one of the same peer in one step, seen from the public handle: nothing that was
 //! meant for one of them gets into the other.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a test that cannot go on says so by panicking"
-)]
-
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

@@ -1,14 +1,9 @@
 //! What a cache is not to be asked, and what it says when the cluster cannot answer: typed errors, never an empty answer.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by it")]
-
-mod caches;
-mod support;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use caches::*;
 use muster_router::cache::CacheEvent;
 use muster_router::cache::{
     Applied, CacheConfig, CacheError, CallOptions, Found, KeyValue, Partition, PartitionId, PatternError,
@@ -17,7 +12,9 @@ use muster_router::cache::{
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::{ConfigError, Muster, pattern, record};
-use support::*;
+
+use crate::cluster::*;
+use crate::support::*;
 
 async fn alone(config: &CacheConfig) -> (Muster, muster_router::cache::Cache) {
     let network = Network::new();

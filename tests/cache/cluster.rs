@@ -1,5 +1,6 @@
 //! What the tests of the cache share.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+#![allow(unreachable_pub)]
 
 use std::collections::BTreeSet;
 

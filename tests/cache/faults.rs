@@ -1,22 +1,19 @@
 //! Nodes that come, die, leave and part: measured faults of comparable systems, and faults reported in public.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by it")]
-
-mod caches;
-mod support;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use caches::*;
 use muster_router::cache::OwnerState;
 use muster_router::cache::{
     Applied, Cache, CacheConfig, CacheError, CallOptions, Partition, ReadMode, Term, WriteMode,
 };
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, pattern, record};
-use support::*;
+
+use crate::cluster::*;
+use crate::support::*;
 
 /// For tests in real time: on a busy machine an operation may take long.
 fn patient() -> CacheConfig {

@@ -1,5 +1,7 @@
 //! The cache's public API on the memory transport.
 
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
 mod bad_input;
 mod cluster;
 mod faults;

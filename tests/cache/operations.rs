@@ -1,20 +1,17 @@
 //! All operations of the cache, from owners and from others, on the four kinds of tables.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by it")]
-
-mod caches;
-mod support;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caches::*;
 use muster_router::cache::{
     Applied, CacheConfig, CacheError, CallOptions, KeyValue, Partition, ReadMode, RecordPattern, Table, Term,
     WriteMode, var,
 };
 use muster_router::transport::memory::Network;
 use muster_router::{pattern, record};
-use support::*;
+
+use crate::cluster::*;
+use crate::support::*;
 
 #[tokio::test(start_paused = true)]
 async fn what_one_node_puts_every_node_gets_and_deletes() {

@@ -1,21 +1,18 @@
 //! Sides that do not see one another: who goes on, who waits, what is merged, and what is told.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by it")]
-
-mod caches;
-mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use caches::*;
 use muster_router::cache::{
     Applied, Cache, CacheConfig, CacheError, CallOptions, Partition, PartitionId, Term, WriteMode,
 };
 use muster_router::cache::{CacheEvent, Loser, OwnerState};
 use muster_router::transport::memory::Network;
 use muster_router::{pattern, record};
-use support::*;
+
+use crate::cluster::*;
+use crate::support::*;
 
 fn hasty(cache: &Cache) -> Cache {
     cache.with(CallOptions::new().timeout(Duration::from_millis(500)))

@@ -1,16 +1,13 @@
 //! Write mode `strong` on real nodes: everything through the driver, the transport and the handle.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by it")]
-
-mod caches;
-mod support;
 
 use std::time::Duration;
 
-use caches::*;
 use muster_router::cache::{Applied, CacheConfig, CacheError, CallOptions, ReadMode, WriteMode};
 use muster_router::record;
 use muster_router::transport::memory::Network;
-use support::*;
+
+use crate::cluster::*;
+use crate::support::*;
 
 fn strong() -> CacheConfig {
     CacheConfig::new("strong").partitions(16).write_mode(WriteMode::Strong).expected_nodes(Some(3))

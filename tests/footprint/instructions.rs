@@ -1,7 +1,7 @@
 //! What one call costs in instructions, held against bounds: a seventh above what it was when they were last set, so that
 //! a change is noticed and another compiler is not. Lower them when something has become cheaper.
 //!
-//! `cargo test --release --test instructions -- --nocapture` prints the counts. Needs valgrind, and says so where it skips;
+//! `cargo test --release --test footprint instructions -- --nocapture` prints the counts. Needs valgrind, and says so where it skips;
 //! with `MUSTER_REQUIRE_ALL=1` a skip is a failure, but for that of a debug build, whose counts say nothing.
 
 #[path = "../../benches/local/counted.rs"]

@@ -1,4 +1,6 @@
 //! Bounds on memory, allocations and instructions. A binary of its own, because it replaces the allocator.
 
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
 mod instructions;
 mod memory;

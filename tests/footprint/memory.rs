@@ -1,6 +1,5 @@
 //! What the routing core and the whole handle allocate and keep, counted. The bounds of what is kept lie up to a seventh above what it is
-//! today, so that a change is noticed. `cargo test --release --test footprint -- --nocapture` prints them.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
+//! today, so that a change is noticed. `cargo test --release --test footprint memory -- --nocapture` prints them.
 
 // a debug build allocates for its checks, and looks at too few groups
 #[cfg(not(debug_assertions))]
@@ -329,7 +328,7 @@ fn a_broadcast_of_the_whole_handle_allocates_a_bounded_number_of_times() {
 }
 
 // caught by: a log that keeps what all owners have
-#[cfg(not(debug_assertions))]
+#[cfg(all(feature = "cache", not(debug_assertions)))]
 #[test]
 fn a_put_allocates_a_few_times_and_keeps_nothing_of_what_it_replaces() {
     let runtime =

@@ -1,12 +1,5 @@
 //! An endpoint and strangers: what comes in over connections that nobody has authenticated.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a test that cannot go on says so by panicking"
-)]
-
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

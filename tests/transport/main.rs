@@ -1,5 +1,7 @@
 //! Each transport against the conformance suite, and the faults that are particular to it.
 
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
 mod endpoint;
 mod memory;
 mod memory_faults;

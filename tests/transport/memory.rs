@@ -1,8 +1,5 @@
 //! The conformance suite on the memory network, and proof that its rules can fail.
 
-// helpers of tests are no test functions to the lint
-#![allow(clippy::panic)]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

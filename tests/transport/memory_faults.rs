@@ -1,9 +1,6 @@
 //! The faults of the memory network, and what the link layer makes of them. On a paused clock: waits cost nothing
 //! and nothing depends on the machine.
 
-// helpers of tests are no test functions to the lint
-#![allow(clippy::panic, clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -552,7 +549,7 @@ async fn many_peers_all_linked() {
     assert!(nodes.iter().skip(1).all(|n| !n.log.told().iter().any(|t| matches!(t, Told::Suspect(_)))));
 }
 
-/// `cargo test --release --test memory_faults -- --ignored --nocapture` prints how many frames a second.
+/// `cargo test --release --test transport throughput -- --ignored --nocapture` prints how many frames a second.
 #[ignore = "a measurement"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throughput() {

@@ -1,12 +1,4 @@
 //! The conformance suite on NATS, against a real server, and what is particular to NATS.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "helpers of tests are no test functions"
-)]
-
-mod nats_server;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -21,8 +13,9 @@ use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::transport::nats::{NatsConfigError, NatsLimits, NatsTransport, async_nats};
 use muster_router::transport::{Frame, Inbound, Lane, Receiver, Terms, Transport, TransportError};
-use nats_server::{NatsServer, Proxy, is_installed};
 use parking_lot::Mutex;
+
+use crate::nats_server::{NatsServer, Proxy, is_installed};
 
 /// A server of its own, and a wire of its own for each node.
 struct Nats {

@@ -1,13 +1,6 @@
 //! The transport of the guide `own_transport`, which is `own_transport/post.rs` word for word, held against the
 //! conformance suite that the guide recommends.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a test that cannot go on says so by panicking"
-)]
-
 use std::future::Future;
 use std::task::Poll;
 
@@ -18,7 +11,7 @@ include!("own_transport/post.rs");
 
 #[test]
 fn the_guide_shows_this_code() {
-    let guide = include_str!("../src/guide/own_transport.md");
+    let guide = include_str!("../../src/guide/own_transport.md");
     assert!(
         guide.contains(include_str!("own_transport/post.rs")),
         "src/guide/own_transport.md and post.rs differ"

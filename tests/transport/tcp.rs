@@ -1,13 +1,5 @@
 //! The transport over TCP: the conformance suite, and what only a network can do.
 
-// helpers of tests are no test functions to the lint
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "tests say what went wrong by panicking"
-)]
-
 mod mesh;
 mod relay;
 

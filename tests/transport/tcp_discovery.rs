@@ -1,14 +1,5 @@
 //! How nodes on real sockets find each other.
 
-#![cfg(feature = "tcp")]
-// helpers of tests are no test functions to the lint
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "tests say what went wrong by panicking"
-)]
-
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

@@ -1,21 +1,12 @@
 //! Who gets no link over TCP: each refusal is named and counted on both ends where both may know, dials go on
 //! ever more slowly, and the good peers link all the while.
 
-// helpers of tests are no test functions to the lint
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    unreachable_pub,
-    reason = "tests say what went wrong by panicking"
-)]
-
 mod certificates;
 mod peers;
 mod strangers;
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
 use muster_router::Peer;
@@ -172,15 +163,25 @@ async fn no_link(good: &Node, bad: &Node, at_good: RefusalCause, at_bad: Refusal
     assert_eq!(good.stats().malformed, 0);
 }
 
-/// What is logged on this thread from now on, warnings and worse.
-fn logs() -> (Arc<Log>, tracing::subscriber::DefaultGuard) {
-    let log = Arc::new(Log::default());
-    let subscriber = tracing_subscriber::fmt()
-        .with_max_level(tracing::Level::WARN)
-        .with_ansi(false)
-        .with_writer(log.clone())
-        .finish();
-    (log, tracing::subscriber::set_default(subscriber))
+thread_local! {
+    static CAPTURED: Arc<Log> = Arc::default();
+}
+
+/// Returns the warnings and errors that the calling thread logs. Each test has a thread of its own.
+///
+/// The subscriber is global and only its output is per thread. With a thread-local subscriber, a test without
+/// one could reach a log statement first, and `tracing` would cache that statement as disabled for all threads.
+fn logs() -> Arc<Log> {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        let subscriber = tracing_subscriber::fmt()
+            .with_max_level(tracing::Level::WARN)
+            .with_ansi(false)
+            .with_writer(|| Capture)
+            .finish();
+        tracing::subscriber::set_global_default(subscriber).unwrap();
+    });
+    CAPTURED.with(Arc::clone)
 }
 
 #[derive(Default)]
@@ -194,9 +195,13 @@ impl Log {
     }
 }
 
-impl io::Write for &Log {
+/// Appends to the log of the calling thread.
+struct Capture;
+
+impl io::Write for Capture {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().push_str(&String::from_utf8_lossy(bytes));
+        // Fails only while the thread exits.
+        let _ = CAPTURED.try_with(|log| log.0.lock().unwrap().push_str(&String::from_utf8_lossy(bytes)));
         Ok(bytes.len())
     }
     fn flush(&mut self) -> io::Result<()> {

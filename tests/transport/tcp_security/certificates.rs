@@ -69,7 +69,7 @@ async fn nodes_of_one_authority_link_with_and_without_a_secret() {
 
 #[tokio::test]
 async fn another_authority() {
-    let (log, _guard) = logs();
+    let log = logs();
     let (ours, theirs) = (authority("ours"), authority("theirs"));
     let a = Node::start(with_tls(&ours, "a")).await;
     let x = Node::start(with_tls(&theirs, "x").seed(a.address())).await;
@@ -81,7 +81,7 @@ async fn another_authority() {
 
 #[tokio::test]
 async fn an_expired_certificate() {
-    let (log, _guard) = logs();
+    let log = logs();
     let ca = authority("cluster");
     let a = Node::start(with_tls(&ca, "a")).await;
     let expired = certified_for(&ca, "x", (2001, 2002));
@@ -108,7 +108,7 @@ async fn a_certificate_of_another_name_is_not_taken_for_the_own_node() {
 /// Somebody with the good certificate of `b` who says that it is `x`.
 #[tokio::test]
 async fn a_certificate_of_another_name() {
-    let (log, _guard) = logs();
+    let log = logs();
     let ca = authority("cluster");
     let a = Node::start(with_tls(&ca, "a")).await;
     let (cert, key) = leaf(&ca, "b", VALID);
@@ -139,7 +139,7 @@ async fn a_certificate_of_another_name() {
 
 #[tokio::test]
 async fn tls_on_one_side_only() {
-    let (log, _guard) = logs();
+    let log = logs();
     let ca = authority("cluster");
     // a node without TLS dials one with it, and both can be told
     let a = Node::start(with_tls(&ca, "a")).await;
@@ -198,7 +198,7 @@ async fn the_certificates_of_the_guide_link() {
     if !found.starts_with("OpenSSL 3") {
         return skipped(&format!("the commands are for OpenSSL 3, and here is {found}"));
     }
-    let guide = include_str!("../../src/guide/security.md");
+    let guide = include_str!("../../../src/guide/security.md");
     let commands = guide.split_once("```sh\n").and_then(|(_, rest)| rest.split_once("```")).unwrap().0;
     let directory = std::env::temp_dir().join(format!("muster-guide-{}", std::process::id()));
     std::fs::create_dir_all(&directory).unwrap();

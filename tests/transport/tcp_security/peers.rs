@@ -8,7 +8,7 @@ use super::*;
 
 #[tokio::test]
 async fn a_wrong_secret() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(with_secret("a")).await;
     let wrong = Secret::new("a secret of somebody else").unwrap();
     let y = Node::start(plain("y").secret(wrong.clone()).seed(a.address())).await;
@@ -28,7 +28,7 @@ async fn a_wrong_secret() {
 
 #[tokio::test]
 async fn a_secret_on_one_side_only() {
-    let (log, _guard) = logs();
+    let log = logs();
     let values = ["uses a secret without TLS", "uses neither TLS nor a secret"];
     let a = Node::start(with_secret("a")).await;
     let x = Node::start(plain("x").seed(a.address())).await;
@@ -45,7 +45,7 @@ async fn a_secret_on_one_side_only() {
 
 #[tokio::test]
 async fn another_scope() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(with_secret("a")).await;
     let elsewhere = Terms { scope: "lobby".into(), ..terms() };
     let x = Node::start_on(with_secret("x").seed(a.address()), elsewhere).await;
@@ -57,7 +57,7 @@ async fn another_scope() {
 
 #[tokio::test]
 async fn hazard_23_other_ring_parameters() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(with_secret("a")).await;
     let other = Terms { vnodes: 64, ..terms() };
     let x = Node::start_on(with_secret("x").seed(a.address()), other).await;
@@ -69,7 +69,7 @@ async fn hazard_23_other_ring_parameters() {
 
 #[tokio::test]
 async fn hazard_23_another_major_version_of_the_protocol() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(with_secret("a")).await;
     let other = Terms { protocol: 7, ..terms() };
     let x = Node::start_on(with_secret("x").seed(a.address()), other).await;
@@ -81,7 +81,7 @@ async fn hazard_23_another_major_version_of_the_protocol() {
 
 #[tokio::test]
 async fn the_same_name_twice() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(with_secret("a")).await;
     let b = Node::start(with_secret("b").seed(a.address())).await;
     a.until_linked(&["b"]).await;
@@ -98,7 +98,7 @@ async fn the_same_name_twice() {
 /// All nodes may be given one list of seeds: the own address in it is no fault.
 #[tokio::test]
 async fn the_own_address_among_the_seeds() {
-    let (log, _guard) = logs();
+    let log = logs();
     let probe = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = probe.local_addr().unwrap().port();
     drop(probe);
@@ -116,7 +116,7 @@ async fn the_own_address_among_the_seeds() {
 /// They were linked, and what was above the lower limit was accepted and gone.
 #[tokio::test]
 async fn another_limit_of_a_frame() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(with_secret("a")).await;
     let link = LinkConfig { max_frame: 200_000, ..LinkConfig::default() };
     let x = Node::start(with_secret("x").link(link).seed(a.address())).await;

@@ -32,7 +32,7 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 }
 
 /// The preamble of a node without a secret.
-pub fn preamble(node: &str, tls: bool) -> Vec<u8> {
+pub(super) fn preamble(node: &str, tls: bool) -> Vec<u8> {
     let fields = (node, "rooms", "127.0.0.1:1", 7_u64, [3_u8; 32], (false, tls));
     message(1, &postcard::to_allocvec(&fields).unwrap())
 }
@@ -97,7 +97,7 @@ async fn another_version_of_the_transport_is_told_so() {
 
 #[tokio::test]
 async fn a_port_scanner_is_counted_and_logged_once() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(with_secret("a")).await;
     for _ in 0..20 {
         drop(dial(&a).await);
@@ -174,7 +174,7 @@ async fn idle_connections_from_the_address_of_a_peer_delay_it_until_their_deadli
 
 #[tokio::test]
 async fn a_giant_length_after_authentication_closes_the_connection() {
-    let (log, _guard) = logs();
+    let log = logs();
     let a = Node::start(plain("a")).await;
     for length in [u32::MAX, 0] {
         let before = a.stats().malformed;
