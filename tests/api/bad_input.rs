@@ -609,11 +609,8 @@ impl muster_router::transport::Receiver for Deaf {
 /// A node of the network that speaks no protocol, connected to `to`. The second part keeps it hearing.
 async fn rogue(network: &Network, to: &Muster) -> (impl Transport, Arc<Deaf>) {
     let deaf = Arc::new(Deaf);
-    let receiver: Arc<dyn muster_router::transport::Receiver> = deaf.clone();
-    let terms = muster_router::transport::Terms { scope: "rooms".into(), vnodes: 128, protocol: 1 };
     let rogue = network.node("rogue");
-    let inbound = muster_router::transport::Inbound::new(Arc::downgrade(&receiver), terms);
-    rogue.start(inbound).await.unwrap();
+    rogue.start(inbound(&deaf, terms("rooms"))).await.unwrap();
     eventually("it is connected", || !to.connected().is_empty()).await;
     (rogue, deaf)
 }
@@ -669,7 +666,7 @@ async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
 #[tokio::test(start_paused = true)]
 async fn a_transport_that_panics_costs_time_and_nothing_else() {
     let network = Network::new();
-    let before = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let before = alive_tasks();
     let shaky = Muster::builder("rooms").transport(Shaky::new(&network, "a")).start().await.unwrap();
     let [a, b] = [shaky, start(&network, "b").await];
     settle(&[a.clone(), b.clone()]).await;
@@ -690,8 +687,7 @@ async fn a_transport_that_panics_costs_time_and_nothing_else() {
     a.shutdown().await;
     assert_eq!(a.summary().tasks, 0);
     b.shutdown().await;
-    eventually("no task is left", || tokio::runtime::Handle::current().metrics().num_alive_tasks() == before)
-        .await;
+    eventually("no task is left", || alive_tasks() == before).await;
 }
 
 /// Of an executor that is gone, say.

@@ -12,24 +12,20 @@ use muster_router::*;
 
 use crate::support::*;
 
-fn tasks() -> usize {
-    tokio::runtime::Handle::current().metrics().num_alive_tasks()
-}
-
 #[tokio::test(start_paused = true)]
 async fn shutdown_ends_every_task() {
     let network = Network::new();
-    let before = tasks();
+    let before = alive_tasks();
     for round in 0..3 {
         let nodes = cluster(&network, ["a", "b", "c"]).await;
         let mut inbox = nodes[1].subscribe("g").await.unwrap();
         nodes[0].broadcast("g", "x").await.unwrap();
-        assert!(tasks() > before && nodes[0].summary().tasks > 0);
+        assert!(alive_tasks() > before && nodes[0].summary().tasks > 0);
         for node in &nodes {
             node.shutdown().await;
             assert_eq!(node.summary().tasks, 0);
         }
-        eventually("no task is left", || tasks() == before).await;
+        eventually("no task is left", || alive_tasks() == before).await;
         assert_eq!(inbox.recv().await.unwrap().payload(), "x", "round {round}");
         assert_eq!(inbox.recv().await, None);
         assert_eq!(inbox.closed_reason(), Some(ClosedReason::Stopped));
@@ -39,7 +35,7 @@ async fn shutdown_ends_every_task() {
 #[tokio::test(start_paused = true)]
 async fn the_last_clone_dropped_stops_the_scope() {
     let network = Network::new();
-    let before = tasks();
+    let before = alive_tasks();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let second = a.clone();
     let membership = a.join("g", Counter::default()).await.unwrap();
@@ -59,7 +55,7 @@ async fn the_last_clone_dropped_stops_the_scope() {
     assert_eq!(inbox.closed_reason(), Some(ClosedReason::Stopped));
     drop((membership, inbox));
     b.shutdown().await;
-    eventually("no task is left", || tasks() == before).await;
+    eventually("no task is left", || alive_tasks() == before).await;
 }
 
 #[test]
@@ -236,8 +232,7 @@ async fn calls_that_wait_are_ended_by_the_shutdown() {
         async move { a.subscribe(&group).await.map(drop) }
     });
     // the acknowledgement of this one cannot come
-    let (b_transport_is_plain, _) = (&b, ());
-    let _inbox = b_transport_is_plain.subscribe(&group).await.unwrap();
+    let _inbox = b.subscribe(&group).await.unwrap();
     valves.shut("b", Lane::Data);
     let no_room = tokio::spawn({
         let (a, group) = (a.clone(), group.clone());

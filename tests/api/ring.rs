@@ -9,16 +9,10 @@ use muster_router::{
 use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_64;
 
-fn node(name: &str) -> NodeId {
-    NodeId::new(name).unwrap()
-}
+use crate::support::{node_id, peer};
 
 fn numbered(count: usize) -> Vec<NodeId> {
-    (0..count).map(|index| node(&format!("node-{index}"))).collect()
-}
-
-fn peer(name: &str, incarnation: u64) -> Peer {
-    Peer::new(node(name), Incarnation::new(incarnation).unwrap())
+    (0..count).map(|index| node_id(&format!("node-{index}"))).collect()
 }
 
 fn keys(count: usize) -> impl Iterator<Item = String> {
@@ -68,13 +62,13 @@ fn golden_keys() -> Vec<GoldenKey> {
     lines
         .map(|line| {
             let [key, hash, one, three, sixteen] = line.split(' ').collect::<Vec<_>>().try_into().unwrap();
-            GoldenKey { key: bytes_of(key), hash: hash_of(hash), routers: [one, three, sixteen].map(node) }
+            GoldenKey { key: bytes_of(key), hash: hash_of(hash), routers: [one, three, sixteen].map(node_id) }
         })
         .collect()
 }
 
 fn golden_members() -> [Vec<NodeId>; 3] {
-    [vec![node("solo")], ["a", "b", "c"].map(node).to_vec(), numbered(16)]
+    [vec![node_id("solo")], ["a", "b", "c"].map(node_id).to_vec(), numbered(16)]
 }
 
 #[test]
@@ -166,7 +160,7 @@ fn an_empty_ring_has_no_answer() {
     assert_eq!(ring.router_for("key"), None);
     assert_eq!(ring.router_index("key"), None);
     assert_eq!(ring.owners("key", 3), Vec::<&NodeId>::new());
-    assert_eq!(ring.share(&node("a")), 0.0);
+    assert_eq!(ring.share(&node_id("a")), 0.0);
 }
 
 #[test]
@@ -218,7 +212,7 @@ fn a_number_of_tokens_outside_the_range_is_brought_into_it() {
 fn ring_03_empty_node_name() {
     assert_eq!(NodeId::new(""), Err(NameError::NodeIdLength { given: 0 }));
     assert_eq!(NodeId::new("x".repeat(64 << 10)), Err(NameError::NodeIdLength { given: 64 << 10 }));
-    let odd = [node("\0"), node(&"x".repeat(255)), node("a")];
+    let odd = [node_id("\0"), node_id(&"x".repeat(255)), node_id("a")];
     let all = Ring::of(odd.clone(), RingConfig::default());
     for removed in &odd {
         assert!(keys(1000).any(|key| all.router_for(key) == Some(removed)));
@@ -278,7 +272,7 @@ fn ring_06_uneven_few_vnodes() {
 
 /// The farthest that the share of one of 16 nodes is from an even one, as a part of it.
 fn worst_of_sixteen(name: impl Fn(usize) -> String) -> f64 {
-    let nodes: Vec<NodeId> = (0..16).map(|index| node(&name(index))).collect();
+    let nodes: Vec<NodeId> = (0..16).map(|index| node_id(&name(index))).collect();
     let ring = Ring::of(nodes.clone(), RingConfig::default());
     nodes.iter().map(|node| (ring.share(node) * 16.0 - 1.0).abs()).fold(0.0, f64::max)
 }
@@ -347,8 +341,8 @@ proptest! {
     #[test]
     fn a_new_node_takes_keys_and_moves_no_other(names in names(), newcomer in "[A-Z]{1,12}", vnodes in 1u32..40) {
         let config = RingConfig { vnodes };
-        let nodes: Vec<NodeId> = names.iter().map(|name| node(name)).collect();
-        let newcomer = node(&newcomer);
+        let nodes: Vec<NodeId> = names.iter().map(|name| node_id(name)).collect();
+        let newcomer = node_id(&newcomer);
         let small = Ring::of(nodes.clone(), config);
         let large = Ring::of(nodes.iter().cloned().chain([newcomer.clone()]), config);
         for key in keys(200) {
@@ -366,7 +360,7 @@ proptest! {
 
     #[test]
     fn the_order_of_the_nodes_and_repeats_make_no_difference(names in names(), turn in 0usize..12) {
-        let mut nodes: Vec<NodeId> = names.iter().map(|name| node(name)).collect();
+        let mut nodes: Vec<NodeId> = names.iter().map(|name| node_id(name)).collect();
         let ring = Ring::of(nodes.clone(), RingConfig { vnodes: 16 });
         let count = nodes.len();
         nodes.rotate_left(turn % count);
@@ -455,7 +449,7 @@ fn ring_09_readd_updates_node() {
             .chain([(peer("b", 2), Standing::Active), (peer("b", 2), Standing::Active)]),
     );
     assert_eq!(readded.to_string(), "{a#1, b#2}");
-    assert_eq!(readded.peer_of(&node("b")), Some(&peer("b", 2)));
+    assert_eq!(readded.peer_of(&node_id("b")), Some(&peer("b", 2)));
     assert!(!readded.contains(&peer("b", 1)));
     assert_eq!(readded.standing(&peer("b", 1)), None);
     assert_ne!(readded.hash(&config), old.hash(&config));
@@ -481,9 +475,9 @@ fn hazard_23_nodes_with_different_ring_parameters_never_agree() {
 fn draining_members_own_no_tokens_unless_all_drain() {
     let members = |a, b| View::new([(peer("a", 1), a), (peer("b", 1), b)]);
     let (active, draining) = (Standing::Active, Standing::Draining);
-    assert_eq!(members(active, active).ring_nodes(), [node("a"), node("b")]);
-    assert_eq!(members(draining, active).ring_nodes(), [node("b")]);
-    assert_eq!(members(draining, draining).ring_nodes(), [node("a"), node("b")]);
+    assert_eq!(members(active, active).ring_nodes(), [node_id("a"), node_id("b")]);
+    assert_eq!(members(draining, active).ring_nodes(), [node_id("b")]);
+    assert_eq!(members(draining, draining).ring_nodes(), [node_id("a"), node_id("b")]);
     assert_eq!(members(draining, active).to_string(), "{a#1 draining, b#1}");
     let hashes = [
         members(active, active),

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_router::transport::link::LinkConfig;
@@ -12,7 +12,7 @@ use muster_router::transport::{Frame, Inbound, Receiver, SendError, Transport, T
 use muster_router::{Incarnation, Muster, NodeId, Peer, Status};
 use parking_lot::{Condvar, Mutex};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::{PATIENCE, eventually};
 
 /// Passes everything on; calls `hook` before a `peer_down` is.
 struct Spy {
@@ -75,14 +75,6 @@ impl Transport for Spied {
     }
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
 /// b has given z up and z has not noticed: when they connect again, z's session is replaced in one step. A broadcast
 /// that z makes before it has heard of that took the first number of the old session into the new one; the next one
 /// was then taken for a second copy, confirmed to nobody, and open for ever.
@@ -113,15 +105,15 @@ async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
     let z = Muster::builder("s").transport(spied).start().await.unwrap();
     assert!(cell.set(z.clone()).is_ok());
     let ready = |m: &Muster| m.status() == Status::Ready && m.members().len() == 2;
-    until("ready", || ready(&b) && ready(&z)).await;
+    eventually("ready", || ready(&b) && ready(&z)).await;
     let mut inbox = b.subscribe("g").await.unwrap();
-    until("ready", || ready(&b) && ready(&z)).await;
+    eventually("ready", || ready(&b) && ready(&z)).await;
     network.cut_seen_by("b", "z");
-    until("b gives z up", || b.summary().connected.is_empty()).await;
+    eventually("b gives z up", || b.summary().connected.is_empty()).await;
     armed.store(true, Ordering::SeqCst);
     network.heal("b", "z");
-    until("the gap", || !armed.load(Ordering::SeqCst)).await;
-    until("ready again", || ready(&b) && ready(&z)).await;
+    eventually("the gap", || !armed.load(Ordering::SeqCst)).await;
+    eventually("ready again", || ready(&b) && ready(&z)).await;
     for text in ["one", "two", "three"] {
         let receipt = tokio::time::timeout(PATIENCE, z.broadcast("g", text)).await.expect("an answer");
         assert!(receipt.is_ok(), "{receipt:?}");
@@ -191,7 +183,7 @@ async fn a_message_of_a_session_is_handed_over_before_its_end_or_not_at_all() {
     let b = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
     // the node has something to say to it at once
     inbound.peer_up(b.clone());
-    until("a message is handed over", || slow.state.lock().inside).await;
+    eventually("a message is handed over", || slow.state.lock().inside).await;
     let reports = tokio::task::spawn_blocking({
         let slow = slow.clone();
         move || {

@@ -327,7 +327,7 @@ async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order
     for silent in ["b", "c"] {
         let values: KeyValue<u64, u64> = all[0].keyvalue("numbers").unwrap();
         assert_eq!(values.put_many(numbers.iter().zip(&numbers)).await.unwrap(), 50);
-        let hasty = all[0].with(CallOptions::new().timeout(Duration::from_millis(100)));
+        let hasty = with_timeout(&all[0], Duration::from_millis(100));
         let theirs: Vec<PartitionId> = partitions(&all[0])
             .filter(|status| status.primary.as_ref().unwrap().node.as_str() == silent)
             .map(|status| status.partition)
@@ -452,7 +452,7 @@ async fn more_than_may_wait_is_refused() {
     let key = key_at(&all[0], "b", 0);
     network.freeze("b");
     let reads = (0..5).map(|_| {
-        let (cache, key) = (all[0].with(CallOptions::new().timeout(Duration::from_millis(100))), key.clone());
+        let (cache, key) = (with_timeout(&all[0], Duration::from_millis(100)), key.clone());
         tokio::spawn(async move { cache.get_key(key).await.unwrap_err() })
     });
     let mut errors = Vec::new();

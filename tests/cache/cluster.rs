@@ -3,9 +3,10 @@
 #![allow(unreachable_pub)]
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use muster_router::Muster;
-use muster_router::cache::{Cache, CacheConfig, Partition, PartitionId, Record, Term};
+use muster_router::cache::{Cache, CacheConfig, CallOptions, Partition, PartitionId, Record, Term};
 use muster_router::cache::{OwnerState, PartitionStatus};
 use muster_router::record;
 use muster_router::transport::memory::Network;
@@ -96,6 +97,16 @@ pub async fn readable(cache: &Cache, count: usize, value: &str) -> usize {
         found += usize::from(records == [user(i, value)]);
     }
     found
+}
+
+/// A handle on the same cache whose calls time out after `timeout`.
+pub fn with_timeout(cache: &Cache, timeout: Duration) -> Cache {
+    cache.with(CallOptions::new().timeout(timeout))
+}
+
+/// The number of records in the replicas of this node.
+pub fn local_len(cache: &Cache) -> usize {
+    cache.scan(Partition::All, 0, |n, _| n + 1).unwrap().value
 }
 
 pub async fn three(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cache>) {

@@ -80,7 +80,7 @@ async fn measured_a_forward_that_fails_is_an_error() {
     let (network, _nodes, all) = three(&config().replicas(1)).await;
     let key = key_at(&all[0], "c", 0);
     network.freeze("c");
-    let hasty = all[0].with(CallOptions::new().timeout(Duration::from_millis(300)));
+    let hasty = with_timeout(&all[0], Duration::from_millis(300));
     let error = hasty.put(record![key.as_str(), 1]).await.unwrap_err();
     assert_eq!(error.applied(), Applied::Unknown, "{error}");
     network.thaw("c");
@@ -225,7 +225,7 @@ async fn cache_02_join_without_sync() {
         ready(&[at_a.clone(), at_b.clone()]).await;
         for cache in [&at_a, &at_b] {
             assert_eq!(readable(cache, 200, "v").await, 200);
-            assert_eq!(cache.scan(Partition::All, 0, |n, _| n + 1).unwrap().value, 200, "two copies");
+            assert_eq!(local_len(cache), 200, "two copies");
         }
     }
 }
@@ -394,7 +394,7 @@ async fn cache_13_merge_drops_primary_only() {
     }
     heal(&network, &nodes, &all).await;
     assert_copies_agree(&all).await;
-    let merged = all[0].scan(Partition::All, 0, |n, _| n + 1).unwrap().value;
+    let merged = local_len(&all[0]);
     assert!(merged <= 30, "what only one side deleted stays deleted");
     eventually("each loser is reported", || conflicts.load(Ordering::SeqCst) >= 30).await;
     eventually("each panic is counted", || all.iter().map(|c| c.stats().panics).sum::<u64>() >= 30).await;

@@ -224,10 +224,7 @@ async fn a_local_read_at_an_owner_asks_nobody() {
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config().replicas(3).read_mode(ReadMode::Local)).await;
     fill(&all[0], 50, "v").await;
-    eventually("all copies have all", || {
-        all.iter().all(|c| c.scan(Partition::All, 0, |n, _| n + 1).unwrap().value == 50)
-    })
-    .await;
+    eventually("all copies have all", || all.iter().all(|c| local_len(c) == 50)).await;
     for cache in &all {
         let before = cache.stats();
         assert_eq!(readable(cache, 50, "v").await, 50);
@@ -466,7 +463,7 @@ async fn an_operation_ends_at_its_own_deadline() {
     let all = open_all(&nodes, &config()).await;
     let key = key_at(&all[0], "b", 0);
     network.freeze("b");
-    let hasty = all[0].with(CallOptions::new().timeout(Duration::from_millis(200)));
+    let hasty = with_timeout(&all[0], Duration::from_millis(200));
     let start = tokio::time::Instant::now();
     let read = hasty.get_key(key.as_str()).await.unwrap_err();
     assert_eq!(read.applied(), Applied::No, "a read changes nothing: {read}");

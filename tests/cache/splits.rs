@@ -15,7 +15,7 @@ use crate::cluster::*;
 use crate::support::*;
 
 fn hasty(cache: &Cache) -> Cache {
-    cache.with(CallOptions::new().timeout(Duration::from_millis(500)))
+    with_timeout(cache, Duration::from_millis(500))
 }
 
 /// Every loser that any of these nodes reports from now on.
@@ -41,7 +41,7 @@ async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() 
     }
     network.cut("a", "b");
     network.cut("a", "c");
-    let patient = all[0].with(CallOptions::new().timeout(PATIENCE));
+    let patient = with_timeout(&all[0], PATIENCE);
     let writes: Vec<_> = keys
         .iter()
         .enumerate()
@@ -87,7 +87,7 @@ async fn a_write_that_must_not_be_made_twice_is_left_open() {
     let key = key_at(&all[0], "a", 0);
     network.cut("a", "b");
     network.cut("a", "c");
-    let (cache, k) = (all[0].with(CallOptions::new().timeout(PATIENCE)), key.clone());
+    let (cache, k) = (with_timeout(&all[0], PATIENCE), key.clone());
     let write = tokio::spawn(async move { cache.put(record![k.as_str(), 1]).await });
     split(&network, &nodes, &["a"], &["b", "c"]).await;
     ready(&all[1..]).await;
@@ -106,10 +106,7 @@ async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
     let (network, mut nodes, mut all) = three(&config().replicas(3).partitions(4)).await;
     fill(&all[0], 100, "v").await;
     ready(&all).await;
-    eventually("all copies have all", || {
-        all.iter().all(|cache| cache.scan(Partition::All, 0, |n, _| n + 1).unwrap().value == 100)
-    })
-    .await;
+    eventually("all copies have all", || all.iter().all(|cache| local_len(cache) == 100)).await;
     let mut events = all[0].events();
     network.crash("b");
     network.crash("c");

@@ -23,8 +23,7 @@ async fn strong_writes_survive_a_crash_a_join_and_a_drain() {
         assert_eq!(readable(cache, 300, "v").await, 300, "{}", cache.peer());
     }
     network.crash("b");
-    nodes.retain(|node| node.node().as_str() != "b");
-    all.retain(|cache| cache.peer().node.as_str() != "b");
+    without("b", &mut nodes, &mut all);
     assert_eq!(readable(&all[0], 300, "v").await, 300, "an operation waits for the takeover");
     settled(&nodes, &all).await;
     for name in ["d", "e"] {
@@ -65,7 +64,7 @@ async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered
     fill(&all[0], 60, "before").await;
     network.freeze("c");
     // not all owners can prepare it before the time is over: none may be answered as done that is kept by c
-    let hasty = all[0].with(CallOptions::new().timeout(Duration::from_millis(300)));
+    let hasty = with_timeout(&all[0], Duration::from_millis(300));
     let kept_by_c: Vec<bool> = (0..60)
         .map(|i| {
             let status = all[0].status(all[0].partition_of(format!("user:{i}"))).unwrap();
@@ -120,20 +119,13 @@ async fn a_side_of_a_split_goes_on_only_if_it_can_decide() {
     let all = open_all(&nodes, &strong()).await;
     fill(&all[0], 100, "before").await;
     let keys: Vec<_> = ["a", "b", "c"].into_iter().map(|node| key_at(&all[0], node, 0)).collect();
-    network.cut("c", "a");
-    network.cut("c", "b");
-    for node in &nodes {
-        let side = if node.node().as_str() == "c" { 1 } else { 2 };
-        node.until(PATIENCE, |s| s.status == muster_router::Status::Ready && s.view.len() == side)
-            .await
-            .unwrap();
-    }
+    split(&network, &nodes, &["c"], &["a", "b"]).await;
     // the two go on with everything
     for key in &keys {
         all[0].put(record![key.as_str(), "after"]).await.unwrap();
     }
     // the one neither writes nor reads what may have changed meanwhile
-    let hasty = all[2].with(CallOptions::new().timeout(Duration::from_millis(500)));
+    let hasty = with_timeout(&all[2], Duration::from_millis(500));
     for key in &keys {
         hasty.put(record![key.as_str(), "alone"]).await.unwrap_err();
         hasty.get_key(key.as_str()).await.unwrap_err();
@@ -216,7 +208,7 @@ async fn nothing_begins_before_all_expected_nodes_are_there() {
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let mut all = vec![open(&nodes[0], &strong()).await, open(&nodes[1], &strong()).await];
-    let hasty = all[0].with(CallOptions::new().timeout(Duration::from_secs(5)));
+    let hasty = with_timeout(&all[0], Duration::from_secs(5));
     let error = hasty.put(record!["k", 1]).await.unwrap_err();
     assert!(matches!(error, CacheError::NotActive { .. } | CacheError::NoQuorum { .. }), "{error}");
     nodes.push(start(&network, "c").await);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_router::transport::memory::{MemoryTransport, Network};
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Transport, TransportError};
+use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms, Transport, TransportError};
 use muster_router::*;
 use tokio::sync::watch;
 
@@ -41,14 +41,52 @@ pub async fn settle(all: &[Muster]) {
     assert_eq!(hashes.len(), 1);
 }
 
-/// Looks until the condition holds; fails when it does not for longer than anything may take.
-pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+/// Polls until the condition holds. Panics after [`PATIENCE`].
+pub async fn eventually(what: &str, holds: impl FnMut() -> bool) {
+    eventually_with(|| what.to_owned(), holds).await;
+}
+
+/// Like [`eventually`], with a description that is built at the time of the failure.
+pub async fn eventually_with(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
     let start = tokio::time::Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "never: {what}");
-        // not a mere yield: paused time goes on only while everybody waits
+        assert!(start.elapsed() < PATIENCE, "timed out waiting for: {}", what());
+        // A yield would not do: a paused clock advances only while every task is idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+}
+
+pub fn node_id(name: &str) -> NodeId {
+    NodeId::new(name).unwrap()
+}
+
+pub fn peer(name: &str, incarnation: u64) -> Peer {
+    Peer::new(node_id(name), Incarnation::new(incarnation).unwrap())
+}
+
+/// The handshake terms of a scope with the default configuration.
+pub fn terms(scope: &str) -> Terms {
+    Terms { scope: scope.into(), vnodes: 128, protocol: 1 }
+}
+
+/// Directs a transport's reports to `receiver`, which the caller must keep alive.
+pub fn inbound<R: Receiver + 'static>(receiver: &Arc<R>, terms: Terms) -> Inbound {
+    Inbound::new(Arc::<R>::downgrade(receiver), terms)
+}
+
+/// The number of live tasks on the current runtime.
+pub fn alive_tasks() -> usize {
+    tokio::runtime::Handle::current().metrics().num_alive_tasks()
+}
+
+/// A loopback address that refuses connections. Its socket is bound for the rest of the process and never
+/// listens, so no other test or program can take the port.
+pub fn refusing_address() -> String {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    std::mem::forget(socket);
+    address.to_string()
 }
 
 /// Lets virtual time pass. Only for tests with paused time.
@@ -185,9 +223,8 @@ impl Transport for Valved {
             return self.inner.start(inbound).await;
         }
         let filter = Arc::new(Filter(inbound.clone()));
-        let receiver: Arc<dyn Receiver> = filter.clone();
-        *self.filter.lock().unwrap() = Some(filter);
-        self.inner.start(Inbound::new(Arc::downgrade(&receiver), inbound.terms().clone())).await
+        *self.filter.lock().unwrap() = Some(filter.clone());
+        self.inner.start(self::inbound(&filter, inbound.terms().clone())).await
     }
 
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {

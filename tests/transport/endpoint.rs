@@ -8,12 +8,12 @@ use bytes::Bytes;
 use futures_util::{sink, stream};
 use muster_router::transport::endpoint::{Endpoint, Running};
 use muster_router::transport::link::{LinkConfig, Links, Output, Packet, RawId};
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms};
-use muster_router::{Incarnation, NodeId, Peer};
+use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError};
+use muster_router::{NodeId, Peer};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::*;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Told {
@@ -52,28 +52,15 @@ struct Node {
     me: Peer,
 }
 
-fn id(name: &str) -> NodeId {
-    NodeId::new(name).unwrap()
-}
-
-fn peer(name: &str, incarnation: u64) -> Peer {
-    Peer::new(id(name), Incarnation::new(incarnation).unwrap())
-}
-
-fn terms(scope: &str) -> Terms {
-    Terms { scope: scope.into(), vnodes: 128, protocol: 1 }
-}
-
 async fn start(name: &str, connections: usize) -> Node {
     let log =
         Arc::new(Log { told: Mutex::default(), sent_in_down: Mutex::default(), endpoint: OnceLock::new() });
-    let receiver: Arc<dyn Receiver> = log.clone();
     // what a stranger does is not cut short
     let link = LinkConfig { handshake_timeout: PATIENCE, ..LinkConfig::default() };
-    let endpoint = Arc::new(Endpoint::new(id(name), link).max_connections(connections));
+    let endpoint = Arc::new(Endpoint::new(node_id(name), link).max_connections(connections));
     log.endpoint.set(Arc::downgrade(&endpoint)).unwrap();
     let mut running = None;
-    let inbound = Inbound::new(Arc::downgrade(&receiver), terms("s"));
+    let inbound = inbound(&log, terms("s"));
     let nobody = |r| {
         running = Some(r);
         Ok(Vec::<NodeId>::new())
@@ -116,22 +103,13 @@ async fn closed(from: &mut mpsc::Receiver<Bytes>) {
         .expect("it is closed");
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let holding = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, holding).await.expect(what);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stranger_that_is_refused_does_not_keep_us_from_dialling() {
     let node = start("a", 16).await;
     let (to, mut from) = connect(&node);
     to.send(hello(&peer("b", 5), "another scope")).await.unwrap();
     closed(&mut from).await;
-    assert!(node.running.attempt(&id("b")).is_some(), "b is not dialled");
+    assert!(node.running.attempt(&node_id("b")).is_some(), "b is not dialled");
 }
 
 /// The strangers' answers used to pile up without an end.
@@ -158,10 +136,10 @@ async fn one_who_pings_and_reads_nothing_is_owed_little() {
 async fn a_name_that_is_lost_after_the_start_is_reported() {
     let node = start("a", 16).await;
     let (to, mut from) = connect(&node);
-    let later = Peer::new(id("a"), node.me.incarnation.next());
+    let later = Peer::new(node_id("a"), node.me.incarnation.next());
     to.send(hello(&later, "s")).await.unwrap();
     closed(&mut from).await;
-    until("the router hears of it", || node.log.told.lock().contains(&Told::Up(later.clone()))).await;
+    eventually("the router hears of it", || node.log.told.lock().contains(&Told::Up(later.clone()))).await;
     node.endpoint.shutdown().await;
 }
 
@@ -199,7 +177,7 @@ async fn link(lead: &mut Links, to: &mpsc::Sender<Bytes>, from: &mut mpsc::Recei
             while let Output::Packet(packet) = lead.poll_output(RawId(1), true) {
                 to.send(packet.to_bytes()).await.unwrap();
             }
-            if lead.is_linked(&id("z")) {
+            if lead.is_linked(&node_id("z")) {
                 return;
             }
             let bytes = from.recv().await.expect("the node goes on");
@@ -221,7 +199,7 @@ async fn there_is_no_link_while_a_session_that_was_replaced_is_reported_down() {
     let mut lead = links(&b, "s");
     link(&mut lead, &to_again, &mut from_again).await;
     let told = [Told::Up(b.clone()), Told::Down(b.clone()), Told::Up(b.clone())];
-    until("replaced", || node.log.told.lock().len() >= 3).await;
+    eventually("replaced", || node.log.told.lock().len() >= 3).await;
     assert_eq!(*node.log.told.lock(), told);
     assert_eq!(*node.log.sent_in_down.lock(), [false], "a frame was taken for the next session");
     assert!(node.endpoint.try_send(&b, Frame::new(Lane::Data, "head", "")).is_ok());
@@ -246,10 +224,10 @@ async fn a_goodbye_does_not_wait_for_a_sink_that_only_ends_when_it_is_dropped() 
 // caught by: a dial that is not noticed because it has failed before the names of the others are known
 #[tokio::test(start_paused = true)]
 async fn a_start_does_not_wait_for_a_dial_that_has_failed_at_once() {
-    let endpoint = Endpoint::new(id("a"), LinkConfig::default());
+    let endpoint = Endpoint::new(node_id("a"), LinkConfig::default());
     let fails = |running: Running| {
-        assert!(running.attempt(&id("b")).is_some());
-        Ok([id("b")])
+        assert!(running.attempt(&node_id("b")).is_some());
+        Ok([node_id("b")])
     };
     let began = tokio::time::Instant::now();
     endpoint.start(Inbound::new(std::sync::Weak::<Log>::new(), terms("s")), fails).await.unwrap();

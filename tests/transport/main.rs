@@ -11,6 +11,8 @@ mod nats;
 #[path = "../support/nats.rs"]
 mod nats_server;
 mod own_transport;
+#[path = "../support/mod.rs"]
+mod support;
 #[cfg(feature = "tcp")]
 mod tcp;
 #[cfg(feature = "tcp")]

@@ -8,9 +8,11 @@ use async_trait::async_trait;
 use muster_router::testing::conformance::{self, Harness, Unsupported, Verdict};
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms, Transport, TransportError};
+use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Transport, TransportError};
 use muster_router::{NodeId, Peer};
 use parking_lot::Mutex;
+
+use crate::support::*;
 
 /// Takes everything at once.
 #[derive(Default)]
@@ -36,12 +38,10 @@ async fn senders_that_wait_for_room_are_all_woken() {
     let (senders, each) = (16, 2000);
     let link = LinkConfig { queue_frames: 4, ..LinkConfig::default() };
     let network = Network::builder().link(link).build();
-    let terms = Terms { scope: "rooms".into(), vnodes: 128, protocol: 1 };
     let sinks = [Arc::new(Sink::default()), Arc::new(Sink::default())];
     let ends = ["a", "b"].map(|name| Arc::new(network.node(name)));
     for (end, sink) in ends.iter().zip(&sinks) {
-        let receiver: Arc<dyn Receiver> = sink.clone();
-        end.start(Inbound::new(Arc::downgrade(&receiver), terms.clone())).await.expect("starts");
+        end.start(inbound(sink, terms("rooms"))).await.expect("starts");
     }
     let to = loop {
         let up = sinks[0].0.lock().clone();
@@ -60,13 +60,13 @@ async fn senders_that_wait_for_room_are_all_woken() {
         });
     }
     let sent = async { while tasks.join_next().await.is_some() {} };
-    tokio::time::timeout(Duration::from_secs(60), sent).await.expect("a sender was never woken");
+    tokio::time::timeout(PATIENCE, sent).await.expect("a sender was never woken");
     let all = async {
         while sinks[1].1.load(Ordering::SeqCst) < senders * each {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), all).await.expect("all of it comes");
+    tokio::time::timeout(PATIENCE, all).await.expect("all of it comes");
 }
 
 struct Memory(Network);

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, MemoryTransport, Network};
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms, Transport, TransportError};
+use muster_router::transport::{Frame, Lane, Receiver, SendError, Transport, TransportError};
 use muster_router::{NodeId, Peer};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::support::{inbound, terms};
 
 const MS: Duration = Duration::from_millis(1);
 const SEC: Duration = Duration::from_secs(1);
@@ -92,6 +94,7 @@ impl Receiver for Log {
     }
 }
 
+#[derive(Clone)]
 struct Node {
     transport: MemoryTransport,
     log: Arc<Log>,
@@ -106,9 +109,7 @@ impl Node {
 
     async fn with(transport: MemoryTransport, scope: &str) -> Result<Self, TransportError> {
         let log = Arc::new(Log::default());
-        let receiver: Arc<dyn Receiver> = log.clone();
-        let terms = Terms { scope: scope.into(), vnodes: 128, protocol: 1 };
-        let me = transport.start(Inbound::new(Arc::downgrade(&receiver), terms)).await?;
+        let me = transport.start(inbound(&log, terms(scope))).await?;
         Ok(Self { transport, log, me })
     }
 
@@ -386,17 +387,13 @@ async fn hazard_10_reborn_under_the_same_name() {
         let up = Told::Up(b.me.clone());
         a.log.until("the next life", |told| told.contains(&up)).await;
         assert!(matches!(
-            a.try_send(&Node { me: old.clone(), ..clone(&b) }, Lane::Data, 9),
+            a.try_send(&Node { me: old.clone(), ..b.clone() }, Lane::Data, 9),
             Err(SendError::NoLink(_))
         ));
         let links = a.log.links();
         assert_eq!(links[links.len() - 2..], [Told::Down(old), up], "the old one first");
     }
     assert_eq!(a.log.links().len(), 13);
-}
-
-fn clone(node: &Node) -> Node {
-    Node { transport: node.transport.clone(), log: node.log.clone(), me: node.me.clone() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -474,7 +471,7 @@ async fn a_slow_peer_that_recovers_gets_everything_and_wakes_who_waits() {
     let (a, b) = pair(&network).await;
     network.slow("b", true);
     let sender = tokio::spawn({
-        let a = clone(&a);
+        let a = a.clone();
         let to = b.me.clone();
         async move {
             for value in 0..1000u64 {
@@ -569,10 +566,8 @@ async fn throughput() {
     let network = Network::new();
     let a = Node::start(&network, "a").await;
     let count = Arc::new(Count(0.into(), Notify::new()));
-    let receiver: Arc<dyn Receiver> = count.clone();
     let b = network.node("b");
-    let terms = Terms { scope: "s".into(), vnodes: 128, protocol: 1 };
-    let to = b.start(Inbound::new(Arc::downgrade(&receiver), terms)).await.unwrap();
+    let to = b.start(inbound(&count, terms("s"))).await.unwrap();
     let frame = Frame::new(Lane::Data, vec![1; 60], vec![2; 200]);
     let start = std::time::Instant::now();
     for _ in 0..1_000_000 {

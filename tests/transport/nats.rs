@@ -12,10 +12,12 @@ use muster_router::testing::conformance::{Harness, Recorder, Seen, Unsupported};
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::transport::nats::{NatsConfigError, NatsLimits, NatsTransport, async_nats};
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, Terms, Transport, TransportError};
+use muster_router::transport::{Frame, Lane, Transport, TransportError};
 use parking_lot::Mutex;
 
 use crate::nats_server::{NatsServer, Proxy, is_installed};
+
+use crate::support::*;
 
 /// A server of its own, and a wire of its own for each node.
 struct Nats {
@@ -109,10 +111,8 @@ struct Quiet(NatsTransport, Arc<Recorder>, Peer);
 
 impl Quiet {
     async fn start(transport: NatsTransport, scope: &str) -> Result<Self, TransportError> {
-        let recorder = Recorder::new(Arc::new(AtomicU64::new(1)), Duration::from_secs(60));
-        let receiver: Arc<dyn Receiver> = recorder.clone();
-        let terms = Terms { scope: scope.to_owned(), vnodes: 64, protocol: 1 };
-        let peer = transport.start(Inbound::new(Arc::downgrade(&receiver), terms)).await?;
+        let recorder = Recorder::new(Arc::new(AtomicU64::new(1)), PATIENCE);
+        let peer = transport.start(inbound(&recorder, terms(scope))).await?;
         Ok(Self(transport, recorder, peer))
     }
 }
@@ -157,9 +157,7 @@ async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
     .await
     .unwrap();
     let dropped = rubbish.len() as u64 * 3;
-    while a.0.stats().malformed < dropped {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually("all malformed messages counted", || a.0.stats().malformed >= dropped).await;
     assert_eq!(a.0.stats().malformed, dropped);
     assert_eq!(a.1.with(|log| log.downs_of(&b.2)), 0);
     a.0.shutdown().await;
@@ -229,7 +227,8 @@ async fn credentials_in_a_url_are_used_at_every_server() {
         return;
     }
     let server = NatsServer::start_with(&["--user", "chat", "--pass", "a,b@c"]);
-    let servers = |login: &str| format!("nats://{login}@127.0.0.1:1,{}", server.address());
+    let refusing = refusing_address();
+    let servers = |login: &str| format!("nats://{login}@{refusing},{}", server.address());
     let build = |node: &str, login: &str| {
         let builder = NatsTransport::builder(node).servers(servers(login)).limits(limits()).link(patient());
         builder.build().expect("valid")
@@ -340,9 +339,7 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     }
     stranger.flush().await.expect("flushes");
     let seen = before.messages_in + 3 * u64::from(LIVES);
-    while m.0.stats().messages_in < seen {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually("all forged messages received", || m.0.stats().messages_in >= seen).await;
     let after = m.0.stats();
     assert_eq!(after.malformed, before.malformed);
     assert!(after.opened > before.opened, "they are understood");
@@ -360,7 +357,8 @@ fn at_with(
 
 #[tokio::test]
 async fn without_a_server_the_start_says_so() {
-    let transport = NatsTransport::builder("a").servers("nats://127.0.0.1:1").build().expect("valid");
+    let transport =
+        NatsTransport::builder("a").servers(format!("nats://{}", refusing_address())).build().expect("valid");
     let error = Quiet::start(transport.clone(), "s").await.err().expect("nobody there");
     assert!(matches!(error, TransportError::Failed { .. }), "{error}");
     // and nothing is left of it

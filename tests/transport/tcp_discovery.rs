@@ -9,6 +9,8 @@ use muster_router::Muster;
 use muster_router::transport::tcp::{MemberState, TcpBuilder, TcpTransport};
 use tokio::time::Instant;
 
+use crate::support::{PATIENCE, eventually, refusing_address};
+
 type Node = (Arc<TcpTransport>, Muster);
 
 async fn start(builder: TcpBuilder) -> Node {
@@ -33,15 +35,6 @@ fn linked(names: &[&str]) -> Vec<(String, MemberState)> {
     names.iter().map(|name| ((*name).to_owned(), MemberState::Linked)).collect()
 }
 
-/// Looks again until it holds.
-async fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "not within 30 s: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// Holds all the while.
 async fn throughout(time: Duration, holds: impl Fn() -> bool) {
     let begun = Instant::now();
@@ -55,7 +48,7 @@ async fn throughout(time: Duration, holds: impl Fn() -> bool) {
 async fn hears(from: &Node, to: &Node) {
     let mut inbox = to.1.subscribe("room").await.unwrap();
     from.1.broadcast("room", "hello").await.unwrap();
-    let message = tokio::time::timeout(Duration::from_secs(30), inbox.recv()).await.unwrap().unwrap();
+    let message = tokio::time::timeout(PATIENCE, inbox.recv()).await.unwrap().unwrap();
     assert_eq!(message.payload(), "hello");
 }
 
@@ -133,7 +126,8 @@ async fn mem_07_a_node_that_moves_to_a_new_address_is_found_there() {
     let old = address(&b);
     b.1.shutdown().await;
     // somebody else may not take the old place meanwhile
-    let _held = std::net::TcpListener::bind(old).unwrap();
+    // (If the bind fails, another test has taken the port, which serves as well.)
+    let _held = std::net::TcpListener::bind(old);
     let b = start(builder("b").seed(&seed)).await;
     assert_ne!(address(&b), old);
     eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&c) == linked(&["a", "b"])).await;
@@ -178,21 +172,12 @@ async fn a_balancer_that_leads_to_ourselves_is_dialled_once() {
     assert!(states(&a).is_empty());
 }
 
-/// An address where nobody answers, for as long as it is held.
-fn nowhere() -> (std::net::TcpListener, String) {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    // 127.0.0.2 is not where it is bound
-    (listener, format!("127.0.0.2:{port}"))
-}
-
 #[tokio::test]
 async fn a_node_that_only_others_reach_is_unreachable_and_not_down() {
     let c = start(builder("c")).await;
     let seed = address(&c).to_string();
-    let ((_a, a_place), (_b, b_place)) = (nowhere(), nowhere());
-    let a = start(builder("a").advertise(a_place).seed(&seed)).await;
-    let b = start(builder("b").advertise(b_place).seed(&seed)).await;
+    let a = start(builder("a").advertise(refusing_address()).seed(&seed)).await;
+    let b = start(builder("b").advertise(refusing_address()).seed(&seed)).await;
     let expected = vec![("b".to_owned(), MemberState::Unreachable), ("c".to_owned(), MemberState::Linked)];
     eventually("told by c", || states(&a) == expected).await;
     b.1.shutdown().await;
@@ -243,9 +228,8 @@ mod gossip {
     async fn one_bad_link_is_no_dead_node() {
         let c = start(eager("c")).await;
         let seed = address(&c).to_string();
-        let ((_a, a_place), (_b, b_place)) = (nowhere(), nowhere());
-        let a = start(eager("a").advertise(a_place).seed(&seed)).await;
-        let b = start(eager("b").advertise(b_place).seed(&seed)).await;
+        let a = start(eager("a").advertise(refusing_address()).seed(&seed)).await;
+        let b = start(eager("b").advertise(refusing_address()).seed(&seed)).await;
         eventually("known", || states(&a).len() == 2 && states(&b).len() == 2).await;
         // far longer than it takes to be probed, suspected and down
         throughout(Duration::from_secs(3), || {

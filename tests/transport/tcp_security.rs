@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 
 use muster_router::Peer;
 use muster_router::transport::tcp::{RefusalCause, Secret, TcpBuilder, TcpStats, TcpTransport};
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, Terms, Transport};
+use muster_router::transport::{Frame, Lane, Receiver, Terms, Transport};
 
-/// Far longer than anything may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::{PATIENCE, eventually_with, inbound, refusing_address, terms};
 
 /// What a transport has reported.
 #[derive(Default)]
@@ -62,10 +61,6 @@ struct Node {
     since: Instant,
 }
 
-fn terms() -> Terms {
-    Terms { scope: "rooms".into(), vnodes: 128, protocol: 1 }
-}
-
 fn plain(node: &str) -> TcpBuilder {
     TcpTransport::builder(node).listen("127.0.0.1:0")
 }
@@ -80,15 +75,14 @@ fn with_secret(node: &str) -> TcpBuilder {
 
 impl Node {
     async fn start(builder: TcpBuilder) -> Self {
-        Self::start_on(builder, terms()).await
+        Self::start_on(builder, terms("rooms")).await
     }
 
     async fn start_on(builder: TcpBuilder, terms: Terms) -> Self {
         let transport = Arc::new(builder.build().unwrap());
         let reports = Arc::new(Recorder::default());
-        let receiver: Arc<dyn Receiver> = reports.clone();
         let since = Instant::now();
-        transport.start(Inbound::new(Arc::downgrade(&receiver), terms)).await.unwrap();
+        transport.start(inbound(&reports, terms)).await.unwrap();
         Node { transport, reports, since }
     }
 
@@ -116,7 +110,7 @@ impl Node {
     }
 
     async fn until_linked(&self, names: &[&str]) {
-        until(
+        eventually_with(
             || format!("links to {names:?}: {:?}, {:?}", self.linked(), self.stats()),
             || self.linked() == names,
         )
@@ -124,26 +118,19 @@ impl Node {
     }
 
     async fn until_refused(&self, cause: RefusalCause) {
-        until(|| format!("{cause}: {:?}", self.stats()), || self.refused(cause) > 0).await;
+        eventually_with(|| format!("{cause}: {:?}", self.stats()), || self.refused(cause) > 0).await;
     }
 
     /// Waits for some dials of the one address that this node was given, and sees that they become rarer: by
     /// default the wait doubles from 50 ms on, less a random half.
     async fn dials_ever_more_slowly(&self) {
         const DIALS: u64 = 5;
-        until(|| format!("{DIALS} dials: {:?}", self.stats()), || self.stats().dialled >= DIALS).await;
+        eventually_with(|| format!("{DIALS} dials: {:?}", self.stats()), || self.stats().dialled >= DIALS)
+            .await;
         // the number first: the time that passes until it is looked at allows more dials, not fewer
         let dials = self.stats().dialled;
         let least = Duration::from_millis(25) * ((1 << (dials - 1)) - 1);
         assert!(self.since.elapsed() >= least, "{dials} dials within {:?}", self.since.elapsed());
-    }
-}
-
-async fn until(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < PATIENCE, "never: {}", what());
-        tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
@@ -157,9 +144,9 @@ async fn no_link(good: &Node, bad: &Node, at_good: RefusalCause, at_bad: Refusal
     let before = good.linked();
     let newcomer = Node::start(newcomer.seed(good.address())).await;
     let name = newcomer.transport.node().to_string();
-    until(|| format!("a link to {name}: {:?}", good.stats()), || good.peer(&name).is_some()).await;
+    eventually_with(|| format!("a link to {name}: {:?}", good.stats()), || good.peer(&name).is_some()).await;
     newcomer.transport.shutdown().await;
-    until(|| format!("{name} leaves"), || good.linked() == before).await;
+    eventually_with(|| format!("{name} leaves"), || good.linked() == before).await;
     assert_eq!(good.stats().malformed, 0);
 }
 

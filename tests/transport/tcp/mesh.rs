@@ -1,16 +1,13 @@
 //! Many nodes, without relays.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_router::Peer;
 use muster_router::testing::conformance::{Recorder, Seen};
 use muster_router::transport::tcp::{DiscoveryOptions, TcpStats, TcpTransport};
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, Terms, Transport};
+use muster_router::transport::{Frame, Lane, Transport};
 
-fn inbound(receiver: &Arc<dyn Receiver>) -> Inbound {
-    Inbound::new(Arc::downgrade(receiver), Terms { scope: "s".into(), vnodes: 8, protocol: 1 })
-}
+use crate::support::*;
 
 /// Starts nodes, all at once but the first; all have the first one as a seed.
 async fn start(count: usize) -> Vec<(Arc<TcpTransport>, Arc<Recorder>)> {
@@ -23,13 +20,11 @@ async fn start(count: usize) -> Vec<(Arc<TcpTransport>, Arc<Recorder>)> {
             builder = builder.seed(first.local_addr().unwrap().to_string());
         }
         // nobody is known by then if something is waited for that never comes
-        let discovery =
-            DiscoveryOptions { settle_within: Duration::from_secs(60), ..DiscoveryOptions::default() };
+        let discovery = DiscoveryOptions { settle_within: PATIENCE, ..DiscoveryOptions::default() };
         let builder = builder.link(super::patient()).discovery(discovery);
         let transport = Arc::new(builder.build().unwrap());
-        let recorder = Recorder::new(Arc::clone(&clock), Duration::from_secs(60));
-        let receiver: Arc<dyn Receiver> = recorder.clone();
-        let inbound = inbound(&receiver);
+        let recorder = Recorder::new(Arc::clone(&clock), PATIENCE);
+        let inbound = inbound(&recorder, terms("s"));
         let task = {
             let transport = transport.clone();
             tokio::spawn(async move { transport.start(inbound).await.unwrap() })
@@ -88,7 +83,7 @@ async fn discovery_settles_before_its_patience_has_run_out() {
         let begun = std::time::Instant::now();
         let nodes = start(4).await;
         all_up(&nodes).await;
-        assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < PATIENCE / 2, "{:?}", begun.elapsed());
     }
 }
 
@@ -154,7 +149,7 @@ async fn tr_03_thirty_tasks_on_one_thread() {
         }));
     }
     for task in tasks {
-        tokio::time::timeout(Duration::from_secs(60), task).await.unwrap().unwrap();
+        tokio::time::timeout(PATIENCE, task).await.unwrap().unwrap();
     }
     recorder.until("all frames", |log| log.frames.values().sum::<usize>() == 3000).await.unwrap();
 }
@@ -173,7 +168,7 @@ async fn a_transport_that_is_dropped_says_goodbye() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), bind).await.unwrap();
+    tokio::time::timeout(PATIENCE, bind).await.unwrap();
 }
 
 #[tokio::test]
@@ -181,11 +176,10 @@ async fn an_address_that_is_taken_fails_the_start_and_nothing_runs() {
     let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let transport = TcpTransport::builder("a").listen(address.as_str()).build().unwrap();
-    let recorder = Recorder::new(Arc::default(), Duration::from_secs(60));
-    let receiver: Arc<dyn Receiver> = recorder.clone();
-    let error = transport.start(inbound(&receiver)).await.unwrap_err().to_string();
+    let recorder = Recorder::new(Arc::default(), PATIENCE);
+    let error = transport.start(inbound(&recorder, terms("s"))).await.unwrap_err().to_string();
     assert!(error.contains(&address), "{error}");
     drop(taken);
-    transport.start(inbound(&receiver)).await.unwrap();
+    transport.start(inbound(&recorder, terms("s"))).await.unwrap();
     transport.shutdown().await;
 }

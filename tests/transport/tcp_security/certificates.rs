@@ -57,7 +57,7 @@ async fn nodes_of_one_authority_link_with_and_without_a_secret() {
     a.until_linked(&["b"]).await;
     let long = data(&"x".repeat(3 << 20));
     b.transport.send(&b.peer("a").unwrap(), long.clone()).await.unwrap();
-    until(|| "a long frame".into(), || a.reports.0.lock().unwrap().frames == [long.clone()]).await;
+    eventually_with(|| "a long frame".into(), || a.reports.0.lock().unwrap().frames == [long.clone()]).await;
 
     let c = Node::start(with_tls(&ca, "c").secret(secret())).await;
     let d = Node::start(with_tls(&ca, "d").secret(secret()).seed(c.address())).await;
@@ -179,7 +179,7 @@ async fn certificates_change_while_links_are_up() {
     newcomer.until_linked(&["a", "b"]).await;
     // what was up stayed up all the while
     b.transport.send(&b.peer("a").unwrap(), data("still here")).await.unwrap();
-    until(|| "a frame".into(), || a.reports.0.lock().unwrap().frames == [data("still here")]).await;
+    eventually_with(|| "a frame".into(), || a.reports.0.lock().unwrap().frames == [data("still here")]).await;
     let about_b = |said: &&String| said.ends_with(" b");
     assert_eq!(a.reports.0.lock().unwrap().all.iter().filter(about_b).count(), 1);
 }

@@ -47,7 +47,7 @@ async fn a_secret_on_one_side_only() {
 async fn another_scope() {
     let log = logs();
     let a = Node::start(with_secret("a")).await;
-    let elsewhere = Terms { scope: "lobby".into(), ..terms() };
+    let elsewhere = Terms { scope: "lobby".into(), ..terms("rooms") };
     let x = Node::start_on(with_secret("x").seed(a.address()), elsewhere).await;
     no_link(&a, &x, RefusalCause::Scope, RefusalCause::Scope, with_secret("c")).await;
     for me in ["me=a", "me=x"] {
@@ -59,7 +59,7 @@ async fn another_scope() {
 async fn hazard_23_other_ring_parameters() {
     let log = logs();
     let a = Node::start(with_secret("a")).await;
-    let other = Terms { vnodes: 64, ..terms() };
+    let other = Terms { vnodes: 64, ..terms("rooms") };
     let x = Node::start_on(with_secret("x").seed(a.address()), other).await;
     no_link(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
     for me in ["me=a", "me=x"] {
@@ -71,7 +71,7 @@ async fn hazard_23_other_ring_parameters() {
 async fn hazard_23_another_major_version_of_the_protocol() {
     let log = logs();
     let a = Node::start(with_secret("a")).await;
-    let other = Terms { protocol: 7, ..terms() };
+    let other = Terms { protocol: 7, ..terms("rooms") };
     let x = Node::start_on(with_secret("x").seed(a.address()), other).await;
     no_link(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
     for me in ["me=a", "me=x"] {
@@ -103,10 +103,10 @@ async fn the_own_address_among_the_seeds() {
     let port = probe.local_addr().unwrap().port();
     drop(probe);
     // under the address that it advertises it is not even dialled; here it has two, as behind a translation
-    let (address, outside) = (format!("127.0.0.1:{port}"), format!("127.0.0.2:{port}"));
+    let (address, outside) = (format!("127.0.0.1:{port}"), refusing_address());
     let a = TcpTransport::builder("a").listen(&address).advertise(outside).seed(&address).secret(secret());
     let a = Node::start(a).await;
-    until(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Itself) >= 1).await;
+    eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Itself) >= 1).await;
     let b = Node::start(with_secret("b").seed(&address)).await;
     b.until_linked(&["a"]).await;
     assert_eq!(a.stats().all_refused(), a.refused(RefusalCause::Itself), "{:?}", a.stats());
@@ -144,7 +144,8 @@ async fn tr_01_a_frame_above_the_limit_is_an_error_at_the_sender() {
     let Err(SendError::TooLarge(_)) = b.transport.send(&to, long).await else { panic!("it was taken") };
     let exact = data(&"y".repeat(1000));
     b.transport.send(&to, exact.clone()).await.unwrap();
-    until(|| "the frame after it".into(), || a.reports.0.lock().unwrap().frames == [exact.clone()]).await;
+    eventually_with(|| "the frame after it".into(), || a.reports.0.lock().unwrap().frames == [exact.clone()])
+        .await;
     assert_eq!((a.reports.0.lock().unwrap().all.len(), a.stats().malformed), (1, 0));
 }
 

@@ -2,6 +2,7 @@
 //! nobody's way.
 
 use std::net::SocketAddr;
+use std::sync::LazyLock;
 
 use bytes::{BufMut, BytesMut};
 use muster_router::transport::link::LinkConfig;
@@ -33,7 +34,8 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 
 /// The preamble of a node without a secret.
 pub(super) fn preamble(node: &str, tls: bool) -> Vec<u8> {
-    let fields = (node, "rooms", "127.0.0.1:1", 7_u64, [3_u8; 32], (false, tls));
+    static ADVERTISED: LazyLock<String> = LazyLock::new(refusing_address);
+    let fields = (node, "rooms", ADVERTISED.as_str(), 7_u64, [3_u8; 32], (false, tls));
     message(1, &postcard::to_allocvec(&fields).unwrap())
 }
 
@@ -71,7 +73,7 @@ async fn strangers_cost_a_counted_refusal_and_get_no_answer() {
         stream.write_all(&input).await.unwrap();
         // at once, not at the deadline, although nothing more comes
         assert_eq!(rest(&mut stream).await, [0; 0], "{what}");
-        until(|| format!("{what}: {:?}", a.stats()), || a.refused(cause) == before + 1).await;
+        eventually_with(|| format!("{what}: {:?}", a.stats()), || a.refused(cause) == before + 1).await;
     }
     assert_eq!((a.stats().all_refused(), a.refused(RefusalCause::Deadline)), (6, 0));
     let b = Node::start(with_secret("b").seed(a.address())).await;
@@ -102,7 +104,7 @@ async fn a_port_scanner_is_counted_and_logged_once() {
     for _ in 0..20 {
         drop(dial(&a).await);
     }
-    until(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Closed) == 20).await;
+    eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Closed) == 20).await;
     assert!(log.lines(&["WARN"]).len() <= 1, "{:?}", log.lines(&["WARN"]));
     let b = Node::start(with_secret("b").seed(a.address())).await;
     b.until_linked(&["a"]).await;
@@ -118,7 +120,8 @@ async fn half_a_preamble_ends_at_the_deadline() {
         let mut stream = dial(&a).await;
         stream.write_all(&whole[..sent]).await.unwrap();
         assert_eq!(rest(&mut stream).await, [0; 0], "{sent} bytes");
-        until(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Deadline) == before + 1).await;
+        eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Deadline) == before + 1)
+            .await;
     }
     // nor does a byte now and then keep it open
     let start = Instant::now();
@@ -143,7 +146,7 @@ async fn five_hundred_idle_connections_keep_nobody_out() {
         socket.bind(SocketAddr::from(([127, 0, 0, 2], 0))).unwrap();
         idle.push(socket.connect(a.transport.local_addr().unwrap()).await.unwrap());
     }
-    until(|| format!("{:?}", a.stats()), || a.stats().accepted == 500).await;
+    eventually_with(|| format!("{:?}", a.stats()), || a.stats().accepted == 500).await;
     assert_eq!(a.refused(RefusalCause::TooMany), 500 - 64, "{:?}", a.stats());
     // 64 of them sit there, for a minute; another address gets in meanwhile
     let b = Node::start(with_secret("b").seed(a.address())).await;
@@ -166,10 +169,10 @@ async fn idle_connections_from_the_address_of_a_peer_delay_it_until_their_deadli
     for _ in 0..100 {
         idle.push(dial(&a).await);
     }
-    until(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::TooMany) == 96).await;
+    eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::TooMany) == 96).await;
     let b = Node::start(with_secret("b").seed(a.address())).await;
     b.until_linked(&["a"]).await;
-    until(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Deadline) == 4).await;
+    eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Deadline) == 4).await;
 }
 
 #[tokio::test]
@@ -181,13 +184,13 @@ async fn a_giant_length_after_authentication_closes_the_connection() {
         let mut stream = authenticated(&a, "x").await;
         stream.write_all(&[&length.to_le_bytes()[..], &[0, 1, 2, 3]].concat()).await.unwrap();
         rest(&mut stream).await;
-        until(|| format!("{:?}", a.stats()), || a.stats().malformed == before + 1).await;
+        eventually_with(|| format!("{:?}", a.stats()), || a.stats().malformed == before + 1).await;
     }
     assert_eq!(a.linked(), [""; 0]);
     assert_eq!(log.lines(&["WARN", "malformed", "node=x"]).len(), 1, "once: {:?}", log.lines(&[]));
     let mut stream = authenticated(&a, "x").await;
     stream.write_all(&[3, 0, 0, 0, 77, 1, 2].repeat(3)).await.unwrap();
-    until(|| format!("{:?}", a.stats()), || a.stats().unknown_records == 3).await;
+    eventually_with(|| format!("{:?}", a.stats()), || a.stats().unknown_records == 3).await;
     assert_eq!(log.lines(&["WARN", "unknown", "node=x"]).len(), 1, "once: {:?}", log.lines(&[]));
     let b = Node::start(plain("b").seed(a.address())).await;
     b.until_linked(&["a"]).await;
@@ -229,6 +232,6 @@ async fn silence_after_authentication_ends() {
     let a = Node::start(plain("a")).await;
     let mut stream = authenticated(&a, "x").await;
     rest(&mut stream).await;
-    until(|| format!("{:?}", a.stats()), || a.stats().connections == 0).await;
+    eventually_with(|| format!("{:?}", a.stats()), || a.stats().connections == 0).await;
     assert_eq!(a.linked(), [""; 0]);
 }
