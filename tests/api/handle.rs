@@ -600,13 +600,7 @@ async fn a_waiting_reader_is_woken() {
 async fn bc_15_random_joins_leaves_and_broadcasts_equal_a_naive_model() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
-    let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut draw = move |below: u64| {
-        seed ^= seed << 13;
-        seed ^= seed >> 7;
-        seed ^= seed << 17;
-        seed % below
-    };
+    let mut draw = random_below(1);
     let got: Arc<Mutex<BTreeMap<u64, Vec<u64>>>> = Arc::default();
     let mut members: BTreeMap<u64, (u64, Membership)> = BTreeMap::new();
     let mut expected: BTreeMap<u64, Vec<u64>> = BTreeMap::new();

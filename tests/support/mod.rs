@@ -10,6 +10,8 @@ use async_trait::async_trait;
 use muster_router::transport::memory::{MemoryTransport, Network};
 use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms, Transport, TransportError};
 use muster_router::*;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::sync::watch;
 
 /// Far longer than anything may take; virtual in tests with paused time.
@@ -72,6 +74,12 @@ pub fn terms(scope: &str) -> Terms {
 /// Directs a transport's reports to `receiver`, which the caller must keep alive.
 pub fn inbound<R: Receiver + 'static>(receiver: &Arc<R>, terms: Terms) -> Inbound {
     Inbound::new(Arc::<R>::downgrade(receiver), terms)
+}
+
+/// A seeded generator: each call returns a number below its argument.
+pub fn random_below(seed: u64) -> impl FnMut(u64) -> u64 {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    move |bound| rng.next_u64() % bound
 }
 
 /// The number of live tasks on the current runtime.

@@ -14,7 +14,7 @@ use muster_router::{NodeId, Peer};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::support::{inbound, terms};
+use crate::support::*;
 
 const MS: Duration = Duration::from_millis(1);
 const SEC: Duration = Duration::from_secs(1);
@@ -599,11 +599,7 @@ async fn random_faults(seed: u64) {
     }
     network.rule("*", "*", Fault::Reorder(Duration::ZERO..3 * MS));
     network.rule("*", "*", Fault::Duplicate { percent: 5 });
-    let mut chance = seed;
-    let mut draw = |below: u64| {
-        chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (chance >> 33) % below
-    };
+    let mut draw = random_below(seed);
     let mut value = 0;
     for _ in 0..300 {
         let (x, y) = (draw(3) as usize, draw(3) as usize);

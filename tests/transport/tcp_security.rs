@@ -13,7 +13,7 @@ use muster_router::Peer;
 use muster_router::transport::tcp::{RefusalCause, Secret, TcpBuilder, TcpStats, TcpTransport};
 use muster_router::transport::{Frame, Lane, Receiver, Terms, Transport};
 
-use crate::support::{PATIENCE, eventually_with, inbound, refusing_address, terms};
+use crate::support::{PATIENCE, eventually_with, inbound, random_below, refusing_address, terms};
 
 /// What a transport has reported.
 #[derive(Default)]

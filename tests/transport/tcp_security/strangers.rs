@@ -57,7 +57,8 @@ async fn authenticated(to: &Node, node: &str) -> TcpStream {
 #[tokio::test]
 async fn strangers_cost_a_counted_refusal_and_get_no_answer() {
     let client_hello = [&[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3][..], &[7; 506]].concat();
-    let random: Vec<u8> = (0..4096_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let mut draw = random_below(1);
+    let random: Vec<u8> = (0..4096).map(|_| draw(256) as u8).collect();
     let inputs: [(&str, Vec<u8>, RefusalCause); 6] = [
         ("TLS", client_hello, RefusalCause::TlsForeign),
         ("HTTP", b"GET /metrics HTTP/1.1\r\nhost: a\r\n\r\n".to_vec(), RefusalCause::Http),
