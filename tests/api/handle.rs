@@ -34,7 +34,7 @@ async fn a_broadcast_reaches_every_member_on_every_node_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn it_works_on_a_multi_thread_runtime() {
-    let network = Network::new();
+    let network = tolerant_network();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let mut inbox = b.subscribe_with("room", MailboxOptions::default().capacity(2000)).await.unwrap();
     let mut tasks = Vec::new();

@@ -7,8 +7,6 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 
 use futures_util::FutureExt;
 use futures_util::future::{MaybeDone, maybe_done};
-use muster_router::testing::conformance::patient_links;
-use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::{
     BroadcastError, Event, Membership, Message, Muster, Receipt, Subscription, TryBroadcastError,
@@ -17,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use crate::support::{PATIENCE, cluster, waiting};
+use crate::support::*;
 
 const MEMBERS: usize = if cfg!(debug_assertions) { 2_000 } else { 100_000 };
 const CASTS: usize = 20;
@@ -73,7 +71,7 @@ async fn come_and_go(muster: Muster, course: Arc<Course>) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_of_a_crowd_gets_each_broadcast_once_while_others_come_and_go() {
     // a receipt does not wait for a suspect node, and on a busy machine any node may seem so
-    let network = Network::builder().link(LinkConfig { suspect_after: PATIENCE, ..patient_links() }).build();
+    let network = tolerant_network();
     let [here, there] = cluster(&network, ["a", "b"]).await;
     let mut crowd = subscribe(&here, MEMBERS).await;
     let (begun, over, start) = (AtomicUsize::new(0), AtomicUsize::new(0), Barrier::new(GUESTS + 1));
@@ -106,7 +104,7 @@ async fn nobody_waits_for_a_broadcast_to_a_crowd() {
     let stops = move |_: &_| {
         arrived.send(()).unwrap();
         // until the other end is dropped
-        let waited = held.lock().unwrap().recv_timeout(PATIENCE / 4);
+        let waited = held.lock().unwrap().recv_timeout(PATIENCE);
         gave_up.store(waited == Err(RecvTimeoutError::Timeout), Ordering::SeqCst);
     };
     let blocker = muster.join_fn("hall", stops).await.unwrap();

@@ -164,7 +164,7 @@ async fn the_same_transport_value_starts_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn hazard_30_stopped_while_many_tasks_call_and_started_again() {
-    let network = Network::new();
+    let network = tolerant_network();
     let transport = Arc::new(network.node("a"));
     let b = start(&network, "b").await;
     for _ in 0..8 {
@@ -346,7 +346,7 @@ async fn the_last_node_can_drain() {
 /// P1 and P2 on real threads: whoever has joined before a broadcast begins gets it, once, while nodes come and go.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
-    let network = Network::new();
+    let network = tolerant_network_with_grace(Duration::from_millis(100));
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let done = Arc::new(AtomicBool::new(false));
     let (all, flooded) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));

@@ -7,6 +7,7 @@ use muster_router::{
     Group, Incarnation, NameError, NodeId, Peer, Ring, RingConfig, Standing, View, ViewHash, key_hash,
 };
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::support::{node_id, peer};
@@ -331,12 +332,17 @@ fn hazard_29_text_and_bytes_are_one_key() {
     }
 }
 
+/// Runs the same cases every time. `proptest!` overrides the seed if `PROPTEST_RNG_SEED` is set.
+fn seeded(cases: u32) -> ProptestConfig {
+    ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(cases) }
+}
+
 fn names() -> impl Strategy<Value = BTreeSet<String>> {
     proptest::collection::btree_set("[a-z0-9é.-]{1,12}", 1..12)
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(seeded(64))]
 
     #[test]
     fn a_new_node_takes_keys_and_moves_no_other(names in names(), newcomer in "[A-Z]{1,12}", vnodes in 1u32..40) {
@@ -384,7 +390,7 @@ fn members() -> impl Strategy<Value = Vec<(Peer, Standing)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(seeded(256))]
 
     #[test]
     fn a_view_is_sorted_and_has_one_life_of_a_node(members in members()) {

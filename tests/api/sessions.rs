@@ -6,13 +6,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use muster_router::transport::link::LinkConfig;
-use muster_router::transport::memory::{MemoryTransport, Network};
+use muster_router::transport::memory::MemoryTransport;
 use muster_router::transport::{Frame, Inbound, Receiver, SendError, Transport, TransportError};
 use muster_router::{Incarnation, Muster, NodeId, Peer, Status};
 use parking_lot::{Condvar, Mutex};
 
-use crate::support::{PATIENCE, eventually};
+use crate::support::{PATIENCE, eventually, tolerant_network_with_grace};
 
 /// Passes everything on; calls `hook` before a `peer_down` is.
 struct Spy {
@@ -80,13 +79,7 @@ impl Transport for Spied {
 /// was then taken for a second copy, confirmed to nobody, and open for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
-    let network = Network::builder()
-        .link(LinkConfig {
-            ping_interval: None,
-            reconnect_grace: Duration::from_millis(100),
-            ..LinkConfig::default()
-        })
-        .build();
+    let network = tolerant_network_with_grace(Duration::from_millis(100));
     let b = Muster::builder("s").transport(network.node("b")).start().await.unwrap();
     let cell: Arc<OnceLock<Muster>> = Arc::default();
     let armed = Arc::new(AtomicBool::new(false));

@@ -548,7 +548,7 @@ async fn a_node_that_comes_back_gets_its_part_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn measured_many_tasks_on_several_threads_lose_nothing_while_a_node_drains() {
-    let network = Network::new();
+    let network = tolerant_network();
     let nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);
     let all = open_all(&nodes, &patient()).await;
     let mut tasks = Vec::new();
@@ -599,11 +599,10 @@ async fn copies_are_filled_at_the_rate_of_the_node_and_not_of_each_partition() {
 #[cfg(feature = "tcp")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cache_over_tcp() {
-    use muster_router::transport::tcp::TcpTransport;
     let mut nodes: Vec<Muster> = Vec::new();
     let mut seed = None;
     for name in ["a", "b", "c"] {
-        let mut builder = TcpTransport::builder(name).listen("127.0.0.1:0");
+        let mut builder = tolerant_tcp(name);
         if let Some(seed) = &seed {
             builder = builder.seed(seed);
         }

@@ -7,7 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{MemoryTransport, Network};
+#[cfg(feature = "tcp")]
+use muster_router::transport::tcp::{TcpBuilder, TcpLimits, TcpTransport};
 use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms, Transport, TransportError};
 use muster_router::*;
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -16,6 +19,44 @@ use tokio::sync::watch;
 
 /// Far longer than anything may take; virtual in tests with paused time.
 pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The longest stall that a test on the real clock survives, where a timeout must stay below [`PATIENCE`].
+pub const LONG_STALL: Duration = Duration::from_secs(15);
+
+/// True with `MUSTER_TIMING=1`, which enables the checks that hold only if no thread stalls.
+pub fn timing_checks() -> bool {
+    std::env::var("MUSTER_TIMING").is_ok_and(|value| value == "1")
+}
+
+/// Link timeouts for tests on the real clock: a stalled thread makes no peer suspect and takes no link down.
+pub fn tolerant_links() -> LinkConfig {
+    LinkConfig {
+        suspect_after: PATIENCE,
+        ping_timeout: PATIENCE,
+        reconnect_grace: LONG_STALL,
+        stall_timeout: PATIENCE,
+        handshake_timeout: PATIENCE,
+        ..LinkConfig::default()
+    }
+}
+
+/// A memory network with [`tolerant_links`].
+pub fn tolerant_network() -> Network {
+    tolerant_network_with_grace(LONG_STALL)
+}
+
+/// A memory network with [`tolerant_links`] and this reconnect grace. A short grace is safe under stalls, because
+/// a memory connection breaks only when the test breaks it.
+pub fn tolerant_network_with_grace(reconnect_grace: Duration) -> Network {
+    Network::builder().link(LinkConfig { ping_interval: None, reconnect_grace, ..tolerant_links() }).build()
+}
+
+/// A TCP transport on a free loopback port, with timeouts that a stalled thread does not reach.
+#[cfg(feature = "tcp")]
+pub fn tolerant_tcp(name: &str) -> TcpBuilder {
+    let limits = TcpLimits { handshake_timeout: PATIENCE, connect_timeout: PATIENCE, ..TcpLimits::default() };
+    TcpTransport::builder(name).listen("127.0.0.1:0").link(tolerant_links()).limits(limits)
+}
 
 pub async fn start(network: &Network, name: &str) -> Muster {
     Muster::builder("rooms").transport(network.node(name)).start().await.expect("starts")

@@ -55,9 +55,7 @@ struct Node {
 async fn start(name: &str, connections: usize) -> Node {
     let log =
         Arc::new(Log { told: Mutex::default(), sent_in_down: Mutex::default(), endpoint: OnceLock::new() });
-    // what a stranger does is not cut short
-    let link = LinkConfig { handshake_timeout: PATIENCE, ..LinkConfig::default() };
-    let endpoint = Arc::new(Endpoint::new(node_id(name), link).max_connections(connections));
+    let endpoint = Arc::new(Endpoint::new(node_id(name), tolerant_links()).max_connections(connections));
     log.endpoint.set(Arc::downgrade(&endpoint)).unwrap();
     let mut running = None;
     let inbound = inbound(&log, terms("s"));
@@ -113,7 +111,7 @@ async fn a_stranger_that_is_refused_does_not_keep_us_from_dialling() {
 }
 
 /// The strangers' answers used to pile up without an end.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_who_pings_and_reads_nothing_is_owed_little() {
     let node = start("a", 16).await;
     let (to, mut from) = connect(&node);

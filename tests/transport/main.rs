@@ -19,3 +19,23 @@ mod tcp;
 mod tcp_discovery;
 #[cfg(feature = "tcp")]
 mod tcp_security;
+
+use std::time::Duration;
+
+/// The reconnect grace for the conformance rule that runs on the calling thread.
+///
+/// The rules below wait for the grace to expire, so they get `short`. The others must not see it expire, even if a
+/// thread stalls. A harness is not told its rule, but the test runner names each thread after its test.
+fn grace_for_current_rule(short: Duration) -> Duration {
+    const WAIT_FOR_EXPIRY: [&str; 6] = [
+        "crash_is_down_for_the_others",
+        "cut_is_down_for_both",
+        "nothing_of_a_closed_session_in_the_next",
+        "nothing_for_an_earlier_life_reaches_the_next",
+        "no_link_while_down_is_reported",
+        "sessions_that_replace_one_another_share_no_frame",
+    ];
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    if WAIT_FOR_EXPIRY.iter().any(|rule| test.ends_with(rule)) { short } else { support::LONG_STALL }
+}

@@ -36,7 +36,7 @@ impl Receiver for Sink {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn senders_that_wait_for_room_are_all_woken() {
     let (senders, each) = (16, 2000);
-    let link = LinkConfig { queue_frames: 4, ..LinkConfig::default() };
+    let link = LinkConfig { queue_frames: 4, ..tolerant_links() };
     let network = Network::builder().link(link).build();
     let sinks = [Arc::new(Sink::default()), Arc::new(Sink::default())];
     let ends = ["a", "b"].map(|name| Arc::new(network.node(name)));
@@ -71,27 +71,13 @@ async fn senders_that_wait_for_room_are_all_woken() {
 
 struct Memory(Network);
 
-impl Memory {
-    /// On a machine that is busy with other tests, a node may get no time for seconds: only a fault that a
-    /// rule causes may take a link down.
-    fn patient() -> Network {
-        let patience = Duration::from_secs(60);
-        let link = LinkConfig {
-            ping_interval: None,
-            // so long a start waits for the others
-            suspect_after: patience / 12,
-            ping_timeout: patience,
-            stall_timeout: patience,
-            ..LinkConfig::default()
-        };
-        Network::builder().link(link).build()
-    }
-}
+/// Short, so that many sessions replace one another in little time.
+const SHORT_GRACE: Duration = Duration::from_millis(30);
 
 #[async_trait]
 impl Harness for Memory {
     async fn new() -> Self {
-        Memory(Self::patient())
+        Memory(tolerant_network_with_grace(crate::grace_for_current_rule(SHORT_GRACE)))
     }
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
         Arc::new(self.0.node(node))
@@ -131,35 +117,9 @@ impl Harness for Memory {
 
 muster_router::transport_conformance!(Memory);
 
-/// Gives up quickly, so that many sessions replace one another in a short time.
-struct Quick(Network);
-
-#[async_trait]
-impl Harness for Quick {
-    async fn new() -> Self {
-        let link = LinkConfig {
-            ping_interval: None,
-            reconnect_grace: Duration::from_millis(30),
-            ..LinkConfig::default()
-        };
-        Quick(Network::builder().link(link).build())
-    }
-    async fn transport(&self, node: &str) -> Arc<dyn Transport> {
-        Arc::new(self.0.node(node))
-    }
-    async fn cut_seen_by(&self, a: &str, b: &str) -> Result<(), Unsupported> {
-        self.0.cut_seen_by(a, b);
-        Ok(())
-    }
-    async fn heal(&self, a: &str, b: &str) -> Result<(), Unsupported> {
-        self.0.heal(a, b);
-        Ok(())
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn forty_sessions_that_replace_one_another_share_no_frame() {
-    let network = Quick::new().await;
+    let network = Memory(tolerant_network_with_grace(SHORT_GRACE));
     conformance::sessions_that_replace_one_another_share_no_frame(&network).await.unwrap();
 }
 
@@ -191,10 +151,6 @@ impl Harness for Broken {
             fault: self.1,
             tamper: Mutex::new(None),
         })
-    }
-    fn patience(&self) -> Duration {
-        // what a broken transport never does is waited for this long; the rest comes at once
-        Duration::from_secs(5)
     }
     async fn freeze(&self, node: &str) -> Result<(), Unsupported> {
         self.0.freeze(node);
@@ -319,7 +275,7 @@ impl Receiver for Tamper {
 }
 
 fn broken(fault: Fault) -> Broken {
-    Broken(Memory::patient(), fault)
+    Broken(tolerant_network(), fault)
 }
 
 /// The rule must fail, and for the reason that was built in.
@@ -331,22 +287,22 @@ fn assert_fails(verdict: Verdict, because: &str) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_swapped_frames_are_noticed() {
     assert_fails(conformance::order_per_lane(&broken(Fault::SwapsTwoFrames)).await, "101 came in place 100");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_repeated_frame_is_noticed() {
     assert_fails(conformance::order_per_lane(&broken(Fault::RepeatsAFrame)).await, "100 came in place 101");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_frame_is_noticed() {
     assert_fails(conformance::order_per_lane(&broken(Fault::LosesAFrame)).await, "6000 frames of");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_down_that_is_not_reported_is_noticed() {
     assert_fails(
         conformance::down_after_the_last_frame(&broken(Fault::DropsDown)).await,
@@ -354,30 +310,30 @@ async fn a_down_that_is_not_reported_is_noticed() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_frame_before_up_is_noticed() {
     let verdict = conformance::up_before_the_first_frame(&broken(Fault::DeliversBeforeUp)).await;
     assert_fails(verdict, "came while it was not up");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn settling_twice_is_noticed() {
     assert_fails(conformance::discovery_settles_once(&broken(Fault::SettlesTwice)).await, "more than once");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_report_after_shutdown_is_noticed() {
     let verdict = conformance::shutdown_while_sending(&broken(Fault::ReportsAfterShutdown)).await;
     assert_fails(verdict, "after shutdown had returned");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_report_from_inside_try_send_is_noticed() {
     let verdict = conformance::order_per_lane(&broken(Fault::ReportsFromInsideTrySend)).await;
     assert_fails(verdict, "from inside a send");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_queue_without_a_bound_is_noticed() {
     assert_fails(conformance::back_pressure(&broken(Fault::NeverBusy)).await, "none was taken");
 }

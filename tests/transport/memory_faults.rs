@@ -503,7 +503,7 @@ async fn idle_links_cost_no_timer() {
 /// or so ended in a peer that was given up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_heal_brings_the_link_back() {
-    let network = Network::new();
+    let network = tolerant_network();
     let (a, b) = pair(&network).await;
     for round in 1..=300 {
         let times = |told: &[Told], what: &Told| told.iter().filter(|t| *t == what).count();
@@ -523,7 +523,8 @@ async fn every_heal_brings_the_link_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_peers_all_linked() {
     let count: usize = std::env::var("MUSTER_PEERS").ok().and_then(|n| n.parse().ok()).unwrap_or(100);
-    let network = Network::new();
+    // With the default timeouts, the last assertion also bounds the latency of acknowledgements.
+    let network = if timing_checks() { Network::new() } else { tolerant_network() };
     let mut nodes = Vec::new();
     for index in 0..count {
         nodes.push(Node::start(&network, &format!("n{index:04}")).await);

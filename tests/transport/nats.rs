@@ -38,18 +38,25 @@ impl Nats {
     }
 }
 
-/// On a machine that is busy with other tests, a node may get no time for seconds.
-fn patient() -> LinkConfig {
+/// NATS does not report a broken connection to the other end, so the rules that cut a node off wait for the ping
+/// timeout. It must therefore stay well below the watchdog.
+fn links() -> LinkConfig {
     LinkConfig {
         ping_timeout: Duration::from_secs(10),
-        stall_timeout: Duration::from_secs(60),
         handshake_timeout: Duration::from_secs(10),
+        reconnect_grace: crate::grace_for_current_rule(Duration::from_secs(2)),
+        stall_timeout: PATIENCE,
         ..LinkConfig::default()
     }
 }
 
 fn limits() -> NatsLimits {
-    NatsLimits { discovery_window: Duration::from_secs(2), ..NatsLimits::default() }
+    NatsLimits {
+        discovery_window: Duration::from_secs(2),
+        claim_timeout: LONG_STALL,
+        shutdown_timeout: LONG_STALL,
+        ..NatsLimits::default()
+    }
 }
 
 #[async_trait]
@@ -63,7 +70,7 @@ impl Harness for Nats {
         let proxy = Arc::new(Proxy::to(server.address()).await);
         let transport = NatsTransport::builder(node)
             .servers(proxy.url())
-            .link(patient())
+            .link(links())
             .limits(limits())
             .build()
             .expect("valid");
@@ -71,7 +78,7 @@ impl Harness for Nats {
         Arc::new(transport)
     }
     fn patience(&self) -> Duration {
-        Duration::from_secs(60)
+        PATIENCE
     }
     fn skipped(&self, rule: &str, why: &str) {
         let known = self.server.is_none() || why.contains("that one end sees");
@@ -118,12 +125,7 @@ impl Quiet {
 }
 
 fn at(server: &NatsServer, node: &str) -> NatsTransport {
-    NatsTransport::builder(node)
-        .servers(server.url())
-        .link(patient())
-        .limits(limits())
-        .build()
-        .expect("valid")
+    NatsTransport::builder(node).servers(server.url()).link(links()).limits(limits()).build().expect("valid")
 }
 
 /// Whoever may publish on the subjects can send anything.
@@ -207,7 +209,7 @@ async fn credentials_are_the_clients_own() {
     let a = Quiet::start(build(right()), "s").await.expect("starts");
     // a client that is there already
     let client = right().connect(server.url()).await.expect("connects");
-    let b = NatsTransport::builder("b").client(client.clone()).limits(limits()).link(patient());
+    let b = NatsTransport::builder("b").client(client.clone()).limits(limits()).link(links());
     let b = Quiet::start(b.build().expect("valid"), "s").await.expect("starts");
     a.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
     b.0.shutdown().await;
@@ -230,7 +232,7 @@ async fn credentials_in_a_url_are_used_at_every_server() {
     let refusing = refusing_address();
     let servers = |login: &str| format!("nats://{login}@{refusing},{}", server.address());
     let build = |node: &str, login: &str| {
-        let builder = NatsTransport::builder(node).servers(servers(login)).limits(limits()).link(patient());
+        let builder = NatsTransport::builder(node).servers(servers(login)).limits(limits()).link(links());
         builder.build().expect("valid")
     };
     let wrong = Quiet::start(build("a", "chat:hush"), "s").await.err().expect("refused").to_string();
@@ -240,7 +242,7 @@ async fn credentials_in_a_url_are_used_at_every_server() {
 
     let server = NatsServer::start_with(&["--auth", "s3cret"]);
     let token = format!("nats://s3cret@{}", server.address());
-    let token = NatsTransport::builder("a").servers(token).limits(limits()).link(patient()).build();
+    let token = NatsTransport::builder("a").servers(token).limits(limits()).link(links()).build();
     let a = Quiet::start(token.expect("valid"), "s").await.expect("starts");
     a.0.shutdown().await;
 }
@@ -268,15 +270,17 @@ async fn an_account_without_rights_does_not_start() {
         cases.iter().map(|(name, rights, _)| (*name, *rights)).chain([("all", all)]).map(user).collect();
     let server = NatsServer::start_configured(&format!("authorization {{ users = [\n{users}] }}\n"));
     let options = |name: &str| NatsTransport::connect_options().user_and_password(name.into(), "pw".into());
-    let build = |node: &str| NatsTransport::builder(node).prefix("m").limits(limits()).link(patient());
+    let build = |node: &str| NatsTransport::builder(node).prefix("m").limits(limits()).link(links());
     // what the server does not bring back in this time is not allowed; its own words come sooner
-    let hasty = LinkConfig { handshake_timeout: Duration::from_secs(1), ..patient() };
+    let hasty = LinkConfig { handshake_timeout: Duration::from_secs(1), ..links() };
     let hasty_limits = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
     for (name, _, subject) in cases {
         let own = build("a").servers(server.url()).options(options(name)).build().expect("valid");
         let client = options(name).connect(server.url()).await.expect("connects");
         let given = build("a").client(client).limits(hasty_limits.clone()).link(hasty.clone()).build();
-        for transport in [own, given.expect("valid")] {
+        // After a stall the short timeout may expire on an earlier, permitted subject, which the error then names.
+        for (transport, exact) in [(own, true), (given.expect("valid"), timing_checks())] {
+            let subject = if exact { subject } else { "m.s." };
             let error = Quiet::start(transport, "s").await.err().unwrap_or_else(|| panic!("{name} started"));
             let TransportError::Failed { reason } = &error else { panic!("{name}: {error}") };
             for part in [subject, "may not publish or subscribe there", "`m.>`"] {
@@ -308,7 +312,7 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     let server = NatsServer::start();
     let bounds = NatsLimits { peers: 4, ..limits() };
     // nothing is given up while this test runs
-    let link = LinkConfig { handshake_timeout: Duration::from_secs(60), ..patient() };
+    let link = LinkConfig { handshake_timeout: Duration::from_secs(60), ..links() };
     let m = NatsTransport::builder("m").servers(server.url()).limits(bounds).link(link).build();
     let m = Quiet::start(m.expect("valid"), "s").await.expect("starts");
     let stranger = async_nats::connect(server.url()).await.expect("connects");
@@ -352,7 +356,7 @@ fn at_with(
     server: &NatsServer,
     options: async_nats::ConnectOptions,
 ) -> muster_router::transport::nats::NatsBuilder {
-    NatsTransport::builder("a").servers(server.url()).options(options).limits(limits()).link(patient())
+    NatsTransport::builder("a").servers(server.url()).options(options).limits(limits()).link(links())
 }
 
 #[tokio::test]
@@ -401,7 +405,7 @@ async fn a_start_whose_client_is_closed_fails() {
     others.flush().await.expect("flushes");
     let client = async_nats::connect(server.url()).await.expect("connects");
     let slow = NatsLimits { discovery_window: Duration::from_secs(60), ..limits() };
-    let a = NatsTransport::builder("a").client(client.clone()).limits(slow).link(patient()).build();
+    let a = NatsTransport::builder("a").client(client.clone()).limits(slow).link(links()).build();
     let start = tokio::spawn(Quiet::start(a.expect("valid"), "s"));
     // the mark of its rights, then its hello: it waits for answers
     for _ in 0..2 {
@@ -422,13 +426,15 @@ async fn bc_23_a_holder_that_is_cut_off_does_not_keep_its_name() {
     }
     let server = NatsServer::start();
     let proxy = Proxy::to(server.address()).await;
-    let zombie = NatsTransport::builder("a").servers(proxy.url()).limits(limits()).link(patient()).build();
+    let zombie = NatsTransport::builder("a").servers(proxy.url()).limits(limits()).link(links()).build();
     let zombie = Quiet::start(zombie.expect("valid"), "s").await.expect("starts");
     let b = Quiet::start(at(&server, "b"), "s").await.expect("starts");
     zombie.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
     // its side is frozen with the connection open: the server still takes it for there
     proxy.freeze();
-    let a = Quiet::start(at(&server, "a"), "s").await.expect("starts");
+    let short_claim = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
+    let a = NatsTransport::builder("a").servers(server.url()).limits(short_claim).link(links()).build();
+    let a = Quiet::start(a.expect("valid"), "s").await.expect("starts");
     b.1.until("the new life up", |log| log.is_up(&a.2)).await.unwrap();
     b.0.send(&a.2, Frame::new(Lane::Data, "for the new one", "")).await.expect("a link");
     a.1.until("its frame", |log| log.frames_from(&b.2) == 1).await.unwrap();

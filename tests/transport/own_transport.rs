@@ -6,6 +6,9 @@ use std::task::Poll;
 
 use muster_router::Muster;
 use muster_router::testing::conformance::{Harness, Unsupported, patient_links};
+use muster_router::transport::link::LinkConfig;
+
+use crate::support::tolerant_links;
 
 include!("own_transport/post.rs");
 
@@ -27,7 +30,9 @@ impl Harness for PostOffice {
         Self::default()
     }
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
-        let endpoint = Endpoint::new(NodeId::new(node).unwrap(), patient_links());
+        let reconnect_grace = crate::grace_for_current_rule(Duration::from_millis(100));
+        let link = LinkConfig { reconnect_grace, ..tolerant_links() };
+        let endpoint = Endpoint::new(NodeId::new(node).unwrap(), link);
         let post = Arc::new(Post { endpoint, office: self.0.clone() });
         self.1.lock().insert(node.to_owned(), post.clone());
         post

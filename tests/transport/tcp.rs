@@ -11,21 +11,10 @@ use muster_router::Muster;
 use muster_router::testing::conformance::{Harness, Unsupported};
 use muster_router::transport::Transport;
 use muster_router::transport::link::LinkConfig;
-use muster_router::transport::tcp::{DiscoveryOptions, TcpLimits, TcpTransport};
+use muster_router::transport::tcp::DiscoveryOptions;
 use relay::Relays;
 
-/// On a machine that is busy with other tests, a node may get no time for seconds: only a fault that a rule
-/// causes may take a link down.
-fn patient() -> LinkConfig {
-    let patience = Duration::from_secs(60);
-    LinkConfig {
-        ping_timeout: patience,
-        stall_timeout: patience,
-        handshake_timeout: Duration::from_secs(20),
-        reconnect_grace: Duration::from_secs(4),
-        ..LinkConfig::default()
-    }
-}
+use crate::support::{PATIENCE, tolerant_links, tolerant_tcp};
 
 /// Back soon, so that no rule waits for the back-off.
 fn eager() -> DiscoveryOptions {
@@ -45,17 +34,12 @@ impl Harness for Relayed {
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
         let front = self.0.front(node).await;
         let seeds = self.0.fronts().into_iter().take(SEEDS).map(|seed| seed.to_string());
-        let transport = TcpTransport::builder(node)
-            .listen("127.0.0.1:0")
+        let reconnect_grace = crate::grace_for_current_rule(Duration::from_secs(1));
+        let transport = tolerant_tcp(node)
             .advertise(front.to_string())
             .seeds(seeds)
-            .link(patient())
+            .link(LinkConfig { reconnect_grace, ..tolerant_links() })
             .discovery(eager())
-            .limits(TcpLimits {
-                handshake_timeout: Duration::from_secs(30),
-                connect_timeout: Duration::from_secs(30),
-                ..TcpLimits::default()
-            })
             .build()
             .unwrap();
         let transport = Arc::new(transport);
@@ -111,14 +95,14 @@ muster_router::transport_conformance!(Relayed);
 
 #[tokio::test]
 async fn two_nodes_with_static_seeds() {
-    let a = Arc::new(TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap());
+    let a = Arc::new(tolerant_tcp("a").build().unwrap());
     let first = Muster::builder("rooms").transport(a.clone()).start().await.unwrap();
     let seed = a.local_addr().unwrap().to_string();
-    let b = Arc::new(TcpTransport::builder("b").listen("127.0.0.1:0").seed(seed).build().unwrap());
+    let b = Arc::new(tolerant_tcp("b").seed(seed).build().unwrap());
     let second = Muster::builder("rooms").transport(b.clone()).start().await.unwrap();
     let mut inbox = second.subscribe("room").await.unwrap();
     first.broadcast("room", "hello").await.unwrap();
-    let message = tokio::time::timeout(Duration::from_secs(10), inbox.recv()).await;
+    let message = tokio::time::timeout(PATIENCE, inbox.recv()).await;
     let message = message.unwrap().unwrap();
     assert_eq!(message.payload(), "hello");
     let stats = a.stats();

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_router::Muster;
-use muster_router::transport::tcp::{MemberState, TcpBuilder, TcpTransport};
+use muster_router::transport::tcp::{DiscoveryOptions, MemberState, TcpBuilder, TcpTransport};
 use tokio::time::Instant;
 
-use crate::support::{PATIENCE, eventually, refusing_address};
+use crate::support::{PATIENCE, eventually, refusing_address, tolerant_tcp};
 
 type Node = (Arc<TcpTransport>, Muster);
 
@@ -17,10 +17,6 @@ async fn start(builder: TcpBuilder) -> Node {
     let transport = Arc::new(builder.build().unwrap());
     let scope = Muster::builder("rooms").transport(transport.clone()).start().await.unwrap();
     (transport, scope)
-}
-
-fn builder(name: &str) -> TcpBuilder {
-    TcpTransport::builder(name).listen("127.0.0.1:0")
 }
 
 fn address((transport, _): &Node) -> SocketAddr {
@@ -79,10 +75,11 @@ impl Dns {
 
 #[tokio::test]
 async fn three_nodes_with_one_seed_are_a_mesh_when_they_have_started() {
-    let a = start(builder("a")).await;
+    let a = start(tolerant_tcp("a")).await;
     let seed = address(&a).to_string();
-    let b = start(builder("b").seed(&seed)).await;
-    let c = start(builder("c").seed(&seed)).await;
+    let b = start(tolerant_tcp("b").seed(&seed)).await;
+    let discovery = DiscoveryOptions { settle_within: PATIENCE, ..DiscoveryOptions::default() };
+    let c = start(tolerant_tcp("c").seed(&seed).discovery(discovery)).await;
     assert_eq!(states(&c), linked(&["a", "b"]), "its start has waited for whom the seed knows");
     eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&b) == linked(&["a", "c"])).await;
     hears(&b, &c).await;
@@ -94,12 +91,12 @@ async fn three_nodes_with_one_seed_are_a_mesh_when_they_have_started() {
 #[tokio::test]
 async fn a_dns_name_is_asked_again_and_what_it_no_longer_says_stays() {
     let dns = Dns::default();
-    let a = start(dns.all(builder("a"))).await;
-    let b = start(dns.all(builder("b"))).await;
+    let a = start(dns.all(tolerant_tcp("a"))).await;
+    let b = start(dns.all(tolerant_tcp("b"))).await;
     assert!(states(&a).is_empty() && states(&b).is_empty(), "nobody is in it yet");
     dns.set(&[address(&a), address(&b)]);
     eventually("a mesh", || states(&a) == linked(&["b"]) && states(&b) == linked(&["a"])).await;
-    let c = start(dns.all(builder("c"))).await;
+    let c = start(dns.all(tolerant_tcp("c"))).await;
     dns.set(&[address(&c)]);
     eventually("all three", || states(&a) == linked(&["b", "c"])).await;
     throughout(Duration::from_millis(500), || states(&a) == linked(&["b", "c"])).await;
@@ -109,26 +106,26 @@ async fn a_dns_name_is_asked_again_and_what_it_no_longer_says_stays() {
 #[tokio::test]
 async fn a_seed_by_name_is_resolved_until_it_is_there() {
     let dns = Dns::default();
-    let b = start(dns.on(builder("b").seed("all.test:7001"))).await;
+    let b = start(dns.on(tolerant_tcp("b").seed("all.test:7001"))).await;
     assert!(b.0.stats().discovery.failed_lookups > 0);
-    let a = start(builder("a")).await;
+    let a = start(tolerant_tcp("a")).await;
     dns.set(&[address(&a)]);
     eventually("linked", || states(&b) == linked(&["a"])).await;
 }
 
 #[tokio::test]
 async fn mem_07_a_node_that_moves_to_a_new_address_is_found_there() {
-    let a = start(builder("a")).await;
+    let a = start(tolerant_tcp("a")).await;
     let seed = address(&a).to_string();
-    let b = start(builder("b").seed(&seed)).await;
-    let c = start(builder("c").seed(&seed)).await;
+    let b = start(tolerant_tcp("b").seed(&seed)).await;
+    let c = start(tolerant_tcp("c").seed(&seed)).await;
     eventually("a mesh", || states(&b) == linked(&["a", "c"])).await;
     let old = address(&b);
     b.1.shutdown().await;
     // somebody else may not take the old place meanwhile
     // (If the bind fails, another test has taken the port, which serves as well.)
     let _held = std::net::TcpListener::bind(old);
-    let b = start(builder("b").seed(&seed)).await;
+    let b = start(tolerant_tcp("b").seed(&seed)).await;
     assert_ne!(address(&b), old);
     eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&c) == linked(&["a", "b"])).await;
     for node in [&a, &c] {
@@ -143,9 +140,9 @@ async fn mem_07_a_node_that_moves_to_a_new_address_is_found_there() {
 #[tokio::test]
 async fn the_own_address_among_the_seeds_is_not_dialled() {
     let dns = Dns::default();
-    let a = start(dns.all(builder("a"))).await;
+    let a = start(dns.all(tolerant_tcp("a"))).await;
     dns.set(&[address(&a)]);
-    let b = start(builder("b").seed(address(&a).to_string())).await;
+    let b = start(tolerant_tcp("b").seed(address(&a).to_string())).await;
     eventually("linked", || states(&a) == linked(&["b"])).await;
     throughout(Duration::from_millis(500), || a.0.stats().discovery.dials == 0).await;
     drop(b);
@@ -156,7 +153,7 @@ async fn a_balancer_that_leads_to_ourselves_is_dialled_once() {
     let balancer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let front = balancer.local_addr().unwrap();
     let dns = Dns::default();
-    let a = start(dns.all(builder("a"))).await;
+    let a = start(dns.all(tolerant_tcp("a"))).await;
     let behind = address(&a);
     tokio::spawn(async move {
         while let Ok((mut client, _)) = balancer.accept().await {
@@ -174,10 +171,10 @@ async fn a_balancer_that_leads_to_ourselves_is_dialled_once() {
 
 #[tokio::test]
 async fn a_node_that_only_others_reach_is_unreachable_and_not_down() {
-    let c = start(builder("c")).await;
+    let c = start(tolerant_tcp("c")).await;
     let seed = address(&c).to_string();
-    let a = start(builder("a").advertise(refusing_address()).seed(&seed)).await;
-    let b = start(builder("b").advertise(refusing_address()).seed(&seed)).await;
+    let a = start(tolerant_tcp("a").advertise(refusing_address()).seed(&seed)).await;
+    let b = start(tolerant_tcp("b").advertise(refusing_address()).seed(&seed)).await;
     let expected = vec![("b".to_owned(), MemberState::Unreachable), ("c".to_owned(), MemberState::Linked)];
     eventually("told by c", || states(&a) == expected).await;
     b.1.shutdown().await;
@@ -187,18 +184,21 @@ async fn a_node_that_only_others_reach_is_unreachable_and_not_down() {
 #[cfg(feature = "gossip")]
 mod gossip {
     use super::*;
+    use crate::support::timing_checks;
     use muster_router::transport::tcp::{GossipOptions, TcpConfigError};
 
     /// Nobody is suspected for as long as a test lasts, and nobody needs to be: who leaves says so.
     fn patient(name: &str) -> TcpBuilder {
-        builder(name).gossip(GossipOptions { suspicion: Duration::from_secs(600), ..GossipOptions::lan() })
+        tolerant_tcp(name)
+            .gossip(GossipOptions { suspicion: Duration::from_secs(600), ..GossipOptions::lan() })
     }
 
     fn eager(name: &str) -> TcpBuilder {
-        builder(name).gossip(GossipOptions {
+        tolerant_tcp(name).gossip(GossipOptions {
             probe_interval: Duration::from_millis(200),
             probe_timeout: Duration::from_millis(100),
-            suspicion: Duration::from_secs(1),
+            // A stall longer than this takes a live node down, so the short value is a timing check.
+            suspicion: if timing_checks() { Duration::from_secs(1) } else { PATIENCE },
             gossip_interval: Duration::from_millis(50),
             ..GossipOptions::lan()
         })
@@ -242,7 +242,7 @@ mod gossip {
     #[test]
     fn wrong_options_are_named() {
         let options = GossipOptions { gossip_fanout: 0, ..GossipOptions::lan() };
-        let error = builder("a").gossip(options).build().unwrap_err();
+        let error = tolerant_tcp("a").gossip(options).build().unwrap_err();
         assert!(matches!(&error, TcpConfigError::Gossip { .. }), "{error}");
         assert_eq!(error.option(), "gossip");
         assert!(error.to_string().contains("gossip_fanout"), "{error}");

@@ -13,7 +13,7 @@ use muster_router::Peer;
 use muster_router::transport::tcp::{RefusalCause, Secret, TcpBuilder, TcpStats, TcpTransport};
 use muster_router::transport::{Frame, Lane, Receiver, Terms, Transport};
 
-use crate::support::{PATIENCE, eventually_with, inbound, random_below, refusing_address, terms};
+use crate::support::*;
 
 /// What a transport has reported.
 #[derive(Default)]
@@ -61,16 +61,12 @@ struct Node {
     since: Instant,
 }
 
-fn plain(node: &str) -> TcpBuilder {
-    TcpTransport::builder(node).listen("127.0.0.1:0")
-}
-
 fn secret() -> Secret {
     Secret::new("a secret of the whole cluster").unwrap()
 }
 
 fn with_secret(node: &str) -> TcpBuilder {
-    plain(node).secret(secret())
+    tolerant_tcp(node).secret(secret())
 }
 
 impl Node {

@@ -15,13 +15,13 @@ async fn start(count: usize) -> Vec<(Arc<TcpTransport>, Arc<Recorder>)> {
     let mut nodes: Vec<(Arc<TcpTransport>, Arc<Recorder>)> = Vec::new();
     let mut starting = Vec::new();
     for number in 0..count {
-        let mut builder = TcpTransport::builder(format!("n{number:03}")).listen("127.0.0.1:0");
+        let mut builder = tolerant_tcp(&format!("n{number:03}"));
         if let Some((first, _)) = nodes.first() {
             builder = builder.seed(first.local_addr().unwrap().to_string());
         }
         // nobody is known by then if something is waited for that never comes
         let discovery = DiscoveryOptions { settle_within: PATIENCE, ..DiscoveryOptions::default() };
-        let builder = builder.link(super::patient()).discovery(discovery);
+        let builder = builder.discovery(discovery);
         let transport = Arc::new(builder.build().unwrap());
         let recorder = Recorder::new(Arc::clone(&clock), PATIENCE);
         let inbound = inbound(&recorder, terms("s"));

@@ -45,7 +45,7 @@ fn certified_for(authority: &Authority, node: &str, years: (i32, i32)) -> TlsOpt
 }
 
 fn with_tls(authority: &Authority, node: &str) -> TcpBuilder {
-    plain(node).tls(certified(authority, node))
+    tolerant_tcp(node).tls(certified(authority, node))
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn an_expired_certificate() {
     let a = Node::start(with_tls(&ca, "a")).await;
     let expired = certified_for(&ca, "x", (2001, 2002));
     assert_eq!(log.lines(&["WARN", "2002", "the other nodes will refuse this certificate"]).len(), 1);
-    let x = Node::start(plain("x").tls(expired).seed(a.address())).await;
+    let x = Node::start(tolerant_tcp("x").tls(expired).seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Certificate, RefusalCause::Certificate, with_tls(&ca, "c")).await;
     assert_eq!(log.lines(&["me=a", "\"x\"", "2002", "here it is"]).len(), 1);
     assert_eq!(log.lines(&["me=x", "our certificate for \"x\"", "2002"]).len(), 1);
@@ -95,12 +95,12 @@ async fn an_expired_certificate() {
 #[tokio::test]
 async fn a_certificate_of_another_name_is_not_taken_for_the_own_node() {
     let ca = authority("cluster");
-    let error = plain("x").tls(certified(&ca, "b")).build().unwrap_err();
+    let error = tolerant_tcp("x").tls(certified(&ca, "b")).build().unwrap_err();
     assert!(matches!(error, TcpConfigError::Tls { .. }), "{error}");
     assert_eq!(error.option(), "tls");
     assert!(error.to_string().contains("node \"x\"") && error.to_string().contains("\"b\""), "{error}");
     let options = certified(&ca, "x");
-    plain("x").tls(options.clone()).build().unwrap();
+    tolerant_tcp("x").tls(options.clone()).build().unwrap();
     let (cert, key) = leaf(&ca, "b", VALID);
     assert!(options.replace_pem(ca.pem(), cert, key).is_err());
 }
@@ -143,13 +143,13 @@ async fn tls_on_one_side_only() {
     let ca = authority("cluster");
     // a node without TLS dials one with it, and both can be told
     let a = Node::start(with_tls(&ca, "a")).await;
-    let x = Node::start(plain("x").seed(a.address())).await;
+    let x = Node::start(tolerant_tcp("x").seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Mode, RefusalCause::Mode, with_tls(&ca, "c")).await;
     assert_eq!(log.lines(&["me=x", "without TLS was refused by a node that uses TLS"]).len(), 1);
     // the other way round: nothing can be said to an end that speaks TLS
-    let b = Node::start(plain("b")).await;
+    let b = Node::start(tolerant_tcp("b")).await;
     let y = Node::start(with_tls(&ca, "y").seed(b.address())).await;
-    no_link(&b, &y, RefusalCause::TlsForeign, RefusalCause::Closed, plain("d")).await;
+    no_link(&b, &y, RefusalCause::TlsForeign, RefusalCause::Closed, tolerant_tcp("d")).await;
     assert_eq!(log.lines(&["me=b", "speaks TLS, and this node has no TLS"]).len(), 1);
 }
 
@@ -158,8 +158,8 @@ async fn certificates_change_while_links_are_up() {
     let (old, new) = (authority("old"), authority("new"));
     let both = format!("{}{}", old.pem(), new.pem());
     let options: Vec<TlsOptions> = ["a", "b"].map(|node| certified(&old, node)).into();
-    let a = Node::start(plain("a").tls(options[0].clone())).await;
-    let b = Node::start(plain("b").tls(options[1].clone()).seed(a.address())).await;
+    let a = Node::start(tolerant_tcp("a").tls(options[0].clone())).await;
+    let b = Node::start(tolerant_tcp("b").tls(options[1].clone()).seed(a.address())).await;
     b.until_linked(&["a"]).await;
     a.until_linked(&["b"]).await;
     let newcomer = Node::start(with_tls(&new, "c").seed(a.address())).await;
@@ -205,7 +205,7 @@ async fn the_certificates_of_the_guide_link() {
     let made = std::process::Command::new("sh").args(["-e", "-c", commands]).current_dir(&directory).output();
     let made = made.unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let tls = |node: &str| plain(node).tls(TlsOptions::from_dir(directory.join(node)).unwrap());
+    let tls = |node: &str| tolerant_tcp(node).tls(TlsOptions::from_dir(directory.join(node)).unwrap());
     let a = Node::start(tls("a")).await;
     let b = Node::start(tls("b").seed(a.address())).await;
     b.until_linked(&["a"]).await;

@@ -11,8 +11,8 @@ async fn a_wrong_secret() {
     let log = logs();
     let a = Node::start(with_secret("a")).await;
     let wrong = Secret::new("a secret of somebody else").unwrap();
-    let y = Node::start(plain("y").secret(wrong.clone()).seed(a.address())).await;
-    let x = Node::start(plain("x").secret(wrong).seed(a.address())).await;
+    let y = Node::start(tolerant_tcp("y").secret(wrong.clone()).seed(a.address())).await;
+    let x = Node::start(tolerant_tcp("x").secret(wrong).seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Secret, RefusalCause::Secret, with_secret("c")).await;
     // both ends say whom they mean, once, though there were many dials
     let values = ["node \"x\"", "did not prove the secret that node \"a\" uses"];
@@ -31,14 +31,14 @@ async fn a_secret_on_one_side_only() {
     let log = logs();
     let values = ["uses a secret without TLS", "uses neither TLS nor a secret"];
     let a = Node::start(with_secret("a")).await;
-    let x = Node::start(plain("x").seed(a.address())).await;
+    let x = Node::start(tolerant_tcp("x").seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Mode, RefusalCause::Mode, with_secret("c")).await;
     assert_eq!(log.lines(&[&["me=a"][..], &values[..]].concat()).len(), 1);
     assert_eq!(log.lines(&[&["me=x"][..], &values[..]].concat()).len(), 1);
 
-    let b = Node::start(plain("b")).await;
+    let b = Node::start(tolerant_tcp("b")).await;
     let y = Node::start(with_secret("y").seed(b.address())).await;
-    no_link(&b, &y, RefusalCause::Mode, RefusalCause::Mode, plain("d")).await;
+    no_link(&b, &y, RefusalCause::Mode, RefusalCause::Mode, tolerant_tcp("d")).await;
     assert_eq!(log.lines(&[&["me=b"][..], &values[..]].concat()).len(), 1);
     assert_eq!(log.lines(&[&["me=y"][..], &values[..]].concat()).len(), 1);
 }
@@ -104,7 +104,7 @@ async fn the_own_address_among_the_seeds() {
     drop(probe);
     // under the address that it advertises it is not even dialled; here it has two, as behind a translation
     let (address, outside) = (format!("127.0.0.1:{port}"), refusing_address());
-    let a = TcpTransport::builder("a").listen(&address).advertise(outside).seed(&address).secret(secret());
+    let a = tolerant_tcp("a").listen(&address).advertise(outside).seed(&address).secret(secret());
     let a = Node::start(a).await;
     eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Itself) >= 1).await;
     let b = Node::start(with_secret("b").seed(&address)).await;
@@ -118,7 +118,7 @@ async fn the_own_address_among_the_seeds() {
 async fn another_limit_of_a_frame() {
     let log = logs();
     let a = Node::start(with_secret("a")).await;
-    let link = LinkConfig { max_frame: 200_000, ..LinkConfig::default() };
+    let link = LinkConfig { max_frame: 200_000, ..tolerant_links() };
     let x = Node::start(with_secret("x").link(link).seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
     let both = ["200000", &LinkConfig::default().max_frame.to_string(), "max_frame"].map(str::to_owned);
@@ -130,7 +130,7 @@ async fn another_limit_of_a_frame() {
 
 #[tokio::test]
 async fn tr_01_a_frame_above_the_limit_is_an_error_at_the_sender() {
-    let link = LinkConfig { max_frame: 1000, ..LinkConfig::default() };
+    let link = LinkConfig { max_frame: 1000, ..tolerant_links() };
     let a = Node::start(with_secret("a").link(link.clone())).await;
     let b = Node::start(with_secret("b").link(link).seed(a.address())).await;
     b.until_linked(&["a"]).await;
