@@ -1,7 +1,9 @@
-//! The locks and cells of the node under every order of its threads, on the node that ships.
+//! Model-checks the locks and atomics of the production `Node` with loom, which explores thread
+//! interleavings.
 //!
-//! `RUSTFLAGS="--cfg muster_loom" CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false cargo test --target-dir target/loom
-//! --test loom`, without the invariant checks of debug builds, which read everything and so multiply the orders.
+//! Run `RUSTFLAGS="--cfg muster_loom" CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false cargo test --target-dir
+//! target/loom --test loom`. Debug assertions are off because the invariant checks read all state, which
+//! multiplies the interleavings.
 
 #![cfg(muster_loom)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests")]
@@ -48,7 +50,8 @@ fn node_under(rules: Rules) -> Node<u8> {
     Node::new(peer("a"), settings(rules), NOW)
 }
 
-/// Answers all that the node says to `other` as a peer of the same view; the groups that it transferred.
+/// Plays `other` as a peer with the same view and acknowledges every message. Returns the groups that the
+/// node transferred or claimed.
 fn answer(node: &Node<u8>, other: &Peer) -> Vec<Group> {
     let mut moved = Vec::new();
     for _ in 0..8 {
@@ -59,7 +62,7 @@ fn answer(node: &Node<u8>, other: &Peer) -> Vec<Group> {
                 Message::Announce { version, hash } => Message::Announce { version, hash },
                 Message::Data { round, index, last, groups, .. } => {
                     moved.extend(groups);
-                    // whoever has our data agrees with our view
+                    // After the last chunk of a transfer, the peer announces the same view.
                     if let Some(hash) = last {
                         let message = Message::Announce { version: round, hash };
                         node.handle_message(other, message, &mut Nowhere, NOW);
@@ -93,11 +96,12 @@ fn routed_by(node: &Node<u8>, router: &Peer) -> Group {
     names.into_iter().find(|g| node.with_published(|p| p.router(g.as_bytes()) == router)).unwrap()
 }
 
-/// As [`orders`], of those in which no thread is interrupted more often than this: the others are too many.
+/// Like [`orders`], with a bound on preemptions, for checks whose full state space is too large.
 fn most_orders(interruptions: usize, check: impl Fn() + Sync + Send + 'static) -> usize {
     counted(Some(interruptions), check)
 }
 
+/// Runs `check` under every interleaving and returns their number.
 fn orders(check: impl Fn() + Sync + Send + 'static) -> usize {
     counted(None, check)
 }
@@ -115,13 +119,15 @@ fn counted(interruptions: Option<usize>, check: impl Fn() + Sync + Send + 'stati
     count.load(Ordering::Relaxed)
 }
 
-/// While the only source goes down, a decision is either made with its row or not made: never "nobody".
+/// While a group's only source goes down, the router either targets that source or floods. It never returns
+/// an empty target list.
 #[test]
 fn a_decision_is_whole_while_a_source_goes_down() {
     decide_while_a_source_goes_down(Rules::all());
 }
 
-/// The check finds what it looks for: without the second look, "nobody" is an answer in some order.
+/// Mutation test: if the router does not check its view again after reading the row, some interleaving yields
+/// an empty target list.
 #[test]
 #[should_panic(expected = "a decision without the only source")]
 fn the_second_look_of_a_decision_is_needed() {
@@ -150,20 +156,23 @@ fn decide_while_a_source_goes_down(rules: Rules) {
             assert_eq!(targets.as_slice(), [peer("b").node], "a decision without the only source");
         }
         writer.join().unwrap();
-        assert!(node.targets(group.as_bytes(), sender).is_err(), "the view is another one");
+        assert!(node.targets(group.as_bytes(), sender).is_err(), "the view has changed");
     });
-    println!("{seen} orders, {decided:?} floods and decisions");
-    assert!(decided.iter().all(|count| count.load(Ordering::Relaxed) > 0), "both answers occur: {decided:?}");
+    println!("{seen} interleavings, {decided:?} floods and decisions");
+    assert!(
+        decided.iter().all(|count| count.load(Ordering::Relaxed) > 0),
+        "both outcomes must occur: {decided:?}"
+    );
 }
 
-/// A join that meets a commit is told to the router, by the claim or by the transfer, whatever the order.
+/// A join that races with a view commit reaches the new router, by a claim or by the transfer.
 #[test]
 fn a_join_that_meets_a_commit_is_told_to_the_router() {
     let seen = orders(|| {
         let node = Arc::new(node());
         node.handle_discovery_settled(NOW);
         let other = peer("b");
-        // alone it routes all; the peer takes over a part, with the commit
+        // The lone node routes every group. At the commit, the peer takes over some of them.
         let joiner = {
             let node = node.clone();
             thread::spawn(move || {
@@ -185,22 +194,22 @@ fn a_join_that_meets_a_commit_is_told_to_the_router() {
             assert!(node.is_local_member(group.as_bytes(), 1));
         }
     });
-    println!("{seen} orders");
+    println!("{seen} interleavings");
     assert!(seen > 1);
 }
 
-/// Background work that was asked for and has not begun.
+/// Advances the clock so that a sweep is scheduled but not started. Returns the new time.
 fn sweep_is_due(node: &Node<u8>) -> Duration {
     let later = node.settings().sweep_interval + NOW;
     node.handle_timeout(&mut Nowhere, later);
     later
 }
 
-/// What this node has asked `of` to leave; nothing else that it says is lost.
+/// The round of the `Leaving` request queued for `of`, if any. Panics if another control message precedes it.
 fn rounds(node: &Node<u8>, of: &Peer) -> Vec<u64> {
     let asked = std::iter::from_fn(|| match node.poll_transmit_on(of, Lane::Control, NOW)?.message {
         Message::Leaving { round } => Some(round),
-        other => panic!("{other:?} comes before it"),
+        other => panic!("{other:?} precedes the Leaving request"),
     });
     asked.take(1).collect()
 }
@@ -210,7 +219,7 @@ fn claim(node: &Node<u8>, by: &Peer, group: &Group, version: u64) {
     node.handle_message(by, claims, &mut Nowhere, NOW);
 }
 
-// caught by: a sweep that drops rows of a connection which it does not know yet
+// Catches: a sweep that drops the rows of a connection that is newer than its snapshot.
 #[test]
 fn a_claim_of_a_peer_that_has_just_come_outlives_a_sweep() {
     let seen = most_orders(2, || {
@@ -226,11 +235,11 @@ fn a_claim_of_a_peer_that_has_just_come_outlives_a_sweep() {
         sweeper.join().unwrap();
         assert_eq!(node.occupancy(group.as_bytes()), [other.node], "the claim was acknowledged");
     });
-    println!("{seen} orders");
+    println!("{seen} interleavings");
     assert!(seen > 1);
 }
 
-// caught by: a sweep that takes the ring of one view and the agreements of the next
+// Catches: a sweep that combines the ring of one view with the agreements of the next.
 #[test]
 fn a_row_that_came_before_the_commit_outlives_a_sweep() {
     let next = View::new([(peer("a"), Standing::Active), (peer("c"), Standing::Active)]);
@@ -249,7 +258,8 @@ fn a_row_that_came_before_the_commit_outlives_a_sweep() {
         let names = (0..).map(|i| Group::from(format!("g{i}").as_str()));
         let is_gone = |group: &Group| node.with_published(|p| *p.router(group.as_bytes()) == gone);
         let group = names.into_iter().find(|group| is_gone(group) && ours(group)).unwrap();
-        // the source has committed to the view without b, and says so and what it holds; we wait for its word
+        // The source has committed the view without b, announced it and sent its claim. This node still waits
+        // for the source's `LeavingAck`.
         node.handle_peer_down(&gone, &mut Nowhere, NOW);
         let rounds = rounds(&node, &source);
         claim(&node, &source, &group, 90);
@@ -265,13 +275,13 @@ fn a_row_that_came_before_the_commit_outlives_a_sweep() {
         sweeper.join().unwrap();
         while node.work(later) {}
         assert_eq!(node.with_published(|p| p.hash), hash);
-        assert_eq!(node.occupancy(group.as_bytes()), [source.node], "it holds the group");
+        assert_eq!(node.occupancy(group.as_bytes()), [source.node], "the source holds the group");
     });
-    println!("{seen} orders");
+    println!("{seen} interleavings");
     assert!(seen > 1);
 }
 
-// caught by: what was gathered for one commit that is taken for the next one's
+// Catches: a gather for one commit that is used for the next commit.
 #[test]
 fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
     let seen = most_orders(2, || {
@@ -300,14 +310,14 @@ fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
         for group in &groups {
             let router = node.with_published(|p| p.router(group.as_bytes()).clone());
             let known = told.iter().any(|(peer, groups)| *peer == router && groups.contains(group));
-            assert!(known || router == *node.me(), "{router} was never told of {group}");
+            assert!(known || router == *node.me(), "{router} never received {group}");
         }
     });
-    println!("{seen} orders");
+    println!("{seen} interleavings");
     assert!(seen > 1);
 }
 
-// caught by: events that are queued when the shard is not locked any more
+// Catches: events that are queued after the shard's lock is released.
 #[test]
 fn the_last_event_of_a_group_says_what_it_is() {
     let seen = orders(|| {
@@ -324,6 +334,6 @@ fn the_last_event_of_a_group_says_what_it_is() {
         let last = std::iter::from_fn(|| node.poll_effect()).last();
         assert_eq!(last, Some(Effect::Event(NodeEvent::Occupied(group))));
     });
-    println!("{seen} orders");
+    println!("{seen} interleavings");
     assert!(seen > 1);
 }

@@ -1,4 +1,5 @@
-//! Bad input: each gets the error or the policy that the documentation names, and nobody else notices.
+//! Invalid input and misbehaving subscribers, peers and transports. Each case gets its documented error or
+//! policy, and other members and nodes are unaffected.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -37,7 +38,7 @@ async fn every_option_out_of_range_is_named_and_nothing_is_started() {
         ("max_payload_len", builder().max_payload_len(0)),
         ("max_unacknowledged", builder().max_unacknowledged(0)),
         ("dedupe_window", builder().dedupe_window(1)),
-        // allowed alone, contradictory together
+        // Valid alone, but in conflict with another option.
         ("singleton_timeout", builder().singleton_timeout(Duration::from_secs(40))),
         ("rpc_timeout", builder().rpc_timeout(Duration::from_secs(60))),
         ("max_payload_len", builder().max_payload_len(128 << 20)),
@@ -49,12 +50,12 @@ async fn every_option_out_of_range_is_named_and_nothing_is_started() {
         assert_eq!(error.option(), option, "{error}");
         assert!(error.to_string().contains(option));
     }
-    // the transport was not touched
+    // None of the failed starts registered the name.
     builder().start().await.expect("starts");
 }
 
-// caught by: a limit of the transport that nobody compares with the options (a broadcast above it was confirmed and
-// gone, and a snapshot above it kept the cluster flooding)
+// Catches: a `max_frame` that is not checked against the options. An oversized broadcast would be confirmed
+// and lost, and an oversized snapshot would keep the cluster flooding.
 #[tokio::test(start_paused = true)]
 async fn a_transport_that_cannot_carry_what_the_options_allow_is_refused_with_both_values() {
     let link = LinkConfig { max_frame: 100_000, ..LinkConfig::default() };
@@ -70,9 +71,9 @@ async fn a_transport_that_cannot_carry_what_the_options_allow_is_refused_with_bo
         text.contains("100000 bytes, and 100001 are needed") && text.contains("max_payload_len 33465"),
         "{text}"
     );
-    let a = builder(100_000 - 1000 - rest).start().await.expect("it fits");
+    let a = builder(100_000 - 1000 - rest).start().await.expect("the payload limit fits exactly");
 
-    // and what the node says by itself fits as well: many long names in one snapshot and one retraction
+    // Control messages fit too: one snapshot and one retraction of many long group names.
     let b = Muster::builder("rooms").transport(network.node("b")).max_payload_len(1000).max_group_len(1000);
     let mut held = Vec::new();
     for number in 0..300 {
@@ -111,9 +112,9 @@ async fn a_second_scope_on_a_running_transport_is_refused() {
     let live = first.peer().incarnation;
     assert!(
         matches!(&error, StartError::Transport(TransportError::Superseded { live: l, .. }) if *l == live),
-        "a second node of the name: {error}"
+        "a second node with the same name: {error}"
     );
-    // the first does not notice
+    // The first scope is unaffected.
     let mut inbox = first.subscribe("g").await.unwrap();
     first.broadcast("g", "x").await.unwrap();
     assert_eq!(waiting(&mut inbox), ["x"]);
@@ -123,7 +124,8 @@ async fn a_second_scope_on_a_running_transport_is_refused() {
 fn without_a_runtime_the_start_is_refused_and_not_a_panic() {
     let network = Network::new();
     let start = Muster::builder("rooms").transport(network.node("a")).start();
-    let error = futures_util::future::FutureExt::now_or_never(start).expect("at once").unwrap_err();
+    let error =
+        futures_util::future::FutureExt::now_or_never(start).expect("fails on the first poll").unwrap_err();
     assert!(matches!(error, StartError::Transport(_)), "{error}");
 }
 
@@ -181,7 +183,7 @@ async fn tr_01_a_payload_over_the_limit_is_refused_where_it_is_sent() {
     let error = a.send_to_node("b", "g", large.clone()).await.unwrap_err();
     assert_eq!(error, BroadcastError::PayloadTooLarge { given, max });
     assert_eq!(a.broadcast_local("g", large.clone()), 0);
-    // the largest that is allowed goes through, and the link is up
+    // A payload of exactly the limit is delivered, and the link is still up.
     a.broadcast("g", large.slice(..max)).await.unwrap();
     assert_eq!(inbox.recv().await.unwrap().payload().len(), max);
     assert_eq!(a.connected(), [b.peer().clone()]);
@@ -232,7 +234,7 @@ async fn a_mailbox_of_no_capacity_holds_one() {
     assert_eq!(waiting(&mut inbox), ["1"]);
 }
 
-// ---- joins that cannot be
+// ---- joins that fail
 
 #[tokio::test(start_paused = true)]
 async fn joins_while_draining_are_refused_and_members_stay() {
@@ -271,7 +273,7 @@ async fn a_join_whose_router_does_not_answer_ends_in_time() {
     assert!(start.elapsed() <= limit, "{:?}", start.elapsed());
     assert_eq!((a.local_member_count(&group), a.summary().memberships, counter.others()), (0, 0, 0));
     valves.open("b", Lane::Control);
-    a.join(&group, counter).await.expect("now it can").leave();
+    a.join(&group, counter).await.expect("the lane is open again").leave();
 }
 
 #[tokio::test(start_paused = true)]
@@ -279,7 +281,8 @@ async fn a_join_on_a_node_that_does_not_settle_in_time_says_so() {
     let network = Network::new();
     let (transport, _) = Valved::new(&network, "a");
     let ms = Duration::from_millis;
-    // the node looks at its clock less often than every millisecond, so the join is over first
+    // The node's timer ticks less often than once per millisecond, so the join times out before the node
+    // settles.
     let builder = Muster::builder("rooms").transport(transport.quiet());
     let a = builder.singleton_timeout(ms(5_100)).join_timeout(ms(5_101)).start().await.unwrap();
     let error = a.subscribe("g").await.unwrap_err();
@@ -290,7 +293,7 @@ async fn a_join_on_a_node_that_does_not_settle_in_time_says_so() {
 
 // ---- subscribers that misbehave
 
-/// Calls back with the handle that it is given.
+/// A subscriber that passes a `Muster` handle, set after construction, to its callback.
 struct Calls<F>(Arc<OnceLock<Muster>>, F);
 
 impl<F: Fn(&Muster, &Message) -> Delivered + Send + Sync + 'static> Subscriber for Calls<F> {
@@ -321,11 +324,11 @@ async fn a_subscriber_that_panics_is_ended_and_nobody_else_notices() {
     assert_eq!(b.local_member_count("g"), 2);
 }
 
-/// A panic that panics again when it is dropped.
+/// A panic payload that panics when it is dropped.
 struct Bomb;
 impl Drop for Bomb {
     fn drop(&mut self) {
-        panic!("in the drop of a panic");
+        panic!("in the drop of a panic payload");
     }
 }
 
@@ -338,7 +341,8 @@ async fn a_panic_with_a_payload_that_panics_is_survived() {
     assert_eq!((a.local_member_count("g"), a.summary().counters.panics), (0, 1));
 }
 
-/// A subscriber whose drop panics, or calls the library.
+/// A subscriber whose `drop` calls the library, if it has a handle, and then panics. With the flag set,
+/// `deliver` returns `Closed`.
 struct BadDrop(Arc<OnceLock<Muster>>, bool);
 
 impl Subscriber for BadDrop {
@@ -350,7 +354,8 @@ impl Subscriber for BadDrop {
 impl Drop for BadDrop {
     fn drop(&mut self) {
         if let Some(muster) = self.0.get() {
-            // every kind of lock would be taken by these
+            // Together these calls take every lock, so they deadlock if the library holds one during the
+            // drop.
             muster.try_broadcast("last words", "bye").unwrap();
             assert!(muster.local_member_count("g") < 100);
             drop(muster.summary());
@@ -368,7 +373,7 @@ async fn a_subscriber_whose_drop_panics_and_calls_the_library_hurts_nobody() {
     let mut other = a.subscribe("g").await.unwrap();
     let handle = Arc::new(OnceLock::new());
     assert!(handle.set(a.clone()).is_ok());
-    // by its guard, by its own answer, by a join that is given up, by one that is refused
+    // Four ways to drop a subscriber: a leave, a `Closed` result, a cancelled join, and a duplicate join.
     a.join("g", BadDrop(handle.clone(), false)).await.unwrap().leave();
     let guard = a.join("g", BadDrop(handle.clone(), true)).await.unwrap();
     b.broadcast("g", "1").await.unwrap();
@@ -388,7 +393,7 @@ async fn a_subscriber_whose_drop_panics_and_calls_the_library_hurts_nobody() {
     for _ in 0..4 {
         assert_eq!(next(&mut words).await, "bye");
     }
-    // and at the end of the scope
+    // The fifth way: shutdown.
     let _stays = a.join("g", BadDrop(Arc::default(), false)).await.unwrap();
     a.shutdown().await;
     assert_eq!(a.summary().counters.panics, 5);
@@ -410,7 +415,7 @@ async fn a_broadcast_from_inside_deliver_runs_after_it_and_does_not_recurse() {
             let so_far = count.fetch_add(1, Ordering::SeqCst);
             if so_far < 10_000 {
                 muster.try_broadcast("echo", "again").unwrap();
-                assert_eq!(count.load(Ordering::SeqCst), so_far + 1, "not before this one is over");
+                assert_eq!(count.load(Ordering::SeqCst), so_far + 1, "a nested broadcast ran inside deliver");
             }
             depth.fetch_sub(1, Ordering::SeqCst);
             Delivered::Accepted
@@ -420,7 +425,7 @@ async fn a_broadcast_from_inside_deliver_runs_after_it_and_does_not_recurse() {
     let other = Counter::default();
     let _other = b.join("echo", other.clone()).await.unwrap();
     a.broadcast("echo", "go").await.unwrap();
-    // others are not held up by it
+    // The echo chain does not block other broadcasts.
     a.broadcast("else", "x").await.unwrap();
     eventually("all echoes", || other.got() == 10_001).await;
     assert_eq!((deepest.load(Ordering::SeqCst), count.load(Ordering::SeqCst)), (1, 10_001));
@@ -447,10 +452,10 @@ async fn broadcasts_from_inside_deliver_are_bounded() {
     let _out = a.join("out", out.clone()).await.unwrap();
     a.broadcast("in", "go").await.unwrap();
     assert_eq!(accepted.load(Ordering::SeqCst), 1024);
-    eventually("what was accepted is sent", || out.got() == 1024).await;
-    // and there is room again
+    eventually("delivery of the accepted broadcasts", || out.got() == 1024).await;
+    // The queue has capacity again.
     a.broadcast("in", "go").await.unwrap();
-    eventually("again", || out.got() == 2048).await;
+    eventually("delivery of the second burst", || out.got() == 2048).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -485,7 +490,7 @@ async fn a_receipt_can_be_had_for_a_broadcast_from_inside_deliver() {
         Calls(handle, move |muster: &Muster, _: &Message| {
             let muster = muster.clone();
             let mut broadcast = Box::pin(async move { muster.broadcast("out", "x").await });
-            // polled in here: it is queued
+            // The first poll happens inside `deliver`, so the broadcast is queued.
             assert!((&mut broadcast).now_or_never().is_none());
             let receipts = receipts.clone();
             tokio::spawn(async move {
@@ -517,7 +522,7 @@ async fn a_subscriber_may_leave_and_read_and_drop_itself_inside_deliver() {
             let _keep = &_alive;
             assert_eq!(muster.local_member_count(message.group()), 2);
             drop(own.lock().unwrap().take());
-            assert_eq!(muster.local_member_count(message.group()), 1, "at once");
+            assert_eq!(muster.local_member_count(message.group()), 1, "the leave takes effect immediately");
             assert_eq!(muster.broadcast_local("h", "x"), 0);
             drop((muster.summary(), muster.dump(), muster.events(), muster.changes()));
             Delivered::Accepted
@@ -528,7 +533,7 @@ async fn a_subscriber_may_leave_and_read_and_drop_itself_inside_deliver() {
     b.broadcast("g", "1").await.unwrap();
     b.broadcast("g", "2").await.unwrap();
     assert_eq!(waiting(&mut other), ["1", "2"]);
-    assert_eq!(Arc::strong_count(&alive), 1, "nothing of it is kept");
+    assert_eq!(Arc::strong_count(&alive), 1, "the subscriber was not dropped");
 }
 
 #[tokio::test(start_paused = true)]
@@ -538,7 +543,7 @@ async fn a_subscriber_may_stop_the_scope_inside_deliver() {
     let handle: Arc<Mutex<Option<Muster>>> = Arc::new(Mutex::new(Some(a.clone())));
     let _guard = a
         .join_fn("g", move |_: &Message| {
-            // the last clone but one that the test holds
+            // Drops the last handle, which stops the scope.
             handle.lock().unwrap().take();
         })
         .await
@@ -571,7 +576,7 @@ async fn a_local_broadcast_from_inside_deliver_is_queued_too() {
     };
     let _guard = a.join("g", speak).await.unwrap();
     assert_eq!(a.broadcast_local("g", "go"), 1);
-    assert!(done.load(Ordering::SeqCst), "run by the outermost call");
+    assert!(done.load(Ordering::SeqCst), "the outermost call runs the queued broadcast");
 }
 
 #[tokio::test]
@@ -594,7 +599,7 @@ async fn a_slow_subscriber_is_counted() {
 
 // ---- peers that misbehave
 
-/// Hears everything and says nothing.
+/// A receiver that discards every report.
 struct Deaf;
 
 impl muster_router::transport::Receiver for Deaf {
@@ -606,12 +611,12 @@ impl muster_router::transport::Receiver for Deaf {
     fn frame(&self, _: &Peer, _: Frame) {}
 }
 
-/// A node of the network that speaks no protocol, connected to `to`. The second part keeps it hearing.
+/// Connects a bare transport, without a router, to `to`. The caller must keep the returned receiver alive.
 async fn rogue(network: &Network, to: &Muster) -> (impl Transport, Arc<Deaf>) {
     let deaf = Arc::new(Deaf);
     let rogue = network.node("rogue");
     rogue.start(inbound(&deaf, terms("rooms"))).await.unwrap();
-    eventually("it is connected", || !to.connected().is_empty()).await;
+    eventually("the link to the bare transport", || !to.connected().is_empty()).await;
     (rogue, deaf)
 }
 
@@ -621,14 +626,15 @@ async fn hazard_11_a_node_whose_name_lives_elsewhere_stops_taking_part() {
     let [a] = cluster(&network, ["a"]).await;
     let mut events = a.events();
     let (rogue, _deaf) = rogue(&network, &a).await;
-    // "I know a later life of your name": a, incarnation 2^64 - 1
+    // A `Superseded` message for node "a" with incarnation 2^64 - 1.
     let mut head = b"\x01\x00\x00\x0e\x01a".to_vec();
     head.extend([0xff; 9]);
     head.push(1);
     rogue.send(a.peer(), Frame::new(Lane::Control, head, Bytes::new())).await.unwrap();
     let (node, live) = (a.node().clone(), Incarnation::new(u64::MAX).unwrap());
     let by = Peer::new(node.clone(), live);
-    eventually("it is told", || events.try_recv() == Some(Event::Superseded { by: by.clone() })).await;
+    eventually("the Superseded event", || events.try_recv() == Some(Event::Superseded { by: by.clone() }))
+        .await;
     let error = a.subscribe("g").await.unwrap_err();
     assert_eq!(error, JoinError::Superseded { node: node.clone(), live });
     assert!(!error.is_retryable());
@@ -650,7 +656,7 @@ async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
             rogue.send(a.peer(), Frame::new(lane, head.to_vec(), Bytes::new())).await.unwrap();
         }
     }
-    eventually("all are ignored", || a.summary().counters.frames_ignored == 18).await;
+    eventually("all frames counted as ignored", || a.summary().counters.frames_ignored == 18).await;
     let mut inbox = Vec::new();
     rogue.shutdown().await;
     settle(std::slice::from_ref(&a)).await;
@@ -659,10 +665,10 @@ async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
     assert_eq!(waiting(&mut inbox[0]), ["well"]);
 }
 
-// ---- panics of what the scope's own tasks call
+// ---- panics inside the scope's own tasks
 
-/// Its tasks would end by it: then what is held back is sent late or never, and nobody is told.
-// caught by: a call of the transport that lets its panic out
+/// If the panic ended a task of the scope, deferred frames would be sent late or never, without an error.
+// Catches: a transport call without a panic guard.
 #[tokio::test(start_paused = true)]
 async fn a_transport_that_panics_costs_time_and_nothing_else() {
     let network = Network::new();
@@ -674,7 +680,7 @@ async fn a_transport_that_panics_costs_time_and_nothing_else() {
         let group = group_routed_by(&a, router, groups);
         let mut inbox = b.subscribe_with(&group, MailboxOptions::default()).await.unwrap();
         let _here = a.subscribe(&group).await.unwrap();
-        // so many at once that most of them are held back for others to travel with
+        // Enough concurrent broadcasts that most are deferred and batched.
         let all: Vec<String> = (0..300).map(|number| number.to_string()).collect();
         let casts = all.iter().map(|text| a.broadcast(&group, text.clone()));
         for receipt in futures_util::future::join_all(casts).await {
@@ -690,7 +696,7 @@ async fn a_transport_that_panics_costs_time_and_nothing_else() {
     eventually("no task is left", || alive_tasks() == before).await;
 }
 
-/// Of an executor that is gone, say.
+/// A waker that panics, as one of a dropped executor might.
 struct BadWaker;
 
 impl std::task::Wake for BadWaker {
@@ -699,7 +705,7 @@ impl std::task::Wake for BadWaker {
     }
 }
 
-// caught by: a timer that ends with the first panic in it
+// Catches: a timer task that ends at its first panic.
 #[tokio::test(start_paused = true)]
 async fn a_waker_that_panics_does_not_stop_the_clock() {
     let network = Network::new();
@@ -708,8 +714,11 @@ async fn a_waker_that_panics_does_not_stop_the_clock() {
     let mut drain = Box::pin(a.drain(PATIENCE));
     let waker = Arc::new(BadWaker).into();
     assert!(drain.as_mut().poll(&mut std::task::Context::from_waker(&waker)).is_pending());
-    // the timer looks after those who wait for the drain, and ends calls without an answer
-    let count = tokio::time::timeout(PATIENCE, a.member_count("g")).await.expect("in time").unwrap();
+    // The same timer wakes the callers of `drain` and times out unanswered calls.
+    let count = tokio::time::timeout(PATIENCE, a.member_count("g"))
+        .await
+        .expect("the call was never timed out")
+        .unwrap();
     assert_eq!(count.missing, [NodeId::new("b").unwrap()]);
     assert_eq!(a.summary().counters.panics, 1);
     drop(drain);

@@ -1,4 +1,4 @@
-//! The public handle, as users see it.
+//! The `Muster` handle in normal use: broadcasts, membership, mailboxes, ordering and introspection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -88,13 +88,13 @@ async fn members_are_counted_on_all_nodes_whoever_asks_and_whoever_routes() {
     assert_eq!(nodes[0].member_count("g").await, Err(CountError::Stopped));
 }
 
-/// No node can be sure of the holders: all are asked.
+/// While no router can be sure of a group's holders, every node is asked.
 #[tokio::test(start_paused = true)]
 async fn members_are_counted_while_the_cluster_changes() {
     let network = Network::new();
     let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
     let _inboxes = [b.subscribe("g").await.unwrap(), c.subscribe("g").await.unwrap()];
-    // b and c do not reach each other: neither is ready, a is not either
+    // With b and c disconnected the views disagree, so no node is ready.
     network.cut("b", "c");
     a.until(PATIENCE, |s| s.status != Status::Ready).await.unwrap();
     eventually("b has lost c", || b.connected().len() == 1).await;
@@ -119,7 +119,7 @@ async fn bc_25_nodes_that_are_gone_cost_their_part_of_the_answer_and_no_more() {
     assert_eq!(counted.count, 2);
     assert_eq!(counted.missing, ["c", "d", "e"].map(|name| NodeId::new(name).unwrap()));
     assert!(start.elapsed() <= Config::default().rpc_timeout, "took {:?}", start.elapsed());
-    // once they are known to be down nobody waits for them
+    // Once the nodes are down, the count no longer waits for them.
     settle(&nodes[..2]).await;
     let start = tokio::time::Instant::now();
     let counted = nodes[0].member_count(&group).await.unwrap();
@@ -143,7 +143,7 @@ async fn the_options_of_a_broadcast_do_what_they_say() {
     let options = BroadcastOptions::default().delivery(Delivery::AtMostOnce);
     let receipt = a.broadcast_with("room", "3", options).await.unwrap();
     assert_eq!((receipt.decision, receipt.nodes), (Decision::Unknown, None));
-    // a later acknowledged broadcast of the same caller is behind it
+    // An acknowledged broadcast from the same caller is ordered after it, so its receipt covers both.
     a.broadcast("room", "4").await.unwrap();
 
     let first = there.recv().await.unwrap();
@@ -181,7 +181,7 @@ async fn the_three_hops_can_be_wired_by_hand() {
     let member = c.join(&group, counter.clone()).await.unwrap();
 
     assert_eq!(a.router(&group), Route::Router(b.node().clone()));
-    let targets = b.targets(&group, a.sender_hash()).expect("ready and of one view");
+    let targets = b.targets(&group, a.sender_hash()).expect("the router is ready and has the sender's view");
     assert_eq!(targets.as_slice(), [c.node().clone()]);
     assert_eq!(b.occupancy(&group), [c.node().clone()]);
     assert!(b.can_decide(a.sender_hash()) && !b.can_decide(ViewHash::UNSETTLED));
@@ -211,7 +211,7 @@ async fn a_broadcast_dropped_before_its_id_sends_nothing_and_later_is_finished()
     let mut inbox = b.subscribe(&group).await.unwrap();
 
     valves.shut("b", Lane::Data);
-    assert!(a.broadcast(&group, "never").now_or_never().is_none(), "no room: it waits");
+    assert!(a.broadcast(&group, "never").now_or_never().is_none(), "the lane is full, so it waits");
     assert_eq!(a.try_broadcast(&group, "never"), Err(TryBroadcastError::Busy));
     valves.open("b", Lane::Data);
     assert!(a.broadcast(&group, "begun").now_or_never().is_none(), "it waits for its receipt");
@@ -241,9 +241,9 @@ async fn bc_01_join_twice_leave_once() {
     first.leave();
     a.broadcast("g", "3").await.unwrap();
     assert_eq!((counter.got(), b.local_member_count("g")), (2, 0));
-    assert_eq!(counter.others(), 0, "the subscriber is free");
+    assert_eq!(counter.others(), 0, "the subscriber was not dropped");
 
-    // an old guard of a member that has ended does not touch its next membership
+    // A stale guard of an ended membership does not affect the member's next membership.
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     let stale = b.join_as("g", id.clone(), sender).await.unwrap();
     drop(receiver);
@@ -344,13 +344,13 @@ async fn hazard_17_leave_and_join_again_around_the_cooldown() {
         let receipt = a.broadcast(&group, "hello").await.unwrap();
         assert_eq!(receipt.decision, Decision::Targeted);
         assert_eq!(waiting(&mut inbox), ["hello"], "joined again {offset:?} after the leave");
-        // and what was still on its way when it joined does no harm later
+        // A retraction that was in flight during the join does not remove the member later.
         pass(cooldown + 2 * flush).await;
         a.broadcast(&group, "later").await.unwrap();
         assert_eq!(waiting(&mut inbox), ["later"], "joined again {offset:?} after the leave");
         assert_eq!(b.occupancy(&group), [c.node().clone()]);
     }
-    // everything left behind is given back
+    // Groups without members are eventually retracted.
     pass(cooldown + 2 * flush).await;
     let receipt = a.broadcast(group_routed_by(&a, "b", "0/"), "x").await.unwrap();
     assert_eq!(receipt.nodes, Some(0));
@@ -363,7 +363,7 @@ async fn a_join_within_the_cooldown_costs_no_message() {
     let group = group_routed_by(&a, "b", "g");
     for _ in 0..5 {
         drop(a.subscribe(&group).await.unwrap());
-        // less than the cooldown, five times over more than it
+        // Each wait is shorter than the cooldown, but their sum is longer.
         pass(Duration::from_secs(20)).await;
         let frames = b.summary().counters.frames_in;
         let joined = a.subscribe(&group).now_or_never().expect("without waiting");
@@ -386,25 +386,26 @@ async fn hazard_18_a_subscriber_that_is_dropped_while_its_join_waits() {
     valves.shut("b", Lane::Control);
     let (sender, receiver) = tokio::sync::mpsc::channel(8);
     let mut dead = Box::pin(a.join(&group, sender));
-    assert!((&mut dead).now_or_never().is_none(), "the claim cannot leave");
+    assert!((&mut dead).now_or_never().is_none(), "the claim cannot be sent");
     let mut dropped = Box::pin(a.join(&group, counter.clone()));
     assert!((&mut dropped).now_or_never().is_none());
     assert_eq!(a.summary().joins_waiting, 2);
     assert_eq!(counter.others(), 1);
-    // one gives up the join, of the other the receiver goes
+    // One join is cancelled; the other loses its receiver.
     drop(dropped);
     drop(receiver);
-    assert_eq!(counter.others(), 0, "given up: nothing of it is kept");
+    assert_eq!(counter.others(), 0, "a cancelled join drops its subscriber");
     assert_eq!(a.local_member_count(&group), 0);
 
     valves.open("b", Lane::Control);
     let membership = dead.await.expect("the join itself succeeds");
     assert_eq!(a.local_member_count(&group), 1);
     b.broadcast(&group, "x").await.unwrap();
-    assert_eq!(a.local_member_count(&group), 0, "found dead at the first delivery");
+    assert_eq!(a.local_member_count(&group), 0, "the closed channel is detected at the first delivery");
     drop(membership);
 
-    // all waiters give up: the claim is given back in time, and the group can be joined again
+    // When every waiting join is cancelled, the claim is eventually retracted and the group can be joined
+    // again.
     valves.shut("b", Lane::Control);
     let other = group_routed_by(&a, "b", "other");
     let mut inbox = Box::pin(a.subscribe(&other));
@@ -422,17 +423,17 @@ async fn hazard_18_a_subscriber_that_is_dropped_while_its_join_waits() {
 #[tokio::test(start_paused = true)]
 async fn hazard_25_a_join_before_the_node_has_met_its_peers_waits_for_them() {
     let network = Network::new();
-    // nothing tells this node that it is alone
+    // Discovery never settles, so the node cannot know that it is alone.
     let (transport, _) = Valved::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport.quiet()).start().await.unwrap();
     let mut join = Box::pin(a.subscribe("g"));
-    assert!((&mut join).now_or_never().is_none(), "who knows what the others broadcast");
+    assert!((&mut join).now_or_never().is_none(), "a join must wait until the node has settled");
     let b = start(&network, "b").await;
-    let mut inbox = join.await.expect("joined when they have met");
+    let mut inbox = join.await.expect("the join completes once the nodes have met");
     b.broadcast("g", "hello").await.unwrap();
     assert_eq!(next(&mut inbox).await, "hello");
 
-    // alone, it believes so after a while
+    // A lone node settles after `singleton_timeout`.
     let network = Network::new();
     let (transport, _) = Valved::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport.quiet()).start().await.unwrap();
@@ -481,7 +482,11 @@ async fn bc_10_a_slow_consumer_holds_up_nobody() {
         a.broadcast("g", format!("{i}")).await.unwrap();
     }
     a.broadcast("h", "x").await.unwrap();
-    assert!(start.elapsed() < Duration::from_secs(1), "nobody waited: {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_secs(1),
+        "a broadcast waited for a mailbox: {:?}",
+        start.elapsed()
+    );
     assert_eq!(waiting(&mut other), ["x"]);
     assert_eq!(waiting(&mut fast).len(), 10_000);
     assert_eq!((newest.len(), newest.missed()), (8, 9_992));
@@ -490,7 +495,7 @@ async fn bc_10_a_slow_consumer_holds_up_nobody() {
     assert_eq!(b.local_member_count("g"), 3, "the disconnected one has left");
     assert_eq!(waiting(&mut newest)[0], "0");
     assert_eq!(waiting(&mut oldest)[0], "9992");
-    // what waited can still be read, then it ends
+    // Queued messages can still be read; then the stream ends.
     assert_eq!(waiting(&mut cut).len(), 8);
     assert_eq!(cut.recv().await, None);
 }
@@ -530,7 +535,7 @@ async fn hazard_20_a_subscriber_that_never_reads_costs_its_mailbox_and_no_more()
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let never_read = b.subscribe_with("g", MailboxOptions::default().capacity(4)).await.unwrap();
     let payload = Bytes::from(vec![7u8; 1 << 20]);
-    // far more than every queue together could hold
+    // 400 MiB: far more than all queues together can hold.
     for _ in 0..400 {
         a.broadcast("g", payload.clone()).await.unwrap();
     }
@@ -554,16 +559,16 @@ async fn hazard_20_a_peer_that_never_drains_is_bounded_and_catches_up() {
     let mut sent = 0;
     while a.try_broadcast(&group, format!("{sent}")).is_ok() {
         sent += 1;
-        assert!(sent <= 64, "bounded");
+        assert!(sent <= 64, "open broadcasts are unbounded");
     }
-    assert_eq!(sent, 32, "half a dedupe window is open at most");
+    assert_eq!(sent, 32, "at most half a dedupe window may be open");
     for i in 0..sent {
-        assert_eq!(next(&mut well).await, format!("{i}"), "c is not held up");
+        assert_eq!(next(&mut well).await, format!("{i}"), "c is not blocked by b");
     }
     let mut waits = Box::pin(a.broadcast(&group, format!("{sent}")));
     assert!((&mut waits).now_or_never().is_none());
     valves.open("b", Lane::Data);
-    let receipt = waits.await.expect("room again");
+    let receipt = waits.await.expect("the lane is open again");
     assert_eq!(receipt.nodes, Some(2));
     assert_eq!(waiting(&mut stuck), (0..=sent).map(|i| i.to_string()).collect::<Vec<_>>());
 }
@@ -672,7 +677,7 @@ async fn bc_16_odd_group_names_are_opaque_or_refused() {
                 assert_eq!(message.payload(), name.as_slice());
                 assert_eq!(message.group().as_bytes(), name.as_slice(), "byte for byte");
             }
-            assert_eq!(inbox.try_recv(), None, "and none of another name");
+            assert_eq!(inbox.try_recv(), None, "received a message of another group");
         }
     }
     drop(inboxes);
@@ -684,14 +689,14 @@ async fn bc_16_odd_group_names_are_opaque_or_refused() {
         assert_eq!(a.try_broadcast(name.clone(), "x"), Err(TryBroadcastError::Name(refused.clone())));
         let to_node = a.send_to_node("b", name.clone(), "x").await.unwrap_err();
         assert_eq!(to_node, BroadcastError::Name(refused));
-        // the others: a group without members
+        // The infallible methods treat the name as a group without members.
         assert_eq!(a.broadcast_local(name.clone(), "x"), 0);
         assert_eq!(a.local_member_count(&name), 0);
         assert_eq!(a.occupancy(&name), []);
         a.router(&name);
     }
     let after = (a.summary().holds, b.summary().holds, a.summary().counters, b.summary().counters);
-    assert_eq!(before, after, "nothing has changed and nothing was sent");
+    assert_eq!(before, after, "a refused name changed state or sent a frame");
 }
 
 #[tokio::test(start_paused = true)]
@@ -723,7 +728,7 @@ async fn bc_18_the_number_of_shards_is_private() {
 async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_it_changes() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
-    // receivers with the sender, on the router, and on a third node
+    // One member each on the sender, on the router and on a third node.
     let group = group_routed_by(&nodes[0], "b", "g");
     let mut inboxes = Vec::new();
     for node in &nodes {
@@ -738,7 +743,7 @@ async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_
         assert!(got.iter().copied().eq(1..=10_000), "in order, each once");
     }
 
-    // while a node comes and goes: the order may break, nothing is lost, nothing comes twice
+    // While nodes join and leave, the order may change, but no message is lost or duplicated.
     let sender = {
         let (a, group) = (nodes[0].clone(), group.clone());
         tokio::spawn(async move {
@@ -756,7 +761,7 @@ async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_
         guest.shutdown().await;
     }
     let flooded = sender.await.unwrap();
-    assert!(flooded > 0, "the changes were seen");
+    assert!(flooded > 0, "no broadcast overlapped a view change");
     for inbox in &mut inboxes {
         let got: Vec<u32> = waiting(inbox).iter().map(|text| text.parse().unwrap()).collect();
         let set: BTreeSet<u32> = got.iter().copied().collect();
@@ -782,7 +787,7 @@ async fn p3_try_broadcasts_of_one_caller_arrive_in_order() {
             for i in 0..1000 {
                 let message = inbox.recv().await.unwrap();
                 assert_eq!(message.payload(), i.to_string().as_str());
-                assert!(message.id().seq > last, "the numbers rise");
+                assert!(message.id().seq > last, "sequence numbers must increase");
                 last = message.id().seq;
             }
         }
@@ -808,13 +813,13 @@ async fn tr_03_no_guard_is_held_across_an_await() {
         }
     });
     let all = futures_util::future::join_all(tasks);
-    tokio::time::timeout(Duration::from_secs(5), all).await.expect("nobody is stuck");
+    tokio::time::timeout(Duration::from_secs(5), all).await.expect("deadlock");
 }
 
 #[tokio::test(start_paused = true)]
 async fn hazard_24_nobody_to_send_to() {
     let network = Network::new();
-    // not yet settled: a flood to nobody
+    // Before the node settles, a broadcast floods to the node alone.
     let (transport, _) = Valved::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport.quiet()).start().await.unwrap();
     assert_ne!(a.status(), Status::Ready);
@@ -823,19 +828,19 @@ async fn hazard_24_nobody_to_send_to() {
     let b = start(&network, "b").await;
     settle(&[a.clone(), b.clone()]).await;
     let (own, other) = (group_routed_by(&a, "a", "g"), group_routed_by(&a, "b", "g"));
-    // no member anywhere
+    // No node has a member.
     for group in [&own, &other] {
         let receipt = a.broadcast(group, "x").await.unwrap();
         assert_eq!((receipt.decision, receipt.nodes), (Decision::Targeted, Some(0)));
     }
-    // the caller is the router and the only source
+    // The caller is the router and the only source.
     let mut inbox = a.subscribe(&own).await.unwrap();
     let receipt = a.broadcast(&own, "hello").await.unwrap();
     assert_eq!((receipt.decision, receipt.nodes), (Decision::Targeted, Some(1)));
     assert_eq!(waiting(&mut inbox), ["hello"]);
     let frames = b.summary().counters.frames_in;
     a.broadcast(&own, "again").await.unwrap();
-    assert_eq!(b.summary().counters.frames_in, frames, "nobody else is bothered");
+    assert_eq!(b.summary().counters.frames_in, frames, "a frame went to a node without members");
 }
 
 #[tokio::test(start_paused = true)]
@@ -850,7 +855,7 @@ async fn hazard_29_a_group_is_its_bytes_however_they_are_given() {
     a.broadcast(bytes.to_vec(), "vec").await.unwrap();
     a.broadcast(Bytes::copy_from_slice(bytes), "bytes").await.unwrap();
     a.broadcast(Group::from(bytes), "group").await.unwrap();
-    // the same letter in another form is another name
+    // Names are not Unicode-normalised: the decomposed letter makes a different group.
     a.broadcast("room:u\u{308}", "never").await.unwrap();
     assert_eq!(waiting(&mut inbox), ["str", "string", "slice", "vec", "bytes", "group"]);
     assert_eq!(b.local_member_count(bytes), 1);
@@ -858,7 +863,7 @@ async fn hazard_29_a_group_is_its_bytes_however_they_are_given() {
     assert_eq!(a.router(bytes), a.router("room:\u{fc}"));
 }
 
-// ---- watching
+// ---- introspection
 
 #[tokio::test(start_paused = true)]
 async fn events_and_changes_tell_what_happens() {
@@ -921,5 +926,5 @@ async fn until_ready_says_when_it_is_not() {
     let error = a.until_ready(short).await.unwrap_err();
     assert_eq!((error.status, error.stopped, error.waited), (Status::Converging, false, short));
     assert!(error.is_retryable());
-    a.until_ready(PATIENCE).await.expect("alone, after a while");
+    a.until_ready(PATIENCE).await.expect("a lone node settles after singleton_timeout");
 }

@@ -1,4 +1,5 @@
-//! A group with 100,000 members on one node (2000 in a debug build, which checks the tables after every input).
+//! Fan-out to large groups on one node: exactly-once delivery under churn, fairness to other tasks, and the
+//! order and bounds of the delivery queue.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::support::*;
 
+/// Smaller in debug builds, which validate the tables after every input.
 const MEMBERS: usize = if cfg!(debug_assertions) { 2_000 } else { 100_000 };
 const CASTS: usize = 20;
 const GUESTS: usize = 3;
@@ -29,21 +31,21 @@ async fn subscribe(muster: &Muster, count: usize) -> Vec<Subscription> {
     inboxes
 }
 
-/// The numbers that have come.
+/// Drains the mailbox and parses each payload as a number.
 fn numbers(inbox: &mut Subscription) -> Vec<usize> {
     waiting(inbox).iter().map(|text| text.parse().unwrap()).collect()
 }
 
 struct Course {
-    /// How many broadcasts have begun, and how many are over.
+    /// How many broadcasts have begun, and how many have finished.
     begun: AtomicUsize,
     over: AtomicUsize,
-    /// None begins before every guest is there.
+    /// Holds back the first broadcast until every guest has joined.
     start: Barrier,
 }
 
-/// Joins and leaves until all is over. Each time it gets what is said from its join to its leave, once and in order. How
-/// often it has been there for a whole broadcast.
+/// Joins and leaves until the last broadcast has finished. Each membership must receive every broadcast made
+/// between its join and its leave, once and in order. Returns the number of such broadcasts.
 async fn come_and_go(muster: Muster, course: Arc<Course>) -> usize {
     let mut whole = 0;
     for turn in 0.. {
@@ -55,7 +57,7 @@ async fn come_and_go(muster: Muster, course: Arc<Course>) -> usize {
         if turn == 0 {
             course.start.wait().await;
         }
-        // every fourth time it stays for a while
+        // Every fourth membership lasts for at least one whole broadcast.
         while turn % 4 == 0 && course.over.load(Ordering::SeqCst) < (first + 1).min(CASTS) {
             tokio::task::yield_now().await;
         }
@@ -70,7 +72,7 @@ async fn come_and_go(muster: Muster, course: Arc<Course>) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_of_a_crowd_gets_each_broadcast_once_while_others_come_and_go() {
-    // a receipt does not wait for a suspect node, and on a busy machine any node may seem so
+    // A receipt does not wait for a suspect node, so no node may become suspect.
     let network = tolerant_network();
     let [here, there] = cluster(&network, ["a", "b"]).await;
     let mut crowd = subscribe(&here, MEMBERS).await;
@@ -86,14 +88,14 @@ async fn each_of_a_crowd_gets_each_broadcast_once_while_others_come_and_go() {
         course.over.store(number + 1, Ordering::SeqCst);
     }
     for guest in guests {
-        assert!(guest.await.unwrap() > 0, "one has never been there for a whole broadcast");
+        assert!(guest.await.unwrap() > 0, "a guest was never a member for a whole broadcast");
     }
     for (place, inbox) in crowd.iter_mut().enumerate() {
         assert_eq!(numbers(inbox), (0..CASTS).collect::<Vec<_>>(), "member {place}");
     }
 }
 
-/// In the middle of a broadcast everybody can come, go and speak: nothing is locked while members are visited.
+/// No lock is held during fan-out: joins, leaves and other broadcasts proceed while one delivery blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_waits_for_a_broadcast_to_a_crowd() {
     let [muster] = cluster(&Network::new(), ["a"]).await;
@@ -103,7 +105,7 @@ async fn nobody_waits_for_a_broadcast_to_a_crowd() {
     let gave_up = in_vain.clone();
     let stops = move |_: &_| {
         arrived.send(()).unwrap();
-        // until the other end is dropped
+        // Blocks until the sender is dropped.
         let waited = held.lock().unwrap().recv_timeout(PATIENCE);
         gave_up.store(waited == Err(RecvTimeoutError::Timeout), Ordering::SeqCst);
     };
@@ -122,12 +124,12 @@ async fn nobody_waits_for_a_broadcast_to_a_crowd() {
     others.await;
     drop(go_on);
     assert_eq!(broadcast.join().unwrap(), MEMBERS + 1);
-    assert!(!in_vain.load(Ordering::SeqCst), "the others have waited for the broadcast");
+    assert!(!in_vain.load(Ordering::SeqCst), "other calls waited for the blocked broadcast");
     assert!(crowd.iter_mut().all(|inbox| numbers(inbox) == [0]));
     drop(blocker);
 }
 
-/// A node whose group is so large that ten broadcasts are a piece of work, and a member that keeps all of them.
+/// A node with a group of 1,000 members, one of which records every broadcast.
 struct Hall {
     muster: Muster,
     heard: Arc<Mutex<Vec<usize>>>,
@@ -135,6 +137,7 @@ struct Hall {
 }
 
 impl Hall {
+    /// How many broadcasts to this group fit in one scheduling slice of 10,000 deliveries.
     const PIECE: usize = 10;
 
     async fn open() -> Self {
@@ -149,7 +152,7 @@ impl Hall {
         Self { muster, heard, members }
     }
 
-    /// A call that has been polled once. Its number is the length of its payload.
+    /// Starts a broadcast and polls it once. The payload's length encodes `number`.
     fn call(&self, number: usize) -> Pin<Box<MaybeDone<impl Future<Output = Answer> + use<>>>> {
         let muster = self.muster.clone();
         let mut call = Box::pin(maybe_done(async move { muster.broadcast("hall", vec![0; number]).await }));
@@ -160,8 +163,8 @@ impl Hall {
 
 type Answer = Result<Receipt, BroadcastError>;
 
-/// The transport is such another task: when it stood behind all callers, peers took the node for dead.
-// caught by: callers that give to a large group whenever they are ready to
+/// The transport is one of those tasks: if it ran only after all callers, peers would declare the node down.
+// Catches: callers that fan out to a large group without yielding.
 #[tokio::test(start_paused = true)]
 async fn other_tasks_run_between_the_broadcasts_of_many_callers() {
     let hall = Hall::open().await;
@@ -180,22 +183,22 @@ async fn other_tasks_run_between_the_broadcasts_of_many_callers() {
     callers.join_all().await;
 }
 
-// caught by: a turn that a caller holds; a call that is made though it was dropped; a shrunk group, or a caller who
-// cannot wait, that passes the queue
+// Catches: a queue that depends on its callers being polled; a cancelled call that is still delivered; a
+// `try_broadcast`, or a broadcast to a group that has shrunk, that overtakes the queue.
 #[tokio::test(start_paused = true)]
 async fn calls_that_wait_keep_their_order_and_hold_up_nobody() {
     let mut hall = Hall::open().await;
     let mut never_polled_again: Vec<_> = (0..=30).map(|number| hall.call(number)).collect();
     assert_eq!(hall.muster.summary().backlog, 31 - Hall::PIECE);
     never_polled_again.pop();
-    hall.muster.broadcast("small", "").now_or_never().expect("it does not wait").unwrap();
+    hall.muster.broadcast("small", "").now_or_never().expect("a small group bypasses the queue").unwrap();
     hall.members.truncate(1);
     hall.muster.try_broadcast("hall", vec![0; 30]).unwrap();
     hall.muster.broadcast("hall", vec![0; 31]).await.unwrap();
     assert_eq!(*hall.heard.lock(), Vec::from_iter(0..=31));
 }
 
-// caught by: cancelled calls that stay until their turn; calls without a caller that are taken without end
+// Catches: cancelled calls that stay queued; an unbounded queue of `try_broadcast` calls.
 #[tokio::test(start_paused = true)]
 async fn the_queue_of_calls_is_bounded() {
     let hall = Hall::open().await;
@@ -220,7 +223,7 @@ async fn a_caller_who_does_not_wait_for_receipts_keeps_its_order_on_many_threads
     assert_eq!(*hall.heard.lock(), Vec::from_iter(0..=900));
 }
 
-// caught by: a queue that outlives its task
+// Catches: a queue that outlives its task.
 #[tokio::test(start_paused = true)]
 async fn calls_that_wait_end_with_the_scope() {
     let hall = Hall::open().await;
@@ -232,7 +235,7 @@ async fn calls_that_wait_end_with_the_scope() {
     assert!(!hall.heard.lock().contains(&499));
 }
 
-// caught by: calls that cannot wait, and keep the runtime for as long as they like
+// Catches: `try_broadcast` calls that occupy the runtime without limit.
 #[tokio::test(start_paused = true)]
 async fn who_cannot_wait_is_refused_after_a_million_deliveries_until_others_have_run() {
     let hall = Hall::open().await;
@@ -244,13 +247,13 @@ async fn who_cannot_wait_is_refused_after_a_million_deliveries_until_others_have
     assert_eq!(hall.heard.lock().len(), 1002);
 }
 
-// caught by: events that are fetched from the node first, and told under another lock
+// Catches: events that are taken from the node under one lock and published under another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_group_is_occupied_and_vacant_in_turn_however_many_threads_come_and_go() {
     let [muster] = cluster(&Network::new(), ["a"]).await;
     let (mut events, mut told) = (muster.events(), 0);
     for _ in 0..100 {
-        // no more events than wait for a reader
+        // At most 960 events per round, so the reader's buffer does not overflow.
         let guest = |muster: Muster| async move {
             for _ in 0..120 {
                 drop(muster.subscribe("booth").await.unwrap());

@@ -1,4 +1,4 @@
-//! Start, end, and start again.
+//! Shutdown, drain, crash and restart of a scope: no task leaks, no caller hangs and no broadcast is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -43,7 +43,7 @@ async fn the_last_clone_dropped_stops_the_scope() {
     let mut events = a.events();
     drop(a);
     assert_eq!(b.broadcast("g", "x").await.unwrap().nodes, Some(1), "a clone is left");
-    // guards, subscriptions and event readers do not keep it alive
+    // Guards, subscriptions and event readers do not keep the scope alive.
     drop(second);
     settle(std::slice::from_ref(&b)).await;
     while let Some(event) = events.recv().await {
@@ -69,7 +69,7 @@ fn handles_and_guards_may_be_dropped_outside_the_runtime() {
         let inbox = a.subscribe("g").await.unwrap();
         (a, guard, inbox)
     });
-    // reads, sends and leaves work on any thread
+    // Reads, sends and leaves work outside the runtime.
     a.try_broadcast("g", "x").unwrap();
     assert_eq!(a.local_member_count("g"), 2);
     drop(guard);
@@ -96,7 +96,7 @@ fn a_runtime_that_is_dropped_first_leaves_nobody_waiting() {
     drop(runtime);
     let other = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     other.block_on(async {
-        tokio::time::timeout(PATIENCE, a.shutdown()).await.expect("it is over");
+        tokio::time::timeout(PATIENCE, a.shutdown()).await.expect("shutdown hangs");
         assert_eq!(a.broadcast("g", "x").await, Err(BroadcastError::Stopped));
     });
     drop(guard);
@@ -156,7 +156,7 @@ async fn the_same_transport_value_starts_again() {
         let mut inbox = a.subscribe("g").await.unwrap();
         b.broadcast("g", round.to_string()).await.unwrap();
         assert_eq!(waiting(&mut inbox), [round.to_string()]);
-        assert!(last < Some(a.peer().incarnation), "a new life");
+        assert!(last < Some(a.peer().incarnation), "a restart must raise the incarnation");
         last = Some(a.peer().incarnation);
         a.shutdown().await;
     }
@@ -206,12 +206,12 @@ async fn hazard_30_stopped_while_many_tasks_call_and_started_again() {
                 })
             })
             .collect();
-        eventually("they are at it", || begun.load(Ordering::SeqCst) > 300).await;
+        eventually("the callers are running", || begun.load(Ordering::SeqCst) > 300).await;
         a.shutdown().await;
         for caller in callers {
-            tokio::time::timeout(PATIENCE, caller).await.expect("nobody waits for ever").expect("no panic");
+            tokio::time::timeout(PATIENCE, caller).await.expect("a caller hangs").expect("a caller panicked");
         }
-        assert_eq!(counter.others(), 0, "no subscriber is kept");
+        assert_eq!(counter.others(), 0, "a subscriber was not dropped");
         let summary = a.summary();
         assert_eq!((summary.tasks, summary.memberships, summary.joins_waiting), (0, 0, 0));
     }
@@ -231,7 +231,7 @@ async fn calls_that_wait_are_ended_by_the_shutdown() {
         let (a, group) = (a.clone(), group.clone());
         async move { a.subscribe(&group).await.map(drop) }
     });
-    // the acknowledgement of this one cannot come
+    // With the data lane blocked too, the broadcast waits for capacity.
     let _inbox = b.subscribe(&group).await.unwrap();
     valves.shut("b", Lane::Data);
     let no_room = tokio::spawn({
@@ -263,7 +263,7 @@ async fn a_broadcast_that_waits_for_its_receipt_is_interrupted_by_the_shutdown()
     let b = Muster::builder("rooms").transport(transport).start().await.unwrap();
     settle(&[a.clone(), b.clone()]).await;
     let group = group_routed_by(&a, "b", "g");
-    // the router has it and cannot answer
+    // The router receives the broadcast but cannot acknowledge it.
     valves.shut("a", Lane::Control);
     let mut broadcast = Box::pin(a.broadcast(&group, "x"));
     assert!((&mut broadcast).now_or_never().is_none());
@@ -286,7 +286,7 @@ async fn a_crash_of_the_router_loses_no_broadcast() {
     tokio::task::yield_now().await;
     network.crash("b");
     for cast in casts {
-        cast.await.unwrap().expect("goes another way");
+        cast.await.unwrap().expect("the broadcast is rerouted");
     }
     let mut got = waiting(&mut inbox);
     got.sort_by_key(|text| text.parse::<u32>().unwrap());
@@ -324,10 +324,10 @@ async fn drain_hands_the_routing_over_and_names_who_has_not_taken_it() {
     assert_eq!(error.waiting_for, [b.node().clone()]);
     assert!(error.is_retryable());
     valves.open("a", Lane::Control);
-    a.drain(PATIENCE).await.expect("now it has");
+    a.drain(PATIENCE).await.expect("b has acknowledged the drain");
     settle(&[a.clone(), b.clone()]).await;
     assert_eq!(a.ring().nodes(), [b.node().clone()]);
-    a.drain(PATIENCE).await.expect("a second time does no harm");
+    a.drain(PATIENCE).await.expect("drain is idempotent");
     a.shutdown().await;
     settle(&[b]).await;
 }
@@ -343,7 +343,8 @@ async fn the_last_node_can_drain() {
     assert_eq!(waiting(&mut inbox), ["x"]);
 }
 
-/// P1 and P2 on real threads: whoever has joined before a broadcast begins gets it, once, while nodes come and go.
+/// Properties P1 and P2 on real threads: a member that joined before a broadcast began receives it exactly
+/// once, while nodes join, leave and crash.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
     let network = tolerant_network_with_grace(Duration::from_millis(100));
@@ -365,7 +366,7 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
                         flooded
                             .fetch_add(usize::from(receipt.decision == Decision::Flooded), Ordering::SeqCst);
                     }
-                    // a receipt does not wait for a node that is suspect just now, so neither does this
+                    // A receipt does not wait for a suspect node, so the messages may arrive after it.
                     let mut got = Vec::new();
                     for _ in 0..3 {
                         got.push(next(&mut inbox).await);
@@ -395,12 +396,12 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
     }
     done.store(true, Ordering::SeqCst);
     for caller in callers {
-        caller.await.expect("no missed and no second delivery");
+        caller.await.expect("a delivery was missed or duplicated");
     }
     assert!(enough(), "{all:?} rounds, {flooded:?} flooded");
 }
 
-// caught by: queued broadcasts that run only if the member's own scope still does
+// Catches: queued broadcasts that run only while the member's own scope is running.
 #[tokio::test(start_paused = true)]
 async fn what_a_member_of_a_scope_that_is_gone_sends_into_another_one_is_sent() {
     let network = Network::new();
@@ -409,7 +410,7 @@ async fn what_a_member_of_a_scope_that_is_gone_sends_into_another_one_is_sent() 
     let other = Muster::builder("gone").transport(Network::new().node("g")).start().await.unwrap();
     let speaker = live.clone();
     let membership = other
-        .join_fn("x", move |_| speaker.try_broadcast("g", "from inside").expect("there is room"))
+        .join_fn("x", move |_| speaker.try_broadcast("g", "from inside").expect("the queue has capacity"))
         .await
         .unwrap();
     let member = other.local_members("x").iter().next().cloned().unwrap();
@@ -421,7 +422,7 @@ async fn what_a_member_of_a_scope_that_is_gone_sends_into_another_one_is_sent() 
     assert_eq!(next(&mut inbox).await, "from inside");
 }
 
-// caught by: a receipt for one node that looks whether the peer is connected, and not whether it still is
+// Catches: a `send_to_node` receipt that checks for any session with the peer instead of the original one.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_lost_its_link_and_has_another_one_does_not_count_as_having_the_message() {
     let link =
@@ -430,14 +431,14 @@ async fn a_node_that_lost_its_link_and_has_another_one_does_not_count_as_having_
     let [b, z] = cluster(&network, ["b", "z"]).await;
     let mut inbox = b.subscribe("g").await.unwrap();
     settle(&[b.clone(), z.clone()]).await;
-    // b has given z up when z, which still waits for the old link, hears of the new one
+    // b declares z down while z still has the old session, so z's session is replaced in one step.
     network.cut_seen_by("b", "z");
     let sender = z.clone();
     let sending = tokio::spawn(async move { sender.send_to_node("b", "g", "x").await });
-    eventually("b gives z up", || b.summary().connected.is_empty()).await;
+    eventually("b declares z down", || b.summary().connected.is_empty()).await;
     network.heal("b", "z");
     let result = sending.await.unwrap();
     pass(Duration::from_secs(2)).await;
     let got = !waiting(&mut inbox).is_empty();
-    assert!(got || result.is_err(), "{result:?}, and it is lost");
+    assert!(got || result.is_err(), "{result:?}, but the message was lost");
 }

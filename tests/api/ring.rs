@@ -1,5 +1,5 @@
-//! The ring and the view hash, as a cluster relies on them: the same everywhere, for ever, and changing no
-//! more than they must.
+//! The consistent-hashing ring and the view hash. Both must be identical on every node and in every release,
+//! and a membership change must move only the keys that it has to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,8 @@ fn hash_of(hex: &str) -> u64 {
     u64::from_str_radix(hex, 16).unwrap()
 }
 
-/// Every token, by the documented bytes and nothing of the library: place -> lowest node.
+/// A reference ring, built from the documented byte layout without the library. The lowest node wins a token
+/// collision.
 fn naive_tokens(nodes: &[NodeId], vnodes: u32) -> BTreeMap<u64, NodeId> {
     let mut tokens = BTreeMap::<u64, NodeId>::new();
     for node in nodes {
@@ -183,7 +184,7 @@ fn rings_of_1_to_1000_nodes_route_by_the_documented_rule() {
 
 #[test]
 fn keys_at_a_token_and_next_to_it_go_to_it_and_past_it() {
-    // The key is found, not made up: the first of many whose hash lies past the last token wraps round.
+    // Searches for keys that hash before, between and after the two tokens. The last kind wraps around.
     let nodes = numbered(2);
     let config = RingConfig { vnodes: 1 };
     let ring = Ring::of(nodes.clone(), config);
@@ -266,12 +267,15 @@ fn ring_06_uneven_few_vnodes() {
         assert!(highest < MAX_OVER_MEAN, "{count} nodes: the busiest has {highest:.3} of the mean");
         for (node, load) in ring.nodes().iter().zip(&load) {
             let (measured, told) = (*load as f64 / KEYS as f64, ring.share(node));
-            assert!((measured - told).abs() < 0.003, "{node} has {measured} of the keys, share says {told}");
+            assert!(
+                (measured - told).abs() < 0.003,
+                "{node} has {measured} of the keys, but its share is {told}"
+            );
         }
     }
 }
 
-/// The farthest that the share of one of 16 nodes is from an even one, as a part of it.
+/// The largest relative deviation from an even share among 16 nodes.
 fn worst_of_sixteen(name: impl Fn(usize) -> String) -> f64 {
     let nodes: Vec<NodeId> = (0..16).map(|index| node_id(&name(index))).collect();
     let ring = Ring::of(nodes.clone(), RingConfig::default());
@@ -288,8 +292,8 @@ fn sixteen_nodes_have_their_share_within_a_quarter_of_even() {
 
 #[test]
 fn names_of_any_kind_spread_as_random_tokens_would() {
-    // Random tokens leave 93 of 100 rings within a quarter of even. Names that differ in one byte must not
-    // do worse, which is what a weak hash would show first.
+    // With random tokens, 93 of 100 rings are within 25% of even. Names that differ in one byte expose a weak
+    // hash first, and must do about as well.
     let worst: Vec<f64> =
         (0..100).map(|subnet| worst_of_sixteen(|index| format!("10.0.{subnet}.{index}:7000"))).collect();
     let within = worst.iter().filter(|worst| **worst <= 0.25).count();
@@ -354,7 +358,7 @@ proptest! {
         for key in keys(200) {
             let (before, after) = (small.router_for(&key), large.router_for(&key));
             prop_assert!(after == before || after == Some(&newcomer));
-            // The replicas too: without the newcomer the order of all owners is the old one.
+            // Replicas too: without the new node, the order of owners is unchanged.
             let mut owners = large.owners(&key, usize::MAX);
             owners.retain(|owner| **owner != newcomer);
             prop_assert_eq!(owners, small.owners(&key, usize::MAX));
@@ -459,11 +463,11 @@ fn ring_09_readd_updates_node() {
     assert!(!readded.contains(&peer("b", 1)));
     assert_eq!(readded.standing(&peer("b", 1)), None);
     assert_ne!(readded.hash(&config), old.hash(&config));
-    // A new life has the tokens of the old one, once.
+    // A new incarnation replaces the old one and has the same tokens.
     let ring = Ring::of(readded.ring_nodes(), config);
     assert_eq!(ring, Ring::of(old.ring_nodes(), config));
     assert_eq!(ring.owners("key", 5).len(), 2);
-    // Its standing is its own, not the old life's; within one life a drain stays.
+    // A new incarnation does not inherit the old one's standing. Within one incarnation, draining wins.
     let drained = View::new([(peer("b", 1), Standing::Draining), (peer("b", 2), Standing::Active)]);
     assert_eq!(drained.standing(&peer("b", 2)), Some(Standing::Active));
     let drained = View::new([(peer("b", 2), Standing::Draining), (peer("b", 2), Standing::Active)]);

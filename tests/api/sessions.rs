@@ -1,5 +1,5 @@
-//! A session that replaces another one of the same peer in one step, seen from the public handle: nothing that was
-//! meant for one of them gets into the other.
+//! Replacement of a link session by the next session of the same peer, seen from the public handle. A frame
+//! meant for one session must never enter the other.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::support::{PATIENCE, eventually, tolerant_network_with_grace};
 
-/// Passes everything on; calls `hook` before a `peer_down` is.
+/// Forwards every report, and calls `hook` before it forwards `peer_down`.
 struct Spy {
     inbound: Inbound,
     hook: Box<dyn Fn() + Send + Sync>,
@@ -74,9 +74,10 @@ impl Transport for Spied {
     }
 }
 
-/// b has given z up and z has not noticed: when they connect again, z's session is replaced in one step. A broadcast
-/// that z makes before it has heard of that took the first number of the old session into the new one; the next one
-/// was then taken for a second copy, confirmed to nobody, and open for ever.
+/// b has declared z down and z has not noticed, so on reconnection z's session is replaced in one step. A
+/// broadcast that z makes before it sees the replacement must not carry a sequence number of the old session
+/// into the new one. Otherwise b would discard the next broadcast as a duplicate, and it would stay open
+/// forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
     let network = tolerant_network_with_grace(Duration::from_millis(100));
@@ -88,7 +89,7 @@ async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
         move || {
             if armed.swap(false, Ordering::SeqCst) {
                 let z = cell.get().unwrap().clone();
-                // on another thread, as any caller is
+                // From another thread, like an application's call.
                 std::thread::spawn(move || drop(z.try_broadcast("g", "in the gap"))).join().unwrap();
             }
         }
@@ -102,21 +103,21 @@ async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
     let mut inbox = b.subscribe("g").await.unwrap();
     eventually("ready", || ready(&b) && ready(&z)).await;
     network.cut_seen_by("b", "z");
-    eventually("b gives z up", || b.summary().connected.is_empty()).await;
+    eventually("b declares z down", || b.summary().connected.is_empty()).await;
     armed.store(true, Ordering::SeqCst);
     network.heal("b", "z");
-    eventually("the gap", || !armed.load(Ordering::SeqCst)).await;
+    eventually("the broadcast during the replacement", || !armed.load(Ordering::SeqCst)).await;
     eventually("ready again", || ready(&b) && ready(&z)).await;
     for text in ["one", "two", "three"] {
-        let receipt = tokio::time::timeout(PATIENCE, z.broadcast("g", text)).await.expect("an answer");
+        let receipt = tokio::time::timeout(PATIENCE, z.broadcast("g", text)).await.expect("no receipt");
         assert!(receipt.is_ok(), "{receipt:?}");
-        let got = tokio::time::timeout(PATIENCE, inbox.recv()).await.expect("it comes").unwrap();
+        let got = tokio::time::timeout(PATIENCE, inbox.recv()).await.expect("no delivery").unwrap();
         assert_eq!(got.payload(), text.as_bytes());
     }
     assert_eq!((z.summary().broadcasts_open, b.summary().violations), (0, 0));
 }
 
-/// Accepts everything; the first `send` stays inside its first poll until it is let go.
+/// Accepts every frame. The first `send` blocks inside its first poll for up to 300 ms.
 struct Slow {
     node: NodeId,
     inbound: Mutex<Option<Inbound>>,
@@ -128,7 +129,7 @@ struct Slow {
 struct State {
     inside: bool,
     left: bool,
-    /// `peer_down` has returned while a message of that session was being handed over.
+    /// True if `peer_down` returned while a `send` of that session was in progress.
     down_meanwhile: bool,
 }
 
@@ -149,7 +150,8 @@ impl Transport for Slow {
         if !state.inside {
             state.inside = true;
             self.changed.notify_all();
-            // long enough for a peer_down that does not wait
+            // Gives a `peer_down` that does not wait the time to return. A stall can hide the bug, but cannot
+            // fail the test.
             self.changed.wait_for(&mut state, Duration::from_millis(300));
             state.left = true;
         }
@@ -161,8 +163,8 @@ impl Transport for Slow {
     async fn shutdown(&self) {}
 }
 
-/// What a sender has taken from the node before a peer went down is not handed over after that: the transport may
-/// have the next session of that peer by then.
+/// A message that was dequeued before a peer went down must not reach the transport afterwards, because the
+/// transport may have the peer's next session by then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_message_of_a_session_is_handed_over_before_its_end_or_not_at_all() {
     let slow = Arc::new(Slow {
@@ -174,9 +176,9 @@ async fn a_message_of_a_session_is_handed_over_before_its_end_or_not_at_all() {
     let a = Muster::builder("s").transport(slow.clone()).start().await.unwrap();
     let inbound = slow.inbound.lock().clone().unwrap();
     let b = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
-    // the node has something to say to it at once
+    // The node sends to a new peer immediately.
     inbound.peer_up(b.clone());
-    eventually("a message is handed over", || slow.state.lock().inside).await;
+    eventually("the first send", || slow.state.lock().inside).await;
     let reports = tokio::task::spawn_blocking({
         let slow = slow.clone();
         move || {
@@ -187,6 +189,6 @@ async fn a_message_of_a_session_is_handed_over_before_its_end_or_not_at_all() {
         }
     });
     tokio::time::timeout(PATIENCE, reports).await.expect("peer_down returns").unwrap();
-    assert!(!slow.state.lock().down_meanwhile, "peer_down has returned, and its message is still on its way");
+    assert!(!slow.state.lock().down_meanwhile, "peer_down returned during a send of its session");
     a.shutdown().await;
 }

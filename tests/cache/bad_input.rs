@@ -1,4 +1,5 @@
-//! What a cache is not to be asked, and what it says when the cluster cannot answer: typed errors, never an empty answer.
+//! Invalid cache operations, and operations that the cluster cannot answer. Each fails with a typed error and
+//! never with an empty result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -85,7 +86,7 @@ async fn records_that_do_not_fit_are_refused_before_anything_is_sent() {
         other => panic!("{other}"),
     }
     let stats = cache.stats();
-    assert_eq!((stats.reads, stats.writes), (0, 0), "nothing was begun");
+    assert_eq!((stats.reads, stats.writes), (0, 0), "a refused operation was started");
     assert_eq!(cache.get_by_match_object(Partition::All, pattern![_, _, _]).await.unwrap(), []);
 }
 
@@ -111,7 +112,7 @@ async fn a_pattern_of_other_arity_than_the_records_is_an_error_and_not_an_empty_
             assert_eq!(cache.get_by_match_object(partition.clone(), pattern()).await.unwrap_err(), arity);
             assert_eq!(cache.delete_match(partition, pattern()).await.unwrap_err(), arity);
         }
-        // records of that arity elsewhere make it a good question
+        // The pattern is valid once any partition has a record of that arity.
         all[0].put(record!["other", 1]).await.unwrap();
         assert_eq!(cache.get_by_match_object(Partition::All, pattern![_, _]).await.unwrap().len(), 1);
         all[0].delete_key("other").await.unwrap();
@@ -181,7 +182,8 @@ async fn a_batch_says_which_part_failed_and_keeps_the_rest() {
     assert!(matches!(endless, CacheError::TooLarge { .. }));
 }
 
-/// Nodes that differ keep apart, both say so, and each goes on with those that agree.
+/// Nodes with different options do not replicate to each other. Both sides report the mismatch, and the nodes
+/// that agree keep working.
 #[tokio::test(start_paused = true)]
 async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values() {
     let network = Network::new();
@@ -201,7 +203,7 @@ async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values()
                 }
             }
         };
-        told.push(tokio::time::timeout(PATIENCE, mismatch).await.expect("it is told"));
+        told.push(tokio::time::timeout(PATIENCE, mismatch).await.expect("no Disagrees event"));
     }
     for (error, values, peer) in [(&told[0], ("32", "64"), "b"), (&told[1], ("64", "32"), "")] {
         let CacheError::ConfigMismatch { option, here, there, peer: other, .. } = error else {
@@ -214,7 +216,7 @@ async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values()
         assert_eq!(cache.get_key("k").await.unwrap(), [record!["k", 1]]);
         cache.put(record!["k", 1]).await.unwrap();
     }
-    // the one that is alone with its options answers nothing, rather than "not found"
+    // The node in the minority fails every operation instead of answering "not found".
     let refused = |error: CacheError| {
         let CacheError::ConfigMismatch { option, here, there, .. } = &error else { panic!("{error}") };
         assert_eq!((option.as_str(), here.as_str(), there.as_str()), ("partitions", "64", "32"));
@@ -224,7 +226,7 @@ async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values()
     refused(b.put(record!["k", 9]).await.unwrap_err());
     refused(b.get_by_match_object(Partition::All, pattern![_, _]).await.unwrap_err());
     refused(b.delete_all().await.unwrap_err());
-    // it is the one that is not ready, so that a rolling restart stops there
+    // Only the minority node is unready, so a rolling restart stops there.
     assert_eq!((b.readiness().is_ready(), b.readiness().nodes), (false, 1));
     assert_eq!(b.readiness().differs, [a.peer().clone(), c.peer().clone()]);
     let text = b.until_ready(Duration::from_secs(1)).await.unwrap_err().to_string();
@@ -234,7 +236,7 @@ async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values()
     assert_eq!(a.get_key("k").await.unwrap(), [record!["k", 1]]);
 }
 
-/// Of two nodes with different options the one that lives longer goes on.
+/// Of two nodes with different options, the older one keeps serving.
 #[tokio::test(start_paused = true)]
 async fn a_second_node_with_other_options_does_not_stop_the_first() {
     let network = Network::new();
@@ -248,13 +250,13 @@ async fn a_second_node_with_other_options_does_not_stop_the_first() {
     here.until(PATIENCE, |readiness| !readiness.differs.is_empty()).await.unwrap();
     assert!(matches!(there.get_key("k").await, Err(CacheError::ConfigMismatch { .. })));
     assert_eq!(here.get_key("k").await.unwrap(), [record!["k", 1]]);
-    // and alone again it is nobody's minority
+    // Once it is alone, the second node is no longer a minority.
     a.shutdown().await;
     there.until_ready(PATIENCE).await.unwrap();
     assert_eq!(there.get_key("k").await.unwrap(), []);
 }
 
-// caught by: a partition with no records that speaks for the others, or one with other records that does
+// Catches: an arity error that one partition decides for all, whether it is empty or holds other records.
 #[tokio::test(start_paused = true)]
 async fn a_pattern_of_another_arity_is_an_error_only_if_no_record_has_it() {
     let (_network, _nodes, all) = three(&config()).await;
@@ -265,7 +267,7 @@ async fn a_pattern_of_another_arity_is_an_error_only_if_no_record_has_it() {
     assert!(arity(cache.get_by_match_object(Partition::All, pattern![_, 9]).await.unwrap_err()));
     assert!(arity(cache.get_by_match(Partition::All, pattern![_, 9]).await.unwrap_err()));
     assert!(arity(cache.delete_match(Partition::All, pattern![_, 9]).await.unwrap_err()));
-    // in another partition than the long one
+    // A key in a different partition from the three-field record.
     let other = (0..).find(|i| cache.partition_of(*i) != cache.partition_of("long")).unwrap();
     cache.put(record![other, 1]).await.unwrap();
     assert_eq!(cache.get_by_match_object(Partition::All, pattern![_, 9]).await.unwrap(), []);
@@ -277,7 +279,8 @@ async fn a_pattern_of_another_arity_is_an_error_only_if_no_record_has_it() {
     assert_eq!(cache.delete_match(Partition::All, pattern![_, 1]).await.unwrap(), 1);
 }
 
-/// A partition that is full takes what replaces its records, and remembers no deletes without end.
+/// A full partition accepts a write that replaces records of the same size, and tombstones count against its
+/// limit.
 #[tokio::test(start_paused = true)]
 async fn what_replaces_records_fits_where_they_did() {
     let network = Network::new();
@@ -293,7 +296,7 @@ async fn what_replaces_records_fits_where_they_did() {
     assert!(too_large(
         cache.put_batch([of(2, 1900), of(2, 1900)]).await.map(drop).map_err(first).unwrap_err()
     ));
-    // what is deleted makes room, what was never there is remembered only as long as there is some
+    // A delete frees capacity. Deletes of absent keys leave tombstones until the partition is full.
     assert!(cache.delete_key(1).await.unwrap() == 1);
     let mut deletes = 0;
     let full = loop {
@@ -302,13 +305,13 @@ async fn what_replaces_records_fits_where_they_did() {
             Err(error) => break error,
         }
         deletes += 1;
-        assert!(deletes < 100, "without end");
+        assert!(deletes < 100, "tombstones grow without limit");
     };
     assert!(too_large(full));
     assert!(cache.status(cache.partition_of(1)).unwrap().bytes <= 3000);
 }
 
-/// Why the first partition of a batch failed.
+/// The error of the first failed partition of a batch.
 fn first(error: CacheError) -> CacheError {
     match error {
         CacheError::Batch { mut failed, .. } => failed.remove(0).1,
@@ -316,7 +319,7 @@ fn first(error: CacheError) -> CacheError {
     }
 }
 
-/// Case 15 at the handle: whichever partitions cannot answer, they are named, and no later success hides them.
+/// The error lists every unreachable partition. A later success of another partition does not hide it.
 #[tokio::test(start_paused = true)]
 async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order() {
     let network = Network::new();
@@ -350,7 +353,7 @@ async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order
                 let names: Vec<_> = failed.iter().map(|(partition, _)| *partition).collect();
                 assert!(names.iter().all(|name| theirs.contains(name)) && names.len() > 1, "{names:?}");
                 assert!(applied > 0 && applied < 200 && refused.is_empty());
-                // the rest is there
+                // The other partitions applied their records.
                 let mut kept = 0;
                 for record in (0..200).map(|i| user(i, silent)) {
                     let key = record.get(0).unwrap().clone();
@@ -435,7 +438,7 @@ async fn operations_that_wait_end_when_the_scope_does() {
     let (k1, k2) = (key.clone(), key.clone());
     let reading = tokio::spawn(async move { read.get_key(k1).await });
     let writing = tokio::spawn(async move { write.put(record![k2.as_str()]).await });
-    eventually("both wait", || all[0].stats().pending == 2).await;
+    eventually("both operations are pending", || all[0].stats().pending == 2).await;
     nodes[0].shutdown().await;
     assert_eq!(reading.await.unwrap().unwrap_err(), CacheError::Stopped);
     let interrupted = writing.await.unwrap().unwrap_err();
@@ -472,7 +475,7 @@ async fn tokens_of_others_and_partitions_that_do_not_exist_are_refused() {
     let other = open(&a, &CacheConfig::new("other").partitions(1)).await;
     let error = other.session_from(&session.token()).unwrap_err();
     assert!(error.to_string().contains("cache \"users\""), "{error}");
-    // the same cache with fewer partitions, elsewhere
+    // A cache with the same name and fewer partitions, in another cluster.
     let (_b, small) = alone(&config().partitions(1)).await;
     let named_too_much = cache.partition_of("k").get() > 0;
     assert_eq!(small.session_from(&session.token()).is_err(), named_too_much);
@@ -498,12 +501,13 @@ async fn a_closed_cache_is_not_opened_again_in_the_same_life() {
     assert_eq!(cache.get_key("k").await.unwrap_err(), CacheError::Stopped);
     assert_eq!(a.cache(config()).await.unwrap_err(), CacheError::Closed { name: "users".into() });
     assert!(a.cache(CacheConfig::new("another")).await.is_ok());
-    eventually("its callback's task has ended", || Arc::strong_count(&seen) == 1).await;
+    eventually("the end of the callback's task", || Arc::strong_count(&seen) == 1).await;
     a.drain(PATIENCE).await.unwrap();
     assert_eq!(a.cache(CacheConfig::new("third")).await.unwrap_err(), CacheError::Draining);
 }
 
-/// What the transport cannot carry is refused when the cache opens, or when it is asked for; nothing is lost silently.
+/// Options, requests and responses that exceed the transport's `max_frame` fail with an error that names the
+/// limit.
 #[tokio::test(start_paused = true)]
 async fn what_no_frame_can_carry_is_refused_by_name() {
     let link = LinkConfig { max_frame: 1 << 20, ping_interval: None, ..LinkConfig::default() };
@@ -549,19 +553,19 @@ async fn what_no_frame_can_carry_is_refused_by_name() {
         }
         assert_eq!(reader.get_by_match(Partition::All, pattern![_, var(0), _]).await.unwrap().len(), 1000);
     }
-    assert_eq!(owner.get_key("k").await.unwrap().len(), 1000, "nothing travels");
+    assert_eq!(owner.get_key("k").await.unwrap().len(), 1000, "a local read needs no frame");
     let endless = "x".repeat(1 << 20);
     let pattern = || pattern![_, _, endless.as_str()];
     too_large(other.get_by_match(Partition::All, pattern()).await.unwrap_err(), "the operation in bytes");
     for cache in [owner, other] {
-        // what a write may do does not depend on where it begins
+        // The limit on a write is the same on the owner and on other nodes.
         too_large(cache.delete_match(Partition::All, pattern()).await.unwrap_err(), "the operation in bytes");
     }
     assert_eq!(other.delete_match(Partition::All, pattern![_, _, _]).await.unwrap(), 1000);
     assert_eq!(other.get_key("k").await.unwrap(), []);
 }
 
-// caught by: a batch of frames that is lost, with its queue closed for good, when the transport panics
+// Catches: a transport panic that loses a batch of frames and closes its queue permanently.
 #[tokio::test(start_paused = true)]
 async fn a_transport_that_panics_loses_no_operation() {
     let network = Network::new();
@@ -580,7 +584,7 @@ async fn a_transport_that_panics_loses_no_operation() {
     assert!(nodes[0].summary().counters.panics > 10);
 }
 
-// caught by: a key that is hashed, cloned or dropped by calls within calls before anybody has looked how deep it is
+// Catches: a key that is hashed, cloned or dropped recursively before its depth is checked.
 #[tokio::test(start_paused = true)]
 async fn a_term_deeper_than_the_stack_is_refused_by_every_operation() {
     let (_a, cache) = alone(&config()).await;

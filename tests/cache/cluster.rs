@@ -1,4 +1,4 @@
-//! What the tests of the cache share.
+//! Helpers for the cache tests: building clusters, finding keys by placement, and network partitions.
 
 #![allow(unreachable_pub)]
 
@@ -13,7 +13,7 @@ use muster_router::transport::memory::Network;
 
 use crate::support::{PATIENCE, cluster, eventually, settle};
 
-/// Two copies in a few partitions, so that a test moves quickly.
+/// Two replicas and few partitions, which keeps the tests fast.
 pub fn config() -> CacheConfig {
     CacheConfig::new("users").partitions(32)
 }
@@ -22,7 +22,7 @@ pub async fn open(muster: &Muster, config: &CacheConfig) -> Cache {
     muster.cache(config.clone()).await.expect("opens")
 }
 
-/// The cache on all of these nodes, with all copies in place.
+/// Opens the cache on these nodes and waits until every replica is in sync.
 pub async fn open_all(nodes: &[Muster], config: &CacheConfig) -> Vec<Cache> {
     let mut caches = Vec::new();
     for node in nodes {
@@ -32,13 +32,13 @@ pub async fn open_all(nodes: &[Muster], config: &CacheConfig) -> Vec<Cache> {
     caches
 }
 
-/// Waits until these nodes agree on one view of just these, and all copies are in place.
+/// Waits until these nodes share one view and every replica is in sync.
 pub async fn settled(nodes: &[Muster], caches: &[Cache]) {
     settle(nodes).await;
     ready(caches).await;
 }
 
-/// Waits until all copies are in place, as all of these see it.
+/// Waits until each of these caches reports every replica in sync.
 pub async fn ready(caches: &[Cache]) {
     for cache in caches {
         if let Err(error) = cache.until_ready(PATIENCE).await {
@@ -52,12 +52,14 @@ fn first_trouble(cache: &Cache) -> Option<PartitionStatus> {
 }
 
 pub fn partitions(cache: &Cache) -> impl Iterator<Item = PartitionStatus> + '_ {
-    PartitionId::all(cache.config().partitions).map(|partition| cache.status(partition).expect("it has it"))
+    PartitionId::all(cache.config().partitions)
+        .map(|partition| cache.status(partition).expect("the partition exists"))
 }
 
-/// The names of the nodes whose copy of a partition is whole, as they say themselves.
+/// The names of the nodes that report their own replica of the partition as active.
 pub fn holders(caches: &[Cache], partition: PartitionId) -> BTreeSet<String> {
-    let holds = |cache: &&Cache| cache.status(partition).expect("has it").state == OwnerState::Active;
+    let holds =
+        |cache: &&Cache| cache.status(partition).expect("the partition exists").state == OwnerState::Active;
     caches.iter().filter(holds).map(name).collect()
 }
 
@@ -65,17 +67,21 @@ pub fn name(cache: &Cache) -> String {
     cache.peer().node.as_str().to_owned()
 }
 
-/// The name of the node that serves a key, as `cache` sees it.
+/// The name of the key's primary, as `cache` sees it.
 pub fn primary_of(cache: &Cache, key: impl Into<Term>) -> Option<String> {
     let partition = cache.partition_of(key);
-    let primary = cache.status(partition).expect("has it").primary;
+    let primary = cache.status(partition).expect("the partition exists").primary;
     primary.map(|peer| peer.node.as_str().to_owned())
 }
 
-/// A key that `node` serves, the `nth` of them.
+/// The `nth` key whose primary is `node`.
 pub fn key_at(cache: &Cache, node: &str, nth: usize) -> String {
     let served = |key: &String| primary_of(cache, key.as_str()).as_deref() == Some(node);
-    (0..100_000).map(|i| format!("k{i}")).filter(served).nth(nth).expect("every node serves something")
+    (0..100_000)
+        .map(|i| format!("k{i}"))
+        .filter(served)
+        .nth(nth)
+        .expect("the node is primary for too few keys")
 }
 
 pub fn user(i: usize, value: &str) -> Record {
@@ -87,7 +93,7 @@ pub async fn fill(cache: &Cache, count: usize, value: &str) {
     assert_eq!(applied, count as u64);
 }
 
-/// How many of the users have this value, asked one by one.
+/// Reads the first `count` users one by one and counts those that have this value.
 pub async fn readable(cache: &Cache, count: usize, value: &str) -> usize {
     let mut found = 0;
     for i in 0..count {
@@ -116,13 +122,13 @@ pub async fn three(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cache>) {
     (network, nodes, all)
 }
 
-/// Takes a node out of the lists, so that only those that live are asked.
+/// Removes a stopped node from both lists.
 pub fn without(name: &str, nodes: &mut Vec<Muster>, all: &mut Vec<Cache>) {
     nodes.retain(|node| node.node().as_str() != name);
     all.retain(|cache| cache.peer().node.as_str() != name);
 }
 
-/// Cuts every link between the two sides, and waits until each has a view of its own.
+/// Cuts every link between the two sides, and waits until each side has its own view.
 pub async fn split(network: &Network, nodes: &[Muster], left: &[&str], right: &[&str]) {
     for a in left {
         for b in right {
@@ -142,7 +148,7 @@ pub async fn heal(network: &Network, nodes: &[Muster], all: &[Cache]) {
     settled(nodes, all).await;
 }
 
-/// Every whole copy has the same records.
+/// Waits until all nodes hold the same records. Requires a replica of every partition on every node.
 pub async fn assert_copies_agree(all: &[Cache]) {
     let copies = |cache: &Cache| {
         let add = |mut records: Vec<Record>, record: &Record| {
@@ -151,7 +157,7 @@ pub async fn assert_copies_agree(all: &[Cache]) {
         };
         cache.scan(Partition::All, Vec::new(), add).unwrap().value
     };
-    eventually("all copies agree", || {
+    eventually("all replicas agree", || {
         let first = copies(&all[0]);
         all.iter().all(|cache| copies(cache) == first)
     })

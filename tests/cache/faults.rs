@@ -1,4 +1,5 @@
-//! Nodes that come, die, leave and part: measured faults of comparable systems, and faults reported in public.
+//! The cache while nodes join, crash, drain and are partitioned. The `measured_*` tests cover faults measured
+//! in comparable systems, and the `cache_NN_*` tests cover publicly reported ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +16,12 @@ use muster_router::{Muster, pattern, record};
 use crate::cluster::*;
 use crate::support::*;
 
-/// For tests in real time: on a busy machine an operation may take long.
+/// For tests on the real clock, where a stalled thread can delay an operation by seconds.
 fn patient() -> CacheConfig {
     config().operation_timeout(PATIENCE)
 }
 
-// ---- measured
+// ---- faults measured in comparable systems
 
 #[tokio::test(start_paused = true)]
 async fn measured_a_death_with_two_copies_leaves_everything_readable() {
@@ -28,7 +29,7 @@ async fn measured_a_death_with_two_copies_leaves_everything_readable() {
     fill(&all[0], 500, "v").await;
     network.crash("b");
     without("b", &mut nodes, &mut all);
-    // from the first moment: an operation waits for the takeover, within its deadline
+    // Reads succeed immediately after the crash: an operation waits for the takeover, up to its deadline.
     assert_eq!(readable(&all[0], 500, "v").await, 500);
     settled(&nodes, &all).await;
     for cache in &all {
@@ -36,7 +37,7 @@ async fn measured_a_death_with_two_copies_leaves_everything_readable() {
     }
 }
 
-// caught by: a readiness that counts the copies of a node until its session is given up, two seconds later
+// Catches: readiness that counts a suspect node's replicas until its session ends, seconds later.
 #[tokio::test(start_paused = true)]
 async fn who_falls_silent_or_dies_makes_the_others_unready_before_its_session_ends() {
     let (network, nodes, all) = three(&config()).await;
@@ -50,7 +51,7 @@ async fn who_falls_silent_or_dies_makes_the_others_unready_before_its_session_en
         let error = cache.until_ready(Duration::from_millis(1)).await.unwrap_err().to_string();
         assert!(error.contains(&format!("no sign of life comes from {b}")), "{error}");
     }
-    assert_eq!(nodes[0].members().len(), 3, "and it is in the view yet");
+    assert_eq!(nodes[0].members().len(), 3, "the suspect node is still in the view");
     network.thaw("b");
     ready(&all).await;
     assert_eq!(all[0].readiness().suspect, []);
@@ -64,7 +65,7 @@ async fn measured_a_join_hides_nothing() {
     fill(&all[0], 500, "v").await;
     nodes.push(start(&network, "c").await);
     all.push(open(&nodes[2], &config()).await);
-    // while it fills as well as after
+    // Once during the state transfer and once after it.
     for _ in 0..2 {
         for cache in &all {
             assert_eq!(readable(cache, 500, "v").await, 500, "{}", cache.peer());
@@ -72,7 +73,7 @@ async fn measured_a_join_hides_nothing() {
         settled(&nodes, &all).await;
     }
     let moved = partitions(&all[2]).filter(|status| status.serving).count();
-    assert!(moved > 0, "the newcomer serves its part");
+    assert!(moved > 0, "the new node is primary for no partition");
 }
 
 #[tokio::test(start_paused = true)]
@@ -115,7 +116,7 @@ async fn measured_the_last_of_two_quick_writes_is_the_one_on_every_copy() {
         };
         cache.scan(Partition::All, BTreeMap::new(), value).unwrap().value
     };
-    eventually("all copies have the last", || {
+    eventually("the last write on every replica", || {
         all.iter()
             .map(values)
             .all(|copy| copy.len() == 100 && copy.values().all(|v| *v == Term::from("last")))
@@ -138,7 +139,7 @@ async fn measured_a_read_on_a_node_without_a_copy_finds_what_there_is() {
             assert_eq!(cache.with(local).get_key(key.as_str()).await.unwrap(), [user(i, "v")]);
         }
     }
-    assert_eq!(elsewhere, 200, "two copies on three nodes");
+    assert_eq!(elsewhere, 200, "two replicas on three nodes");
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,7 +147,7 @@ async fn measured_a_quorum_read_is_not_one_stale_answer() {
     let (network, _nodes, all) = three(&config().replicas(3)).await;
     let key = key_at(&all[0], "a", 0);
     all[0].put(record![key.as_str(), "old"]).await.unwrap();
-    // c hears nothing of a's writes for a while, and answers others
+    // a's writes reach c late, so c's replica is stale when it is read.
     network.delay("a", "c", Duration::from_millis(300)..Duration::from_millis(301));
     all[0].put(record![key.as_str(), "new"]).await.unwrap();
     for cache in &all {
@@ -154,7 +155,7 @@ async fn measured_a_quorum_read_is_not_one_stale_answer() {
         let found = quorum.get_key(key.as_str()).await.unwrap();
         assert_eq!(found, [record![key.as_str(), "new"]], "{}", cache.peer());
     }
-    // most owners silent: no answer is an error
+    // Without a majority of the owners, the read fails.
     network.freeze("a");
     network.freeze("b");
     let quorum = CallOptions::new().read_mode(ReadMode::Quorum).timeout(Duration::from_millis(300));
@@ -179,7 +180,7 @@ async fn measured_what_was_deleted_on_one_side_of_a_split_stays_deleted() {
     assert_copies_agree(&all).await;
 }
 
-// ---- reported in public
+// ---- publicly reported faults
 
 #[tokio::test(start_paused = true)]
 async fn cache_01_third_join_empties() {
@@ -220,12 +221,12 @@ async fn cache_02_join_without_sync() {
             settle(&[a.clone(), b.clone()]).await;
             at_b
         };
-        // right or forwarded from the first moment
+        // Reads are correct immediately, whether local or forwarded.
         assert_eq!(readable(&at_b, 200, "v").await, 200, "connected first: {connected_first}");
         ready(&[at_a.clone(), at_b.clone()]).await;
         for cache in [&at_a, &at_b] {
             assert_eq!(readable(cache, 200, "v").await, 200);
-            assert_eq!(local_len(cache), 200, "two copies");
+            assert_eq!(local_len(cache), 200, "two replicas");
         }
     }
 }
@@ -236,13 +237,13 @@ async fn cache_04_no_active_repair() {
     fill(&all[0], 1000, "v").await;
     network.crash("c");
     without("c", &mut nodes, &mut all);
-    // nobody reads meanwhile
+    // Repair happens without any read.
     settled(&nodes, &all).await;
     for cache in &all {
         let here = cache.scan(Partition::All, 0, |n, _| n + 1).unwrap();
-        assert_eq!((here.value, here.complete), (1000, true), "two copies of each on two nodes");
+        assert_eq!((here.value, here.complete), (1000, true), "each of the two nodes has a full replica");
     }
-    // so the next death costs nothing either
+    // A second crash therefore loses nothing either.
     network.crash("b");
     without("b", &mut nodes, &mut all);
     settled(&nodes, &all).await;
@@ -262,7 +263,7 @@ async fn cache_06_quorum_not_met_says_ok() {
             CacheError::NotEnoughAcks { got: 1, need: 2 } | CacheError::NoQuorum { got: 1, need: 2 }
         )
     };
-    // at once, while the cut is not noticed, and after it is
+    // Once before the cut is detected and once after.
     for _ in 0..2 {
         let put = all[0].put(record![key.as_str(), "during"]).await.unwrap_err();
         assert!(too_few(&put), "{put}");
@@ -285,7 +286,7 @@ async fn cache_06_quorum_not_met_says_ok() {
     }
 }
 
-/// The second half of the case: one replica that does not answer is no reason to fail, and two copies exist then.
+/// The converse: one silent replica does not fail a write, and an acknowledged write is on two replicas.
 #[tokio::test(start_paused = true)]
 async fn cache_06_a_write_that_is_ok_has_its_copies() {
     let (network, mut nodes, mut all) = three(&config().replicas(3)).await;
@@ -307,7 +308,7 @@ async fn cache_08_put_during_state_transfer() {
     let mut all = open_all(&nodes, &small).await;
     let large = "x".repeat(1000);
     fill(&all[0], 600, &large).await;
-    // the newcomer is far away: a piece of a partition takes a tenth of a second, and there are many
+    // Slow links to the new node: each of the many chunks takes a round trip of 100 ms.
     for name in ["a", "b", "c"] {
         network.delay(name, "d", Duration::from_millis(50)..Duration::from_millis(51));
         network.delay("d", name, Duration::from_millis(50)..Duration::from_millis(51));
@@ -316,7 +317,7 @@ async fn cache_08_put_during_state_transfer() {
     all.push(open(&nodes[3], &small).await);
     settle(&nodes).await;
     let filling = || partitions(&all[3]).filter(|status| status.state == OwnerState::Syncing).count();
-    eventually("it is being filled", || filling() > 0).await;
+    eventually("the state transfer has started", || filling() > 0).await;
     let writes: Vec<_> = (0..600)
         .map(|i| {
             let new = all[3].clone();
@@ -332,7 +333,7 @@ async fn cache_08_put_during_state_transfer() {
     for write in writes {
         write.await.unwrap();
     }
-    assert!(filling() > 0, "all of it came while older data was on its way");
+    assert!(filling() > 0, "the writes must overlap the state transfer");
     ready(&all).await;
     for cache in &all {
         for i in 0..600 {
@@ -346,7 +347,7 @@ async fn cache_08_put_during_state_transfer() {
     }
 }
 
-/// Also when a later tombstone could be about: over many deletes, and over the death of the primary that made them.
+/// Versions increase across deletes and across a takeover, so an old tombstone cannot remove a newer write.
 #[tokio::test(start_paused = true)]
 async fn versions_rise_over_deletes_and_a_takeover() {
     let (network, mut nodes, mut all) = three(&config()).await;
@@ -356,7 +357,7 @@ async fn versions_rise_over_deletes_and_a_takeover() {
     for round in 0..20 {
         session.put(record!["k", round]).await.unwrap();
         session.delete_key("k").await.unwrap();
-        assert!(session.last_write(partition) > last, "versions only rise");
+        assert!(session.last_write(partition) > last, "versions must increase");
         last = session.last_write(partition);
     }
     let primary = primary_of(&all[0], "k").unwrap();
@@ -365,9 +366,13 @@ async fn versions_rise_over_deletes_and_a_takeover() {
     settled(&nodes, &all).await;
     let session = all[0].session();
     session.put(record!["k", "v2"]).await.unwrap();
-    assert!(session.last_write(partition) > last, "over the next primary too");
+    assert!(session.last_write(partition) > last, "versions must increase across a takeover");
     for cache in &all {
-        assert_eq!(cache.get_key("k").await.unwrap(), [record!["k", "v2"]], "no late tombstone deletes it");
+        assert_eq!(
+            cache.get_key("k").await.unwrap(),
+            [record!["k", "v2"]],
+            "an old tombstone removed the write"
+        );
     }
 }
 
@@ -381,7 +386,7 @@ async fn cache_13_merge_drops_primary_only() {
         let conflicts = conflicts.clone();
         cache.on_conflict(move |_, _| {
             conflicts.fetch_add(1, Ordering::SeqCst);
-            panic!("a callback that panics harms nothing");
+            panic!("injected panic in the conflict callback");
         });
     }
     fill(&all[0], 60, "v").await;
@@ -395,10 +400,10 @@ async fn cache_13_merge_drops_primary_only() {
     heal(&network, &nodes, &all).await;
     assert_copies_agree(&all).await;
     let merged = local_len(&all[0]);
-    assert!(merged <= 30, "what only one side deleted stays deleted");
+    assert!(merged <= 30, "a key that only one side deleted must stay deleted");
     eventually("each loser is reported", || conflicts.load(Ordering::SeqCst) >= 30).await;
     eventually("each panic is counted", || all.iter().map(|c| c.stats().panics).sum::<u64>() >= 30).await;
-    // fail over: nothing comes back
+    // A failover resurrects no deleted record.
     network.crash("a");
     without("a", &mut nodes, &mut all);
     settled(&nodes, &all).await;
@@ -413,7 +418,7 @@ async fn cache_17_stopping_node_breaks_puts() {
     fill(&all[0], 300, "v").await;
     all[1].close();
     assert_eq!(nodes[0].connected().len(), 2, "its node stays");
-    // at once, and when its partitions have moved
+    // Once immediately and once after its partitions have moved.
     for value in ["v", "w"] {
         for cache in [&all[0], &all[2]] {
             assert_eq!(readable(cache, 300, value).await, 300);
@@ -424,10 +429,11 @@ async fn cache_17_stopping_node_breaks_puts() {
     assert_eq!(all[1].get_key("user:1").await.unwrap_err(), CacheError::Stopped);
 }
 
-// ---- answers that are lost
+// ---- lost responses
 
-/// The primary has carried out the delete, and dies before the caller hears of it. Whoever serves next carries it out
-/// again and finds nothing: nobody knows how many records went. It is applied all the same, and the session knows it.
+/// The primary applies the delete and crashes before its response arrives. The next primary repeats the
+/// delete and finds nothing, so the count is unknown. The delete is still applied, and the session records
+/// its version.
 #[tokio::test(start_paused = true)]
 async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
     let (network, mut nodes, mut all) = three(&config()).await;
@@ -441,7 +447,7 @@ async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
     let session = all[2].session();
     session.put(record![key.as_str(), 1]).await.unwrap();
     let put = session.last_write(partition).unwrap();
-    // what a says is long on its way to c; to b it is not
+    // a's response to c is slow; its replication to b is not.
     network.delay("a", "c", Duration::from_secs(2)..Duration::from_secs(3));
     let (deleting, k) = (session.clone(), key.clone());
     let delete = tokio::spawn(async move { deleting.delete_key(k.as_str()).await });
@@ -460,7 +466,7 @@ async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
     assert_eq!(nearest.get_key(key.as_str()).await.unwrap(), []);
 }
 
-// ---- going on purpose
+// ---- draining
 
 #[tokio::test(start_paused = true)]
 async fn a_drained_node_takes_nothing_with_it() {
@@ -476,7 +482,7 @@ async fn a_drained_node_takes_nothing_with_it() {
     assert_eq!(readable(&all[1], 300, "v").await, 300);
 }
 
-/// Nobody is there to wait for: the answer does not wait for the deadline.
+/// With no node to take over, the drain fails without waiting for its deadline.
 #[tokio::test(start_paused = true)]
 async fn the_last_node_says_at_once_that_nobody_takes_over() {
     let network = Network::new();
@@ -492,13 +498,13 @@ async fn the_last_node_says_at_once_that_nobody_takes_over() {
     assert_eq!((timeout.caches, timeout.waiting_for), (vec!["users".to_owned()], vec![]));
     assert_eq!(timeout.without_taker, ["users"]);
     assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
-    assert_eq!(readable(&all[1], 100, "v").await, 100, "it serves on until it ends");
-    // with nothing in it there is nothing to hand over
+    assert_eq!(readable(&all[1], 100, "v").await, 100, "it keeps serving until shutdown");
+    // An empty cache has nothing to hand over.
     all[1].delete_all().await.unwrap();
     nodes[1].drain(PATIENCE).await.unwrap();
 }
 
-/// `Ok` means that others have everything, and nothing else.
+/// A drain returns `Ok` only if other nodes hold all of the data.
 #[tokio::test(start_paused = true)]
 async fn a_drain_that_is_cut_short_by_the_end_says_so() {
     for by_close in [true, false] {
@@ -510,7 +516,7 @@ async fn a_drain_that_is_cut_short_by_the_end_says_so() {
         let drained = all[0].clone();
         let drain = tokio::spawn(async move { drained.drain(PATIENCE).await });
         pass(Duration::from_secs(1)).await;
-        assert!(!drain.is_finished(), "it takes long");
+        assert!(!drain.is_finished(), "the transfer rate must keep the drain running");
         if by_close {
             all[0].close();
         } else {
@@ -519,8 +525,8 @@ async fn a_drain_that_is_cut_short_by_the_end_says_so() {
         let error = drain.await.unwrap().unwrap_err();
         assert!(error.stopped && !error.is_retryable(), "{error}");
         assert_eq!(error.caches, ["users"]);
-        assert!(all[0].drain(PATIENCE).await.unwrap_err().stopped, "nor later");
-        // once it is over it stays so
+        assert!(all[0].drain(PATIENCE).await.unwrap_err().stopped, "a later drain fails too");
+        // A completed drain stays `Ok` after the cache is closed.
         let rest = all[1].drain(PATIENCE).await;
         rest.unwrap();
         all[1].close();
@@ -571,7 +577,7 @@ async fn measured_many_tasks_on_several_threads_lose_nothing_while_a_node_drains
     assert_eq!(records.len(), 1600);
 }
 
-/// One rate for all partitions of a node: a newcomer is not flooded by all of them at once.
+/// `transfer_rate` is shared by all partitions of a node, so concurrent transfers do not overload a new node.
 #[tokio::test(start_paused = true)]
 async fn copies_are_filled_at_the_rate_of_the_node_and_not_of_each_partition() {
     let network = Network::new();
@@ -584,9 +590,9 @@ async fn copies_are_filled_at_the_rate_of_the_node_and_not_of_each_partition() {
     let start = tokio::time::Instant::now();
     all.push(open(&nodes[2], &slow).await);
     settled(&nodes, &all).await;
-    eventually("everything is where it belongs", || partitions(&all[0]).all(|p| p.owners == p.wanted)).await;
+    eventually("the end of rebalancing", || partitions(&all[0]).all(|p| p.owners == p.wanted)).await;
     let taken: u64 = partitions(&all[2]).map(|status| status.bytes).sum();
-    // from both of the others, each at its rate, with a tenth of a second ahead
+    // Two senders, each at its own rate. Halving the time allows for their initial burst.
     let least = Duration::from_secs_f64(taken as f64 / f64::from(2 * (64 << 10))) / 2;
     assert!(taken > 300_000 && start.elapsed() > least, "{taken} bytes in {:?}", start.elapsed());
     for cache in &all {
@@ -624,5 +630,5 @@ async fn a_cache_over_tcp() {
     nodes[1].shutdown().await;
     without("b", &mut nodes, &mut all);
     settled(&nodes, &all).await;
-    assert_eq!(readable(&all[1], 100, &large).await, 99, "one has another value");
+    assert_eq!(readable(&all[1], 100, &large).await, 99, "one record has a different value");
 }

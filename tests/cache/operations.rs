@@ -1,4 +1,4 @@
-//! All operations of the cache, from owners and from others, on the four kinds of tables.
+//! Every cache operation in a healthy cluster, from owners and non-owners, on the four table types.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,7 @@ async fn what_one_node_puts_every_node_gets_and_deletes() {
                 let found = reader.get_key(key.as_str()).await.unwrap();
                 assert_eq!(found, [record![key.as_str(), w as i64]], "{w} wrote, {} reads", reader.peer());
                 let by_record = reader.get(&record![key.as_str()]).await.unwrap();
-                assert_eq!(by_record, found, "other fields are not looked at");
+                assert_eq!(by_record, found, "only the key field is compared");
             }
             let deleter = &all[(w + 1) % 3];
             assert_eq!(deleter.delete(&record![key.as_str(), "whatever"]).await.unwrap(), 1);
@@ -36,7 +36,7 @@ async fn what_one_node_puts_every_node_gets_and_deletes() {
             }
         }
     }
-    // a default read where there is no copy finds what there is
+    // A default read on a node without a replica is forwarded.
     let key = key_at(&all[0], "a", 0);
     all[0].put(record![key.as_str()]).await.unwrap();
     let owners = holders(&all, all[0].partition_of(key.as_str()));
@@ -91,7 +91,7 @@ async fn key_and_partition_may_be_different_fields() {
     assert_eq!(all[1].delete_by_key_partition(1, "oslo").await.unwrap(), 1);
     assert_eq!(all[2].get(&record!["oslo", 1]).await.unwrap(), []);
     assert_eq!(all[2].get(&record!["rome", 1]).await.unwrap().len(), 1, "the other partition keeps its own");
-    // where both are one field, another term names no record
+    // When key and partition are the same field, a different partition term matches no record.
     let same = open_all(&nodes, &CacheConfig::new("same")).await;
     same[0].put(record!["k"]).await.unwrap();
     assert_eq!(same[1].get_by_key_partition("k", "k").await.unwrap().len(), 1);
@@ -114,14 +114,14 @@ async fn patterns_are_answered_by_one_partition_or_by_all() {
         let mut sevens = cache.get_by_match(Partition::All, pattern![var(0), _, 7]).await.unwrap();
         sevens.sort();
         assert_eq!(sevens, [["eve".into()], ["kim".into()]] as [[Term; 1]; 2]);
-        // the pattern names the partition
+        // The pattern fixes the partition field.
         let exact = cache.get_by_match_object(Partition::All, pattern![_, "rome", _]).await.unwrap();
         assert_eq!(exact, [record!["eve", "rome", 7]]);
-        // and another partition than asked for has none of it
+        // A different partition has no match.
         let none = cache.get_by_match_object(Partition::of("oslo"), pattern![_, "rome", _]).await.unwrap();
         assert_eq!(none, []);
         let same = cache.get_by_match(Partition::All, pattern![var(1), var(1), _]).await.unwrap();
-        assert_eq!(same, [[]; 0] as [[Term; 0]; 0], "a variable twice fits equal values only");
+        assert_eq!(same, [[]; 0] as [[Term; 0]; 0], "a repeated variable matches only equal values");
         let pattern = RecordPattern::new(pattern![_, _, _]).unwrap();
         assert_eq!(cache.get_by_match_object(Partition::All, &pattern).await.unwrap().len(), 4);
     }
@@ -153,13 +153,13 @@ async fn a_batch_reaches_all_partitions_and_keeps_its_order_within_a_key() {
     for cache in &all {
         assert_eq!(readable(cache, 1000, "v").await, 1000);
     }
-    // more than travels in one piece, each key twice
+    // More than one chunk of data, with each key written twice.
     let large = "x".repeat(40_000);
     let records = (0..60).map(|i| record![format!("large:{}", i % 30), i, large.as_str()]);
     assert_eq!(all[2].put_batch(records).await.unwrap(), 60);
     for i in 0..30 {
         let found = all[0].get_key(format!("large:{i}")).await.unwrap();
-        assert_eq!(found[0].get(1), Some(&Term::from(i + 30)), "the later one stays");
+        assert_eq!(found[0].get(1), Some(&Term::from(i + 30)), "the later write wins");
     }
     assert_eq!(all[0].put_batch([]).await.unwrap(), 0);
 }
@@ -185,7 +185,7 @@ async fn a_scan_says_whether_this_node_has_it_all() {
     }
     let everywhere = open_all(&nodes, &CacheConfig::new("everywhere").replicas(3).partitions(8)).await;
     fill(&everywhere[0], 300, "v").await;
-    eventually("all copies have all", || {
+    eventually("all records on every replica", || {
         everywhere.iter().all(|cache| {
             let scan = cache.scan(Partition::All, 0, |n, _| n + 1).unwrap();
             scan.complete && scan.value == 300
@@ -205,13 +205,13 @@ async fn one_call_may_choose_its_mode() {
             let with = |i: usize| all[i].with(CallOptions::new().write_mode(write_mode).read_mode(read_mode));
             let primary = all.iter().position(|c| Some(name(c)) == primary_of(c, key.as_str())).unwrap();
             with(primary).put(record![key.as_str()]).await.unwrap();
-            // the primary sees its own write in every mode
+            // The primary sees its own write in every mode.
             assert_eq!(with(primary).get_key(key.as_str()).await.unwrap().len(), 1, "{key}");
             for i in 0..3 {
                 let found = with(i).get_key(key.as_str()).await.unwrap().len();
                 assert!(found == 1 || (found == 0 && read_mode != ReadMode::Primary), "{key}");
                 if (write_mode, read_mode) == (WriteMode::Sync, ReadMode::Quorum) {
-                    assert_eq!(found, 1, "two majorities meet");
+                    assert_eq!(found, 1, "write and read majorities intersect");
                 }
             }
         }
@@ -224,7 +224,7 @@ async fn a_local_read_at_an_owner_asks_nobody() {
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config().replicas(3).read_mode(ReadMode::Local)).await;
     fill(&all[0], 50, "v").await;
-    eventually("all copies have all", || all.iter().all(|c| local_len(c) == 50)).await;
+    eventually("all records on every replica", || all.iter().all(|c| local_len(c) == 50)).await;
     for cache in &all {
         let before = cache.stats();
         assert_eq!(readable(cache, 50, "v").await, 50);
@@ -286,7 +286,7 @@ async fn values_by_key_in_namespaces_of_one_cache() {
     assert!(there.remove(&bob).await.unwrap() && !there.remove(&bob).await.unwrap());
     assert_eq!(here.clear().await.unwrap(), 1);
     assert_eq!((here.entries().await.unwrap().len(), other.get(&ada).await.unwrap()), (0, Some(9)));
-    // what was written as another type is an error, not a missing value
+    // A value of another type is an error, not a missing value.
     let confused: KeyValue<(u32, String), State> = all[2].keyvalue("numbers").unwrap();
     assert!(matches!(confused.get(&ada).await, Err(CacheError::Term(_))));
     assert!(matches!(confused.entries().await, Err(CacheError::Term(_))));
@@ -311,7 +311,7 @@ async fn what_is_no_term_is_named_among_many() {
     assert!(values.get(&u64::MAX).await.is_err());
 }
 
-// caught by: all keys gathered before anybody counts them
+// Catches: collecting all keys before checking their number.
 #[tokio::test(start_paused = true)]
 async fn many_without_end_are_too_many() {
     let network = Network::new();
@@ -335,7 +335,7 @@ async fn a_session_reads_its_own_writes_on_every_node_and_in_every_mode() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config().replicas(3).write_mode(WriteMode::Async)).await;
-    // what a primary sends to its replicas takes half a second
+    // Replication takes 150 ms.
     for (from, to) in [("a", "b"), ("a", "c"), ("b", "a"), ("b", "c"), ("c", "a"), ("c", "b")] {
         network.delay(from, to, Duration::from_millis(150)..Duration::from_millis(151));
     }
@@ -355,13 +355,13 @@ async fn a_session_reads_its_own_writes_on_every_node_and_in_every_mode() {
             let found = followed.with(local).get_key(key.as_str()).await.unwrap();
             assert_eq!(found, [record![key.as_str(), 2]], "{} reads what {primary} wrote", cache.peer());
         }
-        // a delete is a write, too
+        // The guarantee covers deletes too.
         assert_eq!(session.delete_key(key.as_str()).await.unwrap(), 1);
         let elsewhere = all.iter().find(|cache| name(cache) != primary).unwrap();
         let followed = elsewhere.session_from(&session.token()).unwrap();
         assert_eq!(followed.with(local).get_key(key.as_str()).await.unwrap(), []);
     }
-    assert!(behind > 0, "without a session a local read is behind");
+    assert!(behind > 0, "without a session, a local read must be stale here");
 }
 
 #[tokio::test(start_paused = true)]
@@ -385,7 +385,7 @@ async fn a_session_remembers_the_highest_write_of_each_partition_only() {
     session.forget(partition);
     assert_eq!(session.last_write(partition), None);
     assert!(all[0].session().token().versions().is_empty());
-    // typed values within a session
+    // Typed values within a session.
     let values: KeyValue<u32, u32> = all[0].keyvalue("n").unwrap();
     let mine = values.within(&session).unwrap();
     mine.put(&1, &2).await.unwrap();
@@ -395,7 +395,7 @@ async fn a_session_remembers_the_highest_write_of_each_partition_only() {
     assert!(matches!(values.within(&stranger), Err(CacheError::Token { .. })));
 }
 
-// ---- state
+// ---- status and deadlines
 
 #[tokio::test(start_paused = true)]
 async fn status_and_readiness_tell_where_everything_is() {
@@ -409,7 +409,7 @@ async fn status_and_readiness_tell_where_everything_is() {
     for cache in &all {
         for status in partitions(cache) {
             assert_eq!(status.owners.len(), 2);
-            assert_eq!(status.wanted, status.owners, "the ring's owners have it");
+            assert_eq!(status.wanted, status.owners, "the owners match the ring");
             assert_eq!(status.primary.as_ref(), status.owners.first());
             assert_eq!(holders(&all, status.partition).len(), 2);
             serving += usize::from(status.serving);
@@ -418,7 +418,7 @@ async fn status_and_readiness_tell_where_everything_is() {
     assert_eq!(serving, 32, "each partition is served by one node");
     assert!(all[0].status(muster_router::cache::PartitionId::new(32)).is_none());
     let records: u64 = all.iter().flat_map(partitions).map(|status| status.records).sum();
-    assert_eq!(records, 400, "two copies of each");
+    assert_eq!(records, 400, "two replicas of each record");
 }
 
 #[tokio::test(start_paused = true)]
@@ -474,9 +474,9 @@ async fn an_operation_ends_at_its_own_deadline() {
     network.thaw("b");
 }
 
-/// More than may wait for one peer at once, in either direction: what was refused for that is asked for again while the
-/// rest is answered.
-// caught by: a call that gives up what found no room in the first round
+/// One call exceeds the send queue to a peer, in both directions. The parts that did not fit are retried as
+/// the others complete.
+// Catches: a call that abandons the parts that found the queue full on the first attempt.
 #[tokio::test(start_paused = true)]
 async fn more_than_one_queue_holds_is_written_and_read_in_one_call() {
     let network = Network::new();
@@ -488,5 +488,5 @@ async fn more_than_one_queue_holds_is_written_and_read_in_one_call() {
     assert_eq!(all[0].put_batch(records).await.unwrap(), 75);
     let found = all[0].get_by_match_object(Partition::All, pattern![_, _]).await.unwrap();
     assert_eq!(found.len(), 75);
-    assert_eq!(all[0].stats().busy, 0, "nobody was told of it");
+    assert_eq!(all[0].stats().busy, 0, "Busy must not reach the caller");
 }

@@ -1,4 +1,5 @@
-//! Sides that do not see one another: who goes on, who waits, what is merged, and what is told.
+//! The cache under network partitions: which side keeps serving, how replicas merge afterwards, and how lost
+//! writes are reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,7 @@ fn hasty(cache: &Cache) -> Cache {
     with_timeout(cache, Duration::from_millis(500))
 }
 
-/// Every loser that any of these nodes reports from now on.
+/// Collects the losing writes that these nodes report from now on.
 fn losers(all: &[Cache]) -> Arc<Mutex<Vec<Loser>>> {
     let losers = Arc::new(Mutex::new(Vec::new()));
     for cache in all {
@@ -30,8 +31,8 @@ fn losers(all: &[Cache]) -> Arc<Mutex<Vec<Loser>>> {
 
 // ---- writes whose primary is replaced
 
-/// The caller hears nothing of it: the write waits for a majority, its primary learns that another one serves, and the
-/// write is made again there.
+/// The write waits for a majority until its primary learns that it was replaced. It is then retried on the
+/// new primary, and the caller sees only the success.
 #[tokio::test(start_paused = true)]
 async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() {
     let (network, nodes, all) = three(&config().replicas(3)).await;
@@ -50,16 +51,16 @@ async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() 
             tokio::spawn(async move {
                 match i % 2 {
                     0 => cache.put(record![key.as_str(), "after"]).await.map(|()| 1),
-                    // the first time it removed something as well: the count of the second is not to be relied on
+                    // The first attempt removed a record too, so in general the retry's count is unreliable.
                     _ => cache.delete_key(key.as_str()).await,
                 }
             })
         })
         .collect();
-    eventually("all of them wait", || all[0].stats().pending == 20).await;
+    eventually("all writes are pending", || all[0].stats().pending == 20).await;
     split(&network, &nodes, &["a"], &["b", "c"]).await;
     ready(&all[1..]).await;
-    // the others have gone on, in a later epoch
+    // The majority side continues in a later epoch.
     for (i, key) in keys.iter().enumerate() {
         all[1].put(record![key.as_str(), i as i64]).await.unwrap();
     }
@@ -79,7 +80,7 @@ async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() 
     }
 }
 
-/// What must not be done twice is not made again: the caller is told that it is open.
+/// A write that is not idempotent is not retried: the caller gets an error with `Applied::Unknown`.
 #[tokio::test(start_paused = true)]
 async fn a_write_that_must_not_be_made_twice_is_left_open() {
     use muster_router::cache::Table;
@@ -96,24 +97,24 @@ async fn a_write_that_must_not_be_made_twice_is_left_open() {
     assert_eq!(error, CacheError::NotEnoughAcks { got: 1, need: 2 });
     assert_eq!(error.applied(), Applied::Unknown);
     let found = all[1].get_key(key.as_str()).await.unwrap();
-    assert!(found.len() <= 1, "never twice: {found:?}");
+    assert!(found.len() <= 1, "the write was applied twice: {found:?}");
 }
 
-// ---- who goes on
+// ---- which side keeps serving
 
 #[tokio::test(start_paused = true)]
 async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
     let (network, mut nodes, mut all) = three(&config().replicas(3).partitions(4)).await;
     fill(&all[0], 100, "v").await;
     ready(&all).await;
-    eventually("all copies have all", || all.iter().all(|cache| local_len(cache) == 100)).await;
+    eventually("all records on every replica", || all.iter().all(|cache| local_len(cache) == 100)).await;
     let mut events = all[0].events();
     network.crash("b");
     network.crash("c");
     without("b", &mut nodes, &mut all);
     without("c", &mut nodes, &mut all);
     settle(&nodes).await;
-    // one copy of three: another might have been further, so nobody goes on by itself
+    // One replica of three is left. A lost replica may have been ahead, so there is no automatic takeover.
     let stalled = async {
         let mut stalled = BTreeSet::new();
         while stalled.len() < 4 {
@@ -123,7 +124,7 @@ async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, stalled).await.expect("each partition says that it stalls");
+    tokio::time::timeout(PATIENCE, stalled).await.expect("a partition sent no Stalled event");
     let readiness = all[0].readiness();
     assert_eq!((readiness.complete, readiness.missing.len()), (0, 4));
     for key in ["user:1", "user:2", "user:3"] {
@@ -136,13 +137,16 @@ async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
     }
     let served =
         |cache: &Cache| partitions(cache).filter(|p| p.serving).map(|p| p.partition).collect::<Vec<_>>();
-    eventually("what was accepted goes on", || half.iter().all(|p| served(&all[0]).contains(p))).await;
-    assert!(all[0].until_ready(Duration::from_secs(5)).await.is_err(), "the others still wait");
+    eventually("the accepted partitions serve", || half.iter().all(|p| served(&all[0]).contains(p))).await;
+    assert!(
+        all[0].until_ready(Duration::from_secs(5)).await.is_err(),
+        "the other partitions must stay stalled"
+    );
     for partition in PartitionId::all(4) {
         all[0].accept_loss(partition).unwrap();
     }
     ready(&all).await;
-    assert_eq!(readable(&all[0], 100, "v").await, 100, "the copy was whole");
+    assert_eq!(readable(&all[0], 100, "v").await, 100, "the surviving replica was complete");
     fill(&all[0], 100, "w").await;
 }
 
@@ -166,7 +170,7 @@ async fn expected_nodes_refuses_sync_writes_on_a_side_that_is_no_majority() {
     }
 }
 
-/// Half of an even number is no majority either: neither side acknowledges what it might lose.
+/// Exactly half is not a majority, so neither side acknowledges a sync write.
 #[tokio::test(start_paused = true)]
 async fn expected_nodes_lets_neither_half_write_sync_and_async_goes_on() {
     let network = Network::new();
@@ -207,9 +211,9 @@ async fn expected_nodes_keeps_a_partition_from_beginning_empty_before_most_have_
     assert_eq!(all[1].get_key("k").await.unwrap(), [record!["k", 1]]);
 }
 
-// ---- what is merged and told
+// ---- merging and conflict reports
 
-/// Both copies of the side that loses offer the same: each loser is told once.
+/// Both replicas of the losing side offer the same records, but each losing write is reported once.
 #[tokio::test(start_paused = true)]
 async fn each_loser_is_told_once_though_every_copy_of_its_side_offers_it() {
     let network = Network::new();
@@ -222,7 +226,7 @@ async fn each_loser_is_told_once_though_every_copy_of_its_side_offers_it() {
     for side in [0, 2] {
         fill(&all[side], 40, &format!("side {side}")).await;
         let both = [&all[side], &all[side + 1]];
-        eventually("both copies have it", || {
+        eventually("the write on both replicas of the side", || {
             both.iter().all(|cache| {
                 let wanted = Term::from(format!("side {side}"));
                 let count = |n: usize, record: &muster_router::cache::Record| {
@@ -235,19 +239,19 @@ async fn each_loser_is_told_once_though_every_copy_of_its_side_offers_it() {
     }
     heal(&network, &nodes, &all).await;
     assert_copies_agree(&all).await;
-    eventually("each loser is told", || losers.lock().unwrap().len() >= 40).await;
+    eventually("a report for each losing write", || losers.lock().unwrap().len() >= 40).await;
     let mut told: BTreeMap<(Option<Term>, String), usize> = BTreeMap::new();
     for loser in losers.lock().unwrap().iter() {
         *told.entry((loser.key.clone(), loser.version.to_string())).or_default() += 1;
     }
     assert!(told.values().all(|times| *times == 1), "{told:?}");
     let keys: BTreeSet<_> = told.keys().map(|(key, _)| key.clone()).collect();
-    assert_eq!((keys.len(), told.len()), (40, 40), "one of two writes of each key");
+    assert_eq!((keys.len(), told.len()), (40, 40), "each key has one losing write");
 }
 
-/// One whose requests come to both sides of a split sees what it wrote last, or hears that the partition went on without
-/// it; what it wrote before is an old value.
-// caught by: the highest version of a session kept, and not what it wrote last
+/// A session that writes on both sides of a network partition reads its last write or gets `WriteLost`. It
+/// never reads its earlier write.
+// Catches: a session that keeps its highest version instead of its latest write.
 #[tokio::test(start_paused = true)]
 async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
     let (network, nodes, all) = three(&config().write_mode(WriteMode::Async)).await;
@@ -285,8 +289,8 @@ async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
     assert!(seen["told"] > 0, "{seen:?}");
 }
 
-/// The deletes of a long split are forgotten on the side that made them. A copy of the other side, which has missed
-/// them, is then given up and told of, for nobody can say what of it was deleted.
+/// During a long network partition, one side's tombstones expire. The other side's replica missed those
+/// deletes and cannot be merged safely, so it is discarded and reported.
 #[tokio::test(start_paused = true)]
 async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_discarded_and_told() {
     let brief = Duration::from_secs(2);
@@ -303,7 +307,8 @@ async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_dis
     let at_c: Vec<usize> = (0..120).filter(|i| is_at_c(*i)).collect();
     split(&network, &nodes, &["a", "b"], &["c"]).await;
     ready(&all[..2]).await;
-    // one side deletes most and goes on for long; the other writes one record to each of its partitions
+    // One side deletes most records and outlasts its tombstones. The other writes one record to each of its
+    // partitions.
     for i in 0..100 {
         assert_eq!(all[0].delete_key(format!("user:{i}")).await.unwrap(), 1);
     }
@@ -315,7 +320,7 @@ async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_dis
         all[2].put(user(*i, "other side")).await.unwrap();
     }
     let deleted_bytes = || partitions(&all[0]).filter(|p| p.records == 0).map(|p| p.bytes).sum::<u64>();
-    eventually("the deletes are forgotten", || deleted_bytes() == 0).await;
+    eventually("the tombstones expire", || deleted_bytes() == 0).await;
     pass(brief * 10).await;
     heal(&network, &nodes, &all).await;
     assert_copies_of_partitions_agree(&all).await;
@@ -331,17 +336,20 @@ async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_dis
             discarded += usize::from(matches!(event, CacheEvent::Discarded { .. }));
         }
     }
-    assert!(discarded > 0, "it is told");
+    assert!(discarded > 0, "no Discarded event");
     let told: BTreeSet<Option<Term>> = losers.lock().unwrap().iter().map(|loser| loser.key.clone()).collect();
     for i in written.values().filter(|i| **i < 100) {
-        assert!(told.contains(&Some(Term::from(format!("user:{i}")))), "user:{i} was accepted, and is told");
+        assert!(
+            told.contains(&Some(Term::from(format!("user:{i}")))),
+            "the lost write of user:{i} was not reported"
+        );
     }
     let left = all[1].get_by_match_object(Partition::All, pattern![_, _]).await.unwrap();
     assert_eq!(left.len(), 20);
 }
 
-/// A delete of a key of a bag takes away what it has seen; what the other side has put meanwhile stays if its version
-/// is higher. Then the delete is what is lost, and is told.
+/// In a bag, deleting a key removes the records that the delete has seen. A concurrent put on the other side
+/// survives if its version is higher; the delete is then reported as the loser.
 #[tokio::test(start_paused = true)]
 async fn in_a_bag_a_delete_that_the_other_sides_put_outlives_is_told() {
     use muster_router::cache::Table;
@@ -352,7 +360,8 @@ async fn in_a_bag_a_delete_that_the_other_sides_put_outlives_is_told() {
         fill(&all[0], 40, "before").await;
         let losers = losers(&all);
         split(&network, &nodes, &["a"], &["b"]).await;
-        // each side deletes half of the keys and puts to the others: one of the two comes first in every partition
+        // Each side deletes half of the keys and puts to the other half, so both outcomes occur whichever
+        // side has the higher versions.
         for i in 0..40 {
             let (deletes, puts) = (&all[i % 2], &all[1 - i % 2]);
             assert_eq!(deletes.delete_key(format!("user:{i}")).await.unwrap(), 1);
@@ -363,11 +372,11 @@ async fn in_a_bag_a_delete_that_the_other_sides_put_outlives_is_told() {
         let told = || -> BTreeMap<Term, Vec<Loser>> {
             let mut told: BTreeMap<Term, Vec<Loser>> = BTreeMap::new();
             for loser in losers.lock().unwrap().iter() {
-                told.entry(loser.key.clone().expect("of one key")).or_default().push(loser.clone());
+                told.entry(loser.key.clone().expect("the loser has a key")).or_default().push(loser.clone());
             }
             told
         };
-        eventually("of each key one side is told", || told().len() == 40).await;
+        eventually("a report for each key", || told().len() == 40).await;
         let mut outlived = 0;
         for (key, told) in told() {
             let found = all[0].get_key(key.clone()).await.unwrap();
@@ -377,15 +386,16 @@ async fn in_a_bag_a_delete_that_the_other_sides_put_outlives_is_told() {
             assert_eq!(told.len(), 1, "{key}: {told:?}");
             assert_eq!(is_delete(&told[0]), stays, "{table} {key}: {told:?}, and {found:?} stays");
         }
-        assert!(outlived > 0 && outlived < 40, "both happened: {outlived}");
+        assert!(outlived > 0 && outlived < 40, "both outcomes must occur: {outlived}");
     }
 }
 
-/// For fewer copies than nodes: the records of all copies together are two of each.
+/// Waits until the active replicas of each partition agree in record count and size. Unlike
+/// `assert_copies_agree`, this works with fewer replicas than nodes.
 async fn assert_copies_of_partitions_agree(all: &[Cache]) {
-    eventually("all copies agree", || {
+    eventually("all replicas agree", || {
         PartitionId::all(all[0].config().partitions).all(|partition| {
-            let states = all.iter().map(|cache| cache.status(partition).expect("has it"));
+            let states = all.iter().map(|cache| cache.status(partition).expect("the partition exists"));
             let sizes: BTreeSet<_> =
                 states.filter(|p| p.state == OwnerState::Active).map(|p| (p.records, p.bytes)).collect();
             sizes.len() == 1
@@ -407,11 +417,11 @@ async fn with_two_copies_each_side_goes_on_and_one_of_two_writes_wins() {
     }
     heal(&network, &nodes, &all).await;
     assert_copies_agree(&all).await;
-    eventually("each loser is told", || losers.lock().unwrap().len() == 30).await;
+    eventually("a report for each losing write", || losers.lock().unwrap().len() == 30).await;
     let told = losers.lock().unwrap().clone();
     for loser in &told {
         let key = loser.key.clone().unwrap();
         let kept = all[0].get_key(key.clone()).await.unwrap();
-        assert_ne!(kept.first(), loser.record.as_ref(), "{key:?} was kept and is told as lost");
+        assert_ne!(kept.first(), loser.record.as_ref(), "{key:?} was kept but reported as lost");
     }
 }

@@ -1,4 +1,4 @@
-//! Write mode `strong` on real nodes: everything through the driver, the transport and the handle.
+//! Write mode `Strong` end to end, through the handle, the driver and the memory transport.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn strong_writes_survive_a_crash_a_join_and_a_drain() {
     assert_eq!(all[1].get_key(key.as_str()).await.unwrap(), [record![key.as_str(), 1]]);
     assert_eq!(all[1].delete_key(key.as_str()).await.unwrap(), 1);
     assert_eq!(all[2].get_key(key.as_str()).await.unwrap(), []);
-    // a hands everything over while it is written to, and ends at once
+    // a drains during writes and shuts down immediately afterwards.
     assert!(partitions(&all[0]).any(|status| status.serving), "a has something to hand over");
     let writer = all[1].clone();
     let writes = tokio::spawn(async move { fill(&writer, 300, "w").await });
@@ -50,20 +50,20 @@ async fn strong_writes_survive_a_crash_a_join_and_a_drain() {
         assert_eq!(readable(cache, 300, "w").await, 300, "{}", cache.peer());
     }
     settled(&nodes, &all).await;
-    // every copy that a had is somewhere else: another death costs nothing
+    // a's replicas have all moved, so another crash loses nothing.
     network.crash("c");
     without("c", &mut nodes, &mut all);
     assert_eq!(readable(&all[0], 300, "w").await, 300);
 }
 
-/// Owners are cut off while strong writes are under way: some are committed, some cannot be. What is answered is on every
-/// copy and outlives the primary; what is not is an error, and is there only if the error leaves that open.
+/// An owner freezes during strong writes, so some commit and some cannot. An acknowledged write survives its
+/// primary. A failed write may be visible only if its error allows that.
 #[tokio::test(start_paused = true)]
 async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered_is_there() {
     let (network, mut nodes, mut all) = three(&strong().expected_nodes(Some(3))).await;
     fill(&all[0], 60, "before").await;
     network.freeze("c");
-    // not all owners can prepare it before the time is over: none may be answered as done that is kept by c
+    // A write needs every owner to prepare it, so the writes to c's partitions must time out.
     let hasty = with_timeout(&all[0], Duration::from_millis(300));
     let kept_by_c: Vec<bool> = (0..60)
         .map(|i| {
@@ -92,13 +92,13 @@ async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered
         let found = all[1].get_key(format!("user:{i}")).await.unwrap();
         let (old, new) = ([user(i, "before")], [user(i, "after")]);
         match answer.as_ref().map_err(CacheError::applied) {
-            Ok(()) => assert_eq!(found, new, "user:{i} was answered"),
+            Ok(()) => assert_eq!(found, new, "user:{i} was acknowledged"),
             Err(Applied::No) => assert_eq!(found, old, "user:{i} has failed"),
             Err(Applied::Yes | Applied::Unknown) => assert!(found == old || found == new, "{found:?}"),
         }
         now.push(found);
     }
-    // whoever is asked, and whoever dies: nothing changes any more
+    // The results are the same on every node, before and after a crash.
     for round in 0..2 {
         for cache in &all {
             for (i, known) in now.iter().enumerate() {
@@ -120,17 +120,17 @@ async fn a_side_of_a_split_goes_on_only_if_it_can_decide() {
     fill(&all[0], 100, "before").await;
     let keys: Vec<_> = ["a", "b", "c"].into_iter().map(|node| key_at(&all[0], node, 0)).collect();
     split(&network, &nodes, &["c"], &["a", "b"]).await;
-    // the two go on with everything
+    // The majority serves every partition.
     for key in &keys {
         all[0].put(record![key.as_str(), "after"]).await.unwrap();
     }
-    // the one neither writes nor reads what may have changed meanwhile
+    // The minority can neither write nor read, as its data may be stale.
     let hasty = with_timeout(&all[2], Duration::from_millis(500));
     for key in &keys {
         hasty.put(record![key.as_str(), "alone"]).await.unwrap_err();
         hasty.get_key(key.as_str()).await.unwrap_err();
     }
-    // nor can an operator there throw away what the two have, now or when the split is over
+    // Nor can an operator on the minority side discard the majority's data, now or after healing.
     for partition in partitions(&all[2]).map(|status| status.partition) {
         let refused = all[2].accept_loss(partition).unwrap_err();
         assert!(matches!(refused, CacheError::NoQuorum { .. }), "{refused}");
@@ -145,7 +145,8 @@ async fn a_side_of_a_split_goes_on_only_if_it_can_decide() {
     }
 }
 
-// caught by: an epoch before the first one of a lineage taken for one that the copy has: the read says that nothing is there
+// Catches: an epoch from before the start of a lineage that is treated as part of it, so that the read
+// returns "not found".
 #[tokio::test(start_paused = true)]
 async fn a_session_is_told_that_its_write_went_with_an_accepted_loss() {
     let (network, mut nodes, mut all) = three(&strong().replicas(1)).await;
@@ -168,15 +169,15 @@ async fn a_session_is_told_that_its_write_went_with_an_accepted_loss() {
     }
 }
 
-// caught by: counters that begin again, so that what an earlier cluster wrote seems later than all that its primary knows of, and
-// is waited for until the deadline
+// Catches: epoch counters that restart with the cluster. A version from the earlier cluster would look newer
+// than the primary's, and the read would wait until its deadline.
 #[tokio::test(start_paused = true)]
 async fn a_session_of_a_cluster_that_is_no_more_is_told_at_once() {
     let (network, mut nodes, mut all) = three(&strong()).await;
     let key = key_at(&all[0], "c", 0);
     let young = all[0].session();
     young.put(record![key.as_str(), "mine"]).await.unwrap();
-    // the counter rises with each that goes and comes
+    // Each crash and rejoin raises the epoch.
     for _ in 0..2 {
         network.crash("c");
         without("c", &mut nodes, &mut all);
@@ -230,7 +231,7 @@ async fn strong_without_expected_nodes_is_refused() {
     );
 }
 
-// caught by: a rate for each partition's copy, so that a newcomer is filled by all at once
+// Catches: a rate limit per partition, which lets concurrent transfers overload a new node.
 #[tokio::test(start_paused = true)]
 async fn copies_of_a_strong_cache_are_filled_at_the_rate_of_the_node() {
     let network = Network::new();
@@ -243,9 +244,9 @@ async fn copies_of_a_strong_cache_are_filled_at_the_rate_of_the_node() {
     let start = tokio::time::Instant::now();
     all.push(open(&nodes[3], &slow).await);
     settled(&nodes, &all).await;
-    eventually("everything is where it belongs", || partitions(&all[0]).all(|p| p.owners == p.wanted)).await;
+    eventually("the end of rebalancing", || partitions(&all[0]).all(|p| p.owners == p.wanted)).await;
     let taken: u64 = partitions(&all[3]).map(|status| status.bytes).sum();
-    // from all of the others, each at its rate, with a tenth of a second ahead
+    // Three senders, each at its own rate. Halving the time allows for their initial burst.
     let least = Duration::from_secs_f64(taken as f64 / f64::from(3 * (64 << 10))) / 2;
     assert!(taken > 300_000 && start.elapsed() > least, "{taken} bytes in {:?}", start.elapsed());
 }

@@ -1,15 +1,16 @@
-//! What one call costs in instructions, held against bounds: a seventh above what it was when they were last set, so that
-//! a change is noticed and another compiler is not. Lower them when something has become cheaper.
+//! Upper bounds on the instructions per call, counted by callgrind. Each bound is about a seventh above the
+//! measured count: enough to tolerate another compiler, and little enough to catch a regression. Lower a
+//! bound when a call gets cheaper.
 //!
-//! `cargo test --release --test footprint instructions -- --nocapture` prints the counts. Needs valgrind, and says so where it skips;
-//! with `MUSTER_REQUIRE_ALL=1` a skip is a failure, but for that of a debug build, whose counts say nothing.
+//! `cargo test --release --test footprint instructions -- --nocapture` prints the counts. The test is skipped in
+//! debug builds and without valgrind; with `MUSTER_REQUIRE_ALL=1`, missing valgrind is a failure.
 
 #[path = "../../benches/local/counted.rs"]
 mod counted;
 
 #[test]
 fn a_call_takes_so_many_instructions() {
-    // this program is the one that is counted, too
+    // Callgrind runs this same binary. In that child process, do the counted work and return.
     if counted::counted() {
         return;
     }

@@ -1,7 +1,9 @@
-//! What the routing core and the whole handle allocate and keep, counted. The bounds of what is kept lie up to a seventh above what it is
-//! today, so that a change is noticed. `cargo test --release --test footprint memory -- --nocapture` prints them.
+//! Upper bounds on the allocations and retained memory of the routing core and of the whole handle. Each bound on
+//! retained bytes is at most a seventh above the measured value, so that a regression fails.
+//!
+//! `cargo test --release --test footprint memory -- --nocapture` prints the figures.
 
-// a debug build allocates for its checks, and looks at too few groups
+// Debug builds allocate for their invariant checks, and use too few groups.
 #[cfg(not(debug_assertions))]
 #[path = "../../benches/memory/pair.rs"]
 mod pair;
@@ -18,7 +20,8 @@ use muster_router::*;
 
 type Time = Duration;
 
-/// Groups for the figures per group. Debug builds check every table after every input.
+/// The number of groups behind the per-group figures. Smaller in debug builds, which validate the tables
+/// after every input.
 const GROUPS: usize = if cfg!(debug_assertions) { 1_000 } else { 100_000 };
 
 #[derive(Default)]
@@ -31,11 +34,12 @@ impl Wire for Out {
     }
 }
 
+/// Sans-IO nodes connected by queues, with allocations counted per node.
 struct Cores {
     nodes: Vec<Node<u64>>,
     out: Vec<Out>,
     now: Time,
-    /// What each node has allocated and kept in its own steps.
+    /// The allocations made in each node's own steps.
     counted: Vec<AllocationInfo>,
     settled: usize,
 }
@@ -80,7 +84,7 @@ impl Cores {
         result.unwrap()
     }
 
-    /// Carries messages until nobody has anything to say.
+    /// Delivers messages until every node is idle.
     fn run(&mut self) {
         loop {
             let mut idle = true;
@@ -110,7 +114,7 @@ impl Cores {
         while let Some(outgoing) = self.step(at, |node, _, now| node.poll_transmit(to, now)) {
             let (there, from) = (self.at(to), self.nodes[at].me().clone());
             let message = outgoing.message.clone();
-            // each frees what it has allocated, or the figures of one would run into those of the other
+            // Each node frees its own allocations, so that the per-node figures stay separate.
             self.step(at, |_, _, _| drop(outgoing));
             self.step(there, |node, out, now| {
                 let mine = message.clone();
@@ -134,7 +138,7 @@ impl Cores {
         self.counted.fill(AllocationInfo::default());
     }
 
-    /// The wished number of groups that the node of that name routes.
+    /// Returns `count` groups whose router is the named node.
     fn groups(&self, router: &str, count: usize) -> Vec<Group> {
         let ring = self.nodes[0].with_published(|p| p.ring.clone());
         let named = (0u64..).map(|i| Group::from(format!("room:{i:010}")));
@@ -153,7 +157,7 @@ fn each(total: i64, count: usize) -> f64 {
     total as f64 / count as f64
 }
 
-/// What a source keeps for a group and its router for a row, in bytes, with so many groups.
+/// Retained bytes per group on the source and per row on the router, with `count` groups.
 fn kept(count: usize) -> (f64, f64) {
     let mut cores = Cores::new(&["a", "b"]);
     let groups = cores.groups("b", count);
@@ -166,8 +170,8 @@ fn kept(count: usize) -> (f64, f64) {
     (each(cores.counted[0].bytes_current, count), each(cores.counted[1].bytes_current, count))
 }
 
-/// Every group has a first member on `a`, and a row at its router `b`. The names are shared by both: their bytes
-/// are the caller's and not counted. Tables grow by doubling, so several sizes are looked at.
+/// Each group has one member on `a` and a row on its router `b`. Both share the caller's name bytes, which
+/// are not counted. Tables grow by doubling, so several sizes are measured.
 #[test]
 fn a_row_and_a_held_group_are_small() {
     for count in (4..=8).map(|quarters| GROUPS * quarters / 4) {
@@ -175,7 +179,7 @@ fn a_row_and_a_held_group_are_small() {
         println!(
             "bytes kept, {count} groups: {group:.1} a held group with one member, {row:.1} a row at its router"
         );
-        // a debug build looks at few groups, where what is kept only once weighs more
+        // With the few groups of a debug build, the fixed overhead dominates.
         if !cfg!(debug_assertions) {
             assert!(group <= 110.0, "a held group takes {group:.1} B");
             assert!(row <= 80.0, "a row takes {row:.1} B");
@@ -225,7 +229,7 @@ fn reading_allocates_nothing_or_once() {
     assert_eq!(members, 0);
 }
 
-/// Caller a, router b, sources a, b and c, one member each; steady state.
+/// Steady state with caller a, router b, and one member each on a, b and c.
 #[test]
 fn a_broadcast_allocates_a_bounded_number_of_times() {
     let mut cores = Cores::new(&["a", "b", "c"]);
@@ -257,18 +261,18 @@ fn a_broadcast_allocates_a_bounded_number_of_times() {
     cast(&mut cores, 10_000);
     assert_eq!(cores.settled, 10_000);
     let at: Vec<f64> = cores.counted.iter().map(|c| each(c.count_total as i64, 10_000)).collect();
-    // what one node allocates another may free: only the sum says something
+    // One node may free another's allocation, so only the sum is meaningful.
     let kept = each(cores.counted.iter().map(|c| c.bytes_current).sum(), 10_000);
     println!("allocations a broadcast: caller {:.2}, router {:.2}, source {:.2}", at[0], at[1], at[2]);
     println!("bytes kept a broadcast: {kept:.2} on all nodes");
-    assert!(kept.abs() < 2.0, "nothing stays of a broadcast that is over");
+    assert!(kept.abs() < 2.0, "a finished broadcast retains memory");
     if !cfg!(debug_assertions) {
-        // one frame more or less would show
+        // Tight enough to detect one extra frame.
         assert!(at[0] <= 2.5 && at[1] <= 3.5 && at[2] <= 0.5, "{at:?}");
     }
 }
 
-/// The fast path of the cache: a read that the node may answer itself costs the answer, and nothing else.
+/// The cache's fast path: a read that the node answers locally allocates only its result.
 #[cfg(feature = "cache")]
 #[test]
 fn a_read_of_the_cache_allocates_its_answer() {
@@ -306,7 +310,7 @@ fn a_read_of_the_cache_allocates_its_answer() {
     }
 }
 
-/// With driver and memory transport, as a server uses it.
+/// Includes the driver and the memory transport.
 #[cfg(not(debug_assertions))]
 #[test]
 fn the_whole_handle_keeps_little() {
@@ -327,7 +331,7 @@ fn a_broadcast_of_the_whole_handle_allocates_a_bounded_number_of_times() {
     assert!(alone <= 24.5 && under_load <= 4.5);
 }
 
-// caught by: a log that keeps what all owners have
+// Catches: a replication log that retains entries after every owner has them.
 #[cfg(all(feature = "cache", not(debug_assertions)))]
 #[test]
 fn a_put_allocates_a_few_times_and_keeps_nothing_of_what_it_replaces() {

@@ -1,4 +1,7 @@
-//! What the tests of the public handle share.
+//! Helpers shared by the `api`, `cache` and `transport` tests: clusters, waits and faulty transports.
+//!
+//! A test runs on a paused clock where it can. A test on the real clock waits for conditions under a
+//! watchdog, uses the `tolerant_*` timeouts, and puts any other time bound behind [`timing_checks`].
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::BTreeSet;
@@ -17,7 +20,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::sync::watch;
 
-/// Far longer than anything may take; virtual in tests with paused time.
+/// The limit of every wait: far longer than any operation needs. Virtual time on a paused clock.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The longest stall that a test on the real clock survives, where a timeout must stay below [`PATIENCE`].
@@ -62,17 +65,17 @@ pub async fn start(network: &Network, name: &str) -> Muster {
     Muster::builder("rooms").transport(network.node(name)).start().await.expect("starts")
 }
 
-/// Nodes of these names, all ready with the same view.
+/// Starts the named nodes and waits until they are ready with the same view.
 pub async fn cluster<const N: usize>(network: &Network, names: [&str; N]) -> [Muster; N] {
     let mut all = Vec::new();
     for name in names {
         all.push(start(network, name).await);
     }
     settle(&all).await;
-    all.try_into().expect("as many as names")
+    all.try_into().expect("one node per name")
 }
 
-/// Waits until all of these are ready with one view of just these.
+/// Waits until these nodes are ready and share a view of exactly this size.
 pub async fn settle(all: &[Muster]) {
     for muster in all {
         muster
@@ -138,34 +141,37 @@ pub fn refusing_address() -> String {
     address.to_string()
 }
 
-/// Lets virtual time pass. Only for tests with paused time.
+/// Advances virtual time. Only for tests on a paused clock.
 pub async fn pass(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
-/// A group whose router is `node`, among those that start with `prefix`.
+/// Finds a group name that starts with `prefix` and whose router is `node`.
 pub fn group_routed_by(muster: &Muster, node: &str, prefix: &str) -> String {
     let ring = muster.ring();
     (0..10_000)
         .map(|i| format!("{prefix}{i}"))
         .find(|group| ring.router_for(group).is_some_and(|router| router.as_str() == node))
-        .expect("every node routes something")
+        .expect("the node routes no group with this prefix")
 }
 
-/// Everything that waits, as text.
+/// Drains the mailbox without waiting and returns the payloads as text.
 pub fn waiting(inbox: &mut Subscription) -> Vec<String> {
     std::iter::from_fn(|| inbox.try_recv())
         .map(|m| String::from_utf8_lossy(m.payload()).into_owned())
         .collect()
 }
 
-/// The next message as text.
+/// Waits for the next message and returns its payload as text.
 pub async fn next(inbox: &mut Subscription) -> String {
-    let message = tokio::time::timeout(PATIENCE, inbox.recv()).await.expect("in time").expect("open");
+    let message = tokio::time::timeout(PATIENCE, inbox.recv())
+        .await
+        .expect("no message arrived")
+        .expect("the subscription is closed");
     String::from_utf8_lossy(message.payload()).into_owned()
 }
 
-/// Counts what it gets, and whether it still lives.
+/// A subscriber that counts its deliveries and its live clones.
 #[derive(Clone, Default)]
 pub struct Counter {
     pub got: Arc<AtomicUsize>,
@@ -177,7 +183,7 @@ impl Counter {
         self.got.load(Ordering::SeqCst)
     }
 
-    /// How many clones there are beside this one.
+    /// The number of other live clones, which shows whether the library still holds the subscriber.
     pub fn others(&self) -> usize {
         Arc::strong_count(&self.alive) - 1
     }
@@ -190,7 +196,7 @@ impl Subscriber for Counter {
     }
 }
 
-/// Which lanes to which nodes are shut.
+/// Controls which lanes of a [`Valved`] transport are blocked, per destination.
 #[derive(Clone)]
 pub struct Valves(Arc<watch::Sender<BTreeSet<(String, usize)>>>);
 
@@ -212,8 +218,7 @@ impl Valves {
     }
 }
 
-/// A memory transport whose lanes can be shut: they are full then. It may also keep to itself that discovery is
-/// over.
+/// A memory transport whose lanes can be blocked. A blocked lane behaves like a full queue.
 pub struct Valved {
     inner: MemoryTransport,
     valves: Valves,
@@ -233,13 +238,14 @@ impl Valved {
         (this, valves)
     }
 
-    /// Never says that discovery is over.
+    /// Suppresses `discovery_settled`, so a lone node settles only after `singleton_timeout`.
     pub fn quiet(mut self) -> Self {
         self.quiet = true;
         self
     }
 }
 
+/// Forwards every report except `discovery_settled`.
 struct Filter(Inbound);
 
 impl Receiver for Filter {
@@ -279,7 +285,7 @@ impl Transport for Valved {
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let mut changes = self.valves.0.subscribe();
         while self.valves.is_shut(to, frame.lane) {
-            changes.changed().await.expect("the sender is ours");
+            changes.changed().await.expect("the transport holds the sender");
         }
         self.inner.send(to, frame).await
     }
@@ -299,7 +305,7 @@ impl Transport for Valved {
     }
 }
 
-/// A memory transport that panics at every other frame, before it has taken it, and when it has left the network.
+/// A memory transport that panics on every second send, before it accepts the frame, and after its shutdown.
 pub struct Shaky {
     inner: MemoryTransport,
     frames: AtomicUsize,
@@ -311,7 +317,7 @@ impl Shaky {
     }
 
     fn shake(&self) {
-        assert!(self.frames.fetch_add(1, Ordering::SeqCst) % 2 == 1, "a frame fell down");
+        assert!(self.frames.fetch_add(1, Ordering::SeqCst) % 2 == 1, "injected panic in send");
     }
 }
 
@@ -341,6 +347,6 @@ impl Transport for Shaky {
 
     async fn shutdown(&self) {
         self.inner.shutdown().await;
-        panic!("the network fell down");
+        panic!("injected panic in shutdown");
     }
 }

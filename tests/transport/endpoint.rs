@@ -1,4 +1,4 @@
-//! An endpoint and strangers: what comes in over connections that nobody has authenticated.
+//! `Endpoint` on its own, with the test playing an unauthenticated peer at the other end of each connection.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -21,7 +21,7 @@ enum Told {
     Down(Peer),
 }
 
-/// Keeps what it hears; tries to send while a peer is reported down.
+/// Records ups and downs, and attempts a send from inside each `peer_down`.
 struct Log {
     told: Mutex<Vec<Told>>,
     sent_in_down: Mutex<Vec<bool>>,
@@ -67,7 +67,7 @@ async fn start(name: &str, connections: usize) -> Node {
     Node { endpoint, running: running.unwrap(), log, me }
 }
 
-/// A connection that came in: what to write to the node and what it writes.
+/// Opens an inbound connection. Returns the channels to and from the node.
 fn connect(node: &Node) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>) {
     let ((to_node, mut from), (to, from_node)) = (mpsc::channel::<Bytes>(64), mpsc::channel::<Bytes>(64));
     let running = node.running.clone();
@@ -94,11 +94,11 @@ fn hello(of: &Peer, scope: &str) -> Bytes {
     }
 }
 
-/// Until the node closes the connection.
+/// Waits until the node closes the connection.
 async fn closed(from: &mut mpsc::Receiver<Bytes>) {
     tokio::time::timeout(PATIENCE, async { while from.recv().await.is_some() {} })
         .await
-        .expect("it is closed");
+        .expect("the connection stayed open");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,27 +107,27 @@ async fn a_stranger_that_is_refused_does_not_keep_us_from_dialling() {
     let (to, mut from) = connect(&node);
     to.send(hello(&peer("b", 5), "another scope")).await.unwrap();
     closed(&mut from).await;
-    assert!(node.running.attempt(&node_id("b")).is_some(), "b is not dialled");
+    assert!(node.running.attempt(&node_id("b")).is_some(), "the refusal blocks dialling b");
 }
 
-/// The strangers' answers used to pile up without an end.
+/// Pongs for a peer that does not read must not accumulate without limit.
 #[tokio::test(start_paused = true)]
 async fn one_who_pings_and_reads_nothing_is_owed_little() {
     let node = start("a", 16).await;
     let (to, mut from) = connect(&node);
-    // below a, so a follows and waits
+    // The name sorts below "a", so the node is the follower and waits for the leader.
     to.send(hello(&peer("0", 5), "s")).await.unwrap();
     let ping = Packet { head: Bytes::from_static(&[7, 1, 0, 0, 0]), body: Bytes::new() }.to_bytes();
     let pings = 30_000;
     for _ in 0..pings {
         to.send(ping.clone()).await.unwrap();
     }
-    // its hello, then answers, until none has come for a while
+    // Counts the hello and the pongs, until the node is idle.
     let mut answers = 0;
     while let Ok(Some(_)) = tokio::time::timeout(Duration::from_millis(500), from.recv()).await {
         answers += 1;
     }
-    assert!((1..5000).contains(&answers), "{answers} answers were kept for {pings} pings");
+    assert!((1..5000).contains(&answers), "{answers} pongs were queued for {pings} pings");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,7 +137,10 @@ async fn a_name_that_is_lost_after_the_start_is_reported() {
     let later = Peer::new(node_id("a"), node.me.incarnation.next());
     to.send(hello(&later, "s")).await.unwrap();
     closed(&mut from).await;
-    eventually("the router hears of it", || node.log.told.lock().contains(&Told::Up(later.clone()))).await;
+    eventually("the report of the later incarnation", || {
+        node.log.told.lock().contains(&Told::Up(later.clone()))
+    })
+    .await;
     node.endpoint.shutdown().await;
 }
 
@@ -147,7 +150,7 @@ async fn connections_beyond_the_bound_are_dropped_and_counted() {
     let mut kept = Vec::new();
     for _ in 0..4 {
         let (to, mut from) = connect(&node);
-        // its hello says that it is carried
+        // The hello shows that the connection was accepted.
         tokio::time::timeout(PATIENCE, from.recv()).await.unwrap().expect("a hello");
         kept.push((to, from));
     }
@@ -163,11 +166,12 @@ async fn connections_beyond_the_bound_are_dropped_and_counted() {
         if tokio::time::timeout(PATIENCE, from.recv()).await.unwrap().is_some() {
             break;
         }
-        assert!(tokio::time::Instant::now() < deadline, "there is no room again");
+        assert!(tokio::time::Instant::now() < deadline, "the closed connection's slot was not freed");
     }
 }
 
-/// Carries until the peer is linked there; what the node wrote after that stays.
+/// Runs the leader's side of the handshake until it is linked. Later packets from the node stay in the
+/// channel.
 async fn link(lead: &mut Links, to: &mpsc::Sender<Bytes>, from: &mut mpsc::Receiver<Bytes>) {
     let carried = async {
         loop {
@@ -178,14 +182,14 @@ async fn link(lead: &mut Links, to: &mpsc::Sender<Bytes>, from: &mut mpsc::Recei
             if lead.is_linked(&node_id("z")) {
                 return;
             }
-            let bytes = from.recv().await.expect("the node goes on");
+            let bytes = from.recv().await.expect("the node closed the connection");
             lead.handle_packet(RawId(1), Packet::from_bytes(bytes).unwrap(), Duration::ZERO);
         }
     };
     tokio::time::timeout(PATIENCE, carried).await.expect("linked");
 }
 
-/// The leader comes back and has no session any more: the node replaces its own in one step.
+/// The leader reconnects without its session, so the node replaces its own session in one step.
 #[tokio::test(flavor = "multi_thread")]
 async fn there_is_no_link_while_a_session_that_was_replaced_is_reported_down() {
     let node = start("z", 16).await;
@@ -199,11 +203,12 @@ async fn there_is_no_link_while_a_session_that_was_replaced_is_reported_down() {
     let told = [Told::Up(b.clone()), Told::Down(b.clone()), Told::Up(b.clone())];
     eventually("replaced", || node.log.told.lock().len() >= 3).await;
     assert_eq!(*node.log.told.lock(), told);
-    assert_eq!(*node.log.sent_in_down.lock(), [false], "a frame was taken for the next session");
+    assert_eq!(*node.log.sent_in_down.lock(), [false], "a frame was accepted for the next session");
     assert!(node.endpoint.try_send(&b, Frame::new(Lane::Data, "head", "")).is_ok());
 }
 
-/// The guide's own sink is one whose close does nothing: that it is gone has to say that the connection is.
+/// Closing the guide's sink does nothing; only dropping it ends the connection. Shutdown must therefore drop
+/// the sink before it waits for the peer.
 #[tokio::test(start_paused = true)]
 async fn a_goodbye_does_not_wait_for_a_sink_that_only_ends_when_it_is_dropped() {
     let node = start("a", 16).await;
@@ -219,7 +224,7 @@ async fn a_goodbye_does_not_wait_for_a_sink_that_only_ends_when_it_is_dropped() 
     other.await.unwrap();
 }
 
-// caught by: a dial that is not noticed because it has failed before the names of the others are known
+// Catches: a failed dial that is missed because it ended before the known peers were returned.
 #[tokio::test(start_paused = true)]
 async fn a_start_does_not_wait_for_a_dial_that_has_failed_at_once() {
     let endpoint = Endpoint::new(node_id("a"), LinkConfig::default());

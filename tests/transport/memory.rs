@@ -1,4 +1,5 @@
-//! The conformance suite on the memory network, and proof that its rules can fail.
+//! The conformance suite on the memory network, and deliberately broken transports that show that its rules
+//! can fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::support::*;
 
-/// Takes everything at once.
+/// Remembers the last peer that came up and counts frames.
 #[derive(Default)]
 struct Sink(Mutex<Option<Peer>>, AtomicUsize);
 
@@ -31,8 +32,8 @@ impl Receiver for Sink {
     }
 }
 
-/// A sender that found the bell just before it rang was left waiting for ever: with many senders on a queue of four
-/// frames that happened in most runs.
+/// Many senders on a queue of four frames expose a lost wakeup: a sender that starts to wait just as capacity
+/// is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn senders_that_wait_for_room_are_all_woken() {
     let (senders, each) = (16, 2000);
@@ -66,7 +67,7 @@ async fn senders_that_wait_for_room_are_all_woken() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, all).await.expect("all of it comes");
+    tokio::time::timeout(PATIENCE, all).await.expect("frames are missing");
 }
 
 struct Memory(Network);
@@ -123,7 +124,7 @@ async fn forty_sessions_that_replace_one_another_share_no_frame() {
     conformance::sessions_that_replace_one_another_share_no_frame(&network).await.unwrap();
 }
 
-/// What a transport that is broken on purpose does wrong.
+/// The defect of a deliberately broken transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     SwapsTwoFrames,
@@ -143,7 +144,7 @@ struct Broken(Network, Fault);
 #[async_trait]
 impl Harness for Broken {
     async fn new() -> Self {
-        unreachable!("made by hand, with a fault")
+        unreachable!("constructed by `broken`, with a fault")
     }
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
         Arc::new(BrokenTransport {
@@ -216,7 +217,7 @@ impl Transport for BrokenTransport {
     }
 }
 
-/// Stands between a transport and its receiver.
+/// Injects the fault between a transport and its receiver.
 struct Tamper {
     inbound: Inbound,
     fault: Fault,
@@ -251,7 +252,7 @@ impl Receiver for Tamper {
         }
     }
     fn frame(&self, peer: &Peer, frame: Frame) {
-        // one lane, on which one task sends in the rule on order
+        // Only the control lane, on which a single task sends in `order_per_lane`.
         let number = match frame.lane {
             Lane::Control => self.frames.fetch_add(1, Ordering::Relaxed),
             Lane::Data | Lane::Bulk => usize::MAX,
@@ -278,7 +279,7 @@ fn broken(fault: Fault) -> Broken {
     Broken(tolerant_network(), fault)
 }
 
-/// The rule must fail, and for the reason that was built in.
+/// Asserts that the rule failed because of the injected fault.
 #[track_caller]
 fn assert_fails(verdict: Verdict, because: &str) {
     match verdict {

@@ -1,5 +1,5 @@
-//! The faults of the memory network, and what the link layer makes of them. On a paused clock: waits cost nothing
-//! and nothing depends on the machine.
+//! Fault injection on the memory network, and the link layer's response: retransmission, suspicion, session
+//! resumption and expiry. All but the threaded tests run on a paused clock.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -59,7 +59,7 @@ impl Log {
             .collect()
     }
 
-    /// Waits for a condition, with a deadline that only a fault reaches.
+    /// Waits until the reports satisfy `condition`, under a watchdog.
     async fn until(&self, what: &str, condition: impl Fn(&[Told]) -> bool) {
         let waiting = async {
             while !condition(&self.told.lock()) {
@@ -67,7 +67,7 @@ impl Log {
             }
         };
         if tokio::time::timeout(Duration::from_secs(600), waiting).await.is_err() {
-            panic!("waited in vain for {what}: {:?}", self.told());
+            panic!("timed out waiting for {what}: {:?}", self.told());
         }
     }
 }
@@ -119,7 +119,7 @@ impl Node {
     }
 }
 
-/// Waits until `log` has as many frames of that lane.
+/// Waits for `count` frames from `from` on this lane, and asserts that they are numbered 0, 1, 2, and so on.
 async fn frames(node: &Node, from: &Node, lane: Lane, count: u64) {
     let of = |told: &[Told]| {
         told.iter().filter(|t| matches!(t, Told::Frame(p, l, _) if *p == from.me && *l == lane)).count()
@@ -141,13 +141,13 @@ async fn a_start_returns_when_all_are_linked() {
     assert_eq!(b.log.told(), [Told::Up(a.me.clone()), Told::Settled]);
 }
 
-/// A process that gets no time to run is not a network in which nobody answers.
+/// Time during which the process was stalled must not count as time in which no peer answered.
 #[tokio::test(start_paused = true)]
 async fn a_start_that_stands_still_does_not_begin_alone() {
     let network = Network::new();
     let a = Node::start(&network, "a").await;
     let mut starting = Box::pin(Node::start(&network, "b"));
-    // its task exists, and has not run when much time has gone by
+    // Spawns the node's task, then advances the clock before the task can run.
     let begun = std::future::poll_fn(|context| Poll::Ready(starting.as_mut().poll(context).is_ready())).await;
     assert!(!begun);
     tokio::time::advance(100 * SEC).await;
@@ -214,7 +214,7 @@ async fn another_scope_is_refused_and_does_not_disturb() {
     let network = Network::new();
     let a = Node::start(&network, "a").await;
     let b = Node::with(network.node("b"), "other").await.unwrap();
-    assert_eq!(b.log.told(), [Told::Settled], "tried, and refused");
+    assert_eq!(b.log.told(), [Told::Settled], "the dial was refused");
     let c = Node::start(&network, "c").await;
     assert_eq!(c.log.links(), [Told::Up(a.me.clone())]);
     assert_eq!(network.link_stats("a").unwrap().malformed, 0);
@@ -227,7 +227,7 @@ async fn delay_keeps_the_order_and_reorder_only_within_a_lane() {
     network.delay("a", "b", 1 * MS..20 * MS);
     for value in 0..100 {
         a.try_send(&b, Lane::ALL[value as usize % 3], value).unwrap();
-        // each in a packet burst of its own
+        // Sends each frame in a burst of its own.
         tokio::time::sleep(MS / 10).await;
     }
     let all = |told: &[Told]| told.iter().filter(|t| matches!(t, Told::Frame(..))).count() == 100;
@@ -235,7 +235,7 @@ async fn delay_keeps_the_order_and_reorder_only_within_a_lane() {
     let values = |log: &Log| -> Vec<u64> {
         log.told().iter().filter_map(|t| if let Told::Frame(_, _, v) = t { Some(*v) } else { None }).collect()
     };
-    assert_eq!(values(&b.log), (0..100).collect::<Vec<_>>(), "late, in order across lanes");
+    assert_eq!(values(&b.log), (0..100).collect::<Vec<_>>(), "a delay keeps the order across lanes");
     network.delay("a", "b", Duration::ZERO..Duration::ZERO);
     b.log.told.lock().clear();
     let rule = network.rule("*", "b", Fault::Reorder(1 * MS..20 * MS));
@@ -244,10 +244,10 @@ async fn delay_keeps_the_order_and_reorder_only_within_a_lane() {
     }
     let all = |told: &[Told]| told.iter().filter(|t| matches!(t, Told::Frame(..))).count() == 300;
     b.log.until("all frames", all).await;
-    assert_ne!(values(&b.log), (0..300).collect::<Vec<_>>(), "lanes pass each other");
+    assert_ne!(values(&b.log), (0..300).collect::<Vec<_>>(), "lanes may overtake each other");
     for (index, lane) in Lane::ALL.into_iter().enumerate() {
         let sent: Vec<u64> = (0..300).filter(|v| *v as usize % 3 == index).collect();
-        assert_eq!(b.log.frames(&a.me, lane), sent, "never within a lane");
+        assert_eq!(b.log.frames(&a.me, lane), sent, "a lane keeps its order");
     }
     network.remove_rule(rule);
     assert_eq!(network.link_stats("b").unwrap().gaps, 0);
@@ -292,7 +292,7 @@ async fn what_is_lost_or_comes_twice_is_mended() {
     frames(&b, &a, Lane::Data, 2000).await;
     let stats = network.link_stats("b").unwrap();
     assert!(stats.duplicates > 0 && stats.gaps > 0 && stats.resumed > 0, "{stats:?}");
-    assert!(!b.log.links().contains(&Told::Down(a.me.clone())), "one session all the time");
+    assert!(!b.log.links().contains(&Told::Down(a.me.clone())), "the session must survive");
 }
 
 #[tokio::test(start_paused = true)]
@@ -335,7 +335,7 @@ async fn hazard_14_a_long_cut_is_down_at_both_ends_then_up_again() {
             2 => network.cut_seen_by("b", "a"),
             _ => network.cut_one_way("b", "a"),
         }
-        // the side that was told nothing finds out by itself, for it waits for an answer
+        // Outstanding frames make the end that saw no disconnect time out by itself.
         a.try_send(&b, Lane::Data, 1000).unwrap();
         b.try_send(&a, Lane::Data, 1000).unwrap();
         let (to_b, to_a) = (Told::Down(b.me.clone()), Told::Down(a.me.clone()));
@@ -355,9 +355,9 @@ async fn hazard_14_a_long_cut_is_down_at_both_ends_then_up_again() {
         b.log.told.lock().retain(|t| !matches!(t, Told::Frame(..)));
         a.try_send(&b, Lane::Data, value).unwrap();
         b.log.until("a frame", |told| told.iter().any(|t| matches!(t, Told::Frame(..)))).await;
-        assert_eq!(b.log.frames(&a.me, Lane::Data), [value], "none of the closed session");
+        assert_eq!(b.log.frames(&a.me, Lane::Data), [value], "a frame of the closed session arrived");
     }
-    assert_eq!(c.log.links().len(), 2, "the third saw both all the time");
+    assert_eq!(c.log.links().len(), 2, "the third node's links must stay up");
 }
 
 #[tokio::test(start_paused = true)]
@@ -368,15 +368,15 @@ async fn hazard_10_reborn_under_the_same_name() {
         let old = b.me.clone();
         a.try_send(&b, Lane::Data, round).unwrap();
         match round % 3 {
-            // before anybody noticed: the old life's connections stay open
+            // Restart before the peer notices: the old incarnation's connections stay open.
             0 => {
                 network.cut_seen_by("b", "a");
                 network.crash("b");
                 network.heal("a", "b");
             }
-            // while others notice
+            // Restart during the peer's reconnect grace.
             1 => network.crash("b"),
-            // after
+            // Restart after the peer has reported the node down.
             _ => {
                 network.crash("b");
                 a.log.until("down", |told| told.contains(&Told::Down(old.clone()))).await;
@@ -385,13 +385,13 @@ async fn hazard_10_reborn_under_the_same_name() {
         b = Node::with(b.transport.clone(), "s").await.unwrap();
         assert!(b.me.incarnation > old.incarnation);
         let up = Told::Up(b.me.clone());
-        a.log.until("the next life", |told| told.contains(&up)).await;
+        a.log.until("the next incarnation", |told| told.contains(&up)).await;
         assert!(matches!(
             a.try_send(&Node { me: old.clone(), ..b.clone() }, Lane::Data, 9),
             Err(SendError::NoLink(_))
         ));
         let links = a.log.links();
-        assert_eq!(links[links.len() - 2..], [Told::Down(old), up], "the old one first");
+        assert_eq!(links[links.len() - 2..], [Told::Down(old), up], "the old incarnation goes down first");
     }
     assert_eq!(a.log.links().len(), 13);
 }
@@ -429,7 +429,7 @@ async fn a_node_that_was_frozen_does_not_blame_the_others() {
     a.try_send(&b, Lane::Data, 0).unwrap();
     frames(&b, &a, Lane::Data, 1).await;
     tokio::time::sleep(10 * SEC).await;
-    assert_eq!(b.log.links(), [Told::Up(a.me.clone())], "its pings of the time before were heard first");
+    assert_eq!(b.log.links(), [Told::Up(a.me.clone())], "queued pings are processed before the timeout");
 }
 
 #[tokio::test(start_paused = true)]
@@ -447,8 +447,8 @@ async fn hazard_20_a_peer_that_drains_nothing() {
         }
     };
     assert!(busy.is_retryable() && sent == 100, "{busy:?} after {sent}");
-    a.try_send(&b, Lane::Control, 0).expect("another lane has room");
-    // nobody else is held up
+    a.try_send(&b, Lane::Control, 0).expect("another lane has capacity");
+    // Other peers are not blocked.
     for value in 0..100 {
         a.try_send(&c, Lane::Data, value).unwrap();
     }
@@ -499,8 +499,8 @@ async fn idle_links_cost_no_timer() {
     assert!(!a.log.told().iter().any(|t| matches!(t, Told::Suspect(_))));
 }
 
-/// One end was told of a new connection before the other, and what it wrote at once was lost: every twentieth heal
-/// or so ended in a peer that was given up.
+/// Both ends must learn of a new connection before either one's first packet is delivered. Otherwise that
+/// packet is lost and the session expires. The race is rare, hence the many rounds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_heal_brings_the_link_back() {
     let network = tolerant_network();
@@ -516,7 +516,7 @@ async fn every_heal_brings_the_link_back() {
             end.log.until("resumed", |told| times(told, &Told::Resumed(peer.me.clone())) == round).await;
         }
     }
-    assert_eq!((a.log.links().len(), b.log.links().len()), (1, 1), "up, and never down");
+    assert_eq!((a.log.links().len(), b.log.links().len()), (1, 1), "the session must survive");
 }
 
 /// 100 nodes by default; `MUSTER_PEERS=1000` takes about a minute.
@@ -547,7 +547,7 @@ async fn many_peers_all_linked() {
     assert!(nodes.iter().skip(1).all(|n| !n.log.told().iter().any(|t| matches!(t, Told::Suspect(_)))));
 }
 
-/// `cargo test --release --test transport throughput -- --ignored --nocapture` prints how many frames a second.
+/// `cargo test --release --test transport throughput -- --ignored --nocapture` prints the frames per second.
 #[ignore = "a measurement"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throughput() {
@@ -577,11 +577,11 @@ async fn throughput() {
         }
     }
     count.1.notified().await;
-    println!("{:.0} frames a second", 1e6 / start.elapsed().as_secs_f64());
+    println!("{:.0} frames per second", 1e6 / start.elapsed().as_secs_f64());
 }
 
-/// Every rule and every fault at once, on several nodes, from one seed; then quiet. What was accepted in a session
-/// that did not end arrives, in order, once.
+/// Random faults of every kind on three nodes, then a healed network. The reports must satisfy `verify`, and
+/// every link must work again. `LINK_SEED` sets the first seed and `LINK_SEEDS` their number.
 #[tokio::test(start_paused = true)]
 async fn random_faults_keep_the_contract() {
     let seeds: u64 = std::env::var("LINK_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(25);
@@ -646,7 +646,10 @@ async fn random_faults(seed: u64) {
     for x in 0..3 {
         for y in (0..3).filter(|y| *y != x) {
             let up = Told::Up(nodes[y].me.clone());
-            nodes[x].log.until(&format!("seed {seed}: {x} to have {y}"), |told| told.contains(&up)).await;
+            nodes[x]
+                .log
+                .until(&format!("seed {seed}: the link from {x} to {y}"), |told| told.contains(&up))
+                .await;
             for lane in Lane::ALL {
                 value += 1;
                 nodes[x].try_send(&nodes[y], lane, value).unwrap();
@@ -663,7 +666,8 @@ async fn random_faults(seed: u64) {
     }
 }
 
-/// Up and down in turn, frames inside, each lane's numbers rising.
+/// Checks that ups and downs alternate, that frames arrive only while their peer is up, and that each lane's
+/// numbers increase.
 fn verify(told: &[Told], seed: u64) {
     let mut up: BTreeMap<Peer, bool> = BTreeMap::new();
     let mut highest: BTreeMap<(Peer, Lane), u64> = BTreeMap::new();
@@ -689,5 +693,5 @@ fn verify(told: &[Told], seed: u64) {
             }
         }
     }
-    assert!(up.values().all(|suspect| !suspect), "seed {seed}: suspect in the end: {up:?}");
+    assert!(up.values().all(|suspect| !suspect), "seed {seed}: still suspect after healing: {up:?}");
 }

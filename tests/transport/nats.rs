@@ -1,4 +1,5 @@
-//! The conformance suite on NATS, against a real server, and what is particular to NATS.
+//! The conformance suite on NATS against a real server, and the NATS-specific cases: subjects, credentials,
+//! permissions and name claims.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -19,12 +20,13 @@ use crate::nats_server::{NatsServer, Proxy, is_installed};
 
 use crate::support::*;
 
-/// A server of its own, and a wire of its own for each node.
+/// A private server, with a proxy in front of it for each node.
 struct Nats {
     server: Option<NatsServer>,
-    /// By name, the latest last: a rival of a live node does not take its wire away.
+    /// In order of creation. Earlier entries stay, so a second node with the same name does not drop the
+    /// first one's proxy.
     nodes: Mutex<Vec<(String, Arc<Proxy>, NatsTransport)>>,
-    /// Stands in where there is no server, so that the suite says what it skips instead of failing.
+    /// Replaces NATS when `nats-server` is not installed, so the suite skips instead of failing.
     nothing: Network,
 }
 
@@ -113,7 +115,7 @@ impl Harness for Nats {
 
 muster_router::transport_conformance!(Nats);
 
-/// Hears everything and keeps nothing.
+/// A started transport, the recorder of its reports, and its identity.
 struct Quiet(NatsTransport, Arc<Recorder>, Peer);
 
 impl Quiet {
@@ -128,7 +130,7 @@ fn at(server: &NatsServer, node: &str) -> NatsTransport {
     NatsTransport::builder(node).servers(server.url()).link(links()).limits(limits()).build().expect("valid")
 }
 
-/// Whoever may publish on the subjects can send anything.
+/// Any client with publish rights can send arbitrary bytes.
 #[tokio::test]
 async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
     if !is_installed("bc-17") {
@@ -141,7 +143,7 @@ async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
     let stranger = async_nats::connect(server.url()).await.expect("connects");
     let mut spy = stranger.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
     stranger.flush().await.expect("flushes");
-    // what b says to a goes there
+    // Learns a's inbox subject from a frame that b sends.
     b.0.send(&a.2, Frame::new(Lane::Data, "head", "body")).await.expect("a link");
     let subject = spy.next().await.expect("a message").subject;
     let mut rubbish: Vec<Bytes> = (0..=255_u8).map(|kind| vec![1, kind, 255, 254, 0, 1].into()).collect();
@@ -166,7 +168,7 @@ async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
     b.0.shutdown().await;
 }
 
-/// Names are any UTF-8, subjects are not.
+/// Node and scope names may be any UTF-8, which NATS subjects do not allow.
 #[tokio::test]
 async fn names_that_are_no_subjects() {
     if !is_installed("odd names") {
@@ -186,7 +188,7 @@ async fn names_that_are_no_subjects() {
         }
     }
     for node in &nodes {
-        node.1.until("a frame of everyone", |log| log.frames.len() == nodes.len() - 1).await.unwrap();
+        node.1.until("a frame from every peer", |log| log.frames.len() == nodes.len() - 1).await.unwrap();
         node.0.shutdown().await;
     }
 }
@@ -207,7 +209,7 @@ async fn credentials_are_the_clients_own() {
     assert!(!error.to_string().contains("guess"), "{error}");
     let right = || NatsTransport::connect_options().user_and_password("chat".into(), "secret".into());
     let a = Quiet::start(build(right()), "s").await.expect("starts");
-    // a client that is there already
+    // With a client that the caller supplies.
     let client = right().connect(server.url()).await.expect("connects");
     let b = NatsTransport::builder("b").client(client.clone()).limits(limits()).link(links());
     let b = Quiet::start(b.build().expect("valid"), "s").await.expect("starts");
@@ -217,12 +219,12 @@ async fn credentials_are_the_clients_own() {
     assert_eq!(
         client.connection_state(),
         async_nats::connection::State::Connected,
-        "it is not ours to close"
+        "the transport must not close a supplied client"
     );
     a.0.shutdown().await;
 }
 
-/// The client does not look into its addresses for credentials.
+/// `async_nats` ignores credentials in server URLs, so the transport must extract them.
 #[tokio::test]
 async fn credentials_in_a_url_are_used_at_every_server() {
     if !is_installed("credentials in a URL") {
@@ -247,8 +249,8 @@ async fn credentials_in_a_url_are_used_at_every_server() {
     a.0.shutdown().await;
 }
 
-/// The server says nothing to whoever subscribes or publishes without the right to: a node that started anyhow would
-/// be alone, and its members would miss everything.
+/// A subscribe or publish without permission does not fail at the client. A node that started anyway would be
+/// isolated, and its members would miss every broadcast.
 #[tokio::test]
 async fn an_account_without_rights_does_not_start() {
     if !is_installed("an account without rights") {
@@ -271,7 +273,8 @@ async fn an_account_without_rights_does_not_start() {
     let server = NatsServer::start_configured(&format!("authorization {{ users = [\n{users}] }}\n"));
     let options = |name: &str| NatsTransport::connect_options().user_and_password(name.into(), "pw".into());
     let build = |node: &str| NatsTransport::builder(node).prefix("m").limits(limits()).link(links());
-    // what the server does not bring back in this time is not allowed; its own words come sooner
+    // A supplied client does not pass on the server's errors, so missing permissions are detected by this
+    // timeout.
     let hasty = LinkConfig { handshake_timeout: Duration::from_secs(1), ..links() };
     let hasty_limits = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
     for (name, _, subject) in cases {
@@ -288,7 +291,7 @@ async fn an_account_without_rights_does_not_start() {
             }
         }
     }
-    // and this is enough
+    // Permissions on the prefix are sufficient.
     let start =
         |node: &str| build(node).servers(server.url()).options(options("all")).build().expect("valid");
     let a = Quiet::start(start("a"), "s").await.expect("starts");
@@ -302,7 +305,8 @@ async fn an_account_without_rights_does_not_start() {
     }
 }
 
-/// Whoever may publish can invent lives: as many as are known get a connection, also if each takes its leave.
+/// A client with publish rights can forge incarnations. At most `NatsLimits::peers` of them get a connection,
+/// even if each one announces that it is leaving.
 #[tokio::test]
 async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     if !is_installed("invented lives") {
@@ -311,12 +315,12 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     const LIVES: u8 = 100;
     let server = NatsServer::start();
     let bounds = NatsLimits { peers: 4, ..limits() };
-    // nothing is given up while this test runs
+    // No handshake times out during the test.
     let link = LinkConfig { handshake_timeout: Duration::from_secs(60), ..links() };
     let m = NatsTransport::builder("m").servers(server.url()).limits(bounds).link(link).build();
     let m = Quiet::start(m.expect("valid"), "s").await.expect("starts");
     let stranger = async_nats::connect(server.url()).await.expect("connects");
-    // the server would say that nobody is there
+    // Without a subscriber, the server would answer "no responders".
     let _there = stranger.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
     let inbox = {
         let mut spy = stranger.subscribe("muster.s.node.m.*.*").await.expect("subscribes");
@@ -328,11 +332,11 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
         subject
     };
     let before = m.0.stats();
-    // node "a", a life, incarnation 1, epoch 0, a word, every 1000 ms, 1 node
+    // Node "a", instance id, incarnation 1, epoch 0, presence kind, interval 1000 ms, 1 node.
     let presence = |life: u8, word: u8| [1, b'a', life, 1, 0, word, 0xe8, 0x07, 1];
     for leaves in [false, true] {
         for life in 1..=LIVES {
-            // dialer number, window
+            // Dialer number and window.
             let open = [&[1, 4][..], &presence(life, 2), &[life, 0x80, 0x80, 0x04]].concat();
             stranger.publish(inbox.clone(), open.into()).await.expect("published");
             if leaves {
@@ -346,7 +350,7 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     eventually("all forged messages received", || m.0.stats().messages_in >= seen).await;
     let after = m.0.stats();
     assert_eq!(after.malformed, before.malformed);
-    assert!(after.opened > before.opened, "they are understood");
+    assert!(after.opened > before.opened, "the forged messages must be well-formed");
     assert!(after.opened - before.opened <= 4, "{after:?}");
     assert!(after.too_many - before.too_many >= 2 * u64::from(LIVES) - 8, "{after:?}");
     m.0.shutdown().await;
@@ -363,15 +367,15 @@ fn at_with(
 async fn without_a_server_the_start_says_so() {
     let transport =
         NatsTransport::builder("a").servers(format!("nats://{}", refusing_address())).build().expect("valid");
-    let error = Quiet::start(transport.clone(), "s").await.err().expect("nobody there");
+    let error = Quiet::start(transport.clone(), "s").await.err().expect("no server is listening");
     assert!(matches!(error, TransportError::Failed { .. }), "{error}");
-    // and nothing is left of it
-    let again = Quiet::start(transport, "s").await.err().expect("nobody there");
+    // The failed start leaves no state behind.
+    let again = Quiet::start(transport, "s").await.err().expect("no server is listening");
     assert!(matches!(again, TransportError::Failed { .. }), "{again}");
 }
 
-/// The server knows whether somebody listens for a name, so a start needs no wait; of two that ask at the same
-/// moment, one at most goes on.
+/// The server knows whether a name has a subscriber, so a claim needs no fixed wait. Of two simultaneous
+/// claims, at most one succeeds.
 #[tokio::test]
 async fn two_starts_at_one_moment_give_one_node() {
     if !is_installed("two starts at one moment") {
@@ -393,7 +397,7 @@ async fn two_starts_at_one_moment_give_one_node() {
     }
 }
 
-/// The start waited for the connection to come back, which a closed client's never does.
+/// A start must not wait for a closed client to reconnect, which it never does.
 #[tokio::test]
 async fn a_start_whose_client_is_closed_fails() {
     if !is_installed("a client that is closed") {
@@ -407,18 +411,18 @@ async fn a_start_whose_client_is_closed_fails() {
     let slow = NatsLimits { discovery_window: Duration::from_secs(60), ..limits() };
     let a = NatsTransport::builder("a").client(client.clone()).limits(slow).link(links()).build();
     let start = tokio::spawn(Quiet::start(a.expect("valid"), "s"));
-    // the mark of its rights, then its hello: it waits for answers
+    // After the permission probe and the hello, the node waits for answers.
     for _ in 0..2 {
         spy.next().await.expect("a message");
     }
     client.drain().await.expect("drains");
-    let ended =
-        tokio::time::timeout(Duration::from_secs(40), start).await.expect("it does not wait for ever");
+    let ended = tokio::time::timeout(Duration::from_secs(40), start).await.expect("the start hangs");
     let Err(error) = ended.unwrap() else { panic!("it started without NATS") };
     assert!(error.to_string().contains("closed"), "{error}");
 }
 
-/// A holder that does not answer is taken for dead. When it comes back it has lost its name, and says so.
+/// A holder of a name that does not answer the claim is presumed dead. When it returns, it reports that it
+/// was superseded.
 #[tokio::test]
 async fn bc_23_a_holder_that_is_cut_off_does_not_keep_its_name() {
     if !is_installed("bc-23") {
@@ -430,12 +434,12 @@ async fn bc_23_a_holder_that_is_cut_off_does_not_keep_its_name() {
     let zombie = Quiet::start(zombie.expect("valid"), "s").await.expect("starts");
     let b = Quiet::start(at(&server, "b"), "s").await.expect("starts");
     zombie.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
-    // its side is frozen with the connection open: the server still takes it for there
+    // The connection stays open, so the server still lists the old holder as a subscriber.
     proxy.freeze();
     let short_claim = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
     let a = NatsTransport::builder("a").servers(server.url()).limits(short_claim).link(links()).build();
     let a = Quiet::start(a.expect("valid"), "s").await.expect("starts");
-    b.1.until("the new life up", |log| log.is_up(&a.2)).await.unwrap();
+    b.1.until("the new incarnation up", |log| log.is_up(&a.2)).await.unwrap();
     b.0.send(&a.2, Frame::new(Lane::Data, "for the new one", "")).await.expect("a link");
     a.1.until("its frame", |log| log.frames_from(&b.2) == 1).await.unwrap();
     proxy.heal();
@@ -446,7 +450,7 @@ async fn bc_23_a_holder_that_is_cut_off_does_not_keep_its_name() {
         })
         .await
         .unwrap();
-    assert!(b.1.with(|log| log.is_up(&a.2)), "the new life stays");
+    assert!(b.1.with(|log| log.is_up(&a.2)), "the new incarnation must stay up");
     for node in [a, b] {
         node.0.shutdown().await;
     }

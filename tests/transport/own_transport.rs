@@ -1,5 +1,5 @@
-//! The transport of the guide `own_transport`, which is `own_transport/post.rs` word for word, held against the
-//! conformance suite that the guide recommends.
+//! Runs the conformance suite on the transport of the `own_transport` guide, which quotes
+//! `own_transport/post.rs` verbatim.
 
 use std::future::Future;
 use std::task::Poll;
@@ -53,7 +53,7 @@ impl Harness for PostOffice {
 
 muster_router::transport_conformance!(PostOffice);
 
-/// A process that gets no time to run is not a network in which nobody answers.
+/// Time during which the process was stalled must not count as time in which no peer answered.
 #[tokio::test(start_paused = true)]
 async fn a_start_that_stands_still_does_not_begin_alone() {
     let office = Office::default();
@@ -63,7 +63,7 @@ async fn a_start_that_stands_still_does_not_begin_alone() {
     };
     let _a = Muster::builder("rooms").transport(post("a")).start().await.unwrap();
     let mut starting = Box::pin(Muster::builder("rooms").transport(post("b")).start());
-    // its tasks exist, and have not run when much time has gone by
+    // Spawns the node's tasks, then advances the clock before they can run.
     let begun = std::future::poll_fn(|context| Poll::Ready(starting.as_mut().poll(context).is_ready())).await;
     assert!(!begun);
     tokio::time::advance(Duration::from_secs(1000)).await;

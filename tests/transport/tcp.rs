@@ -1,4 +1,4 @@
-//! The transport over TCP: the conformance suite, and what only a network can do.
+//! The conformance suite on TCP, with relays on loopback to inject faults.
 
 mod mesh;
 mod relay;
@@ -16,12 +16,12 @@ use relay::Relays;
 
 use crate::support::{PATIENCE, tolerant_links, tolerant_tcp};
 
-/// Back soon, so that no rule waits for the back-off.
+/// A short back-off, so that rules do not wait long for a redial.
 fn eager() -> DiscoveryOptions {
     DiscoveryOptions { redial_cap: Duration::from_millis(400), ..DiscoveryOptions::default() }
 }
 
-/// How many seeds a node gets at most; the others it finds through them.
+/// The maximum number of seeds per node. It discovers the other nodes through them.
 const SEEDS: usize = 10;
 
 struct Relayed(Relays);
@@ -47,15 +47,15 @@ impl Harness for Relayed {
         transport
     }
     fn patience(&self) -> Duration {
-        // a relay doubles the work, and the machine may be busy with other tests
+        // The relays double the work, and other tests share the machine.
         Duration::from_secs(90)
     }
     fn peers(&self) -> usize {
-        // each pair has two connections with a relay between them, in one process
+        // Each pair of nodes costs four sockets in this process.
         24
     }
     fn refuses_duplicates(&self) -> bool {
-        // the later of two nodes of one name wins; there is nobody to ask before
+        // There is no registry to ask at the start; the later of two nodes with one name wins.
         false
     }
     fn skipped(&self, rule: &str, why: &str) {

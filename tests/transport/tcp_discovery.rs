@@ -1,4 +1,4 @@
-//! How nodes on real sockets find each other.
+//! Discovery over real sockets: seeds, DNS, address changes and gossip.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ fn linked(names: &[&str]) -> Vec<(String, MemberState)> {
     names.iter().map(|name| ((*name).to_owned(), MemberState::Linked)).collect()
 }
 
-/// Holds all the while.
+/// Asserts that the condition holds for the whole period.
 async fn throughout(time: Duration, holds: impl Fn() -> bool) {
     let begun = Instant::now();
     while begun.elapsed() < time {
@@ -40,7 +40,7 @@ async fn throughout(time: Duration, holds: impl Fn() -> bool) {
     }
 }
 
-/// A message of the first reaches a member on the last.
+/// Asserts that a broadcast on `from` reaches a member on `to`.
 async fn hears(from: &Node, to: &Node) {
     let mut inbox = to.1.subscribe("room").await.unwrap();
     from.1.broadcast("room", "hello").await.unwrap();
@@ -48,7 +48,7 @@ async fn hears(from: &Node, to: &Node) {
     assert_eq!(message.payload(), "hello");
 }
 
-/// What DNS says, to be changed by the test.
+/// A mock resolver whose answer the test sets.
 #[derive(Clone, Default)]
 struct Dns(Arc<Mutex<Vec<SocketAddr>>>);
 
@@ -80,7 +80,7 @@ async fn three_nodes_with_one_seed_are_a_mesh_when_they_have_started() {
     let b = start(tolerant_tcp("b").seed(&seed)).await;
     let discovery = DiscoveryOptions { settle_within: PATIENCE, ..DiscoveryOptions::default() };
     let c = start(tolerant_tcp("c").seed(&seed).discovery(discovery)).await;
-    assert_eq!(states(&c), linked(&["a", "b"]), "its start has waited for whom the seed knows");
+    assert_eq!(states(&c), linked(&["a", "b"]), "the start must wait for the seed's peers");
     eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&b) == linked(&["a", "c"])).await;
     hears(&b, &c).await;
     let members = a.0.members();
@@ -93,7 +93,7 @@ async fn a_dns_name_is_asked_again_and_what_it_no_longer_says_stays() {
     let dns = Dns::default();
     let a = start(dns.all(tolerant_tcp("a"))).await;
     let b = start(dns.all(tolerant_tcp("b"))).await;
-    assert!(states(&a).is_empty() && states(&b).is_empty(), "nobody is in it yet");
+    assert!(states(&a).is_empty() && states(&b).is_empty(), "the DNS answer is still empty");
     dns.set(&[address(&a), address(&b)]);
     eventually("a mesh", || states(&a) == linked(&["b"]) && states(&b) == linked(&["a"])).await;
     let c = start(dns.all(tolerant_tcp("c"))).await;
@@ -122,8 +122,7 @@ async fn mem_07_a_node_that_moves_to_a_new_address_is_found_there() {
     eventually("a mesh", || states(&b) == linked(&["a", "c"])).await;
     let old = address(&b);
     b.1.shutdown().await;
-    // somebody else may not take the old place meanwhile
-    // (If the bind fails, another test has taken the port, which serves as well.)
+    // Occupies the old address, so that b cannot get it again. If the bind fails, another test holds it.
     let _held = std::net::TcpListener::bind(old);
     let b = start(tolerant_tcp("b").seed(&seed)).await;
     assert_ne!(address(&b), old);
@@ -176,7 +175,7 @@ async fn a_node_that_only_others_reach_is_unreachable_and_not_down() {
     let a = start(tolerant_tcp("a").advertise(refusing_address()).seed(&seed)).await;
     let b = start(tolerant_tcp("b").advertise(refusing_address()).seed(&seed)).await;
     let expected = vec![("b".to_owned(), MemberState::Unreachable), ("c".to_owned(), MemberState::Linked)];
-    eventually("told by c", || states(&a) == expected).await;
+    eventually("a learns of b through c", || states(&a) == expected).await;
     b.1.shutdown().await;
     eventually("down", || states(&a)[0].1 == MemberState::Down).await;
 }
@@ -187,7 +186,7 @@ mod gossip {
     use crate::support::timing_checks;
     use muster_router::transport::tcp::{GossipOptions, TcpConfigError};
 
-    /// Nobody is suspected for as long as a test lasts, and nobody needs to be: who leaves says so.
+    /// The suspicion timeout outlasts the test, so a node goes down only by announcing that it leaves.
     fn patient(name: &str) -> TcpBuilder {
         tolerant_tcp(name)
             .gossip(GossipOptions { suspicion: Duration::from_secs(600), ..GossipOptions::lan() })
@@ -218,7 +217,7 @@ mod gossip {
         eventually("down", || states(&a) == gone("b") && states(&b) == gone("a")).await;
         let stats = a.0.stats().discovery;
         assert_eq!((stats.malformed, stats.unknown), (0, 0), "{stats:?}");
-        // and back under its name
+        // The node rejoins under the same name.
         let c = start(patient("c").seed(&seed)).await;
         eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&b) == linked(&["a", "c"])).await;
         hears(&c, &b).await;
@@ -231,7 +230,7 @@ mod gossip {
         let a = start(eager("a").advertise(refusing_address()).seed(&seed)).await;
         let b = start(eager("b").advertise(refusing_address()).seed(&seed)).await;
         eventually("known", || states(&a).len() == 2 && states(&b).len() == 2).await;
-        // far longer than it takes to be probed, suspected and down
+        // With timing checks, far longer than a probe and the suspicion timeout together.
         throughout(Duration::from_secs(3), || {
             states(&a)[0].1 != MemberState::Down && states(&b)[0].1 != MemberState::Down
         })

@@ -1,5 +1,5 @@
-//! Who gets no link over TCP: each refusal is named and counted on both ends where both may know, dials go on
-//! ever more slowly, and the good peers link all the while.
+//! Refused TCP connections. Each refusal is counted by cause and logged, on both ends where the cause may be
+//! disclosed. Redials back off exponentially, and valid peers still connect.
 
 mod certificates;
 mod peers;
@@ -15,11 +15,11 @@ use muster_router::transport::{Frame, Lane, Receiver, Terms, Transport};
 
 use crate::support::*;
 
-/// What a transport has reported.
+/// The reports of one transport.
 #[derive(Default)]
 struct Reports {
     up: Vec<Peer>,
-    /// Everything that happened to links, in words.
+    /// Every link event, as text.
     all: Vec<String>,
     frames: Vec<Frame>,
 }
@@ -54,7 +54,7 @@ impl Receiver for Recorder {
     }
 }
 
-/// A transport that runs, and what it has reported.
+/// A running transport and its reports.
 struct Node {
     transport: Arc<TcpTransport>,
     reports: Arc<Recorder>,
@@ -117,21 +117,21 @@ impl Node {
         eventually_with(|| format!("{cause}: {:?}", self.stats()), || self.refused(cause) > 0).await;
     }
 
-    /// Waits for some dials of the one address that this node was given, and sees that they become rarer: by
-    /// default the wait doubles from 50 ms on, less a random half.
+    /// Waits for five dials of the node's only seed and asserts exponential back-off. By default the delay
+    /// doubles from 50 ms, and jitter removes up to half of it.
     async fn dials_ever_more_slowly(&self) {
         const DIALS: u64 = 5;
         eventually_with(|| format!("{DIALS} dials: {:?}", self.stats()), || self.stats().dialled >= DIALS)
             .await;
-        // the number first: the time that passes until it is looked at allows more dials, not fewer
+        // Reads the count before the clock, so a stall between the two cannot fail the assertion.
         let dials = self.stats().dialled;
         let least = Duration::from_millis(25) * ((1 << (dials - 1)) - 1);
         assert!(self.since.elapsed() >= least, "{dials} dials within {:?}", self.since.elapsed());
     }
 }
 
-/// `bad` was given the address of `good` and of nobody else. Both count the cause, nobody gets a link, it is no
-/// tight loop, and a node that is as it should be still gets in.
+/// `bad` has `good` as its only seed. Asserts that both count the refusal, that no link comes up, that `bad`
+/// backs off, and that a valid node can still connect.
 async fn no_link(good: &Node, bad: &Node, at_good: RefusalCause, at_bad: RefusalCause, newcomer: TcpBuilder) {
     good.until_refused(at_good).await;
     bad.until_refused(at_bad).await;
@@ -171,7 +171,7 @@ fn logs() -> Arc<Log> {
 struct Log(Mutex<String>);
 
 impl Log {
-    /// The lines that hold all of these.
+    /// The lines that contain all of these strings.
     fn lines(&self, with: &[&str]) -> Vec<String> {
         let text = self.0.lock().unwrap();
         text.lines().filter(|line| with.iter().all(|part| line.contains(part))).map(str::to_owned).collect()

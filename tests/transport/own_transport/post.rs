@@ -12,7 +12,7 @@ use muster_router::{NodeId, Peer};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
-/// One end of a connection: what comes and what goes.
+/// One end of a connection: its incoming and outgoing messages.
 type Line = (Receiver<Bytes>, Sender<Bytes>);
 
 fn halves((mut from, to): Line) -> (impl Stream<Item = Result<Bytes, Infallible>>, impl Sink<Bytes>) {
@@ -21,14 +21,14 @@ fn halves((mut from, to): Line) -> (impl Stream<Item = Result<Bytes, Infallible>
     (stream, sink)
 }
 
-/// The network: where each node takes calls. Yours is a listener, and a list of addresses from somewhere.
+/// The network: each node's listener, by name. A real transport has sockets and a source of addresses.
 type Office = Arc<Mutex<BTreeMap<NodeId, Sender<Line>>>>;
 
-/// A name in the office, until it is dropped: with the task that takes the calls, so with the life of its node.
+/// A registered name. The accept task owns it, so the name is released when the incarnation ends.
 struct Entry(Office, NodeId);
 
 impl Entry {
-    /// A name that is taken stays with its holder.
+    /// Registers the name, or fails if another node holds it.
     fn new(office: &Office, node: &NodeId, calls: Sender<Line>) -> Result<Self, TransportError> {
         match office.lock().entry(node.clone()) {
             btree_map::Entry::Occupied(_) => {
@@ -71,14 +71,14 @@ impl Transport for Post {
         self.endpoint.shutdown().await;
     }
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        // bind first: what fails before the life has begun needs no cleaning up
+        // Bind first: a failure before the incarnation starts needs no cleanup.
         let (sender, calls) = mpsc::channel(16);
         let join = |running: Running| {
             let me = running.node().clone();
             let entry = Entry::new(&self.office, &me, sender)?;
             running.spawn(accept(running.clone(), calls, entry));
             running.spawn(dial_all(running.clone(), self.office.clone()));
-            // who is known to be there; the start waits until each of them is linked, or has been tried
+            // The known peers. The start waits until each one is linked or has been tried.
             let others: Vec<NodeId> =
                 self.office.lock().keys().filter(|node| **node != me).cloned().collect();
             Ok(others)
@@ -87,7 +87,7 @@ impl Transport for Post {
     }
 }
 
-/// A connection comes in: give it to the endpoint. One task for each.
+/// Passes each inbound connection to the endpoint, in a task of its own.
 async fn accept(running: Running, mut calls: Receiver<Line>, _entry: Entry) {
     while let Some(line) = calls.recv().await {
         let carrier = running.clone();
@@ -98,19 +98,19 @@ async fn accept(running: Running, mut calls: Receiver<Line>, _entry: Entry) {
     }
 }
 
-/// Again and again, for everybody known: is there something to dial? The endpoint says so, and spaces the attempts.
+/// Polls every known node. The endpoint decides whether a dial is due, and applies the back-off.
 async fn dial_all(running: Running, office: Office) {
     loop {
         let known: Vec<(NodeId, Sender<Line>)> =
             office.lock().iter().map(|(n, s)| (n.clone(), s.clone())).collect();
         for (node, theirs) in known {
-            // of a pair, the lower name dials
+            // In each pair, the node with the lower name dials.
             if running.node() < &node
                 && let Some(attempt) = running.attempt(&node)
             {
                 running.spawn(async move {
                     let ((there, from), (here, to)) = (mpsc::channel(64), mpsc::channel(64));
-                    // an attempt that is dropped here counts as tried in vain
+                    // Dropping the attempt records a failed dial.
                     let Ok(()) = theirs.send((from, here)).await else { return };
                     let (stream, sink) = halves((to, there));
                     attempt.carry(stream, sink).await;

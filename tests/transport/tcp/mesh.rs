@@ -1,4 +1,4 @@
-//! Many nodes, without relays.
+//! TCP meshes without relays: concurrent starts, write coalescing, lane priority and shutdown.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use muster_router::transport::{Frame, Lane, Transport};
 
 use crate::support::*;
 
-/// Starts nodes, all at once but the first; all have the first one as a seed.
+/// Starts one node, then the others concurrently with the first as their seed.
 async fn start(count: usize) -> Vec<(Arc<TcpTransport>, Arc<Recorder>)> {
     let clock = Arc::default();
     let mut nodes: Vec<(Arc<TcpTransport>, Arc<Recorder>)> = Vec::new();
@@ -19,7 +19,7 @@ async fn start(count: usize) -> Vec<(Arc<TcpTransport>, Arc<Recorder>)> {
         if let Some((first, _)) = nodes.first() {
             builder = builder.seed(first.local_addr().unwrap().to_string());
         }
-        // nobody is known by then if something is waited for that never comes
+        // Long enough that a start which waits for a lost message is noticed.
         let discovery = DiscoveryOptions { settle_within: PATIENCE, ..DiscoveryOptions::default() };
         let builder = builder.discovery(discovery);
         let transport = Arc::new(builder.build().unwrap());
@@ -66,7 +66,7 @@ async fn hazard_16_twenty_nodes_up_at_once_know_each_other_through_one() {
     let nodes = start(20).await;
     all_up(&nodes).await;
     let all = sum(&nodes);
-    // both ends of a pair may dial at once; more than that would be a loop
+    // There are 190 pairs, and both ends may dial at once. Far more dials would mean a redial loop.
     assert!((190..=3 * 380).contains(&all.dialled), "{all:?}");
     assert_eq!((all.failed_dials, all.malformed), (0, 0), "{all:?}");
     for (transport, _) in &nodes {
@@ -75,8 +75,8 @@ async fn hazard_16_twenty_nodes_up_at_once_know_each_other_through_one() {
     assert_eq!(sum(&nodes).connections, 0);
 }
 
-/// The first thing that two nodes tell each other must not be lost, or they would wait for it: with it, a start
-/// takes the time of a few round trips.
+/// The first discovery message on a link must not be lost, or the start would wait for all of `settle_within`
+/// instead of a few round trips.
 #[tokio::test]
 async fn discovery_settles_before_its_patience_has_run_out() {
     for _ in 0..3 {
@@ -103,7 +103,7 @@ async fn many_frames_are_few_writes() {
         a.try_send(&to, Frame::new(Lane::Data, head, vec![0; 100])).unwrap();
     }
     recorder.until("all frames", |log| log.frames.values().sum::<usize>() == 1000).await.unwrap();
-    // besides the frames there are pings and what discovery says
+    // The count includes pings and discovery messages.
     let writes = a.stats().writes - before;
     assert!(writes < 100, "{writes} writes for 1000 frames");
 }
@@ -131,7 +131,7 @@ async fn control_passes_a_large_frame_that_is_being_written() {
     assert_eq!(lanes, [Lane::Control, Lane::Bulk]);
 }
 
-/// One thread, many tasks that send and wait at once: nobody holds a lock while another task runs.
+/// Many concurrent senders on one thread would deadlock if a lock were held across an await.
 #[tokio::test]
 async fn tr_03_thirty_tasks_on_one_thread() {
     let nodes = start(2).await;
@@ -154,7 +154,7 @@ async fn tr_03_thirty_tasks_on_one_thread() {
     recorder.until("all frames", |log| log.frames.values().sum::<usize>() == 3000).await.unwrap();
 }
 
-/// The tasks go with the last handle, and the address is free again.
+/// Dropping the last handle ends the tasks and frees the address.
 #[tokio::test]
 async fn a_transport_that_is_dropped_says_goodbye() {
     let mut nodes = start(2).await;

@@ -1,7 +1,7 @@
-//! A network of relays on loopback, so that connections can be broken, held up and refused without privileges.
+//! TCP relays on loopback, which break, pause and refuse connections without needing privileges.
 //!
-//! Each node is reached through a relay of its own, whose address it advertises. Who dials is read from the
-//! preamble, which is why this works without TLS only.
+//! Each node advertises the address of its own relay. The relay reads the dialler's name from the preamble,
+//! so it works only without TLS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,10 +23,10 @@ const PREAMBLE_HEADER: usize = 10;
 struct State {
     lives: BTreeMap<String, Vec<Arc<TcpTransport>>>,
     relays: BTreeMap<String, SocketAddr>,
-    /// Connections by pair; a cut one is aborted, which closes its sockets.
+    /// Connections by pair of nodes. Aborting the task closes the sockets.
     connections: Vec<([String; 2], AbortHandle)>,
     cuts: BTreeSet<[String; 2]>,
-    /// Whoever is told of a cut, and of whom: the other end's sockets stay open.
+    /// One-sided cuts as `[a, b]`: a's socket is closed and b's stays open.
     told: watch::Sender<BTreeSet<[String; 2]>>,
     gone: BTreeSet<String>,
 }
@@ -34,7 +34,7 @@ struct State {
 #[derive(Clone)]
 pub(crate) struct Relays {
     state: Arc<Mutex<State>>,
-    /// Who is frozen.
+    /// The frozen nodes.
     frozen: watch::Sender<BTreeSet<String>>,
 }
 
@@ -49,7 +49,7 @@ impl Relays {
         Self { state: Arc::default(), frozen: watch::Sender::new(BTreeSet::new()) }
     }
 
-    /// The address of the relay in front of this node, which exists from now on.
+    /// Returns the address of the node's relay, which is created on first use.
     pub(crate) async fn front(&self, node: &str) -> SocketAddr {
         if let Some(there) = self.state.lock().relays.get(node) {
             return *there;
@@ -66,12 +66,12 @@ impl Relays {
         address
     }
 
-    /// All relays so far.
+    /// The addresses of all relays.
     pub(crate) fn fronts(&self) -> Vec<SocketAddr> {
         self.state.lock().relays.values().copied().collect()
     }
 
-    /// Another life of the node is made; the earlier ones get no connections any more once it runs.
+    /// Registers a new incarnation of the node. Once it listens, it gets all new connections.
     pub(crate) fn born(&self, node: &str, life: Arc<TcpTransport>) {
         let mut state = self.state.lock();
         state.gone.remove(node);
@@ -93,7 +93,7 @@ impl Relays {
         self.blip(a, b);
     }
 
-    /// Closes the sockets of `a` only: `b` is at a connection from which nothing comes any more.
+    /// Closes only the sockets of `a`. For `b`, the connection stays open and goes silent.
     pub(crate) fn cut_seen_by(&self, a: &str, b: &str) {
         let mut state = self.state.lock();
         state.cuts.insert(pair(a, b));
@@ -108,7 +108,7 @@ impl Relays {
         state.told.send_modify(|told| told.retain(|[one, other]| pair(one, other) != pair(a, b)));
     }
 
-    /// Nothing of this node gets out any more, also no goodbye.
+    /// Breaks the node's connections before shutting it down, so that its goodbye is lost.
     pub(crate) async fn crash(&self, node: &str) {
         let lives = {
             let mut state = self.state.lock();
@@ -175,7 +175,7 @@ impl Relays {
             } else {
                 drop((answer, on));
             }
-            // what is left stays open until the end at it closes it or the test is over
+            // Keeps the other socket open until the task is aborted or the test ends.
             std::future::pending::<()>().await;
         });
         let mut state = self.state.lock();
@@ -188,7 +188,7 @@ impl Relays {
     }
 }
 
-/// Who dials, and what was read to find out.
+/// Reads the dialler's name from the preamble. Also returns the bytes read, which must be forwarded.
 async fn who(stream: &mut TcpStream) -> Option<(String, Vec<u8>)> {
     let mut read = Vec::new();
     loop {

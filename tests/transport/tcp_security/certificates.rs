@@ -1,4 +1,4 @@
-//! Nodes whose certificates are not to be trusted, and certificates that change.
+//! Mutual TLS: untrusted, expired and misnamed certificates, and certificate rotation.
 
 use muster_router::transport::tcp::{TcpConfigError, TlsOptions};
 use rcgen::string::Ia5String;
@@ -62,7 +62,7 @@ async fn nodes_of_one_authority_link_with_and_without_a_secret() {
     let c = Node::start(with_tls(&ca, "c").secret(secret())).await;
     let d = Node::start(with_tls(&ca, "d").secret(secret()).seed(c.address())).await;
     d.until_linked(&["c"]).await;
-    // the secret alone is not enough, nor is the certificate
+    // With both configured, a valid certificate alone is not enough.
     let x = Node::start(with_tls(&ca, "x").seed(c.address())).await;
     no_link(&c, &x, RefusalCause::Mode, RefusalCause::Mode, with_tls(&ca, "e").secret(secret())).await;
 }
@@ -74,7 +74,7 @@ async fn another_authority() {
     let a = Node::start(with_tls(&ours, "a")).await;
     let x = Node::start(with_tls(&theirs, "x").seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Certificate, RefusalCause::Certificate, with_tls(&ours, "c")).await;
-    // the dialler looks first
+    // The dialler verifies first, so it is the end that rejects.
     assert_eq!(log.lines(&["me=x", "\"a\"", "CN=ours", "CN=theirs"]).len(), 1);
     assert_eq!(log.lines(&["me=a", "our certificate for \"a\"", "CN=ours", "authority"]).len(), 1);
 }
@@ -105,7 +105,7 @@ async fn a_certificate_of_another_name_is_not_taken_for_the_own_node() {
     assert!(options.replace_pem(ca.pem(), cert, key).is_err());
 }
 
-/// Somebody with the good certificate of `b` who says that it is `x`.
+/// A client presents the valid certificate of `b` but claims to be `x`.
 #[tokio::test]
 async fn a_certificate_of_another_name() {
     let log = logs();
@@ -141,12 +141,12 @@ async fn a_certificate_of_another_name() {
 async fn tls_on_one_side_only() {
     let log = logs();
     let ca = authority("cluster");
-    // a node without TLS dials one with it, and both can be told
+    // A plaintext node dials a TLS node: both ends learn the cause.
     let a = Node::start(with_tls(&ca, "a")).await;
     let x = Node::start(tolerant_tcp("x").seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Mode, RefusalCause::Mode, with_tls(&ca, "c")).await;
     assert_eq!(log.lines(&["me=x", "without TLS was refused by a node that uses TLS"]).len(), 1);
-    // the other way round: nothing can be said to an end that speaks TLS
+    // A TLS node dials a plaintext node, which cannot send it a readable refusal.
     let b = Node::start(tolerant_tcp("b")).await;
     let y = Node::start(with_tls(&ca, "y").seed(b.address())).await;
     no_link(&b, &y, RefusalCause::TlsForeign, RefusalCause::Closed, tolerant_tcp("d")).await;
@@ -177,14 +177,14 @@ async fn certificates_change_while_links_are_up() {
     }
     let newcomer = Node::start(with_tls(&new, "c").seed(a.address())).await;
     newcomer.until_linked(&["a", "b"]).await;
-    // what was up stayed up all the while
+    // The existing link stayed up throughout.
     b.transport.send(&b.peer("a").unwrap(), data("still here")).await.unwrap();
     eventually_with(|| "a frame".into(), || a.reports.0.lock().unwrap().frames == [data("still here")]).await;
     let about_b = |said: &&String| said.ends_with(" b");
     assert_eq!(a.reports.0.lock().unwrap().all.iter().filter(about_b).count(), 1);
 }
 
-/// The commands of the guide, as they stand there.
+/// Runs the `openssl` commands of the security guide verbatim.
 #[tokio::test]
 async fn the_certificates_of_the_guide_link() {
     let skipped = |why: &str| {

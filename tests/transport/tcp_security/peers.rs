@@ -1,4 +1,4 @@
-//! Nodes that should have no link, and say who they are.
+//! Real nodes that must be refused because their secret, scope, terms or name conflict.
 
 use muster_router::transport::SendError;
 use muster_router::transport::link::LinkConfig;
@@ -14,12 +14,12 @@ async fn a_wrong_secret() {
     let y = Node::start(tolerant_tcp("y").secret(wrong.clone()).seed(a.address())).await;
     let x = Node::start(tolerant_tcp("x").secret(wrong).seed(a.address())).await;
     no_link(&a, &x, RefusalCause::Secret, RefusalCause::Secret, with_secret("c")).await;
-    // both ends say whom they mean, once, though there were many dials
+    // Each end logs the refusal once, with both names, despite the many dials.
     let values = ["node \"x\"", "did not prove the secret that node \"a\" uses"];
     let at_a = log.lines(&[&["me=a", "WARN"][..], &values[..]].concat());
     let at_x = log.lines(&[&["me=x", "WARN", "refused by the other end"][..], &values[..]].concat());
     assert_eq!((at_a.len(), at_x.len()), (1, 1), "{at_a:?} {at_x:?}");
-    // another node on the same machine is another node
+    // A second node on the same host gets its own log line.
     assert_eq!(log.lines(&["me=a", "node \"y\" at"]).len(), 1);
     y.transport.shutdown().await;
     assert_eq!(log.lines(&["a secret of"]), [""; 0], "a secret was logged");
@@ -87,7 +87,7 @@ async fn the_same_name_twice() {
     a.until_linked(&["b"]).await;
     let twin = Node::start(with_secret("a").seed(a.address())).await;
     no_link(&a, &twin, RefusalCause::SameName, RefusalCause::SameName, with_secret("c")).await;
-    // both say where the two of them are
+    // Both ends log both addresses.
     let addresses = [twin.address(), a.address()];
     let values: Vec<&str> = addresses.iter().map(String::as_str).collect();
     assert_eq!(log.lines(&values).len(), 2);
@@ -95,14 +95,14 @@ async fn the_same_name_twice() {
     assert_eq!(a.reports.0.lock().unwrap().all.iter().filter(|said| said.ends_with(" b")).count(), 1);
 }
 
-/// All nodes may be given one list of seeds: the own address in it is no fault.
+/// All nodes may share one seed list, so a node's own address in it is not an error.
 #[tokio::test]
 async fn the_own_address_among_the_seeds() {
     let log = logs();
     let probe = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = probe.local_addr().unwrap().port();
     drop(probe);
-    // under the address that it advertises it is not even dialled; here it has two, as behind a translation
+    // A node never dials its advertised address. Here that differs from the listening address, as behind NAT.
     let (address, outside) = (format!("127.0.0.1:{port}"), refusing_address());
     let a = tolerant_tcp("a").listen(&address).advertise(outside).seed(&address).secret(secret());
     let a = Node::start(a).await;
@@ -113,7 +113,7 @@ async fn the_own_address_among_the_seeds() {
     assert_eq!(log.lines(&["WARN"]), [""; 0]);
 }
 
-/// They were linked, and what was above the lower limit was accepted and gone.
+/// If the nodes linked, a frame above the lower limit would be accepted by the sender and then lost.
 #[tokio::test]
 async fn another_limit_of_a_frame() {
     let log = logs();
@@ -138,10 +138,12 @@ async fn tr_01_a_frame_above_the_limit_is_an_error_at_the_sender() {
     let to = b.peer("a").unwrap();
     let long = data(&"x".repeat(1001));
     let Err(SendError::TooLarge(back)) = b.transport.try_send(&to, long.clone()) else {
-        panic!("it was taken")
+        panic!("try_send accepted an oversized frame")
     };
     assert_eq!(back, long);
-    let Err(SendError::TooLarge(_)) = b.transport.send(&to, long).await else { panic!("it was taken") };
+    let Err(SendError::TooLarge(_)) = b.transport.send(&to, long).await else {
+        panic!("send accepted an oversized frame")
+    };
     let exact = data(&"y".repeat(1000));
     b.transport.send(&to, exact.clone()).await.unwrap();
     eventually_with(|| "the frame after it".into(), || a.reports.0.lock().unwrap().frames == [exact.clone()])

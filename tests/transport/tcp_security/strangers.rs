@@ -1,5 +1,5 @@
-//! Who connects and is no node: each costs a counted refusal, gets no word that would help it, and is in
-//! nobody's way.
+//! Clients that are not nodes. Each one is counted as a refusal, learns nothing useful, and does not keep
+//! valid peers out.
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
@@ -12,18 +12,20 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use super::*;
 
-/// A preamble's head, and a version.
+/// The magic bytes of a preamble, and the version.
 const MAGIC: &[u8] = b"\x8fMSTR\n\x01";
 
 async fn dial(to: &Node) -> TcpStream {
     TcpStream::connect(to.address()).await.unwrap()
 }
 
-/// Everything that comes until the other end closes.
+/// Reads until the other end closes the connection.
 async fn rest(stream: &mut TcpStream) -> Vec<u8> {
     let mut all = Vec::new();
-    // a reset is an end too
-    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut all)).await.expect("closed in time");
+    // A reset also counts as closed.
+    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut all))
+        .await
+        .expect("the connection stayed open");
     all
 }
 
@@ -39,7 +41,7 @@ pub(super) fn preamble(node: &str, tls: bool) -> Vec<u8> {
     message(1, &postcard::to_allocvec(&fields).unwrap())
 }
 
-/// As a node of that name would: to the end of the authentication, which asks for nothing here.
+/// Completes the handshake as the named node. The target must not require a secret.
 async fn authenticated(to: &Node, node: &str) -> TcpStream {
     let mut stream = dial(to).await;
     stream.write_all(&preamble(node, false)).await.unwrap();
@@ -72,7 +74,7 @@ async fn strangers_cost_a_counted_refusal_and_get_no_answer() {
         let before = a.refused(cause);
         let mut stream = dial(&a).await;
         stream.write_all(&input).await.unwrap();
-        // at once, not at the deadline, although nothing more comes
+        // The node closes immediately, without waiting for more input or for the deadline.
         assert_eq!(rest(&mut stream).await, [0; 0], "{what}");
         eventually_with(|| format!("{what}: {:?}", a.stats()), || a.refused(cause) == before + 1).await;
     }
@@ -124,7 +126,7 @@ async fn half_a_preamble_ends_at_the_deadline() {
         eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Deadline) == before + 1)
             .await;
     }
-    // nor does a byte now and then keep it open
+    // Trickling bytes does not extend the deadline.
     let start = Instant::now();
     let mut stream = dial(&a).await;
     for byte in whole.iter().cycle() {
@@ -132,11 +134,11 @@ async fn half_a_preamble_ends_at_the_deadline() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(start.elapsed() < PATIENCE, "a slow preamble goes on for ever");
+        assert!(start.elapsed() < PATIENCE, "a slow preamble was never cut off");
     }
 }
 
-/// Whoever connects and says nothing fills no more than its share.
+/// Idle connections from one address occupy at most `pending_per_ip` handshake slots.
 #[tokio::test]
 async fn five_hundred_idle_connections_keep_nobody_out() {
     let limits = TcpLimits { handshake_timeout: Duration::from_secs(60), ..TcpLimits::default() };
@@ -149,14 +151,14 @@ async fn five_hundred_idle_connections_keep_nobody_out() {
     }
     eventually_with(|| format!("{:?}", a.stats()), || a.stats().accepted == 500).await;
     assert_eq!(a.refused(RefusalCause::TooMany), 500 - 64, "{:?}", a.stats());
-    // 64 of them sit there, for a minute; another address gets in meanwhile
+    // 64 connections hold their slots for a minute. A peer from another address still connects.
     let b = Node::start(with_secret("b").seed(a.address())).await;
     b.until_linked(&["a"]).await;
     assert_eq!(a.refused(RefusalCause::Deadline), 0);
     drop(idle);
 }
 
-/// The same from the address of the real peers: they get in as soon as a deadline has passed.
+/// Idle connections from a real peer's own address delay that peer only until their handshake deadline.
 #[tokio::test]
 async fn idle_connections_from_the_address_of_a_peer_delay_it_until_their_deadline() {
     let limits = TcpLimits {
@@ -205,7 +207,7 @@ async fn a_giant_length_after_authentication_closes_the_connection() {
     b.until_linked(&["a"]).await;
 }
 
-/// The name was proved (or, here, claimed) in the preamble; the link's own hello says another one.
+/// The link layer's hello names a different node than the preamble authenticated.
 #[tokio::test]
 async fn a_hello_of_another_name_than_the_preamble_closes_the_connection() {
     let a = Node::start(tolerant_tcp("a")).await;
@@ -221,7 +223,8 @@ async fn a_hello_of_another_name_than_the_preamble_closes_the_connection() {
         record.put_slice(&head);
         record
     };
-    // that these bytes are a hello at all: the right name is answered with more than a hello
+    // Control case, to show that the encoding is valid: with the right name, the node sends more than its
+    // hello.
     let mut stream = authenticated(&a, "x").await;
     stream.write_all(&hello("x")).await.unwrap();
     let mut heard = vec![0; hello("a").len() + 5];
@@ -235,7 +238,7 @@ async fn a_hello_of_another_name_than_the_preamble_closes_the_connection() {
     assert_eq!(a.linked(), [""; 0]);
 }
 
-/// Nobody stays connected without becoming a link.
+/// An authenticated connection that never sends a hello is closed.
 #[tokio::test]
 async fn silence_after_authentication_ends() {
     let link = LinkConfig { handshake_timeout: Duration::from_millis(500), ..tolerant_links() };
