@@ -20,9 +20,9 @@ use muster_router::node::{Effect, JoinStart, Mutation, Node, NodeEvent, Rules, S
 use muster_router::transport::Lane;
 use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, View};
 
-struct Nowhere;
+struct NullWire;
 
-impl Wire for Nowhere {
+impl Wire for NullWire {
     fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &Bytes) -> Sent {
         Sent::Accepted
     }
@@ -52,7 +52,7 @@ fn node_under(rules: Rules) -> Node<u8> {
 
 /// Plays `other` as a peer with the same view and acknowledges every message. Returns the groups that the
 /// node transferred or claimed.
-fn answer(node: &Node<u8>, other: &Peer) -> Vec<Group> {
+fn acknowledge_all(node: &Node<u8>, other: &Peer) -> Vec<Group> {
     let mut moved = Vec::new();
     for _ in 0..8 {
         while node.work(NOW) {}
@@ -65,7 +65,7 @@ fn answer(node: &Node<u8>, other: &Peer) -> Vec<Group> {
                     // After the last chunk of a transfer, the peer announces the same view.
                     if let Some(hash) = last {
                         let message = Message::Announce { version: round, hash };
-                        node.handle_message(other, message, &mut Nowhere, NOW);
+                        node.handle_message(other, message, &mut NullWire, NOW);
                     }
                     Message::DataAck { round, chunks: index + 1, complete: last.is_some() }
                 }
@@ -75,7 +75,7 @@ fn answer(node: &Node<u8>, other: &Peer) -> Vec<Group> {
                 }
                 _ => continue,
             };
-            node.handle_message(other, reply, &mut Nowhere, NOW);
+            node.handle_message(other, reply, &mut NullWire, NOW);
         }
     }
     moved
@@ -85,8 +85,8 @@ fn answer(node: &Node<u8>, other: &Peer) -> Vec<Group> {
 fn ready(rules: Rules) -> Node<u8> {
     let node = node_under(rules);
     node.handle_discovery_settled(NOW);
-    node.handle_peer_up(peer("b"), &mut Nowhere, NOW);
-    answer(&node, &peer("b"));
+    node.handle_peer_up(peer("b"), &mut NullWire, NOW);
+    acknowledge_all(&node, &peer("b"));
     assert_eq!(node.with_published(|p| p.status), Status::Ready);
     node
 }
@@ -96,22 +96,22 @@ fn routed_by(node: &Node<u8>, router: &Peer) -> Group {
     names.into_iter().find(|g| node.with_published(|p| p.router(g.as_bytes()) == router)).unwrap()
 }
 
-/// Like [`orders`], with a bound on preemptions, for checks whose full state space is too large.
-fn most_orders(interruptions: usize, check: impl Fn() + Sync + Send + 'static) -> usize {
-    counted(Some(interruptions), check)
+/// Like [`explore`], with a bound on preemptions, for checks whose full state space is too large.
+fn explore_bounded(preemptions: usize, check: impl Fn() + Sync + Send + 'static) -> usize {
+    count_interleavings(Some(preemptions), check)
 }
 
 /// Runs `check` under every interleaving and returns their number.
-fn orders(check: impl Fn() + Sync + Send + 'static) -> usize {
-    counted(None, check)
+fn explore(check: impl Fn() + Sync + Send + 'static) -> usize {
+    count_interleavings(None, check)
 }
 
-fn counted(interruptions: Option<usize>, check: impl Fn() + Sync + Send + 'static) -> usize {
+fn count_interleavings(preemptions: Option<usize>, check: impl Fn() + Sync + Send + 'static) -> usize {
     let count = Arc::new(AtomicUsize::new(0));
     let counted = count.clone();
     let mut builder = loom::model::Builder::new();
     builder.max_branches = 100_000;
-    builder.preemption_bound = interruptions;
+    builder.preemption_bound = preemptions;
     builder.check(move || {
         counted.fetch_add(1, Ordering::Relaxed);
         check();
@@ -137,16 +137,16 @@ fn the_second_look_of_a_decision_is_needed() {
 fn decide_while_a_source_goes_down(rules: Rules) {
     let decided = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
     let counted = decided.clone();
-    let seen = orders(move || {
+    let seen = explore(move || {
         let node = Arc::new(ready(rules));
         let group = routed_by(&node, &peer("a"));
         let claims = Message::Claims { call: 1, claims: vec![(group.clone(), 9)] };
-        node.handle_message(&peer("b"), claims, &mut Nowhere, NOW);
+        node.handle_message(&peer("b"), claims, &mut NullWire, NOW);
         let sender = node.with_published(|p| p.hash);
         let writer = {
             let node = node.clone();
             thread::spawn(move || {
-                node.handle_peer_down(&peer("b"), &mut Nowhere, NOW);
+                node.handle_peer_down(&peer("b"), &mut NullWire, NOW);
                 while node.work(NOW) {} // drops the rows
             })
         };
@@ -168,7 +168,7 @@ fn decide_while_a_source_goes_down(rules: Rules) {
 /// A join that races with a view commit reaches the new router, by a claim or by the transfer.
 #[test]
 fn a_join_that_meets_a_commit_is_told_to_the_router() {
-    let seen = orders(|| {
+    let seen = explore(|| {
         let node = Arc::new(node());
         node.handle_discovery_settled(NOW);
         let other = peer("b");
@@ -183,14 +183,14 @@ fn a_join_that_meets_a_commit_is_told_to_the_router() {
                 }
             })
         };
-        node.handle_peer_up(other.clone(), &mut Nowhere, NOW);
+        node.handle_peer_up(other.clone(), &mut NullWire, NOW);
         while node.work(NOW) {} // gathers, while the joins are under way
         joiner.join().unwrap();
-        let told = answer(&node, &other);
+        let transferred = acknowledge_all(&node, &other);
         for i in 0..2 {
             let group = Group::from(format!("g{i}").as_str());
             let elsewhere = node.with_published(|p| *p.router(group.as_bytes()) == other);
-            assert_eq!(told.contains(&group), elsewhere, "{group:?}");
+            assert_eq!(transferred.contains(&group), elsewhere, "{group:?}");
             assert!(node.is_local_member(group.as_bytes(), 1));
         }
     });
@@ -201,7 +201,7 @@ fn a_join_that_meets_a_commit_is_told_to_the_router() {
 /// Advances the clock so that a sweep is scheduled but not started. Returns the new time.
 fn sweep_is_due(node: &Node<u8>) -> Duration {
     let later = node.settings().sweep_interval + NOW;
-    node.handle_timeout(&mut Nowhere, later);
+    node.handle_timeout(&mut NullWire, later);
     later
 }
 
@@ -216,13 +216,13 @@ fn rounds(node: &Node<u8>, of: &Peer) -> Vec<u64> {
 
 fn claim(node: &Node<u8>, by: &Peer, group: &Group, version: u64) {
     let claims = Message::Claims { call: 1, claims: vec![(group.clone(), version)] };
-    node.handle_message(by, claims, &mut Nowhere, NOW);
+    node.handle_message(by, claims, &mut NullWire, NOW);
 }
 
 // Catches: a sweep that drops the rows of a connection that is newer than its snapshot.
 #[test]
 fn a_claim_of_a_peer_that_has_just_come_outlives_a_sweep() {
-    let seen = most_orders(2, || {
+    let seen = explore_bounded(2, || {
         let node = Arc::new(ready(Rules::all()));
         let later = sweep_is_due(&node);
         let (group, other) = (Group::from("g"), peer("c"));
@@ -230,7 +230,7 @@ fn a_claim_of_a_peer_that_has_just_come_outlives_a_sweep() {
             let node = node.clone();
             thread::spawn(move || while node.work(later) {})
         };
-        node.handle_peer_up(other.clone(), &mut Nowhere, NOW);
+        node.handle_peer_up(other.clone(), &mut NullWire, NOW);
         claim(&node, &other, &group, 9);
         sweeper.join().unwrap();
         assert_eq!(node.occupancy(group.as_bytes()), [other.node], "the claim was acknowledged");
@@ -244,13 +244,13 @@ fn a_claim_of_a_peer_that_has_just_come_outlives_a_sweep() {
 fn a_row_that_came_before_the_commit_outlives_a_sweep() {
     let next = View::new([(peer("a"), Standing::Active), (peer("c"), Standing::Active)]);
     let hash = next.hash(&settings(Rules::all()).ring);
-    let seen = most_orders(2, move || {
+    let seen = explore_bounded(2, move || {
         let node = Arc::new(ready(Rules::all()));
         let (gone, source) = (peer("b"), peer("c"));
-        node.handle_peer_up(source.clone(), &mut Nowhere, NOW);
+        node.handle_peer_up(source.clone(), &mut NullWire, NOW);
         for _ in 0..3 {
-            answer(&node, &gone);
-            answer(&node, &source);
+            acknowledge_all(&node, &gone);
+            acknowledge_all(&node, &source);
         }
         assert_eq!(node.with_published(|p| p.status), Status::Ready);
         let ring = Ring::of(next.ring_nodes(), node.settings().ring);
@@ -260,17 +260,17 @@ fn a_row_that_came_before_the_commit_outlives_a_sweep() {
         let group = names.into_iter().find(|group| is_gone(group) && ours(group)).unwrap();
         // The source has committed the view without b, announced it and sent its claim. This node still waits
         // for the source's `LeavingAck`.
-        node.handle_peer_down(&gone, &mut Nowhere, NOW);
+        node.handle_peer_down(&gone, &mut NullWire, NOW);
         let rounds = rounds(&node, &source);
         claim(&node, &source, &group, 90);
-        node.handle_message(&source, Message::Announce { version: 91, hash }, &mut Nowhere, NOW);
+        node.handle_message(&source, Message::Announce { version: 91, hash }, &mut NullWire, NOW);
         let later = sweep_is_due(&node);
         let sweeper = {
             let node = node.clone();
             thread::spawn(move || while node.work(later) {})
         };
         for round in rounds {
-            node.handle_message(&source, Message::LeavingAck { round }, &mut Nowhere, NOW);
+            node.handle_message(&source, Message::LeavingAck { round }, &mut NullWire, NOW);
         }
         sweeper.join().unwrap();
         while node.work(later) {}
@@ -284,32 +284,32 @@ fn a_row_that_came_before_the_commit_outlives_a_sweep() {
 // Catches: a gather for one commit that is used for the next commit.
 #[test]
 fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
-    let seen = most_orders(2, || {
+    let seen = explore_bounded(2, || {
         let node = Arc::new(node());
         node.handle_discovery_settled(NOW);
         let groups: Vec<Group> = (0..4).map(|i| Group::from(format!("g{i}").as_str())).collect();
         for (ticket, group) in (1..).zip(&groups) {
             assert!(matches!(node.join(group.clone(), 1, 0, Ticket(ticket), NOW), JoinStart::Joined));
         }
-        node.handle_peer_up(peer("b"), &mut Nowhere, NOW);
+        node.handle_peer_up(peer("b"), &mut NullWire, NOW);
         let gatherer = {
             let node = node.clone();
             thread::spawn(move || while node.work(NOW) {})
         };
-        node.handle_peer_up(peer("c"), &mut Nowhere, NOW);
+        node.handle_peer_up(peer("c"), &mut NullWire, NOW);
         for round in rounds(&node, &peer("b")) {
-            node.handle_message(&peer("b"), Message::LeavingAck { round }, &mut Nowhere, NOW);
+            node.handle_message(&peer("b"), Message::LeavingAck { round }, &mut NullWire, NOW);
         }
-        let mut told: Vec<(Peer, Vec<Group>)> = vec![(peer("b"), Vec::new()), (peer("c"), Vec::new())];
-        told.iter_mut().for_each(|(peer, groups)| groups.extend(answer(&node, peer)));
+        let mut transferred: Vec<(Peer, Vec<Group>)> = vec![(peer("b"), Vec::new()), (peer("c"), Vec::new())];
+        transferred.iter_mut().for_each(|(peer, groups)| groups.extend(acknowledge_all(&node, peer)));
         gatherer.join().unwrap();
         for _ in 0..3 {
-            told.iter_mut().for_each(|(peer, groups)| groups.extend(answer(&node, peer)));
+            transferred.iter_mut().for_each(|(peer, groups)| groups.extend(acknowledge_all(&node, peer)));
         }
         assert_eq!(node.with_published(|p| p.status), Status::Ready);
         for group in &groups {
             let router = node.with_published(|p| p.router(group.as_bytes()).clone());
-            let known = told.iter().any(|(peer, groups)| *peer == router && groups.contains(group));
+            let known = transferred.iter().any(|(peer, groups)| *peer == router && groups.contains(group));
             assert!(known || router == *node.me(), "{router} never received {group}");
         }
     });
@@ -320,7 +320,7 @@ fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
 // Catches: events that are queued after the shard's lock is released.
 #[test]
 fn the_last_event_of_a_group_says_what_it_is() {
-    let seen = orders(|| {
+    let seen = explore(|| {
         let node = Arc::new(node());
         node.handle_discovery_settled(NOW);
         let group = Group::from("room");

@@ -83,7 +83,7 @@ async fn a_transport_that_cannot_carry_what_the_options_allow_is_refused_with_bo
     settle(&[a.clone(), b.clone()]).await;
     assert_eq!(a.broadcast(format!("{:0900}", 7), vec![7u8; 33_000]).await.unwrap().nodes, Some(1));
     held.clear();
-    pass(Duration::from_secs(60)).await;
+    advance_time(Duration::from_secs(60)).await;
     assert_eq!(a.summary().counters.frames_too_large + b.summary().counters.frames_too_large, 0);
     settle(&[a, b]).await;
 }
@@ -105,7 +105,7 @@ async fn a_second_scope_on_a_running_transport_is_refused() {
     let network = Network::new();
     let transport = Arc::new(network.node("a"));
     let first = Muster::builder("rooms").transport(transport.clone()).start().await.unwrap();
-    first.until_ready(PATIENCE).await.unwrap();
+    first.until_ready(WATCHDOG).await.unwrap();
     let error = Muster::builder("rooms").transport(transport).start().await.unwrap_err();
     assert!(matches!(&error, StartError::AlreadyJoined { node, .. } if node == first.node()), "{error}");
     let error = Muster::builder("rooms").transport(network.node("a")).start().await.unwrap_err();
@@ -117,7 +117,7 @@ async fn a_second_scope_on_a_running_transport_is_refused() {
     // The first scope is unaffected.
     let mut inbox = first.subscribe("g").await.unwrap();
     first.broadcast("g", "x").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["x"]);
+    assert_eq!(drain_texts(&mut inbox), ["x"]);
 }
 
 #[test]
@@ -144,7 +144,7 @@ async fn hazard_21_group_names_at_the_limits() {
     for good in [vec![0u8], vec![0xff; 16], b"a\0b".to_vec(), vec![0xc3, 0x28], vec![b' ']] {
         let mut inbox = b.subscribe(good.clone()).await.unwrap();
         a.broadcast(good.clone(), "x").await.unwrap();
-        assert_eq!(waiting(&mut inbox), ["x"], "{good:?}");
+        assert_eq!(drain_texts(&mut inbox), ["x"], "{good:?}");
     }
     for bad in [vec![], vec![1; 17]] {
         let refused = NameError::GroupLength { given: bad.len(), max: 16 };
@@ -231,7 +231,7 @@ async fn a_mailbox_of_no_capacity_holds_one() {
     let mut inbox = a.subscribe_with("g", MailboxOptions::default().capacity(0)).await.unwrap();
     a.broadcast("g", "1").await.unwrap();
     a.broadcast("g", "2").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["1"]);
+    assert_eq!(drain_texts(&mut inbox), ["1"]);
 }
 
 // ---- joins that fail
@@ -241,28 +241,28 @@ async fn joins_while_draining_are_refused_and_members_stay() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let mut inbox = a.subscribe("g").await.unwrap();
-    a.drain(PATIENCE).await.unwrap();
+    a.drain(WATCHDOG).await.unwrap();
     let error = a.subscribe("h").await.unwrap_err();
     assert_eq!(error, JoinError::Draining);
     assert!(!error.is_retryable());
     assert!(a.summary().draining);
     settle(&[a.clone(), b.clone()]).await;
     b.broadcast("g", "still here").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["still here"]);
+    assert_eq!(drain_texts(&mut inbox), ["still here"]);
     a.broadcast("g", "and speaking").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["and speaking"]);
+    assert_eq!(drain_texts(&mut inbox), ["and speaking"]);
     assert_eq!(b.ring().nodes(), [b.node().clone()]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_join_whose_router_does_not_answer_ends_in_time() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "a");
+    let (transport, gates) = GatedTransport::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
     let b = start(&network, "b").await;
     settle(&[a.clone(), b.clone()]).await;
     let group = group_routed_by(&a, "b", "g");
-    valves.shut("b", Lane::Control);
+    gates.block("b", Lane::Control);
     let start = tokio::time::Instant::now();
     let counter = Counter::default();
     let error = a.join(&group, counter.clone()).await.unwrap_err();
@@ -271,19 +271,19 @@ async fn a_join_whose_router_does_not_answer_ends_in_time() {
     assert!(error.is_retryable());
     let limit = Config::default().join_timeout + Duration::from_secs(1);
     assert!(start.elapsed() <= limit, "{:?}", start.elapsed());
-    assert_eq!((a.local_member_count(&group), a.summary().memberships, counter.others()), (0, 0, 0));
-    valves.open("b", Lane::Control);
+    assert_eq!((a.local_member_count(&group), a.summary().memberships, counter.other_clones()), (0, 0, 0));
+    gates.unblock("b", Lane::Control);
     a.join(&group, counter).await.expect("the lane is open again").leave();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_join_on_a_node_that_does_not_settle_in_time_says_so() {
     let network = Network::new();
-    let (transport, _) = Valved::new(&network, "a");
+    let (transport, _) = GatedTransport::new(&network, "a");
     let ms = Duration::from_millis;
     // The node's timer ticks less often than once per millisecond, so the join times out before the node
     // settles.
-    let builder = Muster::builder("rooms").transport(transport.quiet());
+    let builder = Muster::builder("rooms").transport(transport.without_discovery());
     let a = builder.singleton_timeout(ms(5_100)).join_timeout(ms(5_101)).start().await.unwrap();
     let error = a.subscribe("g").await.unwrap_err();
     assert_eq!(error, JoinError::NotSettled { group: Group::from("g"), waited: ms(5_101) });
@@ -294,9 +294,9 @@ async fn a_join_on_a_node_that_does_not_settle_in_time_says_so() {
 // ---- subscribers that misbehave
 
 /// A subscriber that passes a `Muster` handle, set after construction, to its callback.
-struct Calls<F>(Arc<OnceLock<Muster>>, F);
+struct Reentrant<F>(Arc<OnceLock<Muster>>, F);
 
-impl<F: Fn(&Muster, &Message) -> Delivered + Send + Sync + 'static> Subscriber for Calls<F> {
+impl<F: Fn(&Muster, &Message) -> Delivered + Send + Sync + 'static> Subscriber for Reentrant<F> {
     fn deliver(&self, message: &Message) -> Delivered {
         self.0.get().map_or(Delivered::Accepted, |muster| (self.1)(muster, message))
     }
@@ -313,8 +313,8 @@ async fn a_subscriber_that_panics_is_ended_and_nobody_else_notices() {
     for i in 0..3 {
         a.broadcast("g", i.to_string()).await.unwrap();
     }
-    assert_eq!(waiting(&mut before), ["0", "1", "2"]);
-    assert_eq!(waiting(&mut after), ["0", "1", "2"]);
+    assert_eq!(drain_texts(&mut before), ["0", "1", "2"]);
+    assert_eq!(drain_texts(&mut after), ["0", "1", "2"]);
     let counters = b.summary().counters;
     assert_eq!((counters.panics, counters.closed_members, b.local_member_count("g")), (1, 1, 2));
     let id = guard.id().clone();
@@ -325,8 +325,8 @@ async fn a_subscriber_that_panics_is_ended_and_nobody_else_notices() {
 }
 
 /// A panic payload that panics when it is dropped.
-struct Bomb;
-impl Drop for Bomb {
+struct PanicsOnDrop;
+impl Drop for PanicsOnDrop {
     fn drop(&mut self) {
         panic!("in the drop of a panic payload");
     }
@@ -336,7 +336,8 @@ impl Drop for Bomb {
 async fn a_panic_with_a_payload_that_panics_is_survived() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
-    let _guard = a.join_fn("g", |_: &Message| -> Delivered { std::panic::panic_any(Bomb) }).await.unwrap();
+    let _guard =
+        a.join_fn("g", |_: &Message| -> Delivered { std::panic::panic_any(PanicsOnDrop) }).await.unwrap();
     a.broadcast("g", "x").await.unwrap();
     assert_eq!((a.local_member_count("g"), a.summary().counters.panics), (0, 1));
 }
@@ -369,7 +370,7 @@ impl Drop for BadDrop {
 async fn a_subscriber_whose_drop_panics_and_calls_the_library_hurts_nobody() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
-    let mut words = b.subscribe_with("last words", MailboxOptions::default()).await.unwrap();
+    let mut farewells = b.subscribe_with("last words", MailboxOptions::default()).await.unwrap();
     let mut other = a.subscribe("g").await.unwrap();
     let handle = Arc::new(OnceLock::new());
     assert!(handle.set(a.clone()).is_ok());
@@ -389,9 +390,9 @@ async fn a_subscriber_whose_drop_panics_and_calls_the_library_hurts_nobody() {
     assert_eq!(a.summary().counters.panics, 4);
     assert_eq!(a.summary().memberships, 1);
     b.broadcast("g", "2").await.unwrap();
-    assert_eq!(waiting(&mut other), ["1", "2"]);
+    assert_eq!(drain_texts(&mut other), ["1", "2"]);
     for _ in 0..4 {
-        assert_eq!(next(&mut words).await, "bye");
+        assert_eq!(next_text(&mut farewells).await, "bye");
     }
     // The fifth way: shutdown.
     let _stays = a.join("g", BadDrop(Arc::default(), false)).await.unwrap();
@@ -410,7 +411,7 @@ async fn a_broadcast_from_inside_deliver_runs_after_it_and_does_not_recurse() {
     let count = Arc::new(AtomicUsize::new(0));
     let echo = {
         let (depth, deepest, count) = (depth.clone(), deepest.clone(), count.clone());
-        Calls(handle, move |muster: &Muster, _: &Message| {
+        Reentrant(handle, move |muster: &Muster, _: &Message| {
             deepest.fetch_max(depth.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             let so_far = count.fetch_add(1, Ordering::SeqCst);
             if so_far < 10_000 {
@@ -427,7 +428,7 @@ async fn a_broadcast_from_inside_deliver_runs_after_it_and_does_not_recurse() {
     a.broadcast("echo", "go").await.unwrap();
     // The echo chain does not block other broadcasts.
     a.broadcast("else", "x").await.unwrap();
-    eventually("all echoes", || other.got() == 10_001).await;
+    eventually("all echoes", || other.deliveries() == 10_001).await;
     assert_eq!((deepest.load(Ordering::SeqCst), count.load(Ordering::SeqCst)), (1, 10_001));
 }
 
@@ -440,7 +441,7 @@ async fn broadcasts_from_inside_deliver_are_bounded() {
     let accepted = Arc::new(AtomicUsize::new(0));
     let storm = {
         let accepted = accepted.clone();
-        Calls(handle, move |muster: &Muster, _: &Message| {
+        Reentrant(handle, move |muster: &Muster, _: &Message| {
             let sent = (0..100_000).take_while(|_| muster.try_broadcast("out", "x").is_ok()).count();
             assert_eq!(muster.try_broadcast("out", "x"), Err(TryBroadcastError::Busy));
             accepted.store(sent, Ordering::SeqCst);
@@ -452,10 +453,10 @@ async fn broadcasts_from_inside_deliver_are_bounded() {
     let _out = a.join("out", out.clone()).await.unwrap();
     a.broadcast("in", "go").await.unwrap();
     assert_eq!(accepted.load(Ordering::SeqCst), 1024);
-    eventually("delivery of the accepted broadcasts", || out.got() == 1024).await;
+    eventually("delivery of the accepted broadcasts", || out.deliveries() == 1024).await;
     // The queue has capacity again.
     a.broadcast("in", "go").await.unwrap();
-    eventually("delivery of the second burst", || out.got() == 2048).await;
+    eventually("delivery of the second burst", || out.deliveries() == 2048).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -464,7 +465,7 @@ async fn broadcasts_from_inside_deliver_keep_their_order() {
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let handle = Arc::new(OnceLock::new());
     assert!(handle.set(a.clone()).is_ok());
-    let split = Calls(handle, |muster: &Muster, _: &Message| {
+    let split = Reentrant(handle, |muster: &Muster, _: &Message| {
         for i in 0..300 {
             muster.try_broadcast("out", i.to_string()).unwrap();
         }
@@ -474,7 +475,7 @@ async fn broadcasts_from_inside_deliver_keep_their_order() {
     let mut out = b.subscribe("out").await.unwrap();
     b.broadcast("in", "go").await.unwrap();
     for i in 0..300 {
-        assert_eq!(next(&mut out).await, i.to_string());
+        assert_eq!(next_text(&mut out).await, i.to_string());
     }
 }
 
@@ -487,7 +488,7 @@ async fn a_receipt_can_be_had_for_a_broadcast_from_inside_deliver() {
     let receipts = Arc::new(Mutex::new(Vec::new()));
     let ask = {
         let receipts = receipts.clone();
-        Calls(handle, move |muster: &Muster, _: &Message| {
+        Reentrant(handle, move |muster: &Muster, _: &Message| {
             let muster = muster.clone();
             let mut broadcast = Box::pin(async move { muster.broadcast("out", "x").await });
             // The first poll happens inside `deliver`, so the broadcast is queued.
@@ -503,7 +504,7 @@ async fn a_receipt_can_be_had_for_a_broadcast_from_inside_deliver() {
     let _guard = a.join("in", ask).await.unwrap();
     let mut out = b.subscribe("out").await.unwrap();
     b.broadcast("in", "go").await.unwrap();
-    assert_eq!(next(&mut out).await, "x");
+    assert_eq!(next_text(&mut out).await, "x");
     eventually("the receipt", || !receipts.lock().unwrap().is_empty()).await;
     assert_eq!(receipts.lock().unwrap()[0].nodes, Some(1));
 }
@@ -516,9 +517,9 @@ async fn a_subscriber_may_leave_and_read_and_drop_itself_inside_deliver() {
     assert!(handle.set(a.clone()).is_ok());
     let own: Arc<Mutex<Option<Membership>>> = Arc::default();
     let alive = Arc::new(());
-    let suicide = {
+    let self_leaving = {
         let (own, _alive) = (own.clone(), alive.clone());
-        Calls(handle, move |muster: &Muster, message: &Message| {
+        Reentrant(handle, move |muster: &Muster, message: &Message| {
             let _keep = &_alive;
             assert_eq!(muster.local_member_count(message.group()), 2);
             drop(own.lock().unwrap().take());
@@ -528,11 +529,11 @@ async fn a_subscriber_may_leave_and_read_and_drop_itself_inside_deliver() {
             Delivered::Accepted
         })
     };
-    *own.lock().unwrap() = Some(a.join("g", suicide).await.unwrap());
+    *own.lock().unwrap() = Some(a.join("g", self_leaving).await.unwrap());
     let mut other = a.subscribe("g").await.unwrap();
     b.broadcast("g", "1").await.unwrap();
     b.broadcast("g", "2").await.unwrap();
-    assert_eq!(waiting(&mut other), ["1", "2"]);
+    assert_eq!(drain_texts(&mut other), ["1", "2"]);
     assert_eq!(Arc::strong_count(&alive), 1, "the subscriber was not dropped");
 }
 
@@ -551,7 +552,7 @@ async fn a_subscriber_may_stop_the_scope_inside_deliver() {
     let mut changes = a.changes();
     drop(a);
     let _receipt = b.broadcast("g", "x").await.unwrap();
-    tokio::time::timeout(PATIENCE, changes.wait_for(|s| s.stopped)).await.unwrap().unwrap();
+    tokio::time::timeout(WATCHDOG, changes.wait_for(|s| s.stopped)).await.unwrap().unwrap();
     settle(&[b]).await;
 }
 
@@ -564,7 +565,7 @@ async fn a_local_broadcast_from_inside_deliver_is_queued_too() {
     let done = Arc::new(AtomicBool::new(false));
     let speak = {
         let done = done.clone();
-        Calls(handle, move |muster: &Muster, message: &Message| {
+        Reentrant(handle, move |muster: &Muster, message: &Message| {
             if message.payload() == "go" {
                 assert_eq!(muster.broadcast_local("g", "more"), 1);
                 assert!(!done.load(Ordering::SeqCst));
@@ -600,9 +601,9 @@ async fn a_slow_subscriber_is_counted() {
 // ---- peers that misbehave
 
 /// A receiver that discards every report.
-struct Deaf;
+struct NullReceiver;
 
-impl muster_router::transport::Receiver for Deaf {
+impl muster_router::transport::Receiver for NullReceiver {
     fn peer_up(&self, _: Peer) {}
     fn peer_suspect(&self, _: &Peer) {}
     fn peer_resumed(&self, _: &Peer) {}
@@ -612,12 +613,12 @@ impl muster_router::transport::Receiver for Deaf {
 }
 
 /// Connects a bare transport, without a router, to `to`. The caller must keep the returned receiver alive.
-async fn rogue(network: &Network, to: &Muster) -> (impl Transport, Arc<Deaf>) {
-    let deaf = Arc::new(Deaf);
-    let rogue = network.node("rogue");
-    rogue.start(inbound(&deaf, terms("rooms"))).await.unwrap();
+async fn bare_transport(network: &Network, to: &Muster) -> (impl Transport, Arc<NullReceiver>) {
+    let receiver = Arc::new(NullReceiver);
+    let bare = network.node("rogue");
+    bare.start(inbound(&receiver, terms("rooms"))).await.unwrap();
     eventually("the link to the bare transport", || !to.connected().is_empty()).await;
-    (rogue, deaf)
+    (bare, receiver)
 }
 
 #[tokio::test(start_paused = true)]
@@ -625,12 +626,12 @@ async fn hazard_11_a_node_whose_name_lives_elsewhere_stops_taking_part() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
     let mut events = a.events();
-    let (rogue, _deaf) = rogue(&network, &a).await;
+    let (bare, _receiver) = bare_transport(&network, &a).await;
     // A `Superseded` message for node "a" with incarnation 2^64 - 1.
     let mut head = b"\x01\x00\x00\x0e\x01a".to_vec();
     head.extend([0xff; 9]);
     head.push(1);
-    rogue.send(a.peer(), Frame::new(Lane::Control, head, Bytes::new())).await.unwrap();
+    bare.send(a.peer(), Frame::new(Lane::Control, head, Bytes::new())).await.unwrap();
     let (node, live) = (a.node().clone(), Incarnation::new(u64::MAX).unwrap());
     let by = Peer::new(node.clone(), live);
     eventually("the Superseded event", || events.try_recv() == Some(Event::Superseded { by: by.clone() }))
@@ -648,21 +649,21 @@ async fn hazard_11_a_node_whose_name_lives_elsewhere_stops_taking_part() {
 async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
-    let (rogue, _deaf) = rogue(&network, &a).await;
+    let (bare, _receiver) = bare_transport(&network, &a).await;
     let heads: [&[u8]; 6] =
         [b"", b"\x01", b"\x01\x00\x00\xff", b"\x01\x09\x00\x04", b"\x02\x00\x00\x04", b"nonsense"];
     for lane in Lane::ALL {
         for head in heads {
-            rogue.send(a.peer(), Frame::new(lane, head.to_vec(), Bytes::new())).await.unwrap();
+            bare.send(a.peer(), Frame::new(lane, head.to_vec(), Bytes::new())).await.unwrap();
         }
     }
     eventually("all frames counted as ignored", || a.summary().counters.frames_ignored == 18).await;
     let mut inbox = Vec::new();
-    rogue.shutdown().await;
+    bare.shutdown().await;
     settle(std::slice::from_ref(&a)).await;
     inbox.push(a.subscribe("g").await.unwrap());
     a.broadcast("g", "well").await.unwrap();
-    assert_eq!(waiting(&mut inbox[0]), ["well"]);
+    assert_eq!(drain_texts(&mut inbox[0]), ["well"]);
 }
 
 // ---- panics inside the scope's own tasks
@@ -673,8 +674,9 @@ async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
 async fn a_transport_that_panics_costs_time_and_nothing_else() {
     let network = Network::new();
     let before = alive_tasks();
-    let shaky = Muster::builder("rooms").transport(Shaky::new(&network, "a")).start().await.unwrap();
-    let [a, b] = [shaky, start(&network, "b").await];
+    let panicking =
+        Muster::builder("rooms").transport(PanickingTransport::new(&network, "a")).start().await.unwrap();
+    let [a, b] = [panicking, start(&network, "b").await];
     settle(&[a.clone(), b.clone()]).await;
     for (router, groups) in [("a", "near"), ("b", "far")] {
         let group = group_routed_by(&a, router, groups);
@@ -682,11 +684,11 @@ async fn a_transport_that_panics_costs_time_and_nothing_else() {
         let _here = a.subscribe(&group).await.unwrap();
         // Enough concurrent broadcasts that most are deferred and batched.
         let all: Vec<String> = (0..300).map(|number| number.to_string()).collect();
-        let casts = all.iter().map(|text| a.broadcast(&group, text.clone()));
-        for receipt in futures_util::future::join_all(casts).await {
+        let broadcasts = all.iter().map(|text| a.broadcast(&group, text.clone()));
+        for receipt in futures_util::future::join_all(broadcasts).await {
             assert_eq!(receipt.unwrap().nodes, Some(2));
         }
-        assert_eq!(waiting(&mut inbox), all, "each once and in order, routed by {router}");
+        assert_eq!(drain_texts(&mut inbox), all, "each once and in order, routed by {router}");
         assert_eq!(a.member_count(&group).await.unwrap().count, 2);
     }
     assert!(a.summary().counters.panics > 10);
@@ -711,11 +713,11 @@ async fn a_waker_that_panics_does_not_stop_the_clock() {
     let network = Network::new();
     let [a, _b] = cluster(&network, ["a", "b"]).await;
     network.freeze("b");
-    let mut drain = Box::pin(a.drain(PATIENCE));
+    let mut drain = Box::pin(a.drain(WATCHDOG));
     let waker = Arc::new(BadWaker).into();
     assert!(drain.as_mut().poll(&mut std::task::Context::from_waker(&waker)).is_pending());
     // The same timer wakes the callers of `drain` and times out unanswered calls.
-    let count = tokio::time::timeout(PATIENCE, a.member_count("g"))
+    let count = tokio::time::timeout(WATCHDOG, a.member_count("g"))
         .await
         .expect("the call was never timed out")
         .unwrap();

@@ -28,7 +28,7 @@ async fn a_broadcast_reaches_every_member_on_every_node_once() {
         assert_eq!(receipt.id.origin, *node.peer());
     }
     for inbox in &mut inboxes {
-        assert_eq!(waiting(inbox), ["from 0", "from 1", "from 2"]);
+        assert_eq!(drain_texts(inbox), ["from 0", "from 1", "from 2"]);
     }
 }
 
@@ -51,7 +51,7 @@ async fn it_works_on_a_multi_thread_runtime() {
     }
     let mut got: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for _ in 0..1000 {
-        let text = next(&mut inbox).await;
+        let text = next_text(&mut inbox).await;
         let (task, i) = text.split_once('/').unwrap();
         got.entry(task.into()).or_default().push(i.parse().unwrap());
     }
@@ -96,7 +96,7 @@ async fn members_are_counted_while_the_cluster_changes() {
     let _inboxes = [b.subscribe("g").await.unwrap(), c.subscribe("g").await.unwrap()];
     // With b and c disconnected the views disagree, so no node is ready.
     network.cut("b", "c");
-    a.until(PATIENCE, |s| s.status != Status::Ready).await.unwrap();
+    a.until(WATCHDOG, |s| s.status != Status::Ready).await.unwrap();
     eventually("b has lost c", || b.connected().len() == 1).await;
     let counted = a.member_count("g").await.unwrap();
     assert_eq!((counted.count, counted.missing), (2, vec![]));
@@ -151,8 +151,8 @@ async fn the_options_of_a_broadcast_do_what_they_say() {
     assert_eq!(first.header("k").unwrap(), "v");
     assert_eq!(first.header("none"), None);
     assert_eq!((first.origin(), first.group().as_bytes()), (a.node(), b"room".as_slice()));
-    assert_eq!(waiting(&mut there), ["3", "4"]);
-    assert_eq!(waiting(&mut here), ["2", "3", "4"]);
+    assert_eq!(drain_texts(&mut there), ["3", "4"]);
+    assert_eq!(drain_texts(&mut here), ["2", "3", "4"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +166,7 @@ async fn local_broadcasts_and_sends_to_a_node_go_there_only() {
     assert_eq!(a.broadcast_local("room", "local"), 1);
     a.send_to_node("b", "room", "to b").await.unwrap();
     a.send_to_node(a.node().clone(), "room", "to a").await.unwrap();
-    let got: Vec<Vec<String>> = inboxes.iter_mut().map(waiting).collect();
+    let got: Vec<Vec<String>> = inboxes.iter_mut().map(drain_texts).collect();
     assert_eq!(got, [vec!["local", "to a"], vec!["to b"], vec![]]);
     let error = a.send_to_node("nobody", "room", "x").await.unwrap_err();
     assert_eq!(error, BroadcastError::NoSuchNode { node: NodeId::new("nobody").unwrap() });
@@ -194,7 +194,7 @@ async fn the_three_hops_can_be_wired_by_hand() {
         assert_eq!(found.handle.id(), member.id());
         assert_eq!(found.handle.deliver(&message), Delivered::Accepted);
     }
-    assert_eq!(counter.got(), 1);
+    assert_eq!(counter.deliveries(), 1);
     assert_eq!((members.len(), c.local_member_count(&group)), (1, 1));
     assert!(c.is_local_member(&group, member.id()));
     assert!(!a.is_local_member(&group, member.id()), "it lives on c");
@@ -203,20 +203,20 @@ async fn the_three_hops_can_be_wired_by_hand() {
 #[tokio::test(start_paused = true)]
 async fn a_broadcast_dropped_before_its_id_sends_nothing_and_later_is_finished() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "a");
+    let (transport, gates) = GatedTransport::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
     let b = start(&network, "b").await;
     settle(&[a.clone(), b.clone()]).await;
     let group = group_routed_by(&a, "b", "g");
     let mut inbox = b.subscribe(&group).await.unwrap();
 
-    valves.shut("b", Lane::Data);
+    gates.block("b", Lane::Data);
     assert!(a.broadcast(&group, "never").now_or_never().is_none(), "the lane is full, so it waits");
     assert_eq!(a.try_broadcast(&group, "never"), Err(TryBroadcastError::Busy));
-    valves.open("b", Lane::Data);
+    gates.unblock("b", Lane::Data);
     assert!(a.broadcast(&group, "begun").now_or_never().is_none(), "it waits for its receipt");
     a.broadcast(&group, "last").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["begun", "last"]);
+    assert_eq!(drain_texts(&mut inbox), ["begun", "last"]);
     assert_eq!(a.summary().broadcasts_open, 0);
 }
 
@@ -231,17 +231,17 @@ async fn bc_01_join_twice_leave_once() {
     let first = b.join_as("g", id.clone(), counter.clone()).await.unwrap();
     let second = b.join_as("g", id.clone(), counter.clone()).await.unwrap();
     assert_eq!((first.id(), second.id()), (&id, &id));
-    assert_eq!(counter.others(), 1, "the second subscriber was not kept");
+    assert_eq!(counter.other_clones(), 1, "the second subscriber was not kept");
 
     a.broadcast("g", "1").await.unwrap();
-    assert_eq!((counter.got(), b.local_member_count("g")), (1, 1), "one membership, one delivery");
+    assert_eq!((counter.deliveries(), b.local_member_count("g")), (1, 1), "one membership, one delivery");
     second.leave();
     a.broadcast("g", "2").await.unwrap();
-    assert_eq!((counter.got(), b.local_member_count("g")), (2, 1), "the other guard still holds it");
+    assert_eq!((counter.deliveries(), b.local_member_count("g")), (2, 1), "the other guard still holds it");
     first.leave();
     a.broadcast("g", "3").await.unwrap();
-    assert_eq!((counter.got(), b.local_member_count("g")), (2, 0));
-    assert_eq!(counter.others(), 0, "the subscriber was not dropped");
+    assert_eq!((counter.deliveries(), b.local_member_count("g")), (2, 0));
+    assert_eq!(counter.other_clones(), 0, "the subscriber was not dropped");
 
     // A stale guard of an ended membership does not affect the member's next membership.
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
@@ -268,7 +268,7 @@ async fn joins_of_one_member_at_the_same_time_are_one_membership() {
     let guards: Vec<Membership> =
         futures_util::future::join_all(joins).await.into_iter().map(Result::unwrap).collect();
     a.broadcast(&group, "x").await.unwrap();
-    assert_eq!((counter.got(), b.local_member_count(&group), counter.others()), (1, 1, 1));
+    assert_eq!((counter.deliveries(), b.local_member_count(&group), counter.other_clones()), (1, 1, 1));
     drop(guards);
     assert_eq!(b.local_member_count(&group), 0);
 }
@@ -285,7 +285,7 @@ async fn one_member_in_many_groups_is_left_out_by_one_id() {
         a.broadcast_with(group, "not for it", options).await.unwrap();
         a.broadcast(group, "for it").await.unwrap();
     }
-    assert_eq!(counter.got(), 2);
+    assert_eq!(counter.deliveries(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -339,19 +339,19 @@ async fn hazard_17_leave_and_join_again_around_the_cooldown() {
         let group = group_routed_by(&a, "b", &format!("{i}/"));
         let first = c.subscribe(&group).await.unwrap();
         drop(first);
-        pass(offset).await;
+        advance_time(offset).await;
         let mut inbox = c.subscribe(&group).await.unwrap();
         let receipt = a.broadcast(&group, "hello").await.unwrap();
         assert_eq!(receipt.decision, Decision::Targeted);
-        assert_eq!(waiting(&mut inbox), ["hello"], "joined again {offset:?} after the leave");
+        assert_eq!(drain_texts(&mut inbox), ["hello"], "joined again {offset:?} after the leave");
         // A retraction that was in flight during the join does not remove the member later.
-        pass(cooldown + 2 * flush).await;
+        advance_time(cooldown + 2 * flush).await;
         a.broadcast(&group, "later").await.unwrap();
-        assert_eq!(waiting(&mut inbox), ["later"], "joined again {offset:?} after the leave");
+        assert_eq!(drain_texts(&mut inbox), ["later"], "joined again {offset:?} after the leave");
         assert_eq!(b.occupancy(&group), [c.node().clone()]);
     }
     // Groups without members are eventually retracted.
-    pass(cooldown + 2 * flush).await;
+    advance_time(cooldown + 2 * flush).await;
     let receipt = a.broadcast(group_routed_by(&a, "b", "0/"), "x").await.unwrap();
     assert_eq!(receipt.nodes, Some(0));
 }
@@ -364,7 +364,7 @@ async fn a_join_within_the_cooldown_costs_no_message() {
     for _ in 0..5 {
         drop(a.subscribe(&group).await.unwrap());
         // Each wait is shorter than the cooldown, but their sum is longer.
-        pass(Duration::from_secs(20)).await;
+        advance_time(Duration::from_secs(20)).await;
         let frames = b.summary().counters.frames_in;
         let joined = a.subscribe(&group).now_or_never().expect("without waiting");
         assert!(joined.is_ok());
@@ -376,28 +376,28 @@ async fn a_join_within_the_cooldown_costs_no_message() {
 #[tokio::test(start_paused = true)]
 async fn hazard_18_a_subscriber_that_is_dropped_while_its_join_waits() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "a");
+    let (transport, gates) = GatedTransport::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
     let b = start(&network, "b").await;
     settle(&[a.clone(), b.clone()]).await;
     let group = group_routed_by(&a, "b", "g");
     let counter = Counter::default();
 
-    valves.shut("b", Lane::Control);
+    gates.block("b", Lane::Control);
     let (sender, receiver) = tokio::sync::mpsc::channel(8);
     let mut dead = Box::pin(a.join(&group, sender));
     assert!((&mut dead).now_or_never().is_none(), "the claim cannot be sent");
     let mut dropped = Box::pin(a.join(&group, counter.clone()));
     assert!((&mut dropped).now_or_never().is_none());
     assert_eq!(a.summary().joins_waiting, 2);
-    assert_eq!(counter.others(), 1);
+    assert_eq!(counter.other_clones(), 1);
     // One join is cancelled; the other loses its receiver.
     drop(dropped);
     drop(receiver);
-    assert_eq!(counter.others(), 0, "a cancelled join drops its subscriber");
+    assert_eq!(counter.other_clones(), 0, "a cancelled join drops its subscriber");
     assert_eq!(a.local_member_count(&group), 0);
 
-    valves.open("b", Lane::Control);
+    gates.unblock("b", Lane::Control);
     let membership = dead.await.expect("the join itself succeeds");
     assert_eq!(a.local_member_count(&group), 1);
     b.broadcast(&group, "x").await.unwrap();
@@ -406,17 +406,17 @@ async fn hazard_18_a_subscriber_that_is_dropped_while_its_join_waits() {
 
     // When every waiting join is cancelled, the claim is eventually retracted and the group can be joined
     // again.
-    valves.shut("b", Lane::Control);
+    gates.block("b", Lane::Control);
     let other = group_routed_by(&a, "b", "other");
     let mut inbox = Box::pin(a.subscribe(&other));
     assert!((&mut inbox).now_or_never().is_none());
     drop(inbox);
-    valves.open("b", Lane::Control);
-    pass(Duration::from_secs(60)).await;
+    gates.unblock("b", Lane::Control);
+    advance_time(Duration::from_secs(60)).await;
     assert_eq!(b.occupancy(&other), []);
     let mut inbox = a.subscribe(&other).await.unwrap();
     b.broadcast(&other, "hello").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["hello"]);
+    assert_eq!(drain_texts(&mut inbox), ["hello"]);
     assert_eq!(a.summary().joins_waiting, 0);
 }
 
@@ -424,19 +424,19 @@ async fn hazard_18_a_subscriber_that_is_dropped_while_its_join_waits() {
 async fn hazard_25_a_join_before_the_node_has_met_its_peers_waits_for_them() {
     let network = Network::new();
     // Discovery never settles, so the node cannot know that it is alone.
-    let (transport, _) = Valved::new(&network, "a");
-    let a = Muster::builder("rooms").transport(transport.quiet()).start().await.unwrap();
+    let (transport, _) = GatedTransport::new(&network, "a");
+    let a = Muster::builder("rooms").transport(transport.without_discovery()).start().await.unwrap();
     let mut join = Box::pin(a.subscribe("g"));
     assert!((&mut join).now_or_never().is_none(), "a join must wait until the node has settled");
     let b = start(&network, "b").await;
     let mut inbox = join.await.expect("the join completes once the nodes have met");
     b.broadcast("g", "hello").await.unwrap();
-    assert_eq!(next(&mut inbox).await, "hello");
+    assert_eq!(next_text(&mut inbox).await, "hello");
 
     // A lone node settles after `singleton_timeout`.
     let network = Network::new();
-    let (transport, _) = Valved::new(&network, "a");
-    let a = Muster::builder("rooms").transport(transport.quiet()).start().await.unwrap();
+    let (transport, _) = GatedTransport::new(&network, "a");
+    let a = Muster::builder("rooms").transport(transport.without_discovery()).start().await.unwrap();
     let start = tokio::time::Instant::now();
     a.subscribe("g").await.expect("joined");
     let waited = start.elapsed();
@@ -459,7 +459,7 @@ async fn hazard_25_many_joins_in_the_first_moments_are_all_known() {
     for (i, inbox) in inboxes.iter_mut().enumerate() {
         let mut got = Vec::new();
         for _ in i..5 {
-            got.push(next(inbox).await);
+            got.push(next_text(inbox).await);
         }
         assert_eq!(got, (i..5).map(|i| format!("after {i}")).collect::<Vec<_>>());
     }
@@ -487,16 +487,16 @@ async fn bc_10_a_slow_consumer_holds_up_nobody() {
         "a broadcast waited for a mailbox: {:?}",
         start.elapsed()
     );
-    assert_eq!(waiting(&mut other), ["x"]);
-    assert_eq!(waiting(&mut fast).len(), 10_000);
+    assert_eq!(drain_texts(&mut other), ["x"]);
+    assert_eq!(drain_texts(&mut fast).len(), 10_000);
     assert_eq!((newest.len(), newest.missed()), (8, 9_992));
     assert_eq!((oldest.len(), oldest.missed()), (8, 9_992));
     assert_eq!((cut.len(), cut.closed_reason()), (8, Some(ClosedReason::Overflow)));
     assert_eq!(b.local_member_count("g"), 3, "the disconnected one has left");
-    assert_eq!(waiting(&mut newest)[0], "0");
-    assert_eq!(waiting(&mut oldest)[0], "9992");
+    assert_eq!(drain_texts(&mut newest)[0], "0");
+    assert_eq!(drain_texts(&mut oldest)[0], "9992");
     // Queued messages can still be read; then the stream ends.
-    assert_eq!(waiting(&mut cut).len(), 8);
+    assert_eq!(drain_texts(&mut cut).len(), 8);
     assert_eq!(cut.recv().await, None);
 }
 
@@ -546,7 +546,7 @@ async fn hazard_20_a_subscriber_that_never_reads_costs_its_mailbox_and_no_more()
 #[tokio::test(start_paused = true)]
 async fn hazard_20_a_peer_that_never_drains_is_bounded_and_catches_up() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "a");
+    let (transport, gates) = GatedTransport::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport).dedupe_window(64).start().await.unwrap();
     let b = start(&network, "b").await;
     let c = start(&network, "c").await;
@@ -555,7 +555,7 @@ async fn hazard_20_a_peer_that_never_drains_is_bounded_and_catches_up() {
     let mut stuck = b.subscribe(&group).await.unwrap();
     let mut well = c.subscribe(&group).await.unwrap();
 
-    valves.shut("b", Lane::Data);
+    gates.block("b", Lane::Data);
     let mut sent = 0;
     while a.try_broadcast(&group, format!("{sent}")).is_ok() {
         sent += 1;
@@ -563,14 +563,14 @@ async fn hazard_20_a_peer_that_never_drains_is_bounded_and_catches_up() {
     }
     assert_eq!(sent, 32, "at most half a dedupe window may be open");
     for i in 0..sent {
-        assert_eq!(next(&mut well).await, format!("{i}"), "c is not blocked by b");
+        assert_eq!(next_text(&mut well).await, format!("{i}"), "c is not blocked by b");
     }
     let mut waits = Box::pin(a.broadcast(&group, format!("{sent}")));
     assert!((&mut waits).now_or_never().is_none());
-    valves.open("b", Lane::Data);
+    gates.unblock("b", Lane::Data);
     let receipt = waits.await.expect("the lane is open again");
     assert_eq!(receipt.nodes, Some(2));
-    assert_eq!(waiting(&mut stuck), (0..=sent).map(|i| i.to_string()).collect::<Vec<_>>());
+    assert_eq!(drain_texts(&mut stuck), (0..=sent).map(|i| i.to_string()).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
@@ -720,7 +720,7 @@ async fn bc_18_the_number_of_shards_is_private() {
             let receipt = node.broadcast(format!("g{i}"), "x").await.unwrap();
             assert_eq!(receipt.nodes, Some(3));
         }
-        assert_eq!(counter.got(), (n + 1) * 3000, "each once");
+        assert_eq!(counter.deliveries(), (n + 1) * 3000, "each once");
     }
 }
 
@@ -739,7 +739,7 @@ async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_
         nodes[0].broadcast(&group, i.to_string()).await.unwrap();
     }
     for inbox in &mut inboxes {
-        let got: Vec<u32> = waiting(inbox).iter().map(|text| text.parse().unwrap()).collect();
+        let got: Vec<u32> = drain_texts(inbox).iter().map(|text| text.parse().unwrap()).collect();
         assert!(got.iter().copied().eq(1..=10_000), "in order, each once");
     }
 
@@ -763,7 +763,7 @@ async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_
     let flooded = sender.await.unwrap();
     assert!(flooded > 0, "no broadcast overlapped a view change");
     for inbox in &mut inboxes {
-        let got: Vec<u32> = waiting(inbox).iter().map(|text| text.parse().unwrap()).collect();
+        let got: Vec<u32> = drain_texts(inbox).iter().map(|text| text.parse().unwrap()).collect();
         let set: BTreeSet<u32> = got.iter().copied().collect();
         assert_eq!((got.len(), set.len()), (2_000, 2_000), "each once");
     }
@@ -820,8 +820,8 @@ async fn tr_03_no_guard_is_held_across_an_await() {
 async fn hazard_24_nobody_to_send_to() {
     let network = Network::new();
     // Before the node settles, a broadcast floods to the node alone.
-    let (transport, _) = Valved::new(&network, "a");
-    let a = Muster::builder("rooms").transport(transport.quiet()).start().await.unwrap();
+    let (transport, _) = GatedTransport::new(&network, "a");
+    let a = Muster::builder("rooms").transport(transport.without_discovery()).start().await.unwrap();
     assert_ne!(a.status(), Status::Ready);
     let receipt = a.broadcast("g", "x").await.unwrap();
     assert_eq!((receipt.decision, receipt.nodes), (Decision::Flooded, Some(1)));
@@ -837,7 +837,7 @@ async fn hazard_24_nobody_to_send_to() {
     let mut inbox = a.subscribe(&own).await.unwrap();
     let receipt = a.broadcast(&own, "hello").await.unwrap();
     assert_eq!((receipt.decision, receipt.nodes), (Decision::Targeted, Some(1)));
-    assert_eq!(waiting(&mut inbox), ["hello"]);
+    assert_eq!(drain_texts(&mut inbox), ["hello"]);
     let frames = b.summary().counters.frames_in;
     a.broadcast(&own, "again").await.unwrap();
     assert_eq!(b.summary().counters.frames_in, frames, "a frame went to a node without members");
@@ -857,7 +857,7 @@ async fn hazard_29_a_group_is_its_bytes_however_they_are_given() {
     a.broadcast(Group::from(bytes), "group").await.unwrap();
     // Names are not Unicode-normalised: the decomposed letter makes a different group.
     a.broadcast("room:u\u{308}", "never").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["str", "string", "slice", "vec", "bytes", "group"]);
+    assert_eq!(drain_texts(&mut inbox), ["str", "string", "slice", "vec", "bytes", "group"]);
     assert_eq!(b.local_member_count(bytes), 1);
     assert_eq!(b.local_member_count(String::from("room:\u{fc}")), 1);
     assert_eq!(a.router(bytes), a.router("room:\u{fc}"));
@@ -920,11 +920,11 @@ async fn the_summary_and_the_dump_tell_what_is_there() {
 #[tokio::test(start_paused = true)]
 async fn until_ready_says_when_it_is_not() {
     let network = Network::new();
-    let (transport, _) = Valved::new(&network, "a");
-    let a = Muster::builder("rooms").transport(transport.quiet()).start().await.unwrap();
+    let (transport, _) = GatedTransport::new(&network, "a");
+    let a = Muster::builder("rooms").transport(transport.without_discovery()).start().await.unwrap();
     let short = Duration::from_millis(100);
     let error = a.until_ready(short).await.unwrap_err();
     assert_eq!((error.status, error.stopped, error.waited), (Status::Converging, false, short));
     assert!(error.is_retryable());
-    a.until_ready(PATIENCE).await.expect("a lone node settles after singleton_timeout");
+    a.until_ready(WATCHDOG).await.expect("a lone node settles after singleton_timeout");
 }

@@ -64,7 +64,7 @@ fn handles_and_guards_may_be_dropped_outside_the_runtime() {
     let network = Network::new();
     let (a, guard, inbox) = runtime.block_on(async {
         let a = start(&network, "a").await;
-        a.until_ready(PATIENCE).await.unwrap();
+        a.until_ready(WATCHDOG).await.unwrap();
         let guard = a.join("g", Counter::default()).await.unwrap();
         let inbox = a.subscribe("g").await.unwrap();
         (a, guard, inbox)
@@ -79,7 +79,7 @@ fn handles_and_guards_may_be_dropped_outside_the_runtime() {
     let mut changes = a.changes();
     drop(a);
     runtime.block_on(async {
-        tokio::time::timeout(PATIENCE, changes.wait_for(|s| s.stopped)).await.unwrap().unwrap();
+        tokio::time::timeout(WATCHDOG, changes.wait_for(|s| s.stopped)).await.unwrap().unwrap();
     });
     drop(runtime);
 }
@@ -96,7 +96,7 @@ fn a_runtime_that_is_dropped_first_leaves_nobody_waiting() {
     drop(runtime);
     let other = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     other.block_on(async {
-        tokio::time::timeout(PATIENCE, a.shutdown()).await.expect("shutdown hangs");
+        tokio::time::timeout(WATCHDOG, a.shutdown()).await.expect("shutdown hangs");
         assert_eq!(a.broadcast("g", "x").await, Err(BroadcastError::Stopped));
     });
     drop(guard);
@@ -132,11 +132,11 @@ async fn after_shutdown_results_say_stopped_and_the_rest_is_empty() {
     assert!(a.members().is_empty() && a.connected().is_empty() && a.ring().is_empty());
     assert_eq!((a.status(), a.view_hash()), (Status::Converging, ViewHash::UNSETTLED));
     assert_eq!(a.sender_hash(), ViewHash::UNSETTLED);
-    let error = a.until_ready(PATIENCE).await.unwrap_err();
+    let error = a.until_ready(WATCHDOG).await.unwrap_err();
     assert!(error.stopped && !error.is_retryable());
     assert!(a.changes().borrow().stopped);
     assert_eq!(a.events().recv().await, None);
-    a.drain(PATIENCE).await.expect("nothing to drain");
+    a.drain(WATCHDOG).await.expect("nothing to drain");
     let summary = a.summary();
     assert!(summary.stopped && summary.tasks == 0 && summary.holds.members == 0 && summary.memberships == 0);
     assert!(a.dump().to_string().contains("stopped"));
@@ -155,7 +155,7 @@ async fn the_same_transport_value_starts_again() {
         settle(&[a.clone(), b.clone()]).await;
         let mut inbox = a.subscribe("g").await.unwrap();
         b.broadcast("g", round.to_string()).await.unwrap();
-        assert_eq!(waiting(&mut inbox), [round.to_string()]);
+        assert_eq!(drain_texts(&mut inbox), [round.to_string()]);
         assert!(last < Some(a.peer().incarnation), "a restart must raise the incarnation");
         last = Some(a.peer().incarnation);
         a.shutdown().await;
@@ -209,9 +209,9 @@ async fn hazard_30_stopped_while_many_tasks_call_and_started_again() {
         eventually("the callers are running", || begun.load(Ordering::SeqCst) > 300).await;
         a.shutdown().await;
         for caller in callers {
-            tokio::time::timeout(PATIENCE, caller).await.expect("a caller hangs").expect("a caller panicked");
+            tokio::time::timeout(WATCHDOG, caller).await.expect("a caller hangs").expect("a caller panicked");
         }
-        assert_eq!(counter.others(), 0, "a subscriber was not dropped");
+        assert_eq!(counter.other_clones(), 0, "a subscriber was not dropped");
         let summary = a.summary();
         assert_eq!((summary.tasks, summary.memberships, summary.joins_waiting), (0, 0, 0));
     }
@@ -221,20 +221,20 @@ async fn hazard_30_stopped_while_many_tasks_call_and_started_again() {
 #[tokio::test(start_paused = true)]
 async fn calls_that_wait_are_ended_by_the_shutdown() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "a");
+    let (transport, gates) = GatedTransport::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
     let b = start(&network, "b").await;
     settle(&[a.clone(), b.clone()]).await;
     let group = group_routed_by(&a, "b", "g");
-    valves.shut("b", Lane::Control);
+    gates.block("b", Lane::Control);
     let join = tokio::spawn({
         let (a, group) = (a.clone(), group.clone());
         async move { a.subscribe(&group).await.map(drop) }
     });
     // With the data lane blocked too, the broadcast waits for capacity.
     let _inbox = b.subscribe(&group).await.unwrap();
-    valves.shut("b", Lane::Data);
-    let no_room = tokio::spawn({
+    gates.block("b", Lane::Data);
+    let blocked = tokio::spawn({
         let (a, group) = (a.clone(), group.clone());
         async move { a.broadcast(&group, "x").await }
     });
@@ -250,7 +250,7 @@ async fn calls_that_wait_are_ended_by_the_shutdown() {
     assert_eq!(a.summary().joins_waiting, 1);
     a.shutdown().await;
     assert_eq!(join.await.unwrap(), Err(JoinError::Stopped));
-    assert_eq!(no_room.await.unwrap(), Err(BroadcastError::Stopped));
+    assert_eq!(blocked.await.unwrap(), Err(BroadcastError::Stopped));
     ready.await.unwrap();
     assert!(stopped.load(Ordering::SeqCst));
 }
@@ -258,13 +258,13 @@ async fn calls_that_wait_are_ended_by_the_shutdown() {
 #[tokio::test(start_paused = true)]
 async fn a_broadcast_that_waits_for_its_receipt_is_interrupted_by_the_shutdown() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "b");
+    let (transport, gates) = GatedTransport::new(&network, "b");
     let a = start(&network, "a").await;
     let b = Muster::builder("rooms").transport(transport).start().await.unwrap();
     settle(&[a.clone(), b.clone()]).await;
     let group = group_routed_by(&a, "b", "g");
     // The router receives the broadcast but cannot acknowledge it.
-    valves.shut("a", Lane::Control);
+    gates.block("a", Lane::Control);
     let mut broadcast = Box::pin(a.broadcast(&group, "x"));
     assert!((&mut broadcast).now_or_never().is_none());
     a.shutdown().await;
@@ -277,7 +277,7 @@ async fn a_crash_of_the_router_loses_no_broadcast() {
     let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
     let group = group_routed_by(&a, "b", "g");
     let mut inbox = c.subscribe(&group).await.unwrap();
-    let casts: Vec<_> = (0..100)
+    let broadcasts: Vec<_> = (0..100)
         .map(|i| {
             let (a, group) = (a.clone(), group.clone());
             tokio::spawn(async move { a.broadcast(&group, i.to_string()).await.map(drop) })
@@ -285,10 +285,10 @@ async fn a_crash_of_the_router_loses_no_broadcast() {
         .collect();
     tokio::task::yield_now().await;
     network.crash("b");
-    for cast in casts {
-        cast.await.unwrap().expect("the broadcast is rerouted");
+    for broadcast in broadcasts {
+        broadcast.await.unwrap().expect("the broadcast is rerouted");
     }
-    let mut got = waiting(&mut inbox);
+    let mut got = drain_texts(&mut inbox);
     got.sort_by_key(|text| text.parse::<u32>().unwrap());
     assert_eq!(got, (0..100).map(|i| i.to_string()).collect::<Vec<_>>());
     settle(&[a.clone(), c.clone()]).await;
@@ -299,11 +299,11 @@ async fn a_crash_of_the_router_loses_no_broadcast() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_goes_away_before_it_acknowledges_is_told() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "b");
+    let (transport, gates) = GatedTransport::new(&network, "b");
     let a = start(&network, "a").await;
     let b = Muster::builder("rooms").transport(transport).start().await.unwrap();
     settle(&[a.clone(), b.clone()]).await;
-    valves.shut("a", Lane::Control);
+    gates.block("a", Lane::Control);
     let mut send = Box::pin(a.send_to_node("b", "g", "x"));
     assert!((&mut send).now_or_never().is_none());
     network.crash("b");
@@ -315,19 +315,19 @@ async fn a_node_that_goes_away_before_it_acknowledges_is_told() {
 #[tokio::test(start_paused = true)]
 async fn drain_hands_the_routing_over_and_names_who_has_not_taken_it() {
     let network = Network::new();
-    let (transport, valves) = Valved::new(&network, "b");
+    let (transport, gates) = GatedTransport::new(&network, "b");
     let a = start(&network, "a").await;
     let b = Muster::builder("rooms").transport(transport).start().await.unwrap();
     settle(&[a.clone(), b.clone()]).await;
-    valves.shut("a", Lane::Control);
+    gates.block("a", Lane::Control);
     let error = a.drain(Duration::from_secs(2)).await.unwrap_err();
     assert_eq!(error.waiting_for, [b.node().clone()]);
     assert!(error.is_retryable());
-    valves.open("a", Lane::Control);
-    a.drain(PATIENCE).await.expect("b has acknowledged the drain");
+    gates.unblock("a", Lane::Control);
+    a.drain(WATCHDOG).await.expect("b has acknowledged the drain");
     settle(&[a.clone(), b.clone()]).await;
     assert_eq!(a.ring().nodes(), [b.node().clone()]);
-    a.drain(PATIENCE).await.expect("drain is idempotent");
+    a.drain(WATCHDOG).await.expect("drain is idempotent");
     a.shutdown().await;
     settle(&[b]).await;
 }
@@ -337,10 +337,10 @@ async fn the_last_node_can_drain() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
     let mut inbox = a.subscribe("g").await.unwrap();
-    a.drain(PATIENCE).await.unwrap();
-    a.until_ready(PATIENCE).await.unwrap();
+    a.drain(WATCHDOG).await.unwrap();
+    a.until_ready(WATCHDOG).await.unwrap();
     a.broadcast("g", "x").await.unwrap();
-    assert_eq!(waiting(&mut inbox), ["x"]);
+    assert_eq!(drain_texts(&mut inbox), ["x"]);
 }
 
 /// Properties P1 and P2 on real threads: a member that joined before a broadcast began receives it exactly
@@ -369,9 +369,9 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
                     // A receipt does not wait for a suspect node, so the messages may arrive after it.
                     let mut got = Vec::new();
                     for _ in 0..3 {
-                        got.push(next(&mut inbox).await);
+                        got.push(next_text(&mut inbox).await);
                     }
-                    got.extend(waiting(&mut inbox));
+                    got.extend(drain_texts(&mut inbox));
                     got.sort();
                     let expected: Vec<String> = (0..3).map(|i| format!("{rounds}.{i}")).collect();
                     assert_eq!(got, expected, "each once");
@@ -385,7 +385,7 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
     for round in (0..200).take_while(|round| *round < 8 || !enough()) {
         let guest = start(&network, &format!("guest{}", round % 3)).await;
         let size = 4;
-        guest.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == size).await.unwrap();
+        guest.until(WATCHDOG, |s| s.status == Status::Ready && s.view.len() == size).await.unwrap();
         let _inbox = guest.subscribe("0/0").await.unwrap();
         if round % 2 == 0 {
             guest.shutdown().await
@@ -419,7 +419,7 @@ async fn what_a_member_of_a_scope_that_is_gone_sends_into_another_one_is_sent() 
     other.shutdown().await;
     drop(other);
     member.handle.deliver(&Message::new("x", "m", BroadcastId::new(origin, 1), Vec::new()));
-    assert_eq!(next(&mut inbox).await, "from inside");
+    assert_eq!(next_text(&mut inbox).await, "from inside");
 }
 
 // Catches: a `send_to_node` receipt that checks for any session with the peer instead of the original one.
@@ -438,7 +438,7 @@ async fn a_node_that_lost_its_link_and_has_another_one_does_not_count_as_having_
     eventually("b declares z down", || b.summary().connected.is_empty()).await;
     network.heal("b", "z");
     let result = sending.await.unwrap();
-    pass(Duration::from_secs(2)).await;
-    let got = !waiting(&mut inbox).is_empty();
+    advance_time(Duration::from_secs(2)).await;
+    let got = !drain_texts(&mut inbox).is_empty();
     assert!(got || result.is_err(), "{result:?}, but the message was lost");
 }

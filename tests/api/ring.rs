@@ -266,10 +266,10 @@ fn ring_06_uneven_few_vnodes() {
         let highest = *load.iter().max().unwrap() as f64 / mean;
         assert!(highest < MAX_OVER_MEAN, "{count} nodes: the busiest has {highest:.3} of the mean");
         for (node, load) in ring.nodes().iter().zip(&load) {
-            let (measured, told) = (*load as f64 / KEYS as f64, ring.share(node));
+            let (measured, share) = (*load as f64 / KEYS as f64, ring.share(node));
             assert!(
-                (measured - told).abs() < 0.003,
-                "{node} has {measured} of the keys, but its share is {told}"
+                (measured - share).abs() < 0.003,
+                "{node} has {measured} of the keys, but its share is {share}"
             );
         }
     }
@@ -349,7 +349,11 @@ proptest! {
     #![proptest_config(seeded(64))]
 
     #[test]
-    fn a_new_node_takes_keys_and_moves_no_other(names in names(), newcomer in "[A-Z]{1,12}", vnodes in 1u32..40) {
+    fn a_new_node_takes_keys_and_moves_no_other(
+        names in names(),
+        newcomer in "[A-Z]{1,12}",
+        vnodes in 1u32..40,
+    ) {
         let config = RingConfig { vnodes };
         let nodes: Vec<NodeId> = names.iter().map(|name| node_id(name)).collect();
         let newcomer = node_id(&newcomer);
@@ -388,8 +392,8 @@ proptest! {
 
 fn members() -> impl Strategy<Value = Vec<(Peer, Standing)>> {
     let standing = prop_oneof![Just(Standing::Active), Just(Standing::Draining)];
-    let member =
-        ("[a-e]{1,2}", 1u64..4, standing).prop_map(|(name, life, standing)| (peer(&name, life), standing));
+    let member = ("[a-e]{1,2}", 1u64..4, standing)
+        .prop_map(|(name, incarnation, standing)| (peer(&name, incarnation), standing));
     proptest::collection::vec(member, 0..12)
 }
 
@@ -440,7 +444,9 @@ proptest! {
 
 #[test]
 fn a_decoded_view_is_sorted_and_names_no_node_twice() {
-    let member = |name: &str, life: u64| format!(r#"[{{"node":"{name}","incarnation":{life}}},"active"]"#);
+    let member = |name: &str, incarnation: u64| {
+        format!(r#"[{{"node":"{name}","incarnation":{incarnation}}},"active"]"#)
+    };
     let view: View = serde_json::from_str(&format!("[{},{}]", member("b", 1), member("a", 1))).unwrap();
     assert_eq!(view.to_string(), "{a#1, b#1}");
     let twice = serde_json::from_str::<View>(&format!("[{},{}]", member("a", 1), member("a", 2)));

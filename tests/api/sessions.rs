@@ -11,15 +11,15 @@ use muster_router::transport::{Frame, Inbound, Receiver, SendError, Transport, T
 use muster_router::{Incarnation, Muster, NodeId, Peer, Status};
 use parking_lot::{Condvar, Mutex};
 
-use crate::support::{PATIENCE, eventually, tolerant_network_with_grace};
+use crate::support::{WATCHDOG, eventually, tolerant_network_with_grace};
 
 /// Forwards every report, and calls `hook` before it forwards `peer_down`.
-struct Spy {
+struct HookedReceiver {
     inbound: Inbound,
     hook: Box<dyn Fn() + Send + Sync>,
 }
 
-impl Receiver for Spy {
+impl Receiver for HookedReceiver {
     fn peer_up(&self, peer: Peer) {
         self.inbound.peer_up(peer);
     }
@@ -41,14 +41,14 @@ impl Receiver for Spy {
     }
 }
 
-struct Spied {
+struct HookedTransport {
     inner: MemoryTransport,
-    spy: Mutex<Option<Arc<Spy>>>,
+    hooked: Mutex<Option<Arc<HookedReceiver>>>,
     hook: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
 }
 
 #[async_trait]
-impl Transport for Spied {
+impl Transport for HookedTransport {
     fn node(&self) -> &NodeId {
         self.inner.node()
     }
@@ -58,9 +58,9 @@ impl Transport for Spied {
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         let terms = inbound.terms().clone();
         let hook = self.hook.lock().take().expect("started once");
-        let spy = Arc::new(Spy { inbound, hook });
-        *self.spy.lock() = Some(spy.clone());
-        let receiver: Arc<dyn Receiver> = spy;
+        let hooked = Arc::new(HookedReceiver { inbound, hook });
+        *self.hooked.lock() = Some(hooked.clone());
+        let receiver: Arc<dyn Receiver> = hooked;
         self.inner.start(Inbound::new(Arc::downgrade(&receiver), terms)).await
     }
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
@@ -94,9 +94,12 @@ async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
             }
         }
     };
-    let spied =
-        Spied { inner: network.node("z"), spy: Mutex::default(), hook: Mutex::new(Some(Box::new(hook))) };
-    let z = Muster::builder("s").transport(spied).start().await.unwrap();
+    let transport = HookedTransport {
+        inner: network.node("z"),
+        hooked: Mutex::default(),
+        hook: Mutex::new(Some(Box::new(hook))),
+    };
+    let z = Muster::builder("s").transport(transport).start().await.unwrap();
     assert!(cell.set(z.clone()).is_ok());
     let ready = |m: &Muster| m.status() == Status::Ready && m.members().len() == 2;
     eventually("ready", || ready(&b) && ready(&z)).await;
@@ -109,32 +112,32 @@ async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
     eventually("the broadcast during the replacement", || !armed.load(Ordering::SeqCst)).await;
     eventually("ready again", || ready(&b) && ready(&z)).await;
     for text in ["one", "two", "three"] {
-        let receipt = tokio::time::timeout(PATIENCE, z.broadcast("g", text)).await.expect("no receipt");
+        let receipt = tokio::time::timeout(WATCHDOG, z.broadcast("g", text)).await.expect("no receipt");
         assert!(receipt.is_ok(), "{receipt:?}");
-        let got = tokio::time::timeout(PATIENCE, inbox.recv()).await.expect("no delivery").unwrap();
+        let got = tokio::time::timeout(WATCHDOG, inbox.recv()).await.expect("no delivery").unwrap();
         assert_eq!(got.payload(), text.as_bytes());
     }
     assert_eq!((z.summary().broadcasts_open, b.summary().violations), (0, 0));
 }
 
 /// Accepts every frame. The first `send` blocks inside its first poll for up to 300 ms.
-struct Slow {
+struct BlockingTransport {
     node: NodeId,
     inbound: Mutex<Option<Inbound>>,
-    state: Mutex<State>,
+    state: Mutex<SendState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    inside: bool,
-    left: bool,
+struct SendState {
+    entered: bool,
+    returned: bool,
     /// True if `peer_down` returned while a `send` of that session was in progress.
-    down_meanwhile: bool,
+    down_during_send: bool,
 }
 
 #[async_trait]
-impl Transport for Slow {
+impl Transport for BlockingTransport {
     fn node(&self) -> &NodeId {
         &self.node
     }
@@ -147,13 +150,13 @@ impl Transport for Slow {
     }
     async fn send(&self, _: &Peer, _: Frame) -> Result<(), SendError> {
         let mut state = self.state.lock();
-        if !state.inside {
-            state.inside = true;
+        if !state.entered {
+            state.entered = true;
             self.changed.notify_all();
             // Gives a `peer_down` that does not wait the time to return. A stall can hide the bug, but cannot
             // fail the test.
             self.changed.wait_for(&mut state, Duration::from_millis(300));
-            state.left = true;
+            state.returned = true;
         }
         Ok(())
     }
@@ -167,7 +170,7 @@ impl Transport for Slow {
 /// transport may have the peer's next session by then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_message_of_a_session_is_handed_over_before_its_end_or_not_at_all() {
-    let slow = Arc::new(Slow {
+    let slow = Arc::new(BlockingTransport {
         node: NodeId::new("a").unwrap(),
         inbound: Mutex::default(),
         state: Mutex::default(),
@@ -178,17 +181,17 @@ async fn a_message_of_a_session_is_handed_over_before_its_end_or_not_at_all() {
     let b = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
     // The node sends to a new peer immediately.
     inbound.peer_up(b.clone());
-    eventually("the first send", || slow.state.lock().inside).await;
+    eventually("the first send", || slow.state.lock().entered).await;
     let reports = tokio::task::spawn_blocking({
         let slow = slow.clone();
         move || {
             inbound.peer_down(&b);
             let mut state = slow.state.lock();
-            state.down_meanwhile = !state.left;
+            state.down_during_send = !state.returned;
             slow.changed.notify_all();
         }
     });
-    tokio::time::timeout(PATIENCE, reports).await.expect("peer_down returns").unwrap();
-    assert!(!slow.state.lock().down_meanwhile, "peer_down returned during a send of its session");
+    tokio::time::timeout(WATCHDOG, reports).await.expect("peer_down returns").unwrap();
+    assert!(!slow.state.lock().down_during_send, "peer_down returned during a send of its session");
     a.shutdown().await;
 }

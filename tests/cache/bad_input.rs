@@ -17,7 +17,7 @@ use muster_router::{ConfigError, Muster, pattern, record};
 use crate::cluster::*;
 use crate::support::*;
 
-async fn alone(config: &CacheConfig) -> (Muster, muster_router::cache::Cache) {
+async fn single_node(config: &CacheConfig) -> (Muster, muster_router::cache::Cache) {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
     let cache = open(&a, config).await;
@@ -59,7 +59,7 @@ async fn options_that_are_not_allowed_are_named_and_nothing_opens() {
 #[tokio::test(start_paused = true)]
 async fn records_that_do_not_fit_are_refused_before_anything_is_sent() {
     let bad = config().key_field(1).partition_field(2).max_record_len(100);
-    let (_a, cache) = alone(&bad).await;
+    let (_a, cache) = single_node(&bad).await;
     let short =
         |given, field, option: &str| CacheError::RecordTooShort { given, field, option: option.into() };
     assert_eq!(cache.put(record!["x"]).await.unwrap_err(), short(1, 2, "partition_field"));
@@ -92,7 +92,7 @@ async fn records_that_do_not_fit_are_refused_before_anything_is_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn an_arity_that_was_agreed_on_holds_for_records_and_patterns() {
-    let (_a, cache) = alone(&config().arity(Some(2))).await;
+    let (_a, cache) = single_node(&config().arity(Some(2))).await;
     assert_eq!(cache.put(record!["k", 1, 2]).await.unwrap_err(), CacheError::Arity { given: 3, allowed: 2 });
     let error = cache.get_by_match(Partition::All, pattern![_, _, _]).await.unwrap_err();
     assert_eq!(error, CacheError::Pattern(PatternError::Arity { given: 3, held: vec![2] }));
@@ -132,7 +132,7 @@ async fn unknown_modes_and_modes_that_a_cache_has_not_are_named() {
         assert_eq!(name.parse::<ReadMode>().unwrap_err().option(), "read_mode");
         assert_eq!(name.parse::<Table>().unwrap_err().option(), "table");
     }
-    let (_a, cache) = alone(&config()).await;
+    let (_a, cache) = single_node(&config()).await;
     let strong = cache.with(CallOptions::new().write_mode(WriteMode::Strong));
     let option = |error: CacheError| match error {
         CacheError::Config(error) => error.option(),
@@ -154,7 +154,7 @@ async fn unknown_modes_and_modes_that_a_cache_has_not_are_named() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_says_which_part_failed_and_keeps_the_rest() {
-    let (_a, cache) = alone(&config().arity(Some(2)).max_record_len(100).max_batch_records(5)).await;
+    let (_a, cache) = single_node(&config().arity(Some(2)).max_record_len(100).max_batch_records(5)).await;
     let records = [
         record!["a", 1],
         record!["b"],
@@ -194,7 +194,7 @@ async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values()
     a.put(record!["k", 1]).await.unwrap();
     let (mut at_a, b) = (a.events(), open(&nodes[1], &config().partitions(64)).await);
     let mut at_b = b.events();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for events in [&mut at_a, &mut at_b] {
         let mismatch = async {
             loop {
@@ -203,9 +203,9 @@ async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values()
                 }
             }
         };
-        told.push(tokio::time::timeout(PATIENCE, mismatch).await.expect("no Disagrees event"));
+        reported.push(tokio::time::timeout(WATCHDOG, mismatch).await.expect("no Disagrees event"));
     }
-    for (error, values, peer) in [(&told[0], ("32", "64"), "b"), (&told[1], ("64", "32"), "")] {
+    for (error, values, peer) in [(&reported[0], ("32", "64"), "b"), (&reported[1], ("64", "32"), "")] {
         let CacheError::ConfigMismatch { option, here, there, peer: other, .. } = error else {
             panic!("{error}")
         };
@@ -242,24 +242,24 @@ async fn a_second_node_with_other_options_does_not_stop_the_first() {
     let network = Network::new();
     let a = start(&network, "a").await;
     let here = open(&a, &config()).await;
-    here.until_ready(PATIENCE).await.unwrap();
+    here.until_ready(WATCHDOG).await.unwrap();
     here.put(record!["k", 1]).await.unwrap();
     let b = start(&network, "b").await;
     let there = open(&b, &config().partitions(64)).await;
-    there.until(PATIENCE, |readiness| !readiness.differs.is_empty()).await.unwrap();
-    here.until(PATIENCE, |readiness| !readiness.differs.is_empty()).await.unwrap();
+    there.until(WATCHDOG, |readiness| !readiness.differs.is_empty()).await.unwrap();
+    here.until(WATCHDOG, |readiness| !readiness.differs.is_empty()).await.unwrap();
     assert!(matches!(there.get_key("k").await, Err(CacheError::ConfigMismatch { .. })));
     assert_eq!(here.get_key("k").await.unwrap(), [record!["k", 1]]);
     // Once it is alone, the second node is no longer a minority.
     a.shutdown().await;
-    there.until_ready(PATIENCE).await.unwrap();
+    there.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(there.get_key("k").await.unwrap(), []);
 }
 
 // Catches: an arity error that one partition decides for all, whether it is empty or holds other records.
 #[tokio::test(start_paused = true)]
 async fn a_pattern_of_another_arity_is_an_error_only_if_no_record_has_it() {
-    let (_network, _nodes, all) = three(&config()).await;
+    let (_network, _nodes, all) = three_nodes(&config()).await;
     let cache = &all[0];
     let arity = |error: CacheError| matches!(error, CacheError::Pattern(PatternError::Arity { .. }));
     assert_eq!(cache.get_by_match_object(Partition::All, pattern![_, 9]).await.unwrap(), []);
@@ -287,14 +287,14 @@ async fn what_replaces_records_fits_where_they_did() {
     let node = start(&network, "a").await;
     let config = CacheConfig::new("small").partitions(1).max_record_len(2000).max_partition_bytes(3000);
     let cache = open(&node, &config).await;
-    cache.until_ready(PATIENCE).await.unwrap();
+    cache.until_ready(WATCHDOG).await.unwrap();
     let of = |key: i64, len: usize| record![key, "x".repeat(len)];
     let too_large = |error: CacheError| matches!(error, CacheError::TooLarge { .. });
     cache.put(of(1, 1800)).await.unwrap();
     cache.put(of(1, 1800)).await.unwrap();
     cache.put(of(1, 900)).await.unwrap();
     assert!(too_large(
-        cache.put_batch([of(2, 1900), of(2, 1900)]).await.map(drop).map_err(first).unwrap_err()
+        cache.put_batch([of(2, 1900), of(2, 1900)]).await.map(drop).map_err(first_failure).unwrap_err()
     ));
     // A delete frees capacity. Deletes of absent keys leave tombstones until the partition is full.
     assert!(cache.delete_key(1).await.unwrap() == 1);
@@ -312,7 +312,7 @@ async fn what_replaces_records_fits_where_they_did() {
 }
 
 /// The error of the first failed partition of a batch.
-fn first(error: CacheError) -> CacheError {
+fn first_failure(error: CacheError) -> CacheError {
     match error {
         CacheError::Batch { mut failed, .. } => failed.remove(0).1,
         other => other,
@@ -330,14 +330,14 @@ async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order
     for silent in ["b", "c"] {
         let values: KeyValue<u64, u64> = all[0].keyvalue("numbers").unwrap();
         assert_eq!(values.put_many(numbers.iter().zip(&numbers)).await.unwrap(), 50);
-        let hasty = with_timeout(&all[0], Duration::from_millis(100));
+        let short_timeout = with_timeout(&all[0], Duration::from_millis(100));
         let theirs: Vec<PartitionId> = partitions(&all[0])
             .filter(|status| status.primary.as_ref().unwrap().node.as_str() == silent)
             .map(|status| status.partition)
             .collect();
         assert!(!theirs.is_empty() && theirs.len() < 32);
         network.freeze(silent);
-        match hasty.get_by_match_object(Partition::All, pattern![_, _]).await.unwrap_err() {
+        match short_timeout.get_by_match_object(Partition::All, pattern![_, _]).await.unwrap_err() {
             CacheError::Partial { found: Found::Records(found), missing } => {
                 assert_eq!(missing.iter().map(|(partition, _)| *partition).collect::<Vec<_>>(), theirs);
                 let late = |error: &CacheError| matches!(error, CacheError::Timeout { applied: Applied::No });
@@ -346,7 +346,7 @@ async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order
             }
             other => panic!("{other}"),
         }
-        match hasty.put_batch((0..200).map(|i| user(i, silent))).await.unwrap_err() {
+        match short_timeout.put_batch((0..200).map(|i| user(i, silent))).await.unwrap_err() {
             error @ CacheError::Batch { .. } => {
                 assert_eq!(error.applied(), Applied::Unknown);
                 let CacheError::Batch { applied, refused, failed } = error else { unreachable!() };
@@ -366,8 +366,8 @@ async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order
             }
             other => panic!("{other}"),
         }
-        let hasty_values: KeyValue<u64, u64> = hasty.keyvalue("numbers").unwrap();
-        match hasty_values.get_many(&numbers).await.unwrap_err() {
+        let short_timeout_values: KeyValue<u64, u64> = short_timeout.keyvalue("numbers").unwrap();
+        match short_timeout_values.get_many(&numbers).await.unwrap_err() {
             error @ CacheError::Partial { .. } => {
                 assert!(error.is_retryable() && error.applied() == Applied::No);
                 let CacheError::Partial { found: Found::Records(found), missing } = error else {
@@ -378,10 +378,10 @@ async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order
             }
             other => panic!("{other}"),
         }
-        let key = key_at(&all[0], silent, 0);
-        let read = hasty.get_key(key.as_str()).await.unwrap_err();
+        let key = key_with_primary(&all[0], silent, 0);
+        let read = short_timeout.get_key(key.as_str()).await.unwrap_err();
         assert_eq!(read.applied(), Applied::No, "{read}");
-        let write = hasty.delete_key(key.as_str()).await.unwrap_err();
+        let write = short_timeout.delete_key(key.as_str()).await.unwrap_err();
         assert_eq!(write.applied(), Applied::Unknown, "{write}");
         network.thaw(silent);
         settled(&nodes, &all).await;
@@ -418,7 +418,7 @@ async fn after_the_end_every_operation_says_stopped() {
     assert_eq!(cache.accept_loss(PartitionId::new(0)).unwrap_err(), stopped);
     assert_eq!(cache.put_batch([record!["k"]]).await.unwrap_err(), stopped);
     assert_eq!(nodes[0].cache(config()).await.unwrap_err(), stopped);
-    let not_ready = cache.until_ready(PATIENCE).await.unwrap_err();
+    let not_ready = cache.until_ready(WATCHDOG).await.unwrap_err();
     assert!(not_ready.closed && !not_ready.is_retryable());
     assert!(cache.drain(Duration::from_secs(1)).await.unwrap_err().stopped);
     while events.recv().await.is_some() {}
@@ -432,7 +432,7 @@ async fn operations_that_wait_end_when_the_scope_does() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config()).await;
-    let key = key_at(&all[0], "b", 0);
+    let key = key_with_primary(&all[0], "b", 0);
     network.freeze("b");
     let (read, write) = (all[0].clone(), all[0].clone());
     let (k1, k2) = (key.clone(), key.clone());
@@ -452,7 +452,7 @@ async fn more_than_may_wait_is_refused() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config().max_pending(3)).await;
-    let key = key_at(&all[0], "b", 0);
+    let key = key_with_primary(&all[0], "b", 0);
     network.freeze("b");
     let reads = (0..5).map(|_| {
         let (cache, key) = (with_timeout(&all[0], Duration::from_millis(100)), key.clone());
@@ -469,14 +469,14 @@ async fn more_than_may_wait_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn tokens_of_others_and_partitions_that_do_not_exist_are_refused() {
-    let (a, cache) = alone(&config()).await;
+    let (a, cache) = single_node(&config()).await;
     let session = cache.session();
     session.put(record!["k"]).await.unwrap();
     let other = open(&a, &CacheConfig::new("other").partitions(1)).await;
     let error = other.session_from(&session.token()).unwrap_err();
     assert!(error.to_string().contains("cache \"users\""), "{error}");
     // A cache with the same name and fewer partitions, in another cluster.
-    let (_b, small) = alone(&config().partitions(1)).await;
+    let (_b, small) = single_node(&config().partitions(1)).await;
     let named_too_much = cache.partition_of("k").get() > 0;
     assert_eq!(small.session_from(&session.token()).is_err(), named_too_much);
     assert!("AQ".parse::<SessionToken>().is_err());
@@ -490,7 +490,7 @@ async fn tokens_of_others_and_partitions_that_do_not_exist_are_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn a_closed_cache_is_not_opened_again_in_the_same_life() {
-    let (a, cache) = alone(&config()).await;
+    let (a, cache) = single_node(&config()).await;
     let seen = Arc::new(AtomicUsize::new(0));
     let counter = seen.clone();
     cache.on_conflict(move |_, _| {
@@ -502,7 +502,7 @@ async fn a_closed_cache_is_not_opened_again_in_the_same_life() {
     assert_eq!(a.cache(config()).await.unwrap_err(), CacheError::Closed { name: "users".into() });
     assert!(a.cache(CacheConfig::new("another")).await.is_ok());
     eventually("the end of the callback's task", || Arc::strong_count(&seen) == 1).await;
-    a.drain(PATIENCE).await.unwrap();
+    a.drain(WATCHDOG).await.unwrap();
     assert_eq!(a.cache(CacheConfig::new("third")).await.unwrap_err(), CacheError::Draining);
 }
 
@@ -569,7 +569,7 @@ async fn what_no_frame_can_carry_is_refused_by_name() {
 #[tokio::test(start_paused = true)]
 async fn a_transport_that_panics_loses_no_operation() {
     let network = Network::new();
-    let a = Muster::builder("rooms").transport(Shaky::new(&network, "a")).start().await.unwrap();
+    let a = Muster::builder("rooms").transport(PanickingTransport::new(&network, "a")).start().await.unwrap();
     let nodes = [a, start(&network, "b").await];
     settle(&nodes).await;
     let all = open_all(&nodes, &config()).await;
@@ -587,7 +587,7 @@ async fn a_transport_that_panics_loses_no_operation() {
 // Catches: a key that is hashed, cloned or dropped recursively before its depth is checked.
 #[tokio::test(start_paused = true)]
 async fn a_term_deeper_than_the_stack_is_refused_by_every_operation() {
-    let (_a, cache) = alone(&config()).await;
+    let (_a, cache) = single_node(&config()).await;
     let deep = || (0..1 << 20).fold(Term::Nil, |inner, _| Term::List(vec![inner]));
     let refused = [
         cache.put(record![deep(), 1]).await.unwrap_err(),

@@ -11,7 +11,7 @@ use muster_router::cache::{OwnerState, PartitionStatus};
 use muster_router::record;
 use muster_router::transport::memory::Network;
 
-use crate::support::{PATIENCE, cluster, eventually, settle};
+use crate::support::{WATCHDOG, cluster, eventually, settle};
 
 /// Two replicas and few partitions, which keeps the tests fast.
 pub fn config() -> CacheConfig {
@@ -41,13 +41,13 @@ pub async fn settled(nodes: &[Muster], caches: &[Cache]) {
 /// Waits until each of these caches reports every replica in sync.
 pub async fn ready(caches: &[Cache]) {
     for cache in caches {
-        if let Err(error) = cache.until_ready(PATIENCE).await {
-            panic!("{}: {error}\n{:#?}", cache.peer(), first_trouble(cache));
+        if let Err(error) = cache.until_ready(WATCHDOG).await {
+            panic!("{}: {error}\n{:#?}", cache.peer(), first_unready_partition(cache));
         }
     }
 }
 
-fn first_trouble(cache: &Cache) -> Option<PartitionStatus> {
+fn first_unready_partition(cache: &Cache) -> Option<PartitionStatus> {
     cache.readiness().missing.first().and_then(|partition| cache.status(*partition))
 }
 
@@ -75,7 +75,7 @@ pub fn primary_of(cache: &Cache, key: impl Into<Term>) -> Option<String> {
 }
 
 /// The `nth` key whose primary is `node`.
-pub fn key_at(cache: &Cache, node: &str, nth: usize) -> String {
+pub fn key_with_primary(cache: &Cache, node: &str, nth: usize) -> String {
     let served = |key: &String| primary_of(cache, key.as_str()).as_deref() == Some(node);
     (0..100_000)
         .map(|i| format!("k{i}"))
@@ -94,7 +94,7 @@ pub async fn fill(cache: &Cache, count: usize, value: &str) {
 }
 
 /// Reads the first `count` users one by one and counts those that have this value.
-pub async fn readable(cache: &Cache, count: usize, value: &str) -> usize {
+pub async fn count_readable(cache: &Cache, count: usize, value: &str) -> usize {
     let mut found = 0;
     for i in 0..count {
         let records = cache.get_key(format!("user:{i}")).await.unwrap_or_else(|error| {
@@ -115,7 +115,7 @@ pub fn local_len(cache: &Cache) -> usize {
     cache.scan(Partition::All, 0, |n, _| n + 1).unwrap().value
 }
 
-pub async fn three(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cache>) {
+pub async fn three_nodes(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cache>) {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);
     let all = open_all(&nodes, config).await;
@@ -123,7 +123,7 @@ pub async fn three(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cache>) {
 }
 
 /// Removes a stopped node from both lists.
-pub fn without(name: &str, nodes: &mut Vec<Muster>, all: &mut Vec<Cache>) {
+pub fn remove_node(name: &str, nodes: &mut Vec<Muster>, all: &mut Vec<Cache>) {
     nodes.retain(|node| node.node().as_str() != name);
     all.retain(|cache| cache.peer().node.as_str() != name);
 }
@@ -137,7 +137,7 @@ pub async fn split(network: &Network, nodes: &[Muster], left: &[&str], right: &[
     }
     for node in nodes {
         let side = if left.contains(&node.node().as_str()) { left.len() } else { right.len() };
-        node.until(PATIENCE, |s| s.status == muster_router::Status::Ready && s.view.len() == side)
+        node.until(WATCHDOG, |s| s.status == muster_router::Status::Ready && s.view.len() == side)
             .await
             .unwrap();
     }
@@ -149,8 +149,8 @@ pub async fn heal(network: &Network, nodes: &[Muster], all: &[Cache]) {
 }
 
 /// Waits until all nodes hold the same records. Requires a replica of every partition on every node.
-pub async fn assert_copies_agree(all: &[Cache]) {
-    let copies = |cache: &Cache| {
+pub async fn assert_replicas_agree(all: &[Cache]) {
+    let local_records = |cache: &Cache| {
         let add = |mut records: Vec<Record>, record: &Record| {
             records.push(record.clone());
             records
@@ -158,8 +158,8 @@ pub async fn assert_copies_agree(all: &[Cache]) {
         cache.scan(Partition::All, Vec::new(), add).unwrap().value
     };
     eventually("all replicas agree", || {
-        let first = copies(&all[0]);
-        all.iter().all(|cache| copies(cache) == first)
+        let first = local_records(&all[0]);
+        all.iter().all(|cache| local_records(cache) == first)
     })
     .await;
 }

@@ -17,34 +17,34 @@ use crate::cluster::*;
 use crate::support::*;
 
 /// For tests on the real clock, where a stalled thread can delay an operation by seconds.
-fn patient() -> CacheConfig {
-    config().operation_timeout(PATIENCE)
+fn tolerant_config() -> CacheConfig {
+    config().operation_timeout(WATCHDOG)
 }
 
 // ---- faults measured in comparable systems
 
 #[tokio::test(start_paused = true)]
 async fn measured_a_death_with_two_copies_leaves_everything_readable() {
-    let (network, mut nodes, mut all) = three(&config()).await;
+    let (network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], 500, "v").await;
     network.crash("b");
-    without("b", &mut nodes, &mut all);
+    remove_node("b", &mut nodes, &mut all);
     // Reads succeed immediately after the crash: an operation waits for the takeover, up to its deadline.
-    assert_eq!(readable(&all[0], 500, "v").await, 500);
+    assert_eq!(count_readable(&all[0], 500, "v").await, 500);
     settled(&nodes, &all).await;
     for cache in &all {
-        assert_eq!(readable(cache, 500, "v").await, 500);
+        assert_eq!(count_readable(cache, 500, "v").await, 500);
     }
 }
 
 // Catches: readiness that counts a suspect node's replicas until its session ends, seconds later.
 #[tokio::test(start_paused = true)]
 async fn who_falls_silent_or_dies_makes_the_others_unready_before_its_session_ends() {
-    let (network, nodes, all) = three(&config()).await;
+    let (network, nodes, all) = three_nodes(&config()).await;
     network.freeze("b");
     let b = all[1].peer().clone();
     for cache in [&all[0], &all[2]] {
-        cache.until(PATIENCE, |readiness| !readiness.suspect.is_empty()).await.unwrap();
+        cache.until(WATCHDOG, |readiness| !readiness.suspect.is_empty()).await.unwrap();
         let readiness = cache.readiness();
         assert!(!readiness.is_ready() && readiness.complete < readiness.partitions, "{readiness:?}");
         assert_eq!(readiness.suspect, std::slice::from_ref(&b));
@@ -68,7 +68,7 @@ async fn measured_a_join_hides_nothing() {
     // Once during the state transfer and once after it.
     for _ in 0..2 {
         for cache in &all {
-            assert_eq!(readable(cache, 500, "v").await, 500, "{}", cache.peer());
+            assert_eq!(count_readable(cache, 500, "v").await, 500, "{}", cache.peer());
         }
         settled(&nodes, &all).await;
     }
@@ -78,33 +78,33 @@ async fn measured_a_join_hides_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn measured_a_forward_that_fails_is_an_error() {
-    let (network, _nodes, all) = three(&config().replicas(1)).await;
-    let key = key_at(&all[0], "c", 0);
+    let (network, _nodes, all) = three_nodes(&config().replicas(1)).await;
+    let key = key_with_primary(&all[0], "c", 0);
     network.freeze("c");
-    let hasty = with_timeout(&all[0], Duration::from_millis(300));
-    let error = hasty.put(record![key.as_str(), 1]).await.unwrap_err();
+    let short_timeout = with_timeout(&all[0], Duration::from_millis(300));
+    let error = short_timeout.put(record![key.as_str(), 1]).await.unwrap_err();
     assert_eq!(error.applied(), Applied::Unknown, "{error}");
     network.thaw("c");
 }
 
 #[tokio::test(start_paused = true)]
 async fn measured_replication_goes_on_when_the_node_that_wrote_first_has_ended() {
-    let (_network, mut nodes, mut all) = three(&config()).await;
+    let (_network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], 100, "v").await;
     nodes[0].shutdown().await;
-    without("a", &mut nodes, &mut all);
+    remove_node("a", &mut nodes, &mut all);
     settled(&nodes, &all).await;
     fill(&all[1], 100, "w").await;
     for partition in 0..32 {
         let partition = muster_router::cache::PartitionId::new(partition);
         assert_eq!(holders(&all, partition).len(), 2);
     }
-    assert_eq!(readable(&all[0], 100, "w").await, 100);
+    assert_eq!(count_readable(&all[0], 100, "w").await, 100);
 }
 
 #[tokio::test(start_paused = true)]
 async fn measured_the_last_of_two_quick_writes_is_the_one_on_every_copy() {
-    let (_network, _nodes, all) = three(&config().replicas(3).write_mode(WriteMode::Async)).await;
+    let (_network, _nodes, all) = three_nodes(&config().replicas(3).write_mode(WriteMode::Async)).await;
     for i in 0..100 {
         all[i % 3].put(user(i, "first")).await.unwrap();
         all[i % 3].put(user(i, "last")).await.unwrap();
@@ -126,7 +126,7 @@ async fn measured_the_last_of_two_quick_writes_is_the_one_on_every_copy() {
 
 #[tokio::test(start_paused = true)]
 async fn measured_a_read_on_a_node_without_a_copy_finds_what_there_is() {
-    let (_network, _nodes, all) = three(&config()).await;
+    let (_network, _nodes, all) = three_nodes(&config()).await;
     fill(&all[0], 200, "v").await;
     let local = CallOptions::new().read_mode(ReadMode::Local);
     let mut elsewhere = 0;
@@ -144,8 +144,8 @@ async fn measured_a_read_on_a_node_without_a_copy_finds_what_there_is() {
 
 #[tokio::test(start_paused = true)]
 async fn measured_a_quorum_read_is_not_one_stale_answer() {
-    let (network, _nodes, all) = three(&config().replicas(3)).await;
-    let key = key_at(&all[0], "a", 0);
+    let (network, _nodes, all) = three_nodes(&config().replicas(3)).await;
+    let key = key_with_primary(&all[0], "a", 0);
     all[0].put(record![key.as_str(), "old"]).await.unwrap();
     // a's writes reach c late, so c's replica is stale when it is read.
     network.delay("a", "c", Duration::from_millis(300)..Duration::from_millis(301));
@@ -164,7 +164,7 @@ async fn measured_a_quorum_read_is_not_one_stale_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn measured_what_was_deleted_on_one_side_of_a_split_stays_deleted() {
-    let (network, nodes, all) = three(&config().replicas(3).write_mode(WriteMode::Async)).await;
+    let (network, nodes, all) = three_nodes(&config().replicas(3).write_mode(WriteMode::Async)).await;
     fill(&all[0], 100, "v").await;
     split(&network, &nodes, &["a", "b"], &["c"]).await;
     for i in 0..50 {
@@ -177,7 +177,7 @@ async fn measured_what_was_deleted_on_one_side_of_a_split_stays_deleted() {
             assert_eq!(found.len(), usize::from(i >= 50), "user:{i} on {}", cache.peer());
         }
     }
-    assert_copies_agree(&all).await;
+    assert_replicas_agree(&all).await;
 }
 
 // ---- publicly reported faults
@@ -194,7 +194,12 @@ async fn cache_01_third_join_empties() {
             fill(&all[0], 1000, "v").await;
         }
         for cache in &all {
-            assert_eq!(readable(cache, 1000, "v").await, 1000, "after {name} joined, on {}", cache.peer());
+            assert_eq!(
+                count_readable(cache, 1000, "v").await,
+                1000,
+                "after {name} joined, on {}",
+                cache.peer()
+            );
         }
     }
 }
@@ -222,10 +227,10 @@ async fn cache_02_join_without_sync() {
             at_b
         };
         // Reads are correct immediately, whether local or forwarded.
-        assert_eq!(readable(&at_b, 200, "v").await, 200, "connected first: {connected_first}");
+        assert_eq!(count_readable(&at_b, 200, "v").await, 200, "connected first: {connected_first}");
         ready(&[at_a.clone(), at_b.clone()]).await;
         for cache in [&at_a, &at_b] {
-            assert_eq!(readable(cache, 200, "v").await, 200);
+            assert_eq!(count_readable(cache, 200, "v").await, 200);
             assert_eq!(local_len(cache), 200, "two replicas");
         }
     }
@@ -233,10 +238,10 @@ async fn cache_02_join_without_sync() {
 
 #[tokio::test(start_paused = true)]
 async fn cache_04_no_active_repair() {
-    let (network, mut nodes, mut all) = three(&config()).await;
+    let (network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], 1000, "v").await;
     network.crash("c");
-    without("c", &mut nodes, &mut all);
+    remove_node("c", &mut nodes, &mut all);
     // Repair happens without any read.
     settled(&nodes, &all).await;
     for cache in &all {
@@ -245,15 +250,15 @@ async fn cache_04_no_active_repair() {
     }
     // A second crash therefore loses nothing either.
     network.crash("b");
-    without("b", &mut nodes, &mut all);
+    remove_node("b", &mut nodes, &mut all);
     settled(&nodes, &all).await;
-    assert_eq!(readable(&all[0], 1000, "v").await, 1000);
+    assert_eq!(count_readable(&all[0], 1000, "v").await, 1000);
 }
 
 #[tokio::test(start_paused = true)]
 async fn cache_06_quorum_not_met_says_ok() {
-    let (network, _nodes, all) = three(&config().replicas(3).min_copies(2)).await;
-    let key = key_at(&all[0], "a", 0);
+    let (network, _nodes, all) = three_nodes(&config().replicas(3).min_copies(2)).await;
+    let key = key_with_primary(&all[0], "a", 0);
     all[0].put(record![key.as_str(), "before"]).await.unwrap();
     network.cut("a", "b");
     network.cut("a", "c");
@@ -289,13 +294,13 @@ async fn cache_06_quorum_not_met_says_ok() {
 /// The converse: one silent replica does not fail a write, and an acknowledged write is on two replicas.
 #[tokio::test(start_paused = true)]
 async fn cache_06_a_write_that_is_ok_has_its_copies() {
-    let (network, mut nodes, mut all) = three(&config().replicas(3)).await;
-    let key = key_at(&all[0], "a", 0);
+    let (network, mut nodes, mut all) = three_nodes(&config().replicas(3)).await;
+    let key = key_with_primary(&all[0], "a", 0);
     network.freeze("c");
     all[0].put(record![key.as_str(), 1]).await.unwrap();
     network.crash("a");
     network.thaw("c");
-    without("a", &mut nodes, &mut all);
+    remove_node("a", &mut nodes, &mut all);
     settled(&nodes, &all).await;
     assert_eq!(all[1].get_key(key.as_str()).await.unwrap(), [record![key.as_str(), 1]]);
 }
@@ -350,7 +355,7 @@ async fn cache_08_put_during_state_transfer() {
 /// Versions increase across deletes and across a takeover, so an old tombstone cannot remove a newer write.
 #[tokio::test(start_paused = true)]
 async fn versions_rise_over_deletes_and_a_takeover() {
-    let (network, mut nodes, mut all) = three(&config()).await;
+    let (network, mut nodes, mut all) = three_nodes(&config()).await;
     let session = all[0].session();
     let partition = all[0].partition_of("k");
     let mut last = None;
@@ -362,7 +367,7 @@ async fn versions_rise_over_deletes_and_a_takeover() {
     }
     let primary = primary_of(&all[0], "k").unwrap();
     network.crash(&primary);
-    without(&primary, &mut nodes, &mut all);
+    remove_node(&primary, &mut nodes, &mut all);
     settled(&nodes, &all).await;
     let session = all[0].session();
     session.put(record!["k", "v2"]).await.unwrap();
@@ -398,14 +403,14 @@ async fn cache_13_merge_drops_primary_only() {
         }
     }
     heal(&network, &nodes, &all).await;
-    assert_copies_agree(&all).await;
+    assert_replicas_agree(&all).await;
     let merged = local_len(&all[0]);
     assert!(merged <= 30, "a key that only one side deleted must stay deleted");
     eventually("each loser is reported", || conflicts.load(Ordering::SeqCst) >= 30).await;
     eventually("each panic is counted", || all.iter().map(|c| c.stats().panics).sum::<u64>() >= 30).await;
     // A failover resurrects no deleted record.
     network.crash("a");
-    without("a", &mut nodes, &mut all);
+    remove_node("a", &mut nodes, &mut all);
     settled(&nodes, &all).await;
     let found = all[0].get_by_match_object(Partition::All, pattern![_, _]).await.unwrap();
     assert_eq!(found.len(), merged);
@@ -414,14 +419,14 @@ async fn cache_13_merge_drops_primary_only() {
 
 #[tokio::test(start_paused = true)]
 async fn cache_17_stopping_node_breaks_puts() {
-    let (_network, nodes, all) = three(&config()).await;
+    let (_network, nodes, all) = three_nodes(&config()).await;
     fill(&all[0], 300, "v").await;
     all[1].close();
     assert_eq!(nodes[0].connected().len(), 2, "its node stays");
     // Once immediately and once after its partitions have moved.
     for value in ["v", "w"] {
         for cache in [&all[0], &all[2]] {
-            assert_eq!(readable(cache, 300, value).await, 300);
+            assert_eq!(count_readable(cache, 300, value).await, 300);
         }
         ready(&[all[0].clone(), all[2].clone()]).await;
         fill(&all[2], 300, "w").await;
@@ -436,7 +441,7 @@ async fn cache_17_stopping_node_breaks_puts() {
 /// its version.
 #[tokio::test(start_paused = true)]
 async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
-    let (network, mut nodes, mut all) = three(&config()).await;
+    let (network, mut nodes, mut all) = three_nodes(&config()).await;
     let keys = (0..1000).map(|i| format!("k{i}"));
     let key = keys.into_iter().find(|key| {
         let owners = all[2].status(all[2].partition_of(key.as_str())).unwrap().owners;
@@ -456,7 +461,7 @@ async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
     eventually("b has the delete", || held(&all[1]) < before).await;
     assert!(!delete.is_finished());
     network.crash("a");
-    without("a", &mut nodes, &mut all);
+    remove_node("a", &mut nodes, &mut all);
     let error = delete.await.unwrap().unwrap_err();
     assert_eq!((error.applied(), error.is_retryable()), (Applied::Yes, false), "{error}");
     let CacheError::Uncounted { at_least: 0, version: Some(version) } = error else { panic!("{error}") };
@@ -470,16 +475,16 @@ async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drained_node_takes_nothing_with_it() {
-    let (_network, mut nodes, mut all) = three(&config()).await;
+    let (_network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], 300, "v").await;
-    nodes[1].drain(PATIENCE).await.unwrap();
+    nodes[1].drain(WATCHDOG).await.unwrap();
     assert!(partitions(&all[1]).all(|status| !status.serving));
-    assert_eq!(readable(&all[1], 300, "v").await, 300, "it still forwards");
+    assert_eq!(count_readable(&all[1], 300, "v").await, 300, "it still forwards");
     nodes[1].shutdown().await;
-    without("b", &mut nodes, &mut all);
-    assert_eq!(readable(&all[0], 300, "v").await, 300);
+    remove_node("b", &mut nodes, &mut all);
+    assert_eq!(count_readable(&all[0], 300, "v").await, 300);
     settled(&nodes, &all).await;
-    assert_eq!(readable(&all[1], 300, "v").await, 300);
+    assert_eq!(count_readable(&all[1], 300, "v").await, 300);
 }
 
 /// With no node to take over, the drain fails without waiting for its deadline.
@@ -489,19 +494,19 @@ async fn the_last_node_says_at_once_that_nobody_takes_over() {
     let nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let all = open_all(&nodes, &config()).await;
     fill(&all[0], 100, "v").await;
-    nodes[0].drain(PATIENCE).await.unwrap();
+    nodes[0].drain(WATCHDOG).await.unwrap();
     nodes[0].shutdown().await;
     let start = tokio::time::Instant::now();
-    let of_cache = all[1].drain(PATIENCE).await.unwrap_err();
+    let of_cache = all[1].drain(WATCHDOG).await.unwrap_err();
     assert_eq!(of_cache.without_taker, ["users"]);
-    let timeout = nodes[1].drain(PATIENCE).await.unwrap_err();
+    let timeout = nodes[1].drain(WATCHDOG).await.unwrap_err();
     assert_eq!((timeout.caches, timeout.waiting_for), (vec!["users".to_owned()], vec![]));
     assert_eq!(timeout.without_taker, ["users"]);
-    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
-    assert_eq!(readable(&all[1], 100, "v").await, 100, "it keeps serving until shutdown");
+    assert!(start.elapsed() < WATCHDOG, "{:?}", start.elapsed());
+    assert_eq!(count_readable(&all[1], 100, "v").await, 100, "it keeps serving until shutdown");
     // An empty cache has nothing to hand over.
     all[1].delete_all().await.unwrap();
-    nodes[1].drain(PATIENCE).await.unwrap();
+    nodes[1].drain(WATCHDOG).await.unwrap();
 }
 
 /// A drain returns `Ok` only if other nodes hold all of the data.
@@ -514,8 +519,8 @@ async fn a_drain_that_is_cut_short_by_the_end_says_so() {
         let all = open_all(&nodes, &slow).await;
         fill(&all[0], 200, &"x".repeat(10_000)).await;
         let drained = all[0].clone();
-        let drain = tokio::spawn(async move { drained.drain(PATIENCE).await });
-        pass(Duration::from_secs(1)).await;
+        let drain = tokio::spawn(async move { drained.drain(WATCHDOG).await });
+        advance_time(Duration::from_secs(1)).await;
         assert!(!drain.is_finished(), "the transfer rate must keep the drain running");
         if by_close {
             all[0].close();
@@ -525,29 +530,29 @@ async fn a_drain_that_is_cut_short_by_the_end_says_so() {
         let error = drain.await.unwrap().unwrap_err();
         assert!(error.stopped && !error.is_retryable(), "{error}");
         assert_eq!(error.caches, ["users"]);
-        assert!(all[0].drain(PATIENCE).await.unwrap_err().stopped, "a later drain fails too");
+        assert!(all[0].drain(WATCHDOG).await.unwrap_err().stopped, "a later drain fails too");
         // A completed drain stays `Ok` after the cache is closed.
-        let rest = all[1].drain(PATIENCE).await;
+        let rest = all[1].drain(WATCHDOG).await;
         rest.unwrap();
         all[1].close();
-        all[1].drain(PATIENCE).await.unwrap();
+        all[1].drain(WATCHDOG).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_comes_back_gets_its_part_again() {
-    let (network, mut nodes, mut all) = three(&config()).await;
+    let (network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], 300, "v").await;
     for round in 0..3 {
         let name = ["a", "b", "c"][round];
         network.crash(name);
-        without(name, &mut nodes, &mut all);
+        remove_node(name, &mut nodes, &mut all);
         settled(&nodes, &all).await;
         nodes.push(start(&network, name).await);
         all.push(open(nodes.last().unwrap(), &config()).await);
         settled(&nodes, &all).await;
         for cache in &all {
-            assert_eq!(readable(cache, 300, "v").await, 300, "round {round}");
+            assert_eq!(count_readable(cache, 300, "v").await, 300, "round {round}");
         }
     }
 }
@@ -556,7 +561,7 @@ async fn a_node_that_comes_back_gets_its_part_again() {
 async fn measured_many_tasks_on_several_threads_lose_nothing_while_a_node_drains() {
     let network = tolerant_network();
     let nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);
-    let all = open_all(&nodes, &patient()).await;
+    let all = open_all(&nodes, &tolerant_config()).await;
     let mut tasks = Vec::new();
     for task in 0..8usize {
         let cache = all[[0, 2][task % 2]].clone();
@@ -568,7 +573,7 @@ async fn measured_many_tasks_on_several_threads_lose_nothing_while_a_node_drains
             }
         }));
     }
-    nodes[1].drain(PATIENCE).await.unwrap();
+    nodes[1].drain(WATCHDOG).await.unwrap();
     nodes[1].shutdown().await;
     for task in tasks {
         task.await.unwrap();
@@ -596,7 +601,7 @@ async fn copies_are_filled_at_the_rate_of_the_node_and_not_of_each_partition() {
     let least = Duration::from_secs_f64(taken as f64 / f64::from(2 * (64 << 10))) / 2;
     assert!(taken > 300_000 && start.elapsed() > least, "{taken} bytes in {:?}", start.elapsed());
     for cache in &all {
-        assert_eq!(readable(cache, 128, &large).await, 128);
+        assert_eq!(count_readable(cache, 128, &large).await, 128);
     }
 }
 
@@ -617,18 +622,18 @@ async fn a_cache_over_tcp() {
         seed.get_or_insert_with(|| transport.local_addr().unwrap().to_string());
     }
     settle(&nodes).await;
-    let mut all = open_all(&nodes, &patient()).await;
+    let mut all = open_all(&nodes, &tolerant_config()).await;
     let large = "x".repeat(20_000);
     fill(&all[0], 100, &large).await;
     for cache in &all {
-        assert_eq!(readable(cache, 100, &large).await, 100);
+        assert_eq!(count_readable(cache, 100, &large).await, 100);
     }
     let session = all[0].session();
     session.put(user(0, "mine")).await.unwrap();
     let followed = all[2].session_from(&session.token()).unwrap();
     assert_eq!(followed.get_key("user:0").await.unwrap(), [user(0, "mine")]);
     nodes[1].shutdown().await;
-    without("b", &mut nodes, &mut all);
+    remove_node("b", &mut nodes, &mut all);
     settled(&nodes, &all).await;
-    assert_eq!(readable(&all[1], 100, &large).await, 99, "one record has a different value");
+    assert_eq!(count_readable(&all[1], 100, &large).await, 99, "one record has a different value");
 }

@@ -20,7 +20,7 @@ async fn what_one_node_puts_every_node_gets_and_deletes() {
     let all = open_all(&nodes, &config()).await;
     for (w, writer) in all.iter().enumerate() {
         for primary in ["a", "b", "c"] {
-            let key = key_at(writer, primary, w);
+            let key = key_with_primary(writer, primary, w);
             writer.put(record![key.as_str(), w as i64]).await.unwrap();
             for reader in &all {
                 let found = reader.get_key(key.as_str()).await.unwrap();
@@ -37,12 +37,12 @@ async fn what_one_node_puts_every_node_gets_and_deletes() {
         }
     }
     // A default read on a node without a replica is forwarded.
-    let key = key_at(&all[0], "a", 0);
+    let key = key_with_primary(&all[0], "a", 0);
     all[0].put(record![key.as_str()]).await.unwrap();
     let owners = holders(&all, all[0].partition_of(key.as_str()));
     assert_eq!(owners.len(), 2);
-    let stranger = all.iter().find(|cache| !owners.contains(&name(cache))).unwrap();
-    assert_eq!(stranger.get_key(key.as_str()).await.unwrap().len(), 1);
+    let non_owner = all.iter().find(|cache| !owners.contains(&name(cache))).unwrap();
+    assert_eq!(non_owner.get_key(key.as_str()).await.unwrap().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,7 +151,7 @@ async fn a_batch_reaches_all_partitions_and_keeps_its_order_within_a_key() {
     let all = open_all(&nodes, &config()).await;
     fill(&all[1], 1000, "v").await;
     for cache in &all {
-        assert_eq!(readable(cache, 1000, "v").await, 1000);
+        assert_eq!(count_readable(cache, 1000, "v").await, 1000);
     }
     // More than one chunk of data, with each key written twice.
     let large = "x".repeat(40_000);
@@ -227,7 +227,7 @@ async fn a_local_read_at_an_owner_asks_nobody() {
     eventually("all records on every replica", || all.iter().all(|c| local_len(c) == 50)).await;
     for cache in &all {
         let before = cache.stats();
-        assert_eq!(readable(cache, 50, "v").await, 50);
+        assert_eq!(count_readable(cache, 50, "v").await, 50);
         assert_eq!(cache.stats().reads_at_once - before.reads_at_once, 50);
         assert_eq!(cache.stats().reads - before.reads, 50);
     }
@@ -345,7 +345,7 @@ async fn a_session_reads_its_own_writes_on_every_node_and_in_every_mode() {
         let primary = ["a", "b", "c"][round % 3];
         let writer = all.iter().find(|cache| name(cache) == primary).unwrap();
         let session = writer.session();
-        let key = key_at(writer, primary, round);
+        let key = key_with_primary(writer, primary, round);
         session.put(record![key.as_str(), 1]).await.unwrap();
         session.put_batch([record![key.as_str(), 2]]).await.unwrap();
         let token = session.token();
@@ -391,8 +391,8 @@ async fn a_session_remembers_the_highest_write_of_each_partition_only() {
     mine.put(&1, &2).await.unwrap();
     assert_eq!(mine.get(&1).await.unwrap(), Some(2));
     assert!(!session.token().versions().is_empty());
-    let stranger = open(&nodes[0], &CacheConfig::new("other")).await.session();
-    assert!(matches!(values.within(&stranger), Err(CacheError::Token { .. })));
+    let foreign = open(&nodes[0], &CacheConfig::new("other")).await.session();
+    assert!(matches!(values.within(&foreign), Err(CacheError::Token { .. })));
 }
 
 // ---- status and deadlines
@@ -444,7 +444,7 @@ async fn a_dropped_operation_leaves_nothing_behind() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config()).await;
-    let key = key_at(&all[0], "b", 0);
+    let key = key_with_primary(&all[0], "b", 0);
     network.freeze("b");
     for _ in 0..10 {
         let put = tokio::time::timeout(Duration::from_millis(1), all[0].put(record![key.as_str(), 1]));
@@ -461,13 +461,13 @@ async fn an_operation_ends_at_its_own_deadline() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config()).await;
-    let key = key_at(&all[0], "b", 0);
+    let key = key_with_primary(&all[0], "b", 0);
     network.freeze("b");
-    let hasty = with_timeout(&all[0], Duration::from_millis(200));
+    let short_timeout = with_timeout(&all[0], Duration::from_millis(200));
     let start = tokio::time::Instant::now();
-    let read = hasty.get_key(key.as_str()).await.unwrap_err();
+    let read = short_timeout.get_key(key.as_str()).await.unwrap_err();
     assert_eq!(read.applied(), Applied::No, "a read changes nothing: {read}");
-    let write = hasty.put(record![key.as_str(), 1]).await.unwrap_err();
+    let write = short_timeout.put(record![key.as_str(), 1]).await.unwrap_err();
     assert_eq!(write.applied(), Applied::Unknown, "it may have arrived: {write}");
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     assert!(read.is_retryable() && write.is_retryable());

@@ -15,7 +15,7 @@ use muster_router::{pattern, record};
 use crate::cluster::*;
 use crate::support::*;
 
-fn hasty(cache: &Cache) -> Cache {
+fn short_timeout(cache: &Cache) -> Cache {
     with_timeout(cache, Duration::from_millis(500))
 }
 
@@ -35,19 +35,19 @@ fn losers(all: &[Cache]) -> Arc<Mutex<Vec<Loser>>> {
 /// new primary, and the caller sees only the success.
 #[tokio::test(start_paused = true)]
 async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() {
-    let (network, nodes, all) = three(&config().replicas(3)).await;
-    let keys: Vec<String> = (0..20).map(|nth| key_at(&all[0], "a", nth)).collect();
+    let (network, nodes, all) = three_nodes(&config().replicas(3)).await;
+    let keys: Vec<String> = (0..20).map(|nth| key_with_primary(&all[0], "a", nth)).collect();
     for key in &keys {
         all[0].put(record![key.as_str(), "before"]).await.unwrap();
     }
     network.cut("a", "b");
     network.cut("a", "c");
-    let patient = with_timeout(&all[0], PATIENCE);
+    let long_timeout = with_timeout(&all[0], WATCHDOG);
     let writes: Vec<_> = keys
         .iter()
         .enumerate()
         .map(|(i, key)| {
-            let (cache, key) = (patient.clone(), key.clone());
+            let (cache, key) = (long_timeout.clone(), key.clone());
             tokio::spawn(async move {
                 match i % 2 {
                     0 => cache.put(record![key.as_str(), "after"]).await.map(|()| 1),
@@ -84,11 +84,11 @@ async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_must_not_be_made_twice_is_left_open() {
     use muster_router::cache::Table;
-    let (network, nodes, all) = three(&config().replicas(3).table(Table::DuplicateBag)).await;
-    let key = key_at(&all[0], "a", 0);
+    let (network, nodes, all) = three_nodes(&config().replicas(3).table(Table::DuplicateBag)).await;
+    let key = key_with_primary(&all[0], "a", 0);
     network.cut("a", "b");
     network.cut("a", "c");
-    let (cache, k) = (with_timeout(&all[0], PATIENCE), key.clone());
+    let (cache, k) = (with_timeout(&all[0], WATCHDOG), key.clone());
     let write = tokio::spawn(async move { cache.put(record![k.as_str(), 1]).await });
     split(&network, &nodes, &["a"], &["b", "c"]).await;
     ready(&all[1..]).await;
@@ -104,15 +104,15 @@ async fn a_write_that_must_not_be_made_twice_is_left_open() {
 
 #[tokio::test(start_paused = true)]
 async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
-    let (network, mut nodes, mut all) = three(&config().replicas(3).partitions(4)).await;
+    let (network, mut nodes, mut all) = three_nodes(&config().replicas(3).partitions(4)).await;
     fill(&all[0], 100, "v").await;
     ready(&all).await;
     eventually("all records on every replica", || all.iter().all(|cache| local_len(cache) == 100)).await;
     let mut events = all[0].events();
     network.crash("b");
     network.crash("c");
-    without("b", &mut nodes, &mut all);
-    without("c", &mut nodes, &mut all);
+    remove_node("b", &mut nodes, &mut all);
+    remove_node("c", &mut nodes, &mut all);
     settle(&nodes).await;
     // One replica of three is left. A lost replica may have been ahead, so there is no automatic takeover.
     let stalled = async {
@@ -124,11 +124,11 @@ async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, stalled).await.expect("a partition sent no Stalled event");
+    tokio::time::timeout(WATCHDOG, stalled).await.expect("a partition sent no Stalled event");
     let readiness = all[0].readiness();
     assert_eq!((readiness.complete, readiness.missing.len()), (0, 4));
     for key in ["user:1", "user:2", "user:3"] {
-        let error = hasty(&all[0]).put(record![key, "w"]).await.unwrap_err();
+        let error = short_timeout(&all[0]).put(record![key, "w"]).await.unwrap_err();
         assert!(error.is_retryable(), "{error}");
     }
     let half: Vec<PartitionId> = (0..2).map(PartitionId::new).collect();
@@ -146,13 +146,13 @@ async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
         all[0].accept_loss(partition).unwrap();
     }
     ready(&all).await;
-    assert_eq!(readable(&all[0], 100, "v").await, 100, "the surviving replica was complete");
+    assert_eq!(count_readable(&all[0], 100, "v").await, 100, "the surviving replica was complete");
     fill(&all[0], 100, "w").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn expected_nodes_refuses_sync_writes_on_a_side_that_is_no_majority() {
-    let (network, nodes, all) = three(&config().replicas(3).expected_nodes(Some(3))).await;
+    let (network, nodes, all) = three_nodes(&config().replicas(3).expected_nodes(Some(3))).await;
     fill(&all[0], 100, "before").await;
     let on_a: Vec<usize> =
         (0..100).filter(|i| primary_of(&all[0], format!("user:{i}")).as_deref() == Some("a")).collect();
@@ -161,12 +161,17 @@ async fn expected_nodes_refuses_sync_writes_on_a_side_that_is_no_majority() {
     ready(&all[1..]).await;
     fill(&all[1], 100, "after").await;
     for i in &on_a {
-        let error = hasty(&all[0]).put(user(*i, "alone")).await.unwrap_err();
+        let error = short_timeout(&all[0]).put(user(*i, "alone")).await.unwrap_err();
         assert!(error.is_retryable(), "{error}");
     }
     heal(&network, &nodes, &all).await;
     for cache in &all {
-        assert_eq!(readable(cache, 100, "after").await, 100, "no acknowledged write lost: {}", cache.peer());
+        assert_eq!(
+            count_readable(cache, 100, "after").await,
+            100,
+            "no acknowledged write lost: {}",
+            cache.peer()
+        );
     }
 }
 
@@ -179,7 +184,7 @@ async fn expected_nodes_lets_neither_half_write_sync_and_async_goes_on() {
     fill(&all[0], 50, "v").await;
     split(&network, &nodes, &["a"], &["b"]).await;
     for cache in &all {
-        let key = key_at(cache, &name(cache), 0);
+        let key = key_with_primary(cache, &name(cache), 0);
         let sync = cache.with(CallOptions::new().write_mode(WriteMode::Sync));
         let error = sync.put(record![key.as_str(), 1]).await.unwrap_err();
         assert_eq!(error, CacheError::NoQuorum { got: 1, need: 2 });
@@ -192,7 +197,7 @@ async fn expected_nodes_lets_neither_half_write_sync_and_async_goes_on() {
         assert_eq!(cache.get_key(key.as_str()).await.unwrap(), [record![key.as_str(), 2]]);
     }
     heal(&network, &nodes, &all).await;
-    assert_eq!(readable(&all[1], 50, "v").await, 50);
+    assert_eq!(count_readable(&all[1], 50, "v").await, 50);
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,7 +206,7 @@ async fn expected_nodes_keeps_a_partition_from_beginning_empty_before_most_have_
     let config = config().expected_nodes(Some(3));
     let mut nodes = vec![start(&network, "a").await];
     let mut all = vec![open(&nodes[0], &config).await];
-    let error = hasty(&all[0]).put(record!["k", 1]).await.unwrap_err();
+    let error = short_timeout(&all[0]).put(record!["k", 1]).await.unwrap_err();
     assert_eq!(error.applied(), Applied::No, "{error}");
     assert!(partitions(&all[0]).all(|status| status.state != OwnerState::Active));
     nodes.push(start(&network, "b").await);
@@ -238,15 +243,15 @@ async fn each_loser_is_told_once_though_every_copy_of_its_side_offers_it() {
         .await;
     }
     heal(&network, &nodes, &all).await;
-    assert_copies_agree(&all).await;
+    assert_replicas_agree(&all).await;
     eventually("a report for each losing write", || losers.lock().unwrap().len() >= 40).await;
-    let mut told: BTreeMap<(Option<Term>, String), usize> = BTreeMap::new();
+    let mut reported: BTreeMap<(Option<Term>, String), usize> = BTreeMap::new();
     for loser in losers.lock().unwrap().iter() {
-        *told.entry((loser.key.clone(), loser.version.to_string())).or_default() += 1;
+        *reported.entry((loser.key.clone(), loser.version.to_string())).or_default() += 1;
     }
-    assert!(told.values().all(|times| *times == 1), "{told:?}");
-    let keys: BTreeSet<_> = told.keys().map(|(key, _)| key.clone()).collect();
-    assert_eq!((keys.len(), told.len()), (40, 40), "each key has one losing write");
+    assert!(reported.values().all(|times| *times == 1), "{reported:?}");
+    let keys: BTreeSet<_> = reported.keys().map(|(key, _)| key.clone()).collect();
+    assert_eq!((keys.len(), reported.len()), (40, 40), "each key has one losing write");
 }
 
 /// A session that writes on both sides of a network partition reads its last write or gets `WriteLost`. It
@@ -254,7 +259,7 @@ async fn each_loser_is_told_once_though_every_copy_of_its_side_offers_it() {
 // Catches: a session that keeps its highest version instead of its latest write.
 #[tokio::test(start_paused = true)]
 async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
-    let (network, nodes, all) = three(&config().write_mode(WriteMode::Async)).await;
+    let (network, nodes, all) = three_nodes(&config().write_mode(WriteMode::Async)).await;
     fill(&all[0], 120, "v").await;
     ready(&all).await;
     let is_at_c = |i: usize| {
@@ -273,7 +278,7 @@ async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
         tokens.push(then.token());
     }
     heal(&network, &nodes, &all).await;
-    assert_copies_of_partitions_agree(&all).await;
+    assert_replica_sizes_agree(&all).await;
     let mut seen = BTreeMap::new();
     for (i, token) in keys.iter().zip(&tokens) {
         for cache in &all {
@@ -295,7 +300,7 @@ async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
 async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_discarded_and_told() {
     let brief = Duration::from_secs(2);
     let config = config().write_mode(WriteMode::Async).tombstone_ttl(brief);
-    let (network, nodes, all) = three(&config).await;
+    let (network, nodes, all) = three_nodes(&config).await;
     fill(&all[0], 120, "v").await;
     ready(&all).await;
     let mut events: Vec<_> = all.iter().map(Cache::events).collect();
@@ -321,9 +326,9 @@ async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_dis
     }
     let deleted_bytes = || partitions(&all[0]).filter(|p| p.records == 0).map(|p| p.bytes).sum::<u64>();
     eventually("the tombstones expire", || deleted_bytes() == 0).await;
-    pass(brief * 10).await;
+    advance_time(brief * 10).await;
     heal(&network, &nodes, &all).await;
-    assert_copies_of_partitions_agree(&all).await;
+    assert_replica_sizes_agree(&all).await;
     for cache in &all {
         for i in 0..100 {
             let found = cache.get_key(format!("user:{i}")).await.unwrap();
@@ -337,10 +342,11 @@ async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_dis
         }
     }
     assert!(discarded > 0, "no Discarded event");
-    let told: BTreeSet<Option<Term>> = losers.lock().unwrap().iter().map(|loser| loser.key.clone()).collect();
+    let reported: BTreeSet<Option<Term>> =
+        losers.lock().unwrap().iter().map(|loser| loser.key.clone()).collect();
     for i in written.values().filter(|i| **i < 100) {
         assert!(
-            told.contains(&Some(Term::from(format!("user:{i}")))),
+            reported.contains(&Some(Term::from(format!("user:{i}")))),
             "the lost write of user:{i} was not reported"
         );
     }
@@ -368,31 +374,34 @@ async fn in_a_bag_a_delete_that_the_other_sides_put_outlives_is_told() {
             puts.put(user(i, "after")).await.unwrap();
         }
         heal(&network, &nodes, &all).await;
-        assert_copies_agree(&all).await;
-        let told = || -> BTreeMap<Term, Vec<Loser>> {
-            let mut told: BTreeMap<Term, Vec<Loser>> = BTreeMap::new();
+        assert_replicas_agree(&all).await;
+        let reported = || -> BTreeMap<Term, Vec<Loser>> {
+            let mut reported: BTreeMap<Term, Vec<Loser>> = BTreeMap::new();
             for loser in losers.lock().unwrap().iter() {
-                told.entry(loser.key.clone().expect("the loser has a key")).or_default().push(loser.clone());
+                reported
+                    .entry(loser.key.clone().expect("the loser has a key"))
+                    .or_default()
+                    .push(loser.clone());
             }
-            told
+            reported
         };
-        eventually("a report for each key", || told().len() == 40).await;
+        eventually("a report for each key", || reported().len() == 40).await;
         let mut outlived = 0;
-        for (key, told) in told() {
+        for (key, reported) in reported() {
             let found = all[0].get_key(key.clone()).await.unwrap();
             let stays = found.iter().any(|record| record.get(1) == Some(&Term::from("after")));
             outlived += usize::from(stays);
             let is_delete = |loser: &Loser| loser.record.is_none();
-            assert_eq!(told.len(), 1, "{key}: {told:?}");
-            assert_eq!(is_delete(&told[0]), stays, "{table} {key}: {told:?}, and {found:?} stays");
+            assert_eq!(reported.len(), 1, "{key}: {reported:?}");
+            assert_eq!(is_delete(&reported[0]), stays, "{table} {key}: {reported:?}, and {found:?} stays");
         }
         assert!(outlived > 0 && outlived < 40, "both outcomes must occur: {outlived}");
     }
 }
 
 /// Waits until the active replicas of each partition agree in record count and size. Unlike
-/// `assert_copies_agree`, this works with fewer replicas than nodes.
-async fn assert_copies_of_partitions_agree(all: &[Cache]) {
+/// `assert_replicas_agree`, this works with fewer replicas than nodes.
+async fn assert_replica_sizes_agree(all: &[Cache]) {
     eventually("all replicas agree", || {
         PartitionId::all(all[0].config().partitions).all(|partition| {
             let states = all.iter().map(|cache| cache.status(partition).expect("the partition exists"));
@@ -416,10 +425,10 @@ async fn with_two_copies_each_side_goes_on_and_one_of_two_writes_wins() {
         fill(cache, 30, &format!("side {side}")).await;
     }
     heal(&network, &nodes, &all).await;
-    assert_copies_agree(&all).await;
+    assert_replicas_agree(&all).await;
     eventually("a report for each losing write", || losers.lock().unwrap().len() == 30).await;
-    let told = losers.lock().unwrap().clone();
-    for loser in &told {
+    let reported = losers.lock().unwrap().clone();
+    for loser in &reported {
         let key = loser.key.clone().unwrap();
         let kept = all[0].get_key(key.clone()).await.unwrap();
         assert_ne!(kept.first(), loser.record.as_ref(), "{key:?} was kept but reported as lost");

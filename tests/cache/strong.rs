@@ -20,19 +20,19 @@ async fn strong_writes_survive_a_crash_a_join_and_a_drain() {
     let mut all = open_all(&nodes, &strong()).await;
     fill(&all[0], 300, "v").await;
     for cache in &all {
-        assert_eq!(readable(cache, 300, "v").await, 300, "{}", cache.peer());
+        assert_eq!(count_readable(cache, 300, "v").await, 300, "{}", cache.peer());
     }
     network.crash("b");
-    without("b", &mut nodes, &mut all);
-    assert_eq!(readable(&all[0], 300, "v").await, 300, "an operation waits for the takeover");
+    remove_node("b", &mut nodes, &mut all);
+    assert_eq!(count_readable(&all[0], 300, "v").await, 300, "an operation waits for the takeover");
     settled(&nodes, &all).await;
     for name in ["d", "e"] {
         nodes.push(start(&network, name).await);
         all.push(open(nodes.last().unwrap(), &strong()).await);
         settled(&nodes, &all).await;
-        assert_eq!(readable(all.last().unwrap(), 300, "v").await, 300);
+        assert_eq!(count_readable(all.last().unwrap(), 300, "v").await, 300);
     }
-    let key = key_at(&all[0], "d", 0);
+    let key = key_with_primary(&all[0], "d", 0);
     all[0].put(record![key.as_str(), 1]).await.unwrap();
     assert_eq!(all[1].get_key(key.as_str()).await.unwrap(), [record![key.as_str(), 1]]);
     assert_eq!(all[1].delete_key(key.as_str()).await.unwrap(), 1);
@@ -41,30 +41,30 @@ async fn strong_writes_survive_a_crash_a_join_and_a_drain() {
     assert!(partitions(&all[0]).any(|status| status.serving), "a has something to hand over");
     let writer = all[1].clone();
     let writes = tokio::spawn(async move { fill(&writer, 300, "w").await });
-    nodes[0].drain(PATIENCE).await.unwrap();
+    nodes[0].drain(WATCHDOG).await.unwrap();
     assert!(partitions(&all[0]).all(|status| !status.serving && status.records == 0));
     nodes[0].shutdown().await;
-    without("a", &mut nodes, &mut all);
+    remove_node("a", &mut nodes, &mut all);
     writes.await.unwrap();
     for cache in &all {
-        assert_eq!(readable(cache, 300, "w").await, 300, "{}", cache.peer());
+        assert_eq!(count_readable(cache, 300, "w").await, 300, "{}", cache.peer());
     }
     settled(&nodes, &all).await;
     // a's replicas have all moved, so another crash loses nothing.
     network.crash("c");
-    without("c", &mut nodes, &mut all);
-    assert_eq!(readable(&all[0], 300, "w").await, 300);
+    remove_node("c", &mut nodes, &mut all);
+    assert_eq!(count_readable(&all[0], 300, "w").await, 300);
 }
 
 /// An owner freezes during strong writes, so some commit and some cannot. An acknowledged write survives its
 /// primary. A failed write may be visible only if its error allows that.
 #[tokio::test(start_paused = true)]
 async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered_is_there() {
-    let (network, mut nodes, mut all) = three(&strong().expected_nodes(Some(3))).await;
+    let (network, mut nodes, mut all) = three_nodes(&strong().expected_nodes(Some(3))).await;
     fill(&all[0], 60, "before").await;
     network.freeze("c");
     // A write needs every owner to prepare it, so the writes to c's partitions must time out.
-    let hasty = with_timeout(&all[0], Duration::from_millis(300));
+    let short_timeout = with_timeout(&all[0], Duration::from_millis(300));
     let kept_by_c: Vec<bool> = (0..60)
         .map(|i| {
             let status = all[0].status(all[0].partition_of(format!("user:{i}"))).unwrap();
@@ -73,7 +73,7 @@ async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered
         .collect();
     let writes: Vec<_> = (0..60)
         .map(|i| {
-            let cache = hasty.clone();
+            let cache = short_timeout.clone();
             tokio::spawn(async move { cache.put(user(i, "after")).await })
         })
         .collect();
@@ -107,7 +107,7 @@ async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered
         }
         if round == 0 {
             network.crash("a");
-            without("a", &mut nodes, &mut all);
+            remove_node("a", &mut nodes, &mut all);
         }
     }
 }
@@ -118,17 +118,17 @@ async fn a_side_of_a_split_goes_on_only_if_it_can_decide() {
     let nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);
     let all = open_all(&nodes, &strong()).await;
     fill(&all[0], 100, "before").await;
-    let keys: Vec<_> = ["a", "b", "c"].into_iter().map(|node| key_at(&all[0], node, 0)).collect();
+    let keys: Vec<_> = ["a", "b", "c"].into_iter().map(|node| key_with_primary(&all[0], node, 0)).collect();
     split(&network, &nodes, &["c"], &["a", "b"]).await;
     // The majority serves every partition.
     for key in &keys {
         all[0].put(record![key.as_str(), "after"]).await.unwrap();
     }
     // The minority can neither write nor read, as its data may be stale.
-    let hasty = with_timeout(&all[2], Duration::from_millis(500));
+    let short_timeout = with_timeout(&all[2], Duration::from_millis(500));
     for key in &keys {
-        hasty.put(record![key.as_str(), "alone"]).await.unwrap_err();
-        hasty.get_key(key.as_str()).await.unwrap_err();
+        short_timeout.put(record![key.as_str(), "alone"]).await.unwrap_err();
+        short_timeout.get_key(key.as_str()).await.unwrap_err();
     }
     // Nor can an operator on the minority side discard the majority's data, now or after healing.
     for partition in partitions(&all[2]).map(|status| status.partition) {
@@ -149,12 +149,12 @@ async fn a_side_of_a_split_goes_on_only_if_it_can_decide() {
 // returns "not found".
 #[tokio::test(start_paused = true)]
 async fn a_session_is_told_that_its_write_went_with_an_accepted_loss() {
-    let (network, mut nodes, mut all) = three(&strong().replicas(1)).await;
-    let key = key_at(&all[0], "c", 0);
+    let (network, mut nodes, mut all) = three_nodes(&strong().replicas(1)).await;
+    let key = key_with_primary(&all[0], "c", 0);
     let session = all[0].session();
     session.put(record![key.as_str(), "mine"]).await.unwrap();
     network.crash("c");
-    without("c", &mut nodes, &mut all);
+    remove_node("c", &mut nodes, &mut all);
     settle(&nodes).await;
     let partition = all[0].partition_of(key.as_str());
     all[0].accept_loss(partition).unwrap();
@@ -173,14 +173,14 @@ async fn a_session_is_told_that_its_write_went_with_an_accepted_loss() {
 // than the primary's, and the read would wait until its deadline.
 #[tokio::test(start_paused = true)]
 async fn a_session_of_a_cluster_that_is_no_more_is_told_at_once() {
-    let (network, mut nodes, mut all) = three(&strong()).await;
-    let key = key_at(&all[0], "c", 0);
+    let (network, mut nodes, mut all) = three_nodes(&strong()).await;
+    let key = key_with_primary(&all[0], "c", 0);
     let young = all[0].session();
     young.put(record![key.as_str(), "mine"]).await.unwrap();
     // Each crash and rejoin raises the epoch.
     for _ in 0..2 {
         network.crash("c");
-        without("c", &mut nodes, &mut all);
+        remove_node("c", &mut nodes, &mut all);
         settle(&nodes).await;
         nodes.push(start(&network, "c").await);
         all.push(open(nodes.last().unwrap(), &strong()).await);
@@ -209,8 +209,8 @@ async fn nothing_begins_before_all_expected_nodes_are_there() {
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let mut all = vec![open(&nodes[0], &strong()).await, open(&nodes[1], &strong()).await];
-    let hasty = with_timeout(&all[0], Duration::from_secs(5));
-    let error = hasty.put(record!["k", 1]).await.unwrap_err();
+    let short_timeout = with_timeout(&all[0], Duration::from_secs(5));
+    let error = short_timeout.put(record!["k", 1]).await.unwrap_err();
     assert!(matches!(error, CacheError::NotActive { .. } | CacheError::NoQuorum { .. }), "{error}");
     nodes.push(start(&network, "c").await);
     all.push(open(&nodes[2], &strong()).await);

@@ -2,8 +2,8 @@
 //! measured count: enough to tolerate another compiler, and little enough to catch a regression. Lower a
 //! bound when a call gets cheaper.
 //!
-//! `cargo test --release --test footprint instructions -- --nocapture` prints the counts. The test is skipped in
-//! debug builds and without valgrind; with `MUSTER_REQUIRE_ALL=1`, missing valgrind is a failure.
+//! `cargo test --release --test footprint instructions -- --nocapture` prints the counts. The test is skipped
+//! in debug builds and without valgrind; with `MUSTER_REQUIRE_ALL=1`, missing valgrind is a failure.
 
 #[path = "../../benches/local/counted.rs"]
 mod counted;

@@ -1,5 +1,5 @@
-//! Upper bounds on the allocations and retained memory of the routing core and of the whole handle. Each bound on
-//! retained bytes is at most a seventh above the measured value, so that a regression fails.
+//! Upper bounds on the allocations and retained memory of the routing core and of the whole handle. Each
+//! bound on retained bytes is at most a seventh above the measured value, so that a regression fails.
 //!
 //! `cargo test --release --test footprint memory -- --nocapture` prints the figures.
 
@@ -25,9 +25,9 @@ type Time = Duration;
 const GROUPS: usize = if cfg!(debug_assertions) { 1_000 } else { 100_000 };
 
 #[derive(Default)]
-struct Out(VecDeque<(Peer, DataMessage, Bytes)>);
+struct SentFrames(VecDeque<(Peer, DataMessage, Bytes)>);
 
-impl Wire for Out {
+impl Wire for SentFrames {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
         self.0.push_back((to.clone(), message.cloned(), body.clone()));
         Sent::Accepted
@@ -35,48 +35,48 @@ impl Wire for Out {
 }
 
 /// Sans-IO nodes connected by queues, with allocations counted per node.
-struct Cores {
+struct Nodes {
     nodes: Vec<Node<u64>>,
-    out: Vec<Out>,
+    out: Vec<SentFrames>,
     now: Time,
     /// The allocations made in each node's own steps.
     counted: Vec<AllocationInfo>,
     settled: usize,
 }
 
-impl Cores {
+impl Nodes {
     fn new(names: &[&str]) -> Self {
         let peers: Vec<Peer> =
             names.iter().map(|n| Peer::new(NodeId::new(*n).unwrap(), Incarnation::MIN)).collect();
         let settings = Settings::from(&Config::default());
         let nodes = peers.iter().map(|p| Node::new(p.clone(), settings.clone(), Time::ZERO)).collect();
-        let mut cores = Self {
+        let mut cluster = Self {
             nodes,
-            out: peers.iter().map(|_| Out::default()).collect(),
+            out: peers.iter().map(|_| SentFrames::default()).collect(),
             now: Time::from_millis(1),
             counted: vec![AllocationInfo::default(); peers.len()],
             settled: 0,
         };
         for (at, peer) in peers.iter().enumerate() {
             for other in (0..peers.len()).filter(|other| *other != at) {
-                cores.nodes[other].handle_peer_up(peer.clone(), &mut cores.out[other], cores.now);
+                cluster.nodes[other].handle_peer_up(peer.clone(), &mut cluster.out[other], cluster.now);
             }
         }
         for at in 0..peers.len() {
-            cores.nodes[at].handle_discovery_settled(cores.now);
+            cluster.nodes[at].handle_discovery_settled(cluster.now);
         }
-        cores.run();
-        for node in &cores.nodes {
+        cluster.run();
+        for node in &cluster.nodes {
             assert_eq!(node.with_published(|p| p.status), Status::Ready);
         }
-        cores
+        cluster
     }
 
     fn at(&self, peer: &Peer) -> usize {
         self.nodes.iter().position(|node| node.me() == peer).unwrap()
     }
 
-    fn step<R>(&mut self, at: usize, act: impl FnOnce(&Node<u64>, &mut Out, Time) -> R) -> R {
+    fn step<R>(&mut self, at: usize, act: impl FnOnce(&Node<u64>, &mut SentFrames, Time) -> R) -> R {
         let (mut result, now) = (None, self.now);
         let (node, out) = (&self.nodes[at], &mut self.out[at]);
         let info = measure(|| result = Some(act(node, out, now)));
@@ -101,7 +101,7 @@ impl Cores {
                 }
                 while let Some((to, message, body)) = self.out[at].0.pop_front() {
                     idle = false;
-                    self.carry(at, &to, message, body);
+                    self.deliver_frame(at, &to, message, body);
                 }
             }
             if idle {
@@ -123,7 +123,7 @@ impl Cores {
         }
     }
 
-    fn carry(&mut self, from: usize, to: &Peer, message: DataMessage, body: Bytes) {
+    fn deliver_frame(&mut self, from: usize, to: &Peer, message: DataMessage, body: Bytes) {
         let (at, from) = (self.at(to), self.nodes[from].me().clone());
         let delivery = self.step(at, |node, out, now| node.handle_data_frame(&from, message, body, out, now));
         if let Some(delivery) = delivery {
@@ -153,21 +153,21 @@ impl Cores {
     }
 }
 
-fn each(total: i64, count: usize) -> f64 {
+fn per_item(total: i64, count: usize) -> f64 {
     total as f64 / count as f64
 }
 
 /// Retained bytes per group on the source and per row on the router, with `count` groups.
-fn kept(count: usize) -> (f64, f64) {
-    let mut cores = Cores::new(&["a", "b"]);
-    let groups = cores.groups("b", count);
-    cores.reset();
+fn retained_bytes(count: usize) -> (f64, f64) {
+    let mut cluster = Nodes::new(&["a", "b"]);
+    let groups = cluster.groups("b", count);
+    cluster.reset();
     for group in &groups {
-        cores.join(0, group);
-        cores.run();
+        cluster.join(0, group);
+        cluster.run();
     }
-    assert_eq!(cores.nodes[1].rows().len(), count);
-    (each(cores.counted[0].bytes_current, count), each(cores.counted[1].bytes_current, count))
+    assert_eq!(cluster.nodes[1].rows().len(), count);
+    (per_item(cluster.counted[0].bytes_current, count), per_item(cluster.counted[1].bytes_current, count))
 }
 
 /// Each group has one member on `a` and a row on its router `b`. Both share the caller's name bytes, which
@@ -175,10 +175,8 @@ fn kept(count: usize) -> (f64, f64) {
 #[test]
 fn a_row_and_a_held_group_are_small() {
     for count in (4..=8).map(|quarters| GROUPS * quarters / 4) {
-        let (group, row) = kept(count);
-        println!(
-            "bytes kept, {count} groups: {group:.1} a held group with one member, {row:.1} a row at its router"
-        );
+        let (group, row) = retained_bytes(count);
+        println!("bytes kept, {count} groups: {group:.1} per held group with one member, {row:.1} per row");
         // With the few groups of a debug build, the fixed overhead dominates.
         if !cfg!(debug_assertions) {
             assert!(group <= 110.0, "a held group takes {group:.1} B");
@@ -189,18 +187,18 @@ fn a_row_and_a_held_group_are_small() {
 
 #[test]
 fn a_further_member_is_small() {
-    let mut cores = Cores::new(&["a", "b"]);
-    let group = cores.groups("b", 1).remove(0);
-    cores.join(0, &group);
-    cores.run();
+    let mut cluster = Nodes::new(&["a", "b"]);
+    let group = cluster.groups("b", 1).remove(0);
+    cluster.join(0, &group);
+    cluster.run();
     for count in (4..=8).map(|quarters| GROUPS * quarters / 4) {
-        cores.reset();
-        let first = cores.nodes[0].next_member_number() + count as u64 * 100;
+        cluster.reset();
+        let first = cluster.nodes[0].next_member_number() + count as u64 * 100;
         for number in first..first + count as u64 {
             let group = group.clone();
-            cores.step(0, |node, _, now| node.join(group, number, 0, Ticket(number), now));
+            cluster.step(0, |node, _, now| node.join(group, number, 0, Ticket(number), now));
         }
-        let member = each(cores.counted[0].bytes_current, count);
+        let member = per_item(cluster.counted[0].bytes_current, count);
         println!("bytes kept, {count} members: {member:.1} a further member of one group");
         assert!(member <= 38.0, "a member takes {member:.1} B");
     }
@@ -208,19 +206,19 @@ fn a_further_member_is_small() {
 
 #[test]
 fn reading_allocates_nothing_or_once() {
-    let mut cores = Cores::new(&["a", "b", "c", "d"]);
-    let group = cores.groups("a", 1).remove(0);
+    let mut cluster = Nodes::new(&["a", "b", "c", "d"]);
+    let group = cluster.groups("a", 1).remove(0);
     for at in 1..4 {
-        cores.join(at, &group);
-        cores.run();
+        cluster.join(at, &group);
+        cluster.run();
     }
-    let node = &cores.nodes[0];
+    let node = &cluster.nodes[0];
     let hash = node.with_published(|p| p.sender_hash());
     let allocations = |act: &mut dyn FnMut()| measure(act).count_total;
     let router = allocations(&mut || drop(node.router(group.as_bytes())));
     let targets = allocations(&mut || assert_eq!(node.targets(group.as_bytes(), hash).unwrap().len(), 3));
     let members = allocations(&mut || {
-        let members = cores.nodes[1].local_members(group.as_bytes());
+        let members = cluster.nodes[1].local_members(group.as_bytes());
         assert_eq!(members.iter().count(), 1);
     });
     println!("allocations: router {router}, targets with 3 holders {targets}, local_members {members}");
@@ -232,14 +230,14 @@ fn reading_allocates_nothing_or_once() {
 /// Steady state with caller a, router b, and one member each on a, b and c.
 #[test]
 fn a_broadcast_allocates_a_bounded_number_of_times() {
-    let mut cores = Cores::new(&["a", "b", "c"]);
-    let group = cores.groups("b", 1).remove(0);
+    let mut cluster = Nodes::new(&["a", "b", "c"]);
+    let group = cluster.groups("b", 1).remove(0);
     for at in 0..3 {
-        cores.join(at, &group);
-        cores.run();
+        cluster.join(at, &group);
+        cluster.run();
     }
     let body = Bytes::from(vec![7; 100]);
-    let cast = |cores: &mut Cores, count: usize| {
+    let broadcast = |cluster: &mut Nodes, count: usize| {
         for _ in 0..count {
             let new = NewCast {
                 group: group.clone(),
@@ -250,19 +248,19 @@ fn a_broadcast_allocates_a_bounded_number_of_times() {
                 audience: Audience::Group,
                 ticket: Some(Ticket(1)),
             };
-            let begun = cores.step(0, |node, out, _| node.broadcast(new, out));
+            let begun = cluster.step(0, |node, out, _| node.broadcast(new, out));
             assert!(matches!(begun, Begun::Sent { .. }));
-            cores.run();
+            cluster.run();
         }
     };
-    cast(&mut cores, 3_000);
-    cores.reset();
-    cores.settled = 0;
-    cast(&mut cores, 10_000);
-    assert_eq!(cores.settled, 10_000);
-    let at: Vec<f64> = cores.counted.iter().map(|c| each(c.count_total as i64, 10_000)).collect();
+    broadcast(&mut cluster, 3_000);
+    cluster.reset();
+    cluster.settled = 0;
+    broadcast(&mut cluster, 10_000);
+    assert_eq!(cluster.settled, 10_000);
+    let at: Vec<f64> = cluster.counted.iter().map(|c| per_item(c.count_total as i64, 10_000)).collect();
     // One node may free another's allocation, so only the sum is meaningful.
-    let kept = each(cores.counted.iter().map(|c| c.bytes_current).sum(), 10_000);
+    let kept = per_item(cluster.counted.iter().map(|c| c.bytes_current).sum(), 10_000);
     println!("allocations a broadcast: caller {:.2}, router {:.2}, source {:.2}", at[0], at[1], at[2]);
     println!("bytes kept a broadcast: {kept:.2} on all nodes");
     assert!(kept.abs() < 2.0, "a finished broadcast retains memory");

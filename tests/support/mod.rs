@@ -21,9 +21,9 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::sync::watch;
 
 /// The limit of every wait: far longer than any operation needs. Virtual time on a paused clock.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WATCHDOG: Duration = Duration::from_secs(60);
 
-/// The longest stall that a test on the real clock survives, where a timeout must stay below [`PATIENCE`].
+/// The longest stall that a test on the real clock survives, where a timeout must stay below [`WATCHDOG`].
 pub const LONG_STALL: Duration = Duration::from_secs(15);
 
 /// True with `MUSTER_TIMING=1`, which enables the checks that hold only if no thread stalls.
@@ -34,11 +34,11 @@ pub fn timing_checks() -> bool {
 /// Link timeouts for tests on the real clock: a stalled thread makes no peer suspect and takes no link down.
 pub fn tolerant_links() -> LinkConfig {
     LinkConfig {
-        suspect_after: PATIENCE,
-        ping_timeout: PATIENCE,
+        suspect_after: WATCHDOG,
+        ping_timeout: WATCHDOG,
         reconnect_grace: LONG_STALL,
-        stall_timeout: PATIENCE,
-        handshake_timeout: PATIENCE,
+        stall_timeout: WATCHDOG,
+        handshake_timeout: WATCHDOG,
         ..LinkConfig::default()
     }
 }
@@ -48,8 +48,8 @@ pub fn tolerant_network() -> Network {
     tolerant_network_with_grace(LONG_STALL)
 }
 
-/// A memory network with [`tolerant_links`] and this reconnect grace. A short grace is safe under stalls, because
-/// a memory connection breaks only when the test breaks it.
+/// A memory network with [`tolerant_links`] and this reconnect grace. A short grace is safe under stalls,
+/// because a memory connection breaks only when the test breaks it.
 pub fn tolerant_network_with_grace(reconnect_grace: Duration) -> Network {
     Network::builder().link(LinkConfig { ping_interval: None, reconnect_grace, ..tolerant_links() }).build()
 }
@@ -57,7 +57,7 @@ pub fn tolerant_network_with_grace(reconnect_grace: Duration) -> Network {
 /// A TCP transport on a free loopback port, with timeouts that a stalled thread does not reach.
 #[cfg(feature = "tcp")]
 pub fn tolerant_tcp(name: &str) -> TcpBuilder {
-    let limits = TcpLimits { handshake_timeout: PATIENCE, connect_timeout: PATIENCE, ..TcpLimits::default() };
+    let limits = TcpLimits { handshake_timeout: WATCHDOG, connect_timeout: WATCHDOG, ..TcpLimits::default() };
     TcpTransport::builder(name).listen("127.0.0.1:0").link(tolerant_links()).limits(limits)
 }
 
@@ -79,7 +79,7 @@ pub async fn cluster<const N: usize>(network: &Network, names: [&str; N]) -> [Mu
 pub async fn settle(all: &[Muster]) {
     for muster in all {
         muster
-            .until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == all.len())
+            .until(WATCHDOG, |s| s.status == Status::Ready && s.view.len() == all.len())
             .await
             .unwrap_or_else(|error| panic!("{error}\n{}", muster.dump()));
     }
@@ -87,7 +87,7 @@ pub async fn settle(all: &[Muster]) {
     assert_eq!(hashes.len(), 1);
 }
 
-/// Polls until the condition holds. Panics after [`PATIENCE`].
+/// Polls until the condition holds. Panics after [`WATCHDOG`].
 pub async fn eventually(what: &str, holds: impl FnMut() -> bool) {
     eventually_with(|| what.to_owned(), holds).await;
 }
@@ -96,7 +96,7 @@ pub async fn eventually(what: &str, holds: impl FnMut() -> bool) {
 pub async fn eventually_with(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
     let start = tokio::time::Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "timed out waiting for: {}", what());
+        assert!(start.elapsed() < WATCHDOG, "timed out waiting for: {}", what());
         // A yield would not do: a paused clock advances only while every task is idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -142,7 +142,7 @@ pub fn refusing_address() -> String {
 }
 
 /// Advances virtual time. Only for tests on a paused clock.
-pub async fn pass(time: Duration) {
+pub async fn advance_time(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
@@ -156,15 +156,15 @@ pub fn group_routed_by(muster: &Muster, node: &str, prefix: &str) -> String {
 }
 
 /// Drains the mailbox without waiting and returns the payloads as text.
-pub fn waiting(inbox: &mut Subscription) -> Vec<String> {
+pub fn drain_texts(inbox: &mut Subscription) -> Vec<String> {
     std::iter::from_fn(|| inbox.try_recv())
         .map(|m| String::from_utf8_lossy(m.payload()).into_owned())
         .collect()
 }
 
 /// Waits for the next message and returns its payload as text.
-pub async fn next(inbox: &mut Subscription) -> String {
-    let message = tokio::time::timeout(PATIENCE, inbox.recv())
+pub async fn next_text(inbox: &mut Subscription) -> String {
+    let message = tokio::time::timeout(WATCHDOG, inbox.recv())
         .await
         .expect("no message arrived")
         .expect("the subscription is closed");
@@ -174,81 +174,81 @@ pub async fn next(inbox: &mut Subscription) -> String {
 /// A subscriber that counts its deliveries and its live clones.
 #[derive(Clone, Default)]
 pub struct Counter {
-    pub got: Arc<AtomicUsize>,
+    pub deliveries: Arc<AtomicUsize>,
     alive: Arc<()>,
 }
 
 impl Counter {
-    pub fn got(&self) -> usize {
-        self.got.load(Ordering::SeqCst)
+    pub fn deliveries(&self) -> usize {
+        self.deliveries.load(Ordering::SeqCst)
     }
 
     /// The number of other live clones, which shows whether the library still holds the subscriber.
-    pub fn others(&self) -> usize {
+    pub fn other_clones(&self) -> usize {
         Arc::strong_count(&self.alive) - 1
     }
 }
 
 impl Subscriber for Counter {
     fn deliver(&self, _message: &Message) -> Delivered {
-        self.got.fetch_add(1, Ordering::SeqCst);
+        self.deliveries.fetch_add(1, Ordering::SeqCst);
         Delivered::Accepted
     }
 }
 
-/// Controls which lanes of a [`Valved`] transport are blocked, per destination.
+/// Controls which lanes of a [`GatedTransport`] transport are blocked, per destination.
 #[derive(Clone)]
-pub struct Valves(Arc<watch::Sender<BTreeSet<(String, usize)>>>);
+pub struct LaneGates(Arc<watch::Sender<BTreeSet<(String, usize)>>>);
 
-impl Valves {
-    pub fn shut(&self, node: &str, lane: Lane) {
-        self.0.send_modify(|shut| {
-            shut.insert((node.into(), lane.index()));
+impl LaneGates {
+    pub fn block(&self, node: &str, lane: Lane) {
+        self.0.send_modify(|blocked| {
+            blocked.insert((node.into(), lane.index()));
         });
     }
 
-    pub fn open(&self, node: &str, lane: Lane) {
-        self.0.send_modify(|shut| {
-            shut.remove(&(node.into(), lane.index()));
+    pub fn unblock(&self, node: &str, lane: Lane) {
+        self.0.send_modify(|blocked| {
+            blocked.remove(&(node.into(), lane.index()));
         });
     }
 
-    fn is_shut(&self, to: &Peer, lane: Lane) -> bool {
+    fn is_blocked(&self, to: &Peer, lane: Lane) -> bool {
         self.0.borrow().contains(&(to.node.as_str().to_owned(), lane.index()))
     }
 }
 
 /// A memory transport whose lanes can be blocked. A blocked lane behaves like a full queue.
-pub struct Valved {
+pub struct GatedTransport {
     inner: MemoryTransport,
-    valves: Valves,
-    quiet: bool,
-    filter: Mutex<Option<Arc<Filter>>>,
+    gates: LaneGates,
+    hide_discovery: bool,
+    filter: Mutex<Option<Arc<DiscoveryFilter>>>,
 }
 
-impl Valved {
-    pub fn new(network: &Network, name: &str) -> (Self, Valves) {
-        let valves = Valves(Arc::new(watch::Sender::new(BTreeSet::new())));
+impl GatedTransport {
+    pub fn new(network: &Network, name: &str) -> (Self, LaneGates) {
+        let gates = LaneGates(Arc::new(watch::Sender::new(BTreeSet::new())));
         let this = Self {
             inner: network.node(name),
-            valves: valves.clone(),
-            quiet: false,
+            gates: gates.clone(),
+            hide_discovery: false,
             filter: Mutex::new(None),
         };
-        (this, valves)
+        (this, gates)
     }
 
     /// Suppresses `discovery_settled`, so a lone node settles only after `singleton_timeout`.
-    pub fn quiet(mut self) -> Self {
-        self.quiet = true;
+    pub fn without_discovery(mut self) -> Self {
+        self.hide_discovery = true;
         self
     }
 }
 
 /// Forwards every report except `discovery_settled`.
-struct Filter(Inbound);
+struct DiscoveryFilter(Inbound);
 
-impl Receiver for Filter {
+impl Receiver for DiscoveryFilter {
     fn peer_up(&self, peer: Peer) {
         self.0.peer_up(peer);
     }
@@ -268,30 +268,30 @@ impl Receiver for Filter {
 }
 
 #[async_trait]
-impl Transport for Valved {
+impl Transport for GatedTransport {
     fn node(&self) -> &NodeId {
         self.inner.node()
     }
 
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        if !self.quiet {
+        if !self.hide_discovery {
             return self.inner.start(inbound).await;
         }
-        let filter = Arc::new(Filter(inbound.clone()));
+        let filter = Arc::new(DiscoveryFilter(inbound.clone()));
         *self.filter.lock().unwrap() = Some(filter.clone());
         self.inner.start(self::inbound(&filter, inbound.terms().clone())).await
     }
 
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        let mut changes = self.valves.0.subscribe();
-        while self.valves.is_shut(to, frame.lane) {
+        let mut changes = self.gates.0.subscribe();
+        while self.gates.is_blocked(to, frame.lane) {
             changes.changed().await.expect("the transport holds the sender");
         }
         self.inner.send(to, frame).await
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        if self.valves.is_shut(to, frame.lane) {
+        if self.gates.is_blocked(to, frame.lane) {
             return Err(SendError::Busy(frame));
         }
         self.inner.try_send(to, frame)
@@ -306,23 +306,23 @@ impl Transport for Valved {
 }
 
 /// A memory transport that panics on every second send, before it accepts the frame, and after its shutdown.
-pub struct Shaky {
+pub struct PanickingTransport {
     inner: MemoryTransport,
     frames: AtomicUsize,
 }
 
-impl Shaky {
+impl PanickingTransport {
     pub fn new(network: &Network, name: &str) -> Self {
         Self { inner: network.node(name), frames: AtomicUsize::new(0) }
     }
 
-    fn shake(&self) {
+    fn panic_every_second_call(&self) {
         assert!(self.frames.fetch_add(1, Ordering::SeqCst) % 2 == 1, "injected panic in send");
     }
 }
 
 #[async_trait]
-impl Transport for Shaky {
+impl Transport for PanickingTransport {
     fn node(&self) -> &NodeId {
         self.inner.node()
     }
@@ -332,12 +332,12 @@ impl Transport for Shaky {
     }
 
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.shake();
+        self.panic_every_second_call();
         self.inner.send(to, frame).await
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.shake();
+        self.panic_every_second_call();
         self.inner.try_send(to, frame)
     }
 

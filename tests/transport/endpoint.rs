@@ -16,21 +16,21 @@ use tokio::sync::mpsc;
 use crate::support::*;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Told {
+enum Report {
     Up(Peer),
     Down(Peer),
 }
 
 /// Records ups and downs, and attempts a send from inside each `peer_down`.
 struct Log {
-    told: Mutex<Vec<Told>>,
+    reports: Mutex<Vec<Report>>,
     sent_in_down: Mutex<Vec<bool>>,
     endpoint: OnceLock<std::sync::Weak<Endpoint>>,
 }
 
 impl Receiver for Log {
     fn peer_up(&self, peer: Peer) {
-        self.told.lock().push(Told::Up(peer));
+        self.reports.lock().push(Report::Up(peer));
     }
     fn peer_suspect(&self, _: &Peer) {}
     fn peer_resumed(&self, _: &Peer) {}
@@ -39,7 +39,7 @@ impl Receiver for Log {
             let sent = endpoint.try_send(peer, Frame::new(Lane::Data, "late", ""));
             self.sent_in_down.lock().push(!matches!(sent, Err(SendError::NoLink(_))));
         }
-        self.told.lock().push(Told::Down(peer.clone()));
+        self.reports.lock().push(Report::Down(peer.clone()));
     }
     fn discovery_settled(&self) {}
     fn frame(&self, _: &Peer, _: Frame) {}
@@ -53,17 +53,20 @@ struct Node {
 }
 
 async fn start(name: &str, connections: usize) -> Node {
-    let log =
-        Arc::new(Log { told: Mutex::default(), sent_in_down: Mutex::default(), endpoint: OnceLock::new() });
+    let log = Arc::new(Log {
+        reports: Mutex::default(),
+        sent_in_down: Mutex::default(),
+        endpoint: OnceLock::new(),
+    });
     let endpoint = Arc::new(Endpoint::new(node_id(name), tolerant_links()).max_connections(connections));
     log.endpoint.set(Arc::downgrade(&endpoint)).unwrap();
     let mut running = None;
     let inbound = inbound(&log, terms("s"));
-    let nobody = |r| {
+    let no_peers = |r| {
         running = Some(r);
         Ok(Vec::<NodeId>::new())
     };
-    let me = endpoint.start(inbound, nobody).await.unwrap();
+    let me = endpoint.start(inbound, no_peers).await.unwrap();
     Node { endpoint, running: running.unwrap(), log, me }
 }
 
@@ -96,7 +99,7 @@ fn hello(of: &Peer, scope: &str) -> Bytes {
 
 /// Waits until the node closes the connection.
 async fn closed(from: &mut mpsc::Receiver<Bytes>) {
-    tokio::time::timeout(PATIENCE, async { while from.recv().await.is_some() {} })
+    tokio::time::timeout(WATCHDOG, async { while from.recv().await.is_some() {} })
         .await
         .expect("the connection stayed open");
 }
@@ -123,11 +126,11 @@ async fn one_who_pings_and_reads_nothing_is_owed_little() {
         to.send(ping.clone()).await.unwrap();
     }
     // Counts the hello and the pongs, until the node is idle.
-    let mut answers = 0;
+    let mut pongs = 0;
     while let Ok(Some(_)) = tokio::time::timeout(Duration::from_millis(500), from.recv()).await {
-        answers += 1;
+        pongs += 1;
     }
-    assert!((1..5000).contains(&answers), "{answers} pongs were queued for {pings} pings");
+    assert!((1..5000).contains(&pongs), "{pongs} pongs were queued for {pings} pings");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,7 +141,7 @@ async fn a_name_that_is_lost_after_the_start_is_reported() {
     to.send(hello(&later, "s")).await.unwrap();
     closed(&mut from).await;
     eventually("the report of the later incarnation", || {
-        node.log.told.lock().contains(&Told::Up(later.clone()))
+        node.log.reports.lock().contains(&Report::Up(later.clone()))
     })
     .await;
     node.endpoint.shutdown().await;
@@ -151,7 +154,7 @@ async fn connections_beyond_the_bound_are_dropped_and_counted() {
     for _ in 0..4 {
         let (to, mut from) = connect(&node);
         // The hello shows that the connection was accepted.
-        tokio::time::timeout(PATIENCE, from.recv()).await.unwrap().expect("a hello");
+        tokio::time::timeout(WATCHDOG, from.recv()).await.unwrap().expect("a hello");
         kept.push((to, from));
     }
     for _ in 0..10 {
@@ -160,10 +163,10 @@ async fn connections_beyond_the_bound_are_dropped_and_counted() {
     }
     assert_eq!(node.endpoint.turned_away(), 10);
     kept.pop();
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + WATCHDOG;
     loop {
         let (_to, mut from) = connect(&node);
-        if tokio::time::timeout(PATIENCE, from.recv()).await.unwrap().is_some() {
+        if tokio::time::timeout(WATCHDOG, from.recv()).await.unwrap().is_some() {
             break;
         }
         assert!(tokio::time::Instant::now() < deadline, "the closed connection's slot was not freed");
@@ -172,21 +175,21 @@ async fn connections_beyond_the_bound_are_dropped_and_counted() {
 
 /// Runs the leader's side of the handshake until it is linked. Later packets from the node stay in the
 /// channel.
-async fn link(lead: &mut Links, to: &mpsc::Sender<Bytes>, from: &mut mpsc::Receiver<Bytes>) {
+async fn link(leader: &mut Links, to: &mpsc::Sender<Bytes>, from: &mut mpsc::Receiver<Bytes>) {
     let carried = async {
         loop {
-            while lead.poll_effect().is_some() {}
-            while let Output::Packet(packet) = lead.poll_output(RawId(1), true) {
+            while leader.poll_effect().is_some() {}
+            while let Output::Packet(packet) = leader.poll_output(RawId(1), true) {
                 to.send(packet.to_bytes()).await.unwrap();
             }
-            if lead.is_linked(&node_id("z")) {
+            if leader.is_linked(&node_id("z")) {
                 return;
             }
             let bytes = from.recv().await.expect("the node closed the connection");
-            lead.handle_packet(RawId(1), Packet::from_bytes(bytes).unwrap(), Duration::ZERO);
+            leader.handle_packet(RawId(1), Packet::from_bytes(bytes).unwrap(), Duration::ZERO);
         }
     };
-    tokio::time::timeout(PATIENCE, carried).await.expect("linked");
+    tokio::time::timeout(WATCHDOG, carried).await.expect("linked");
 }
 
 /// The leader reconnects without its session, so the node replaces its own session in one step.
@@ -195,14 +198,14 @@ async fn there_is_no_link_while_a_session_that_was_replaced_is_reported_down() {
     let node = start("z", 16).await;
     let b = peer("b", 5);
     let (to, mut from) = connect(&node);
-    let mut lead = links(&b, "s");
-    link(&mut lead, &to, &mut from).await;
+    let mut leader = links(&b, "s");
+    link(&mut leader, &to, &mut from).await;
     let (to_again, mut from_again) = connect(&node);
-    let mut lead = links(&b, "s");
-    link(&mut lead, &to_again, &mut from_again).await;
-    let told = [Told::Up(b.clone()), Told::Down(b.clone()), Told::Up(b.clone())];
-    eventually("replaced", || node.log.told.lock().len() >= 3).await;
-    assert_eq!(*node.log.told.lock(), told);
+    let mut leader = links(&b, "s");
+    link(&mut leader, &to_again, &mut from_again).await;
+    let reports = [Report::Up(b.clone()), Report::Down(b.clone()), Report::Up(b.clone())];
+    eventually("replaced", || node.log.reports.lock().len() >= 3).await;
+    assert_eq!(*node.log.reports.lock(), reports);
     assert_eq!(*node.log.sent_in_down.lock(), [false], "a frame was accepted for the next session");
     assert!(node.endpoint.try_send(&b, Frame::new(Lane::Data, "head", "")).is_ok());
 }
@@ -213,7 +216,7 @@ async fn there_is_no_link_while_a_session_that_was_replaced_is_reported_down() {
 async fn a_goodbye_does_not_wait_for_a_sink_that_only_ends_when_it_is_dropped() {
     let node = start("a", 16).await;
     let (to, mut from) = connect(&node);
-    tokio::time::timeout(PATIENCE, from.recv()).await.unwrap().expect("a hello");
+    tokio::time::timeout(WATCHDOG, from.recv()).await.unwrap().expect("a hello");
     let other = tokio::spawn(async move {
         while from.recv().await.is_some() {}
         drop(to);

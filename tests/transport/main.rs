@@ -24,8 +24,8 @@ use std::time::Duration;
 
 /// The reconnect grace for the conformance rule that runs on the calling thread.
 ///
-/// The rules below wait for the grace to expire, so they get `short`. The others must not see it expire, even if a
-/// thread stalls. A harness is not told its rule, but the test runner names each thread after its test.
+/// The rules below wait for the grace to expire, so they get `short`. The others must not see it expire, even
+/// if a thread stalls. A harness is not told its rule, but the test runner names each thread after its test.
 fn grace_for_current_rule(short: Duration) -> Duration {
     const WAIT_FOR_EXPIRY: [&str; 6] = [
         "crash_is_down_for_the_others",

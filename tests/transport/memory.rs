@@ -17,9 +17,9 @@ use crate::support::*;
 
 /// Remembers the last peer that came up and counts frames.
 #[derive(Default)]
-struct Sink(Mutex<Option<Peer>>, AtomicUsize);
+struct FrameCounter(Mutex<Option<Peer>>, AtomicUsize);
 
-impl Receiver for Sink {
+impl Receiver for FrameCounter {
     fn peer_up(&self, peer: Peer) {
         *self.0.lock() = Some(peer);
     }
@@ -39,13 +39,13 @@ async fn senders_that_wait_for_room_are_all_woken() {
     let (senders, each) = (16, 2000);
     let link = LinkConfig { queue_frames: 4, ..tolerant_links() };
     let network = Network::builder().link(link).build();
-    let sinks = [Arc::new(Sink::default()), Arc::new(Sink::default())];
+    let counters = [Arc::new(FrameCounter::default()), Arc::new(FrameCounter::default())];
     let ends = ["a", "b"].map(|name| Arc::new(network.node(name)));
-    for (end, sink) in ends.iter().zip(&sinks) {
-        end.start(inbound(sink, terms("rooms"))).await.expect("starts");
+    for (end, counter) in ends.iter().zip(&counters) {
+        end.start(inbound(counter, terms("rooms"))).await.expect("starts");
     }
     let to = loop {
-        let up = sinks[0].0.lock().clone();
+        let up = counters[0].0.lock().clone();
         match up {
             Some(peer) => break peer,
             None => tokio::task::yield_now().await,
@@ -61,13 +61,13 @@ async fn senders_that_wait_for_room_are_all_woken() {
         });
     }
     let sent = async { while tasks.join_next().await.is_some() {} };
-    tokio::time::timeout(PATIENCE, sent).await.expect("a sender was never woken");
+    tokio::time::timeout(WATCHDOG, sent).await.expect("a sender was never woken");
     let all = async {
-        while sinks[1].1.load(Ordering::SeqCst) < senders * each {
+        while counters[1].1.load(Ordering::SeqCst) < senders * each {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, all).await.expect("frames are missing");
+    tokio::time::timeout(WATCHDOG, all).await.expect("frames are missing");
 }
 
 struct Memory(Network);

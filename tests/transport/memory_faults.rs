@@ -20,7 +20,7 @@ const MS: Duration = Duration::from_millis(1);
 const SEC: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Told {
+enum Report {
     Up(Peer),
     Suspect(Peer),
     Resumed(Peer),
@@ -31,66 +31,66 @@ enum Told {
 
 #[derive(Default)]
 struct Log {
-    told: Mutex<Vec<Told>>,
+    reports: Mutex<Vec<Report>>,
     changed: Notify,
 }
 
 impl Log {
-    fn say(&self, told: Told) {
-        self.told.lock().push(told);
+    fn record(&self, report: Report) {
+        self.reports.lock().push(report);
         self.changed.notify_one();
     }
 
-    fn told(&self) -> Vec<Told> {
-        self.told.lock().clone()
+    fn reports(&self) -> Vec<Report> {
+        self.reports.lock().clone()
     }
 
-    fn links(&self) -> Vec<Told> {
-        self.told().into_iter().filter(|t| matches!(t, Told::Up(_) | Told::Down(_))).collect()
+    fn links(&self) -> Vec<Report> {
+        self.reports().into_iter().filter(|t| matches!(t, Report::Up(_) | Report::Down(_))).collect()
     }
 
     fn frames(&self, from: &Peer, lane: Lane) -> Vec<u64> {
-        self.told()
+        self.reports()
             .into_iter()
-            .filter_map(|told| match told {
-                Told::Frame(peer, l, value) if peer == *from && l == lane => Some(value),
+            .filter_map(|reports| match reports {
+                Report::Frame(peer, l, value) if peer == *from && l == lane => Some(value),
                 _ => None,
             })
             .collect()
     }
 
     /// Waits until the reports satisfy `condition`, under a watchdog.
-    async fn until(&self, what: &str, condition: impl Fn(&[Told]) -> bool) {
+    async fn until(&self, what: &str, condition: impl Fn(&[Report]) -> bool) {
         let waiting = async {
-            while !condition(&self.told.lock()) {
+            while !condition(&self.reports.lock()) {
                 self.changed.notified().await;
             }
         };
         if tokio::time::timeout(Duration::from_secs(600), waiting).await.is_err() {
-            panic!("timed out waiting for {what}: {:?}", self.told());
+            panic!("timed out waiting for {what}: {:?}", self.reports());
         }
     }
 }
 
 impl Receiver for Log {
     fn peer_up(&self, peer: Peer) {
-        self.say(Told::Up(peer));
+        self.record(Report::Up(peer));
     }
     fn peer_suspect(&self, peer: &Peer) {
-        self.say(Told::Suspect(peer.clone()));
+        self.record(Report::Suspect(peer.clone()));
     }
     fn peer_resumed(&self, peer: &Peer) {
-        self.say(Told::Resumed(peer.clone()));
+        self.record(Report::Resumed(peer.clone()));
     }
     fn peer_down(&self, peer: &Peer) {
-        self.say(Told::Down(peer.clone()));
+        self.record(Report::Down(peer.clone()));
     }
     fn discovery_settled(&self) {
-        self.say(Told::Settled);
+        self.record(Report::Settled);
     }
     fn frame(&self, peer: &Peer, frame: Frame) {
         let value = u64::from_le_bytes(frame.body[..8].try_into().unwrap());
-        self.say(Told::Frame(peer.clone(), frame.lane, value));
+        self.record(Report::Frame(peer.clone(), frame.lane, value));
     }
 }
 
@@ -121,10 +121,10 @@ impl Node {
 
 /// Waits for `count` frames from `from` on this lane, and asserts that they are numbered 0, 1, 2, and so on.
 async fn frames(node: &Node, from: &Node, lane: Lane, count: u64) {
-    let of = |told: &[Told]| {
-        told.iter().filter(|t| matches!(t, Told::Frame(p, l, _) if *p == from.me && *l == lane)).count()
+    let of = |reports: &[Report]| {
+        reports.iter().filter(|t| matches!(t, Report::Frame(p, l, _) if *p == from.me && *l == lane)).count()
     };
-    node.log.until("frames", |told| of(told) as u64 >= count).await;
+    node.log.until("frames", |reports| of(reports) as u64 >= count).await;
     assert_eq!(node.log.frames(&from.me, lane), (0..count).collect::<Vec<_>>());
 }
 
@@ -137,8 +137,8 @@ async fn pair(network: &Network) -> (Node, Node) {
 #[tokio::test(start_paused = true)]
 async fn a_start_returns_when_all_are_linked() {
     let (a, b) = pair(&Network::new()).await;
-    assert_eq!(a.log.told(), [Told::Settled, Told::Up(b.me.clone())]);
-    assert_eq!(b.log.told(), [Told::Up(a.me.clone()), Told::Settled]);
+    assert_eq!(a.log.reports(), [Report::Settled, Report::Up(b.me.clone())]);
+    assert_eq!(b.log.reports(), [Report::Up(a.me.clone()), Report::Settled]);
 }
 
 /// Time during which the process was stalled must not count as time in which no peer answered.
@@ -152,7 +152,7 @@ async fn a_start_that_stands_still_does_not_begin_alone() {
     assert!(!begun);
     tokio::time::advance(100 * SEC).await;
     let b = starting.await;
-    assert_eq!(b.log.told(), [Told::Up(a.me.clone()), Told::Settled]);
+    assert_eq!(b.log.reports(), [Report::Up(a.me.clone()), Report::Settled]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,10 +162,10 @@ async fn a_start_waits_for_a_node_that_is_silent_and_not_for_ever() {
     network.freeze("a");
     let start = tokio::time::Instant::now();
     let b = Node::start(&network, "b").await;
-    assert_eq!(b.log.told(), [Told::Settled]);
+    assert_eq!(b.log.reports(), [Report::Settled]);
     assert_eq!(start.elapsed(), 500 * MS);
     network.thaw("a");
-    b.log.until("up", |told| told == [Told::Settled, Told::Up(a.me.clone())]).await;
+    b.log.until("up", |reports| reports == [Report::Settled, Report::Up(a.me.clone())]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -191,7 +191,7 @@ async fn a_transport_that_is_dropped_leaves_the_network() {
     let (a, b) = pair(&network).await;
     let gone = b.me.clone();
     drop(b);
-    a.log.until("down", |told| told.last() == Some(&Told::Down(gone.clone()))).await;
+    a.log.until("down", |reports| reports.last() == Some(&Report::Down(gone.clone()))).await;
     let b = Node::start(&network, "b").await;
     assert!(b.me.incarnation > gone.incarnation);
 }
@@ -214,9 +214,9 @@ async fn another_scope_is_refused_and_does_not_disturb() {
     let network = Network::new();
     let a = Node::start(&network, "a").await;
     let b = Node::with(network.node("b"), "other").await.unwrap();
-    assert_eq!(b.log.told(), [Told::Settled], "the dial was refused");
+    assert_eq!(b.log.reports(), [Report::Settled], "the dial was refused");
     let c = Node::start(&network, "c").await;
-    assert_eq!(c.log.links(), [Told::Up(a.me.clone())]);
+    assert_eq!(c.log.links(), [Report::Up(a.me.clone())]);
     assert_eq!(network.link_stats("a").unwrap().malformed, 0);
 }
 
@@ -230,19 +230,22 @@ async fn delay_keeps_the_order_and_reorder_only_within_a_lane() {
         // Sends each frame in a burst of its own.
         tokio::time::sleep(MS / 10).await;
     }
-    let all = |told: &[Told]| told.iter().filter(|t| matches!(t, Told::Frame(..))).count() == 100;
+    let all = |reports: &[Report]| reports.iter().filter(|t| matches!(t, Report::Frame(..))).count() == 100;
     b.log.until("all frames", all).await;
     let values = |log: &Log| -> Vec<u64> {
-        log.told().iter().filter_map(|t| if let Told::Frame(_, _, v) = t { Some(*v) } else { None }).collect()
+        log.reports()
+            .iter()
+            .filter_map(|t| if let Report::Frame(_, _, v) = t { Some(*v) } else { None })
+            .collect()
     };
     assert_eq!(values(&b.log), (0..100).collect::<Vec<_>>(), "a delay keeps the order across lanes");
     network.delay("a", "b", Duration::ZERO..Duration::ZERO);
-    b.log.told.lock().clear();
+    b.log.reports.lock().clear();
     let rule = network.rule("*", "b", Fault::Reorder(1 * MS..20 * MS));
     for value in 0..300 {
         a.try_send(&b, Lane::ALL[value as usize % 3], value).unwrap();
     }
-    let all = |told: &[Told]| told.iter().filter(|t| matches!(t, Told::Frame(..))).count() == 300;
+    let all = |reports: &[Report]| reports.iter().filter(|t| matches!(t, Report::Frame(..))).count() == 300;
     b.log.until("all frames", all).await;
     assert_ne!(values(&b.log), (0..300).collect::<Vec<_>>(), "lanes may overtake each other");
     for (index, lane) in Lane::ALL.into_iter().enumerate() {
@@ -264,13 +267,14 @@ async fn one_seed_gives_one_run() {
         for value in 0..500 {
             a.try_send(&b, Lane::ALL[value as usize % 3], value).unwrap();
         }
-        let all = |told: &[Told]| told.iter().filter(|t| matches!(t, Told::Frame(..))).count() == 500;
+        let all =
+            |reports: &[Report]| reports.iter().filter(|t| matches!(t, Report::Frame(..))).count() == 500;
         b.log.until("all frames", all).await;
         let values: Vec<(Lane, u64)> = b
             .log
-            .told()
+            .reports()
             .iter()
-            .filter_map(|t| if let Told::Frame(_, lane, v) = t { Some((*lane, *v)) } else { None })
+            .filter_map(|t| if let Report::Frame(_, lane, v) = t { Some((*lane, *v)) } else { None })
             .collect();
         values
     };
@@ -292,7 +296,7 @@ async fn what_is_lost_or_comes_twice_is_mended() {
     frames(&b, &a, Lane::Data, 2000).await;
     let stats = network.link_stats("b").unwrap();
     assert!(stats.duplicates > 0 && stats.gaps > 0 && stats.resumed > 0, "{stats:?}");
-    assert!(!b.log.links().contains(&Told::Down(a.me.clone())), "the session must survive");
+    assert!(!b.log.links().contains(&Report::Down(a.me.clone())), "the session must survive");
 }
 
 #[tokio::test(start_paused = true)]
@@ -316,10 +320,10 @@ async fn hazard_14_a_cut_shorter_than_the_grace_loses_nothing() {
         frames(&b, &a, Lane::Data, (round + 1) * 50).await;
         frames(&a, &b, Lane::Bulk, (round + 1) * 50).await;
     }
-    assert_eq!(a.log.links(), [Told::Up(b.me.clone())]);
-    assert_eq!(b.log.links(), [Told::Up(a.me.clone())]);
-    let suspect = a.log.told().iter().filter(|t| matches!(t, Told::Suspect(_))).count();
-    let resumed = a.log.told().iter().filter(|t| matches!(t, Told::Resumed(_))).count();
+    assert_eq!(a.log.links(), [Report::Up(b.me.clone())]);
+    assert_eq!(b.log.links(), [Report::Up(a.me.clone())]);
+    let suspect = a.log.reports().iter().filter(|t| matches!(t, Report::Suspect(_))).count();
+    let resumed = a.log.reports().iter().filter(|t| matches!(t, Report::Resumed(_))).count();
     assert!(suspect >= 10 && suspect == resumed, "{suspect} {resumed}");
 }
 
@@ -338,23 +342,23 @@ async fn hazard_14_a_long_cut_is_down_at_both_ends_then_up_again() {
         // Outstanding frames make the end that saw no disconnect time out by itself.
         a.try_send(&b, Lane::Data, 1000).unwrap();
         b.try_send(&a, Lane::Data, 1000).unwrap();
-        let (to_b, to_a) = (Told::Down(b.me.clone()), Told::Down(a.me.clone()));
-        let count = |told: &[Told], what: &Told| told.iter().filter(|t| *t == what).count();
+        let (to_b, to_a) = (Report::Down(b.me.clone()), Report::Down(a.me.clone()));
+        let count = |reports: &[Report], what: &Report| reports.iter().filter(|t| *t == what).count();
         if seen < 3 {
-            a.log.until("down at a", |told| count(told, &to_b) == seen + 1).await;
-            b.log.until("down at b", |told| count(told, &to_a) == seen + 1).await;
+            a.log.until("down at a", |reports| count(reports, &to_b) == seen + 1).await;
+            b.log.until("down at b", |reports| count(reports, &to_a) == seen + 1).await;
         } else {
             tokio::time::sleep(8 * SEC).await;
         }
         network.heal("a", "b");
-        let (up_b, up_a) = (Told::Up(b.me.clone()), Told::Up(a.me.clone()));
-        a.log.until("up at a", |told| count(told, &up_b) == seen + 2).await;
-        b.log.until("up at b", |told| count(told, &up_a) == seen + 2).await;
+        let (up_b, up_a) = (Report::Up(b.me.clone()), Report::Up(a.me.clone()));
+        a.log.until("up at a", |reports| count(reports, &up_b) == seen + 2).await;
+        b.log.until("up at b", |reports| count(reports, &up_a) == seen + 2).await;
         let value = seen as u64;
-        a.log.told.lock().retain(|t| !matches!(t, Told::Frame(..)));
-        b.log.told.lock().retain(|t| !matches!(t, Told::Frame(..)));
+        a.log.reports.lock().retain(|t| !matches!(t, Report::Frame(..)));
+        b.log.reports.lock().retain(|t| !matches!(t, Report::Frame(..)));
         a.try_send(&b, Lane::Data, value).unwrap();
-        b.log.until("a frame", |told| told.iter().any(|t| matches!(t, Told::Frame(..)))).await;
+        b.log.until("a frame", |reports| reports.iter().any(|t| matches!(t, Report::Frame(..)))).await;
         assert_eq!(b.log.frames(&a.me, Lane::Data), [value], "a frame of the closed session arrived");
     }
     assert_eq!(c.log.links().len(), 2, "the third node's links must stay up");
@@ -379,19 +383,19 @@ async fn hazard_10_reborn_under_the_same_name() {
             // Restart after the peer has reported the node down.
             _ => {
                 network.crash("b");
-                a.log.until("down", |told| told.contains(&Told::Down(old.clone()))).await;
+                a.log.until("down", |reports| reports.contains(&Report::Down(old.clone()))).await;
             }
         }
         b = Node::with(b.transport.clone(), "s").await.unwrap();
         assert!(b.me.incarnation > old.incarnation);
-        let up = Told::Up(b.me.clone());
-        a.log.until("the next incarnation", |told| told.contains(&up)).await;
+        let up = Report::Up(b.me.clone());
+        a.log.until("the next incarnation", |reports| reports.contains(&up)).await;
         assert!(matches!(
             a.try_send(&Node { me: old.clone(), ..b.clone() }, Lane::Data, 9),
             Err(SendError::NoLink(_))
         ));
         let links = a.log.links();
-        assert_eq!(links[links.len() - 2..], [Told::Down(old), up], "the old incarnation goes down first");
+        assert_eq!(links[links.len() - 2..], [Report::Down(old), up], "the old incarnation goes down first");
     }
     assert_eq!(a.log.links().len(), 13);
 }
@@ -403,18 +407,18 @@ async fn a_frozen_node_is_suspect_then_down_and_comes_back() {
     network.freeze("b");
     let start = tokio::time::Instant::now();
     a.try_send(&b, Lane::Data, 0).unwrap();
-    a.log.until("suspect", |told| told.last() == Some(&Told::Suspect(b.me.clone()))).await;
+    a.log.until("suspect", |reports| reports.last() == Some(&Report::Suspect(b.me.clone()))).await;
     assert_eq!(start.elapsed(), 500 * MS);
     network.thaw("b");
     frames(&b, &a, Lane::Data, 1).await;
-    a.log.until("resumed", |told| told.last() == Some(&Told::Resumed(b.me.clone()))).await;
+    a.log.until("resumed", |reports| reports.last() == Some(&Report::Resumed(b.me.clone()))).await;
     network.freeze("b");
     a.try_send(&b, Lane::Data, 1).unwrap();
-    a.log.until("down", |told| told.last() == Some(&Told::Down(b.me.clone()))).await;
+    a.log.until("down", |reports| reports.last() == Some(&Report::Down(b.me.clone()))).await;
     network.thaw("b");
     b.log
-        .until("down, then up again", |told| {
-            told.ends_with(&[Told::Down(a.me.clone()), Told::Up(a.me.clone())])
+        .until("down, then up again", |reports| {
+            reports.ends_with(&[Report::Down(a.me.clone()), Report::Up(a.me.clone())])
         })
         .await;
 }
@@ -429,7 +433,7 @@ async fn a_node_that_was_frozen_does_not_blame_the_others() {
     a.try_send(&b, Lane::Data, 0).unwrap();
     frames(&b, &a, Lane::Data, 1).await;
     tokio::time::sleep(10 * SEC).await;
-    assert_eq!(b.log.links(), [Told::Up(a.me.clone())], "queued pings are processed before the timeout");
+    assert_eq!(b.log.links(), [Report::Up(a.me.clone())], "queued pings are processed before the timeout");
 }
 
 #[tokio::test(start_paused = true)]
@@ -458,7 +462,7 @@ async fn hazard_20_a_peer_that_drains_nothing() {
         let (transport, to) = (a.transport.clone(), b.me.clone());
         async move { transport.send(&to, Frame::new(Lane::Data, "", vec![0; 8])).await }
     });
-    a.log.until("down", |told| told.contains(&Told::Down(b.me.clone()))).await;
+    a.log.until("down", |reports| reports.contains(&Report::Down(b.me.clone()))).await;
     assert_eq!(start.elapsed(), 10 * SEC, "stall_timeout");
     assert!(matches!(waiting.await.unwrap(), Err(SendError::NoLink(_))));
     assert_eq!(network.link_stats("a").unwrap().stalled, 1);
@@ -496,7 +500,7 @@ async fn idle_links_cost_no_timer() {
     assert_eq!((a.log.links().len(), b.log.links().len()), (1, 1));
     a.try_send(&b, Lane::Data, 0).unwrap();
     frames(&b, &a, Lane::Data, 1).await;
-    assert!(!a.log.told().iter().any(|t| matches!(t, Told::Suspect(_))));
+    assert!(!a.log.reports().iter().any(|t| matches!(t, Report::Suspect(_))));
 }
 
 /// Both ends must learn of a new connection before either one's first packet is delivered. Otherwise that
@@ -506,14 +510,18 @@ async fn every_heal_brings_the_link_back() {
     let network = tolerant_network();
     let (a, b) = pair(&network).await;
     for round in 1..=300 {
-        let times = |told: &[Told], what: &Told| told.iter().filter(|t| *t == what).count();
+        let times = |reports: &[Report], what: &Report| reports.iter().filter(|t| *t == what).count();
         network.cut("a", "b");
         for (end, peer) in [(&a, &b), (&b, &a)] {
-            end.log.until("suspect", |told| times(told, &Told::Suspect(peer.me.clone())) == round).await;
+            end.log
+                .until("suspect", |reports| times(reports, &Report::Suspect(peer.me.clone())) == round)
+                .await;
         }
         network.heal("a", "b");
         for (end, peer) in [(&a, &b), (&b, &a)] {
-            end.log.until("resumed", |told| times(told, &Told::Resumed(peer.me.clone())) == round).await;
+            end.log
+                .until("resumed", |reports| times(reports, &Report::Resumed(peer.me.clone())) == round)
+                .await;
         }
     }
     assert_eq!((a.log.links().len(), b.log.links().len()), (1, 1), "the session must survive");
@@ -530,7 +538,8 @@ async fn many_peers_all_linked() {
         nodes.push(Node::start(&network, &format!("n{index:04}")).await);
     }
     for node in &nodes {
-        let ups = |told: &[Told]| told.iter().filter(|t| matches!(t, Told::Up(_))).count() == count - 1;
+        let ups =
+            |reports: &[Report]| reports.iter().filter(|t| matches!(t, Report::Up(_))).count() == count - 1;
         node.log.until("all peers", ups).await;
     }
     let (first, last) = (&nodes[0], &nodes[count - 1]);
@@ -539,12 +548,14 @@ async fn many_peers_all_linked() {
     }
     for node in &nodes[1..] {
         node.log
-            .until("a frame", |told| told.last() == Some(&Told::Frame(first.me.clone(), Lane::Data, 7)))
+            .until("a frame", |reports| {
+                reports.last() == Some(&Report::Frame(first.me.clone(), Lane::Data, 7))
+            })
             .await;
     }
     first.transport.shutdown().await;
-    last.log.until("down", |told| told.last() == Some(&Told::Down(first.me.clone()))).await;
-    assert!(nodes.iter().skip(1).all(|n| !n.log.told().iter().any(|t| matches!(t, Told::Suspect(_)))));
+    last.log.until("down", |reports| reports.last() == Some(&Report::Down(first.me.clone()))).await;
+    assert!(nodes.iter().skip(1).all(|n| !n.log.reports().iter().any(|t| matches!(t, Report::Suspect(_)))));
 }
 
 /// `cargo test --release --test transport throughput -- --ignored --nocapture` prints the frames per second.
@@ -645,10 +656,10 @@ async fn random_faults(seed: u64) {
     let mut sent = BTreeMap::new();
     for x in 0..3 {
         for y in (0..3).filter(|y| *y != x) {
-            let up = Told::Up(nodes[y].me.clone());
+            let up = Report::Up(nodes[y].me.clone());
             nodes[x]
                 .log
-                .until(&format!("seed {seed}: the link from {x} to {y}"), |told| told.contains(&up))
+                .until(&format!("seed {seed}: the link from {x} to {y}"), |reports| reports.contains(&up))
                 .await;
             for lane in Lane::ALL {
                 value += 1;
@@ -658,35 +669,35 @@ async fn random_faults(seed: u64) {
         }
     }
     for ((x, y, lane), value) in sent {
-        let frame = Told::Frame(nodes[x].me.clone(), lane, value);
-        nodes[y].log.until(&format!("seed {seed}: the last frame"), |told| told.contains(&frame)).await;
+        let frame = Report::Frame(nodes[x].me.clone(), lane, value);
+        nodes[y].log.until(&format!("seed {seed}: the last frame"), |reports| reports.contains(&frame)).await;
     }
     for node in &nodes {
-        verify(&node.log.told(), seed);
+        verify(&node.log.reports(), seed);
     }
 }
 
 /// Checks that ups and downs alternate, that frames arrive only while their peer is up, and that each lane's
 /// numbers increase.
-fn verify(told: &[Told], seed: u64) {
+fn verify(reports: &[Report], seed: u64) {
     let mut up: BTreeMap<Peer, bool> = BTreeMap::new();
     let mut highest: BTreeMap<(Peer, Lane), u64> = BTreeMap::new();
     let mut names: BTreeMap<NodeId, Peer> = BTreeMap::new();
-    for one in told {
+    for one in reports {
         match one {
-            Told::Up(peer) => {
+            Report::Up(peer) => {
                 assert!(up.insert(peer.clone(), false).is_none(), "seed {seed}: up twice: {peer}");
                 let before = names.insert(peer.node.clone(), peer.clone());
                 assert!(before.is_none(), "seed {seed}: {peer} before the end of {before:?}");
             }
-            Told::Down(peer) => {
+            Report::Down(peer) => {
                 assert!(up.remove(peer).is_some(), "seed {seed}: down without up: {peer}");
                 names.remove(&peer.node);
             }
-            Told::Suspect(peer) => assert_eq!(up.insert(peer.clone(), true), Some(false), "seed {seed}"),
-            Told::Resumed(peer) => assert_eq!(up.insert(peer.clone(), false), Some(true), "seed {seed}"),
-            Told::Settled => {}
-            Told::Frame(peer, lane, value) => {
+            Report::Suspect(peer) => assert_eq!(up.insert(peer.clone(), true), Some(false), "seed {seed}"),
+            Report::Resumed(peer) => assert_eq!(up.insert(peer.clone(), false), Some(true), "seed {seed}"),
+            Report::Settled => {}
+            Report::Frame(peer, lane, value) => {
                 assert!(up.contains_key(peer), "seed {seed}: a frame of {peer}, which is not up");
                 let last = highest.insert((peer.clone(), *lane), *value).unwrap_or(0);
                 assert!(last < *value, "seed {seed}: {value} after {last}");

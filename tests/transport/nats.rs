@@ -27,7 +27,7 @@ struct Nats {
     /// first one's proxy.
     nodes: Mutex<Vec<(String, Arc<Proxy>, NatsTransport)>>,
     /// Replaces NATS when `nats-server` is not installed, so the suite skips instead of failing.
-    nothing: Network,
+    fallback: Network,
 }
 
 impl Nats {
@@ -40,14 +40,14 @@ impl Nats {
     }
 }
 
-/// NATS does not report a broken connection to the other end, so the rules that cut a node off wait for the ping
-/// timeout. It must therefore stay well below the watchdog.
+/// NATS does not report a broken connection to the other end, so the rules that cut a node off wait for the
+/// ping timeout. It must therefore stay well below the watchdog.
 fn links() -> LinkConfig {
     LinkConfig {
         ping_timeout: Duration::from_secs(10),
         handshake_timeout: Duration::from_secs(10),
         reconnect_grace: crate::grace_for_current_rule(Duration::from_secs(2)),
-        stall_timeout: PATIENCE,
+        stall_timeout: WATCHDOG,
         ..LinkConfig::default()
     }
 }
@@ -65,10 +65,10 @@ fn limits() -> NatsLimits {
 impl Harness for Nats {
     async fn new() -> Self {
         let server = is_installed("a rule of the conformance suite").then(NatsServer::start);
-        Nats { server, nodes: Mutex::default(), nothing: Network::new() }
+        Nats { server, nodes: Mutex::default(), fallback: Network::new() }
     }
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
-        let Some(server) = &self.server else { return Arc::new(self.nothing.node(node)) };
+        let Some(server) = &self.server else { return Arc::new(self.fallback.node(node)) };
         let proxy = Arc::new(Proxy::to(server.address()).await);
         let transport = NatsTransport::builder(node)
             .servers(proxy.url())
@@ -80,7 +80,7 @@ impl Harness for Nats {
         Arc::new(transport)
     }
     fn patience(&self) -> Duration {
-        PATIENCE
+        WATCHDOG
     }
     fn skipped(&self, rule: &str, why: &str) {
         let known = self.server.is_none() || why.contains("that one end sees");
@@ -116,17 +116,21 @@ impl Harness for Nats {
 muster_router::transport_conformance!(Nats);
 
 /// A started transport, the recorder of its reports, and its identity.
-struct Quiet(NatsTransport, Arc<Recorder>, Peer);
+struct Node {
+    transport: NatsTransport,
+    recorder: Arc<Recorder>,
+    peer: Peer,
+}
 
-impl Quiet {
+impl Node {
     async fn start(transport: NatsTransport, scope: &str) -> Result<Self, TransportError> {
-        let recorder = Recorder::new(Arc::new(AtomicU64::new(1)), PATIENCE);
+        let recorder = Recorder::new(Arc::new(AtomicU64::new(1)), WATCHDOG);
         let peer = transport.start(inbound(&recorder, terms(scope))).await?;
-        Ok(Self(transport, recorder, peer))
+        Ok(Self { transport, recorder, peer })
     }
 }
 
-fn at(server: &NatsServer, node: &str) -> NatsTransport {
+fn transport_on(server: &NatsServer, node: &str) -> NatsTransport {
     NatsTransport::builder(node).servers(server.url()).link(links()).limits(limits()).build().expect("valid")
 }
 
@@ -137,35 +141,36 @@ async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
         return;
     }
     let server = NatsServer::start();
-    let a = Quiet::start(at(&server, "a"), "s").await.expect("starts");
-    let b = Quiet::start(at(&server, "b"), "s").await.expect("starts");
-    a.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
-    let stranger = async_nats::connect(server.url()).await.expect("connects");
-    let mut spy = stranger.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
-    stranger.flush().await.expect("flushes");
+    let a = Node::start(transport_on(&server, "a"), "s").await.expect("starts");
+    let b = Node::start(transport_on(&server, "b"), "s").await.expect("starts");
+    a.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
+    let outsider = async_nats::connect(server.url()).await.expect("connects");
+    let mut spy = outsider.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
+    outsider.flush().await.expect("flushes");
     // Learns a's inbox subject from a frame that b sends.
-    b.0.send(&a.2, Frame::new(Lane::Data, "head", "body")).await.expect("a link");
+    b.transport.send(&a.peer, Frame::new(Lane::Data, "head", "body")).await.expect("a link");
     let subject = spy.next().await.expect("a message").subject;
     let mut rubbish: Vec<Bytes> = (0..=255_u8).map(|kind| vec![1, kind, 255, 254, 0, 1].into()).collect();
     rubbish.extend([Bytes::new(), Bytes::from(vec![0xff; 300_000]), Bytes::from_static(&[2, 1])]);
     for bytes in &rubbish {
-        stranger.publish(subject.clone(), bytes.clone()).await.expect("published");
-        stranger.publish("muster.s.presence", bytes.clone()).await.expect("published");
-        stranger.publish("muster.s.name.a", bytes.clone()).await.expect("published");
+        outsider.publish(subject.clone(), bytes.clone()).await.expect("published");
+        outsider.publish("muster.s.presence", bytes.clone()).await.expect("published");
+        outsider.publish("muster.s.name.a", bytes.clone()).await.expect("published");
     }
-    stranger.flush().await.expect("flushes");
-    b.0.send(&a.2, Frame::new(Lane::Data, "after", "")).await.expect("a link");
-    a.1.until("the frame after it", |log| {
-        log.events.iter().any(|(_, seen)| matches!(seen, Seen::Frame(_, frame) if frame.head == "after"))
-    })
-    .await
-    .unwrap();
+    outsider.flush().await.expect("flushes");
+    b.transport.send(&a.peer, Frame::new(Lane::Data, "after", "")).await.expect("a link");
+    a.recorder
+        .until("the frame after it", |log| {
+            log.events.iter().any(|(_, seen)| matches!(seen, Seen::Frame(_, frame) if frame.head == "after"))
+        })
+        .await
+        .unwrap();
     let dropped = rubbish.len() as u64 * 3;
-    eventually("all malformed messages counted", || a.0.stats().malformed >= dropped).await;
-    assert_eq!(a.0.stats().malformed, dropped);
-    assert_eq!(a.1.with(|log| log.downs_of(&b.2)), 0);
-    a.0.shutdown().await;
-    b.0.shutdown().await;
+    eventually("all malformed messages counted", || a.transport.stats().malformed >= dropped).await;
+    assert_eq!(a.transport.stats().malformed, dropped);
+    assert_eq!(a.recorder.with(|log| log.downs_of(&b.peer)), 0);
+    a.transport.shutdown().await;
+    b.transport.shutdown().await;
 }
 
 /// Node and scope names may be any UTF-8, which NATS subjects do not allow.
@@ -179,17 +184,20 @@ async fn names_that_are_no_subjects() {
     let long = "x".repeat(255);
     let mut nodes = Vec::new();
     for name in ["a.b", "a b", "*", ">", "\u{1f600}", &long] {
-        nodes.push(Quiet::start(at(&server, name), scope).await.expect("starts"));
+        nodes.push(Node::start(transport_on(&server, name), scope).await.expect("starts"));
     }
     for node in &nodes {
-        node.1.until("all others up", |log| log.up.len() == nodes.len() - 1).await.unwrap();
-        for other in nodes.iter().filter(|other| other.2 != node.2) {
-            node.0.send(&other.2, Frame::new(Lane::Control, "hello", "")).await.expect("a link");
+        node.recorder.until("all others up", |log| log.up.len() == nodes.len() - 1).await.unwrap();
+        for other in nodes.iter().filter(|other| other.peer != node.peer) {
+            node.transport.send(&other.peer, Frame::new(Lane::Control, "hello", "")).await.expect("a link");
         }
     }
     for node in &nodes {
-        node.1.until("a frame from every peer", |log| log.frames.len() == nodes.len() - 1).await.unwrap();
-        node.0.shutdown().await;
+        node.recorder
+            .until("a frame from every peer", |log| log.frames.len() == nodes.len() - 1)
+            .await
+            .unwrap();
+        node.transport.shutdown().await;
     }
 }
 
@@ -199,29 +207,29 @@ async fn credentials_are_the_clients_own() {
         return;
     }
     let server = NatsServer::start_with(&["--user", "chat", "--pass", "secret"]);
-    let build = |options| at_with(&server, options).build().expect("valid");
+    let build = |options| builder_with(&server, options).build().expect("valid");
     let wrong = NatsTransport::connect_options().user_and_password("chat".into(), "guess".into());
-    let error = Quiet::start(build(wrong), "s").await.err().expect("refused");
+    let error = Node::start(build(wrong), "s").await.err().expect("refused");
     assert!(
         matches!(&error, TransportError::Failed { reason } if reason.contains("authorization")),
         "{error}"
     );
     assert!(!error.to_string().contains("guess"), "{error}");
     let right = || NatsTransport::connect_options().user_and_password("chat".into(), "secret".into());
-    let a = Quiet::start(build(right()), "s").await.expect("starts");
+    let a = Node::start(build(right()), "s").await.expect("starts");
     // With a client that the caller supplies.
     let client = right().connect(server.url()).await.expect("connects");
     let b = NatsTransport::builder("b").client(client.clone()).limits(limits()).link(links());
-    let b = Quiet::start(b.build().expect("valid"), "s").await.expect("starts");
-    a.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
-    b.0.shutdown().await;
-    a.1.until("b down", |log| log.downs_of(&b.2) == 1).await.unwrap();
+    let b = Node::start(b.build().expect("valid"), "s").await.expect("starts");
+    a.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
+    b.transport.shutdown().await;
+    a.recorder.until("b down", |log| log.downs_of(&b.peer) == 1).await.unwrap();
     assert_eq!(
         client.connection_state(),
         async_nats::connection::State::Connected,
         "the transport must not close a supplied client"
     );
-    a.0.shutdown().await;
+    a.transport.shutdown().await;
 }
 
 /// `async_nats` ignores credentials in server URLs, so the transport must extract them.
@@ -237,16 +245,16 @@ async fn credentials_in_a_url_are_used_at_every_server() {
         let builder = NatsTransport::builder(node).servers(servers(login)).limits(limits()).link(links());
         builder.build().expect("valid")
     };
-    let wrong = Quiet::start(build("a", "chat:hush"), "s").await.err().expect("refused").to_string();
+    let wrong = Node::start(build("a", "chat:hush"), "s").await.err().expect("refused").to_string();
     assert!(!wrong.contains("hush"), "{wrong}");
-    let a = Quiet::start(build("a", "chat:a%2Cb%40c"), "s").await.expect("starts");
-    a.0.shutdown().await;
+    let a = Node::start(build("a", "chat:a%2Cb%40c"), "s").await.expect("starts");
+    a.transport.shutdown().await;
 
     let server = NatsServer::start_with(&["--auth", "s3cret"]);
     let token = format!("nats://s3cret@{}", server.address());
     let token = NatsTransport::builder("a").servers(token).limits(limits()).link(links()).build();
-    let a = Quiet::start(token.expect("valid"), "s").await.expect("starts");
-    a.0.shutdown().await;
+    let a = Node::start(token.expect("valid"), "s").await.expect("starts");
+    a.transport.shutdown().await;
 }
 
 /// A subscribe or publish without permission does not fail at the client. A node that started anyway would be
@@ -275,16 +283,17 @@ async fn an_account_without_rights_does_not_start() {
     let build = |node: &str| NatsTransport::builder(node).prefix("m").limits(limits()).link(links());
     // A supplied client does not pass on the server's errors, so missing permissions are detected by this
     // timeout.
-    let hasty = LinkConfig { handshake_timeout: Duration::from_secs(1), ..links() };
-    let hasty_limits = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
+    let short_links = LinkConfig { handshake_timeout: Duration::from_secs(1), ..links() };
+    let short_limits = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
     for (name, _, subject) in cases {
         let own = build("a").servers(server.url()).options(options(name)).build().expect("valid");
         let client = options(name).connect(server.url()).await.expect("connects");
-        let given = build("a").client(client).limits(hasty_limits.clone()).link(hasty.clone()).build();
-        // After a stall the short timeout may expire on an earlier, permitted subject, which the error then names.
+        let given = build("a").client(client).limits(short_limits.clone()).link(short_links.clone()).build();
+        // After a stall the short timeout may expire on an earlier, permitted subject, which the error then
+        // names.
         for (transport, exact) in [(own, true), (given.expect("valid"), timing_checks())] {
             let subject = if exact { subject } else { "m.s." };
-            let error = Quiet::start(transport, "s").await.err().unwrap_or_else(|| panic!("{name} started"));
+            let error = Node::start(transport, "s").await.err().unwrap_or_else(|| panic!("{name} started"));
             let TransportError::Failed { reason } = &error else { panic!("{name}: {error}") };
             for part in [subject, "may not publish or subscribe there", "`m.>`"] {
                 assert!(reason.contains(part), "{name}: {reason}");
@@ -294,14 +303,14 @@ async fn an_account_without_rights_does_not_start() {
     // Permissions on the prefix are sufficient.
     let start =
         |node: &str| build(node).servers(server.url()).options(options("all")).build().expect("valid");
-    let a = Quiet::start(start("a"), "s").await.expect("starts");
-    let b = Quiet::start(start("b"), "s").await.expect("starts");
-    a.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
-    b.0.send(&a.2, Frame::new(Lane::Bulk, "head", "body")).await.expect("a link");
-    a.1.until("its frame", |log| log.frames_from(&b.2) == 1).await.unwrap();
-    assert_eq!((a.0.stats().errors, b.0.stats().errors), (0, 0));
+    let a = Node::start(start("a"), "s").await.expect("starts");
+    let b = Node::start(start("b"), "s").await.expect("starts");
+    a.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
+    b.transport.send(&a.peer, Frame::new(Lane::Bulk, "head", "body")).await.expect("a link");
+    a.recorder.until("its frame", |log| log.frames_from(&b.peer) == 1).await.unwrap();
+    assert_eq!((a.transport.stats().errors, b.transport.stats().errors), (0, 0));
     for node in [a, b] {
-        node.0.shutdown().await;
+        node.transport.shutdown().await;
     }
 }
 
@@ -312,51 +321,51 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     if !is_installed("invented lives") {
         return;
     }
-    const LIVES: u8 = 100;
+    const INCARNATIONS: u8 = 100;
     let server = NatsServer::start();
     let bounds = NatsLimits { peers: 4, ..limits() };
     // No handshake times out during the test.
     let link = LinkConfig { handshake_timeout: Duration::from_secs(60), ..links() };
     let m = NatsTransport::builder("m").servers(server.url()).limits(bounds).link(link).build();
-    let m = Quiet::start(m.expect("valid"), "s").await.expect("starts");
-    let stranger = async_nats::connect(server.url()).await.expect("connects");
+    let m = Node::start(m.expect("valid"), "s").await.expect("starts");
+    let outsider = async_nats::connect(server.url()).await.expect("connects");
     // Without a subscriber, the server would answer "no responders".
-    let _there = stranger.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
+    let _there = outsider.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
     let inbox = {
-        let mut spy = stranger.subscribe("muster.s.node.m.*.*").await.expect("subscribes");
-        let b = Quiet::start(at(&server, "b"), "s").await.expect("starts");
-        m.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
+        let mut spy = outsider.subscribe("muster.s.node.m.*.*").await.expect("subscribes");
+        let b = Node::start(transport_on(&server, "b"), "s").await.expect("starts");
+        m.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
         let subject = spy.next().await.expect("a message").subject;
-        b.0.shutdown().await;
-        m.1.until("b down", |log| log.downs_of(&b.2) == 1).await.unwrap();
+        b.transport.shutdown().await;
+        m.recorder.until("b down", |log| log.downs_of(&b.peer) == 1).await.unwrap();
         subject
     };
-    let before = m.0.stats();
+    let before = m.transport.stats();
     // Node "a", instance id, incarnation 1, epoch 0, presence kind, interval 1000 ms, 1 node.
-    let presence = |life: u8, word: u8| [1, b'a', life, 1, 0, word, 0xe8, 0x07, 1];
+    let presence = |instance: u8, kind: u8| [1, b'a', instance, 1, 0, kind, 0xe8, 0x07, 1];
     for leaves in [false, true] {
-        for life in 1..=LIVES {
+        for instance in 1..=INCARNATIONS {
             // Dialer number and window.
-            let open = [&[1, 4][..], &presence(life, 2), &[life, 0x80, 0x80, 0x04]].concat();
-            stranger.publish(inbox.clone(), open.into()).await.expect("published");
+            let open = [&[1, 4][..], &presence(instance, 2), &[instance, 0x80, 0x80, 0x04]].concat();
+            outsider.publish(inbox.clone(), open.into()).await.expect("published");
             if leaves {
-                let leaving = [&[1, 1][..], &presence(life, 4)].concat();
-                stranger.publish(inbox.clone(), leaving.into()).await.expect("published");
+                let leaving = [&[1, 1][..], &presence(instance, 4)].concat();
+                outsider.publish(inbox.clone(), leaving.into()).await.expect("published");
             }
         }
     }
-    stranger.flush().await.expect("flushes");
-    let seen = before.messages_in + 3 * u64::from(LIVES);
-    eventually("all forged messages received", || m.0.stats().messages_in >= seen).await;
-    let after = m.0.stats();
+    outsider.flush().await.expect("flushes");
+    let seen = before.messages_in + 3 * u64::from(INCARNATIONS);
+    eventually("all forged messages received", || m.transport.stats().messages_in >= seen).await;
+    let after = m.transport.stats();
     assert_eq!(after.malformed, before.malformed);
     assert!(after.opened > before.opened, "the forged messages must be well-formed");
     assert!(after.opened - before.opened <= 4, "{after:?}");
-    assert!(after.too_many - before.too_many >= 2 * u64::from(LIVES) - 8, "{after:?}");
-    m.0.shutdown().await;
+    assert!(after.too_many - before.too_many >= 2 * u64::from(INCARNATIONS) - 8, "{after:?}");
+    m.transport.shutdown().await;
 }
 
-fn at_with(
+fn builder_with(
     server: &NatsServer,
     options: async_nats::ConnectOptions,
 ) -> muster_router::transport::nats::NatsBuilder {
@@ -367,10 +376,10 @@ fn at_with(
 async fn without_a_server_the_start_says_so() {
     let transport =
         NatsTransport::builder("a").servers(format!("nats://{}", refusing_address())).build().expect("valid");
-    let error = Quiet::start(transport.clone(), "s").await.err().expect("no server is listening");
+    let error = Node::start(transport.clone(), "s").await.err().expect("no server is listening");
     assert!(matches!(error, TransportError::Failed { .. }), "{error}");
     // The failed start leaves no state behind.
-    let again = Quiet::start(transport, "s").await.err().expect("no server is listening");
+    let again = Node::start(transport, "s").await.err().expect("no server is listening");
     assert!(matches!(again, TransportError::Failed { .. }), "{again}");
 }
 
@@ -384,15 +393,17 @@ async fn two_starts_at_one_moment_give_one_node() {
     let server = NatsServer::start();
     for round in 0..10 {
         let scope = format!("round-{round}");
-        let (first, second) =
-            tokio::join!(Quiet::start(at(&server, "a"), &scope), Quiet::start(at(&server, "a"), &scope));
+        let (first, second) = tokio::join!(
+            Node::start(transport_on(&server, "a"), &scope),
+            Node::start(transport_on(&server, "a"), &scope)
+        );
         let started = [&first, &second].iter().filter(|start| start.is_ok()).count();
         assert!(started <= 1, "round {round}: both started");
         for refused in [&first, &second].into_iter().filter_map(|start| start.as_ref().err()) {
             assert!(matches!(refused, TransportError::Superseded { .. }), "{refused}");
         }
         for node in [first, second].into_iter().flatten() {
-            node.0.shutdown().await;
+            node.transport.shutdown().await;
         }
     }
 }
@@ -410,7 +421,7 @@ async fn a_start_whose_client_is_closed_fails() {
     let client = async_nats::connect(server.url()).await.expect("connects");
     let slow = NatsLimits { discovery_window: Duration::from_secs(60), ..limits() };
     let a = NatsTransport::builder("a").client(client.clone()).limits(slow).link(links()).build();
-    let start = tokio::spawn(Quiet::start(a.expect("valid"), "s"));
+    let start = tokio::spawn(Node::start(a.expect("valid"), "s"));
     // After the permission probe and the hello, the node waits for answers.
     for _ in 0..2 {
         spy.next().await.expect("a message");
@@ -431,28 +442,28 @@ async fn bc_23_a_holder_that_is_cut_off_does_not_keep_its_name() {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.address()).await;
     let zombie = NatsTransport::builder("a").servers(proxy.url()).limits(limits()).link(links()).build();
-    let zombie = Quiet::start(zombie.expect("valid"), "s").await.expect("starts");
-    let b = Quiet::start(at(&server, "b"), "s").await.expect("starts");
-    zombie.1.until("b up", |log| log.is_up(&b.2)).await.unwrap();
+    let zombie = Node::start(zombie.expect("valid"), "s").await.expect("starts");
+    let b = Node::start(transport_on(&server, "b"), "s").await.expect("starts");
+    zombie.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
     // The connection stays open, so the server still lists the old holder as a subscriber.
     proxy.freeze();
     let short_claim = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
     let a = NatsTransport::builder("a").servers(server.url()).limits(short_claim).link(links()).build();
-    let a = Quiet::start(a.expect("valid"), "s").await.expect("starts");
-    b.1.until("the new incarnation up", |log| log.is_up(&a.2)).await.unwrap();
-    b.0.send(&a.2, Frame::new(Lane::Data, "for the new one", "")).await.expect("a link");
-    a.1.until("its frame", |log| log.frames_from(&b.2) == 1).await.unwrap();
+    let a = Node::start(a.expect("valid"), "s").await.expect("starts");
+    b.recorder.until("the new incarnation up", |log| log.is_up(&a.peer)).await.unwrap();
+    b.transport.send(&a.peer, Frame::new(Lane::Data, "for the new one", "")).await.expect("a link");
+    a.recorder.until("its frame", |log| log.frames_from(&b.peer) == 1).await.unwrap();
     proxy.heal();
     zombie
-        .1
+        .recorder
         .until("that it was superseded", |log| {
-            log.events.iter().any(|(_, seen)| matches!(seen, Seen::Up(peer) if *peer == a.2))
+            log.events.iter().any(|(_, seen)| matches!(seen, Seen::Up(peer) if *peer == a.peer))
         })
         .await
         .unwrap();
-    assert!(b.1.with(|log| log.is_up(&a.2)), "the new incarnation must stay up");
+    assert!(b.recorder.with(|log| log.is_up(&a.peer)), "the new incarnation must stay up");
     for node in [a, b] {
-        node.0.shutdown().await;
+        node.transport.shutdown().await;
     }
 }
 

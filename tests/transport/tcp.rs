@@ -14,10 +14,10 @@ use muster_router::transport::link::LinkConfig;
 use muster_router::transport::tcp::DiscoveryOptions;
 use relay::Relays;
 
-use crate::support::{PATIENCE, tolerant_links, tolerant_tcp};
+use crate::support::{WATCHDOG, tolerant_links, tolerant_tcp};
 
 /// A short back-off, so that rules do not wait long for a redial.
-fn eager() -> DiscoveryOptions {
+fn fast_redial() -> DiscoveryOptions {
     DiscoveryOptions { redial_cap: Duration::from_millis(400), ..DiscoveryOptions::default() }
 }
 
@@ -32,18 +32,18 @@ impl Harness for Relayed {
         Self(Relays::new())
     }
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
-        let front = self.0.front(node).await;
-        let seeds = self.0.fronts().into_iter().take(SEEDS).map(|seed| seed.to_string());
+        let relay_address = self.0.relay_address(node).await;
+        let seeds = self.0.relay_addresses().into_iter().take(SEEDS).map(|seed| seed.to_string());
         let reconnect_grace = crate::grace_for_current_rule(Duration::from_secs(1));
         let transport = tolerant_tcp(node)
-            .advertise(front.to_string())
+            .advertise(relay_address.to_string())
             .seeds(seeds)
             .link(LinkConfig { reconnect_grace, ..tolerant_links() })
-            .discovery(eager())
+            .discovery(fast_redial())
             .build()
             .unwrap();
         let transport = Arc::new(transport);
-        self.0.born(node, transport.clone());
+        self.0.register(node, transport.clone());
         transport
     }
     fn patience(&self) -> Duration {
@@ -102,7 +102,7 @@ async fn two_nodes_with_static_seeds() {
     let second = Muster::builder("rooms").transport(b.clone()).start().await.unwrap();
     let mut inbox = second.subscribe("room").await.unwrap();
     first.broadcast("room", "hello").await.unwrap();
-    let message = tokio::time::timeout(PATIENCE, inbox.recv()).await;
+    let message = tokio::time::timeout(WATCHDOG, inbox.recv()).await;
     let message = message.unwrap().unwrap();
     assert_eq!(message.payload(), "hello");
     let stats = a.stats();

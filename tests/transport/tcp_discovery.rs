@@ -9,7 +9,7 @@ use muster_router::Muster;
 use muster_router::transport::tcp::{DiscoveryOptions, MemberState, TcpBuilder, TcpTransport};
 use tokio::time::Instant;
 
-use crate::support::{PATIENCE, eventually, refusing_address, tolerant_tcp};
+use crate::support::{WATCHDOG, eventually, refusing_address, tolerant_tcp};
 
 type Node = (Arc<TcpTransport>, Muster);
 
@@ -41,10 +41,10 @@ async fn throughout(time: Duration, holds: impl Fn() -> bool) {
 }
 
 /// Asserts that a broadcast on `from` reaches a member on `to`.
-async fn hears(from: &Node, to: &Node) {
+async fn assert_delivers(from: &Node, to: &Node) {
     let mut inbox = to.1.subscribe("room").await.unwrap();
     from.1.broadcast("room", "hello").await.unwrap();
-    let message = tokio::time::timeout(PATIENCE, inbox.recv()).await.unwrap().unwrap();
+    let message = tokio::time::timeout(WATCHDOG, inbox.recv()).await.unwrap().unwrap();
     assert_eq!(message.payload(), "hello");
 }
 
@@ -78,11 +78,11 @@ async fn three_nodes_with_one_seed_are_a_mesh_when_they_have_started() {
     let a = start(tolerant_tcp("a")).await;
     let seed = address(&a).to_string();
     let b = start(tolerant_tcp("b").seed(&seed)).await;
-    let discovery = DiscoveryOptions { settle_within: PATIENCE, ..DiscoveryOptions::default() };
+    let discovery = DiscoveryOptions { settle_within: WATCHDOG, ..DiscoveryOptions::default() };
     let c = start(tolerant_tcp("c").seed(&seed).discovery(discovery)).await;
     assert_eq!(states(&c), linked(&["a", "b"]), "the start must wait for the seed's peers");
     eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&b) == linked(&["a", "c"])).await;
-    hears(&b, &c).await;
+    assert_delivers(&b, &c).await;
     let members = a.0.members();
     assert_eq!(members[0].address, Some(address(&b)));
     assert_eq!(a.0.stats().discovery.malformed, 0);
@@ -100,7 +100,7 @@ async fn a_dns_name_is_asked_again_and_what_it_no_longer_says_stays() {
     dns.set(&[address(&c)]);
     eventually("all three", || states(&a) == linked(&["b", "c"])).await;
     throughout(Duration::from_millis(500), || states(&a) == linked(&["b", "c"])).await;
-    hears(&a, &c).await;
+    assert_delivers(&a, &c).await;
 }
 
 #[tokio::test]
@@ -132,8 +132,8 @@ async fn mem_07_a_node_that_moves_to_a_new_address_is_found_there() {
         let moved = members.iter().find(|m| m.node.as_str() == "b").unwrap();
         assert_eq!(moved.address, Some(address(&b)));
     }
-    hears(&a, &b).await;
-    hears(&b, &c).await;
+    assert_delivers(&a, &b).await;
+    assert_delivers(&b, &c).await;
 }
 
 #[tokio::test]
@@ -187,17 +187,17 @@ mod gossip {
     use muster_router::transport::tcp::{GossipOptions, TcpConfigError};
 
     /// The suspicion timeout outlasts the test, so a node goes down only by announcing that it leaves.
-    fn patient(name: &str) -> TcpBuilder {
+    fn slow_gossip(name: &str) -> TcpBuilder {
         tolerant_tcp(name)
             .gossip(GossipOptions { suspicion: Duration::from_secs(600), ..GossipOptions::lan() })
     }
 
-    fn eager(name: &str) -> TcpBuilder {
+    fn fast_gossip(name: &str) -> TcpBuilder {
         tolerant_tcp(name).gossip(GossipOptions {
             probe_interval: Duration::from_millis(200),
             probe_timeout: Duration::from_millis(100),
             // A stall longer than this takes a live node down, so the short value is a timing check.
-            suspicion: if timing_checks() { Duration::from_secs(1) } else { PATIENCE },
+            suspicion: if timing_checks() { Duration::from_secs(1) } else { WATCHDOG },
             gossip_interval: Duration::from_millis(50),
             ..GossipOptions::lan()
         })
@@ -205,12 +205,12 @@ mod gossip {
 
     #[tokio::test]
     async fn a_mesh_with_gossip_and_one_that_leaves() {
-        let a = start(patient("a")).await;
+        let a = start(slow_gossip("a")).await;
         let seed = address(&a).to_string();
-        let b = start(patient("b").seed(&seed)).await;
-        let c = start(patient("c").seed(&seed)).await;
+        let b = start(slow_gossip("b").seed(&seed)).await;
+        let c = start(slow_gossip("c").seed(&seed)).await;
         eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&b) == linked(&["a", "c"])).await;
-        hears(&a, &c).await;
+        assert_delivers(&a, &c).await;
         c.1.shutdown().await;
         let gone =
             |with: &str| vec![(with.to_owned(), MemberState::Linked), ("c".to_owned(), MemberState::Down)];
@@ -218,17 +218,17 @@ mod gossip {
         let stats = a.0.stats().discovery;
         assert_eq!((stats.malformed, stats.unknown), (0, 0), "{stats:?}");
         // The node rejoins under the same name.
-        let c = start(patient("c").seed(&seed)).await;
+        let c = start(slow_gossip("c").seed(&seed)).await;
         eventually("a mesh", || states(&a) == linked(&["b", "c"]) && states(&b) == linked(&["a", "c"])).await;
-        hears(&c, &b).await;
+        assert_delivers(&c, &b).await;
     }
 
     #[tokio::test]
     async fn one_bad_link_is_no_dead_node() {
-        let c = start(eager("c")).await;
+        let c = start(fast_gossip("c")).await;
         let seed = address(&c).to_string();
-        let a = start(eager("a").advertise(refusing_address()).seed(&seed)).await;
-        let b = start(eager("b").advertise(refusing_address()).seed(&seed)).await;
+        let a = start(fast_gossip("a").advertise(refusing_address()).seed(&seed)).await;
+        let b = start(fast_gossip("b").advertise(refusing_address()).seed(&seed)).await;
         eventually("known", || states(&a).len() == 2 && states(&b).len() == 2).await;
         // With timing checks, far longer than a probe and the suspicion timeout together.
         throughout(Duration::from_secs(3), || {

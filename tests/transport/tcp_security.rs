@@ -3,7 +3,7 @@
 
 mod certificates;
 mod peers;
-mod strangers;
+mod unauthenticated;
 
 use std::io;
 use std::sync::{Arc, Mutex, Once};
@@ -119,7 +119,7 @@ impl Node {
 
     /// Waits for five dials of the node's only seed and asserts exponential back-off. By default the delay
     /// doubles from 50 ms, and jitter removes up to half of it.
-    async fn dials_ever_more_slowly(&self) {
+    async fn assert_backs_off(&self) {
         const DIALS: u64 = 5;
         eventually_with(|| format!("{DIALS} dials: {:?}", self.stats()), || self.stats().dialled >= DIALS)
             .await;
@@ -132,10 +132,16 @@ impl Node {
 
 /// `bad` has `good` as its only seed. Asserts that both count the refusal, that no link comes up, that `bad`
 /// backs off, and that a valid node can still connect.
-async fn no_link(good: &Node, bad: &Node, at_good: RefusalCause, at_bad: RefusalCause, newcomer: TcpBuilder) {
+async fn assert_refused(
+    good: &Node,
+    bad: &Node,
+    at_good: RefusalCause,
+    at_bad: RefusalCause,
+    newcomer: TcpBuilder,
+) {
     good.until_refused(at_good).await;
     bad.until_refused(at_bad).await;
-    bad.dials_ever_more_slowly().await;
+    bad.assert_backs_off().await;
     assert_eq!(bad.linked(), [""; 0]);
     let before = good.linked();
     let newcomer = Node::start(newcomer.seed(good.address())).await;
@@ -153,7 +159,8 @@ thread_local! {
 /// Returns the warnings and errors that the calling thread logs. Each test has a thread of its own.
 ///
 /// The subscriber is global and only its output is per thread. With a thread-local subscriber, a test without
-/// one could reach a log statement first, and `tracing` would cache that statement as disabled for all threads.
+/// one could reach a log statement first, and `tracing` would cache that statement as disabled for all
+/// threads.
 fn logs() -> Arc<Log> {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {

@@ -20,10 +20,10 @@ async fn start(count: usize) -> Vec<(Arc<TcpTransport>, Arc<Recorder>)> {
             builder = builder.seed(first.local_addr().unwrap().to_string());
         }
         // Long enough that a start which waits for a lost message is noticed.
-        let discovery = DiscoveryOptions { settle_within: PATIENCE, ..DiscoveryOptions::default() };
+        let discovery = DiscoveryOptions { settle_within: WATCHDOG, ..DiscoveryOptions::default() };
         let builder = builder.discovery(discovery);
         let transport = Arc::new(builder.build().unwrap());
-        let recorder = Recorder::new(Arc::clone(&clock), PATIENCE);
+        let recorder = Recorder::new(Arc::clone(&clock), WATCHDOG);
         let inbound = inbound(&recorder, terms("s"));
         let task = {
             let transport = transport.clone();
@@ -83,7 +83,7 @@ async fn discovery_settles_before_its_patience_has_run_out() {
         let begun = std::time::Instant::now();
         let nodes = start(4).await;
         all_up(&nodes).await;
-        assert!(begun.elapsed() < PATIENCE / 2, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < WATCHDOG / 2, "{:?}", begun.elapsed());
     }
 }
 
@@ -149,7 +149,7 @@ async fn tr_03_thirty_tasks_on_one_thread() {
         }));
     }
     for task in tasks {
-        tokio::time::timeout(PATIENCE, task).await.unwrap().unwrap();
+        tokio::time::timeout(WATCHDOG, task).await.unwrap().unwrap();
     }
     recorder.until("all frames", |log| log.frames.values().sum::<usize>() == 3000).await.unwrap();
 }
@@ -168,7 +168,7 @@ async fn a_transport_that_is_dropped_says_goodbye() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, bind).await.unwrap();
+    tokio::time::timeout(WATCHDOG, bind).await.unwrap();
 }
 
 #[tokio::test]
@@ -176,7 +176,7 @@ async fn an_address_that_is_taken_fails_the_start_and_nothing_runs() {
     let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let transport = TcpTransport::builder("a").listen(address.as_str()).build().unwrap();
-    let recorder = Recorder::new(Arc::default(), PATIENCE);
+    let recorder = Recorder::new(Arc::default(), WATCHDOG);
     let error = transport.start(inbound(&recorder, terms("s"))).await.unwrap_err().to_string();
     assert!(error.contains(&address), "{error}");
     drop(taken);

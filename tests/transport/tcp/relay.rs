@@ -21,14 +21,14 @@ const PREAMBLE_HEADER: usize = 10;
 
 #[derive(Default)]
 struct State {
-    lives: BTreeMap<String, Vec<Arc<TcpTransport>>>,
+    incarnations: BTreeMap<String, Vec<Arc<TcpTransport>>>,
     relays: BTreeMap<String, SocketAddr>,
     /// Connections by pair of nodes. Aborting the task closes the sockets.
     connections: Vec<([String; 2], AbortHandle)>,
     cuts: BTreeSet<[String; 2]>,
     /// One-sided cuts as `[a, b]`: a's socket is closed and b's stays open.
-    told: watch::Sender<BTreeSet<[String; 2]>>,
-    gone: BTreeSet<String>,
+    one_sided_cuts: watch::Sender<BTreeSet<[String; 2]>>,
+    crashed: BTreeSet<String>,
 }
 
 #[derive(Clone)]
@@ -50,7 +50,7 @@ impl Relays {
     }
 
     /// Returns the address of the node's relay, which is created on first use.
-    pub(crate) async fn front(&self, node: &str) -> SocketAddr {
+    pub(crate) async fn relay_address(&self, node: &str) -> SocketAddr {
         if let Some(there) = self.state.lock().relays.get(node) {
             return *there;
         }
@@ -67,15 +67,15 @@ impl Relays {
     }
 
     /// The addresses of all relays.
-    pub(crate) fn fronts(&self) -> Vec<SocketAddr> {
+    pub(crate) fn relay_addresses(&self) -> Vec<SocketAddr> {
         self.state.lock().relays.values().copied().collect()
     }
 
     /// Registers a new incarnation of the node. Once it listens, it gets all new connections.
-    pub(crate) fn born(&self, node: &str, life: Arc<TcpTransport>) {
+    pub(crate) fn register(&self, node: &str, incarnation: Arc<TcpTransport>) {
         let mut state = self.state.lock();
-        state.gone.remove(node);
-        state.lives.entry(node.to_owned()).or_default().push(life);
+        state.crashed.remove(node);
+        state.incarnations.entry(node.to_owned()).or_default().push(incarnation);
     }
 
     pub(crate) fn blip(&self, a: &str, b: &str) {
@@ -97,31 +97,33 @@ impl Relays {
     pub(crate) fn cut_seen_by(&self, a: &str, b: &str) {
         let mut state = self.state.lock();
         state.cuts.insert(pair(a, b));
-        state.told.send_modify(|told| {
-            told.insert([a.to_owned(), b.to_owned()]);
+        state.one_sided_cuts.send_modify(|one_sided_cuts| {
+            one_sided_cuts.insert([a.to_owned(), b.to_owned()]);
         });
     }
 
     pub(crate) fn heal(&self, a: &str, b: &str) {
         let mut state = self.state.lock();
         state.cuts.remove(&pair(a, b));
-        state.told.send_modify(|told| told.retain(|[one, other]| pair(one, other) != pair(a, b)));
+        state.one_sided_cuts.send_modify(|one_sided_cuts| {
+            one_sided_cuts.retain(|[one, other]| pair(one, other) != pair(a, b))
+        });
     }
 
     /// Breaks the node's connections before shutting it down, so that its goodbye is lost.
     pub(crate) async fn crash(&self, node: &str) {
-        let lives = {
+        let incarnations = {
             let mut state = self.state.lock();
-            state.gone.insert(node.to_owned());
+            state.crashed.insert(node.to_owned());
             for (between, connection) in &state.connections {
                 if between.iter().any(|end| end == node) {
                     connection.abort();
                 }
             }
-            state.lives.remove(node).unwrap_or_default()
+            state.incarnations.remove(node).unwrap_or_default()
         };
-        for life in lives {
-            life.shutdown().await;
+        for incarnation in incarnations {
+            incarnation.shutdown().await;
         }
     }
 
@@ -137,13 +139,16 @@ impl Relays {
 
     async fn relay(self, mut stream: TcpStream, to: String) {
         let _ = stream.set_nodelay(true);
-        let Some((from, read)) = who(&mut stream).await else { return };
+        let Some((from, read)) = read_dialler(&mut stream).await else { return };
         let between = pair(&from, &to);
         let real = {
             let state = self.state.lock();
-            let shut = state.cuts.contains(&between) || between.iter().any(|end| state.gone.contains(end));
-            let lives = state.lives.get(&to);
-            lives.filter(|_| !shut).and_then(|lives| lives.iter().rev().find_map(|life| life.local_addr()))
+            let blocked =
+                state.cuts.contains(&between) || between.iter().any(|end| state.crashed.contains(end));
+            let incarnations = state.incarnations.get(&to);
+            incarnations.filter(|_| !blocked).and_then(|incarnations| {
+                incarnations.iter().rev().find_map(|incarnation| incarnation.local_addr())
+            })
         };
         let Some(real) = real else { return };
         let Ok(mut onward) = TcpStream::connect(real).await else { return };
@@ -152,7 +157,7 @@ impl Relays {
             return;
         }
         let ((mut there, mut back), (mut answer, mut on)) = (stream.into_split(), onward.into_split());
-        let mut told = self.state.lock().told.subscribe();
+        let mut one_sided_cuts = self.state.lock().one_sided_cuts.subscribe();
         let frozen = self.frozen.clone();
         let ends = between.clone();
         let pumps = tokio::spawn(async move {
@@ -166,8 +171,8 @@ impl Relays {
             let first = tokio::select! {
                 () = both => return,
                 first = async {
-                    let told = told.wait_for(|told| told.contains(&dialled) || told.contains(&dialler)).await;
-                    told.is_ok_and(|told| told.contains(&dialler))
+                    let one_sided_cuts = one_sided_cuts.wait_for(|one_sided_cuts| one_sided_cuts.contains(&dialled) || one_sided_cuts.contains(&dialler)).await;
+                    one_sided_cuts.is_ok_and(|one_sided_cuts| one_sided_cuts.contains(&dialler))
                 } => first,
             };
             if first {
@@ -179,8 +184,8 @@ impl Relays {
             std::future::pending::<()>().await;
         });
         let mut state = self.state.lock();
-        let shut = state.cuts.contains(&between) || between.iter().any(|end| state.gone.contains(end));
-        if shut {
+        let blocked = state.cuts.contains(&between) || between.iter().any(|end| state.crashed.contains(end));
+        if blocked {
             pumps.abort();
         }
         state.connections.retain(|(_, connection)| !connection.is_finished());
@@ -189,7 +194,7 @@ impl Relays {
 }
 
 /// Reads the dialler's name from the preamble. Also returns the bytes read, which must be forwarded.
-async fn who(stream: &mut TcpStream) -> Option<(String, Vec<u8>)> {
+async fn read_dialler(stream: &mut TcpStream) -> Option<(String, Vec<u8>)> {
     let mut read = Vec::new();
     loop {
         if stream.read_buf(&mut read).await.ok()? == 0 {

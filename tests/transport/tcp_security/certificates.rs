@@ -64,7 +64,7 @@ async fn nodes_of_one_authority_link_with_and_without_a_secret() {
     d.until_linked(&["c"]).await;
     // With both configured, a valid certificate alone is not enough.
     let x = Node::start(with_tls(&ca, "x").seed(c.address())).await;
-    no_link(&c, &x, RefusalCause::Mode, RefusalCause::Mode, with_tls(&ca, "e").secret(secret())).await;
+    assert_refused(&c, &x, RefusalCause::Mode, RefusalCause::Mode, with_tls(&ca, "e").secret(secret())).await;
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn another_authority() {
     let (ours, theirs) = (authority("ours"), authority("theirs"));
     let a = Node::start(with_tls(&ours, "a")).await;
     let x = Node::start(with_tls(&theirs, "x").seed(a.address())).await;
-    no_link(&a, &x, RefusalCause::Certificate, RefusalCause::Certificate, with_tls(&ours, "c")).await;
+    assert_refused(&a, &x, RefusalCause::Certificate, RefusalCause::Certificate, with_tls(&ours, "c")).await;
     // The dialler verifies first, so it is the end that rejects.
     assert_eq!(log.lines(&["me=x", "\"a\"", "CN=ours", "CN=theirs"]).len(), 1);
     assert_eq!(log.lines(&["me=a", "our certificate for \"a\"", "CN=ours", "authority"]).len(), 1);
@@ -87,7 +87,7 @@ async fn an_expired_certificate() {
     let expired = certified_for(&ca, "x", (2001, 2002));
     assert_eq!(log.lines(&["WARN", "2002", "the other nodes will refuse this certificate"]).len(), 1);
     let x = Node::start(tolerant_tcp("x").tls(expired).seed(a.address())).await;
-    no_link(&a, &x, RefusalCause::Certificate, RefusalCause::Certificate, with_tls(&ca, "c")).await;
+    assert_refused(&a, &x, RefusalCause::Certificate, RefusalCause::Certificate, with_tls(&ca, "c")).await;
     assert_eq!(log.lines(&["me=a", "\"x\"", "2002", "here it is"]).len(), 1);
     assert_eq!(log.lines(&["me=x", "our certificate for \"x\"", "2002"]).len(), 1);
 }
@@ -126,9 +126,9 @@ async fn a_certificate_of_another_name() {
     let stream = TcpStream::connect(a.address()).await.unwrap();
     let connector = TlsConnector::from(Arc::new(config));
     let mut stream = connector.connect("a".try_into().unwrap(), stream).await.unwrap();
-    stream.write_all(&strangers::preamble("x", true)).await.unwrap();
+    stream.write_all(&unauthenticated::preamble("x", true)).await.unwrap();
     let mut answer = Vec::new();
-    tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("in time").unwrap();
+    tokio::time::timeout(WATCHDOG, stream.read_to_end(&mut answer)).await.expect("in time").unwrap();
     let answer = String::from_utf8_lossy(&answer);
     assert!(answer.contains("the certificate of node \"x\" names \"b\""), "{answer}");
     a.until_refused(RefusalCause::CertificateName).await;
@@ -144,12 +144,12 @@ async fn tls_on_one_side_only() {
     // A plaintext node dials a TLS node: both ends learn the cause.
     let a = Node::start(with_tls(&ca, "a")).await;
     let x = Node::start(tolerant_tcp("x").seed(a.address())).await;
-    no_link(&a, &x, RefusalCause::Mode, RefusalCause::Mode, with_tls(&ca, "c")).await;
+    assert_refused(&a, &x, RefusalCause::Mode, RefusalCause::Mode, with_tls(&ca, "c")).await;
     assert_eq!(log.lines(&["me=x", "without TLS was refused by a node that uses TLS"]).len(), 1);
     // A TLS node dials a plaintext node, which cannot send it a readable refusal.
     let b = Node::start(tolerant_tcp("b")).await;
     let y = Node::start(with_tls(&ca, "y").seed(b.address())).await;
-    no_link(&b, &y, RefusalCause::TlsForeign, RefusalCause::Closed, tolerant_tcp("d")).await;
+    assert_refused(&b, &y, RefusalCause::TlsForeign, RefusalCause::Closed, tolerant_tcp("d")).await;
     assert_eq!(log.lines(&["me=b", "speaks TLS, and this node has no TLS"]).len(), 1);
 }
 
@@ -180,7 +180,7 @@ async fn certificates_change_while_links_are_up() {
     // The existing link stayed up throughout.
     b.transport.send(&b.peer("a").unwrap(), data("still here")).await.unwrap();
     eventually_with(|| "a frame".into(), || a.reports.0.lock().unwrap().frames == [data("still here")]).await;
-    let about_b = |said: &&String| said.ends_with(" b");
+    let about_b = |event: &&String| event.ends_with(" b");
     assert_eq!(a.reports.0.lock().unwrap().all.iter().filter(about_b).count(), 1);
 }
 

@@ -13,7 +13,7 @@ async fn a_wrong_secret() {
     let wrong = Secret::new("a secret of somebody else").unwrap();
     let y = Node::start(tolerant_tcp("y").secret(wrong.clone()).seed(a.address())).await;
     let x = Node::start(tolerant_tcp("x").secret(wrong).seed(a.address())).await;
-    no_link(&a, &x, RefusalCause::Secret, RefusalCause::Secret, with_secret("c")).await;
+    assert_refused(&a, &x, RefusalCause::Secret, RefusalCause::Secret, with_secret("c")).await;
     // Each end logs the refusal once, with both names, despite the many dials.
     let values = ["node \"x\"", "did not prove the secret that node \"a\" uses"];
     let at_a = log.lines(&[&["me=a", "WARN"][..], &values[..]].concat());
@@ -32,13 +32,13 @@ async fn a_secret_on_one_side_only() {
     let values = ["uses a secret without TLS", "uses neither TLS nor a secret"];
     let a = Node::start(with_secret("a")).await;
     let x = Node::start(tolerant_tcp("x").seed(a.address())).await;
-    no_link(&a, &x, RefusalCause::Mode, RefusalCause::Mode, with_secret("c")).await;
+    assert_refused(&a, &x, RefusalCause::Mode, RefusalCause::Mode, with_secret("c")).await;
     assert_eq!(log.lines(&[&["me=a"][..], &values[..]].concat()).len(), 1);
     assert_eq!(log.lines(&[&["me=x"][..], &values[..]].concat()).len(), 1);
 
     let b = Node::start(tolerant_tcp("b")).await;
     let y = Node::start(with_secret("y").seed(b.address())).await;
-    no_link(&b, &y, RefusalCause::Mode, RefusalCause::Mode, tolerant_tcp("d")).await;
+    assert_refused(&b, &y, RefusalCause::Mode, RefusalCause::Mode, tolerant_tcp("d")).await;
     assert_eq!(log.lines(&[&["me=b"][..], &values[..]].concat()).len(), 1);
     assert_eq!(log.lines(&[&["me=y"][..], &values[..]].concat()).len(), 1);
 }
@@ -49,7 +49,7 @@ async fn another_scope() {
     let a = Node::start(with_secret("a")).await;
     let elsewhere = Terms { scope: "lobby".into(), ..terms("rooms") };
     let x = Node::start_on(with_secret("x").seed(a.address()), elsewhere).await;
-    no_link(&a, &x, RefusalCause::Scope, RefusalCause::Scope, with_secret("c")).await;
+    assert_refused(&a, &x, RefusalCause::Scope, RefusalCause::Scope, with_secret("c")).await;
     for me in ["me=a", "me=x"] {
         assert_eq!(log.lines(&[me, "\"lobby\"", "\"rooms\""]).len(), 1, "{me}");
     }
@@ -61,7 +61,7 @@ async fn hazard_23_other_ring_parameters() {
     let a = Node::start(with_secret("a")).await;
     let other = Terms { vnodes: 64, ..terms("rooms") };
     let x = Node::start_on(with_secret("x").seed(a.address()), other).await;
-    no_link(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
+    assert_refused(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
     for me in ["me=a", "me=x"] {
         assert_eq!(log.lines(&[me, "a ring of ", "64", "128"]).len(), 1, "{me}");
     }
@@ -73,7 +73,7 @@ async fn hazard_23_another_major_version_of_the_protocol() {
     let a = Node::start(with_secret("a")).await;
     let other = Terms { protocol: 7, ..terms("rooms") };
     let x = Node::start_on(with_secret("x").seed(a.address()), other).await;
-    no_link(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
+    assert_refused(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
     for me in ["me=a", "me=x"] {
         assert_eq!(log.lines(&[me, "protocol version", "7", "1"]).len(), 1, "{me}");
     }
@@ -86,13 +86,13 @@ async fn the_same_name_twice() {
     let b = Node::start(with_secret("b").seed(a.address())).await;
     a.until_linked(&["b"]).await;
     let twin = Node::start(with_secret("a").seed(a.address())).await;
-    no_link(&a, &twin, RefusalCause::SameName, RefusalCause::SameName, with_secret("c")).await;
+    assert_refused(&a, &twin, RefusalCause::SameName, RefusalCause::SameName, with_secret("c")).await;
     // Both ends log both addresses.
     let addresses = [twin.address(), a.address()];
     let values: Vec<&str> = addresses.iter().map(String::as_str).collect();
     assert_eq!(log.lines(&values).len(), 2);
     assert_eq!((a.linked(), b.linked()), (vec!["b".to_owned()], vec!["a".to_owned()]));
-    assert_eq!(a.reports.0.lock().unwrap().all.iter().filter(|said| said.ends_with(" b")).count(), 1);
+    assert_eq!(a.reports.0.lock().unwrap().all.iter().filter(|event| event.ends_with(" b")).count(), 1);
 }
 
 /// All nodes may share one seed list, so a node's own address in it is not an error.
@@ -120,7 +120,7 @@ async fn another_limit_of_a_frame() {
     let a = Node::start(with_secret("a")).await;
     let link = LinkConfig { max_frame: 200_000, ..tolerant_links() };
     let x = Node::start(with_secret("x").link(link).seed(a.address())).await;
-    no_link(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
+    assert_refused(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
     let both = ["200000", &LinkConfig::default().max_frame.to_string(), "max_frame"].map(str::to_owned);
     for me in ["me=a", "me=x"] {
         let with = [&["WARN", me][..], &both.each_ref().map(String::as_str)].concat();

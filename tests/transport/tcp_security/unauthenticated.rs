@@ -20,10 +20,10 @@ async fn dial(to: &Node) -> TcpStream {
 }
 
 /// Reads until the other end closes the connection.
-async fn rest(stream: &mut TcpStream) -> Vec<u8> {
+async fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut all = Vec::new();
     // A reset also counts as closed.
-    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut all))
+    let _ = tokio::time::timeout(WATCHDOG, stream.read_to_end(&mut all))
         .await
         .expect("the connection stayed open");
     all
@@ -75,7 +75,7 @@ async fn strangers_cost_a_counted_refusal_and_get_no_answer() {
         let mut stream = dial(&a).await;
         stream.write_all(&input).await.unwrap();
         // The node closes immediately, without waiting for more input or for the deadline.
-        assert_eq!(rest(&mut stream).await, [0; 0], "{what}");
+        assert_eq!(read_until_closed(&mut stream).await, [0; 0], "{what}");
         eventually_with(|| format!("{what}: {:?}", a.stats()), || a.refused(cause) == before + 1).await;
     }
     assert_eq!((a.stats().all_refused(), a.refused(RefusalCause::Deadline)), (6, 0));
@@ -93,10 +93,10 @@ async fn another_version_of_the_transport_is_told_so() {
     let mut head = [0; 10];
     stream.read_exact(&mut head).await.unwrap();
     assert_eq!(head[..8], [MAGIC, &[3]].concat(), "a refusal");
-    let mut words = vec![0; usize::from(head[8])];
-    stream.read_exact(&mut words).await.unwrap();
-    let words = String::from_utf8_lossy(&words);
-    assert!(words.contains("version 2") && words.contains("version 1"), "{words}");
+    let mut reason = vec![0; usize::from(head[8])];
+    stream.read_exact(&mut reason).await.unwrap();
+    let reason = String::from_utf8_lossy(&reason);
+    assert!(reason.contains("version 2") && reason.contains("version 1"), "{reason}");
     a.until_refused(RefusalCause::Version).await;
 }
 
@@ -122,7 +122,7 @@ async fn half_a_preamble_ends_at_the_deadline() {
         let before = a.refused(RefusalCause::Deadline);
         let mut stream = dial(&a).await;
         stream.write_all(&whole[..sent]).await.unwrap();
-        assert_eq!(rest(&mut stream).await, [0; 0], "{sent} bytes");
+        assert_eq!(read_until_closed(&mut stream).await, [0; 0], "{sent} bytes");
         eventually_with(|| format!("{:?}", a.stats()), || a.refused(RefusalCause::Deadline) == before + 1)
             .await;
     }
@@ -134,7 +134,7 @@ async fn half_a_preamble_ends_at_the_deadline() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(start.elapsed() < PATIENCE, "a slow preamble was never cut off");
+        assert!(start.elapsed() < WATCHDOG, "a slow preamble was never cut off");
     }
 }
 
@@ -194,7 +194,7 @@ async fn a_giant_length_after_authentication_closes_the_connection() {
         let before = a.stats().malformed;
         let mut stream = authenticated(&a, "x").await;
         stream.write_all(&[&length.to_le_bytes()[..], &[0, 1, 2, 3]].concat()).await.unwrap();
-        rest(&mut stream).await;
+        read_until_closed(&mut stream).await;
         eventually_with(|| format!("{:?}", a.stats()), || a.stats().malformed == before + 1).await;
     }
     assert_eq!(a.linked(), [""; 0]);
@@ -227,13 +227,13 @@ async fn a_hello_of_another_name_than_the_preamble_closes_the_connection() {
     // hello.
     let mut stream = authenticated(&a, "x").await;
     stream.write_all(&hello("x")).await.unwrap();
-    let mut heard = vec![0; hello("a").len() + 5];
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut heard)).await.expect("in time").unwrap();
+    let mut received = vec![0; hello("a").len() + 5];
+    tokio::time::timeout(WATCHDOG, stream.read_exact(&mut received)).await.expect("in time").unwrap();
     drop(stream);
 
     let mut stream = authenticated(&a, "x").await;
     stream.write_all(&hello("b")).await.unwrap();
-    rest(&mut stream).await;
+    read_until_closed(&mut stream).await;
     assert_eq!(a.stats().link.impostors, 1);
     assert_eq!(a.linked(), [""; 0]);
 }
@@ -244,7 +244,7 @@ async fn silence_after_authentication_ends() {
     let link = LinkConfig { handshake_timeout: Duration::from_millis(500), ..tolerant_links() };
     let a = Node::start(tolerant_tcp("a").link(link)).await;
     let mut stream = authenticated(&a, "x").await;
-    rest(&mut stream).await;
+    read_until_closed(&mut stream).await;
     eventually_with(|| format!("{:?}", a.stats()), || a.stats().connections == 0).await;
     assert_eq!(a.linked(), [""; 0]);
 }
