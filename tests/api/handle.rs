@@ -469,16 +469,17 @@ async fn hazard_25_many_joins_in_the_first_moments_are_all_known() {
 
 #[tokio::test(start_paused = true)]
 async fn bc_10_a_slow_consumer_holds_up_nobody() {
+    const COUNT: usize = scaled(10_000);
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let options = |overflow| MailboxOptions::default().capacity(8).overflow(overflow);
     let mut newest = b.subscribe_with("g", options(Overflow::DropNewest)).await.unwrap();
     let mut oldest = b.subscribe_with("g", options(Overflow::DropOldest)).await.unwrap();
     let mut cut = b.subscribe_with("g", options(Overflow::Disconnect)).await.unwrap();
-    let mut fast = b.subscribe_with("g", MailboxOptions::default().capacity(10_000)).await.unwrap();
+    let mut fast = b.subscribe_with("g", MailboxOptions::default().capacity(COUNT)).await.unwrap();
     let mut other = b.subscribe("h").await.unwrap();
     let start = tokio::time::Instant::now();
-    for i in 0..10_000 {
+    for i in 0..COUNT {
         a.broadcast("g", format!("{i}")).await.unwrap();
     }
     a.broadcast("h", "x").await.unwrap();
@@ -488,13 +489,13 @@ async fn bc_10_a_slow_consumer_holds_up_nobody() {
         start.elapsed()
     );
     assert_eq!(drain_texts(&mut other), ["x"]);
-    assert_eq!(drain_texts(&mut fast).len(), 10_000);
-    assert_eq!((newest.len(), newest.missed()), (8, 9_992));
-    assert_eq!((oldest.len(), oldest.missed()), (8, 9_992));
+    assert_eq!(drain_texts(&mut fast).len(), COUNT);
+    assert_eq!((newest.len(), newest.missed()), (8, COUNT as u64 - 8));
+    assert_eq!((oldest.len(), oldest.missed()), (8, COUNT as u64 - 8));
     assert_eq!((cut.len(), cut.closed_reason()), (8, Some(ClosedReason::Overflow)));
     assert_eq!(b.local_member_count("g"), 3, "the disconnected one has left");
     assert_eq!(drain_texts(&mut newest)[0], "0");
-    assert_eq!(drain_texts(&mut oldest)[0], "9992");
+    assert_eq!(drain_texts(&mut oldest)[0], (COUNT - 8).to_string());
     // Queued messages can still be read; then the stream ends.
     assert_eq!(drain_texts(&mut cut).len(), 8);
     assert_eq!(cut.recv().await, None);
@@ -609,7 +610,7 @@ async fn bc_15_random_joins_leaves_and_broadcasts_equal_a_naive_model() {
     let got: Arc<Mutex<BTreeMap<u64, Vec<u64>>>> = Arc::default();
     let mut members: BTreeMap<u64, (u64, Membership)> = BTreeMap::new();
     let mut expected: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-    for step in 0..10_000u64 {
+    for step in 0..scaled(10_000) as u64 {
         let group = draw(20);
         let node = &nodes[draw(2) as usize];
         match draw(3) {
@@ -701,6 +702,7 @@ async fn bc_16_odd_group_names_are_opaque_or_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn bc_18_the_number_of_shards_is_private() {
+    const GROUPS: usize = scaled(1000);
     let network = Network::new();
     let mut nodes = Vec::new();
     for (name, shards) in [("a", 4), ("b", 16), ("c", 1)] {
@@ -711,36 +713,37 @@ async fn bc_18_the_number_of_shards_is_private() {
     let counter = Counter::default();
     let mut guards = Vec::new();
     for node in &nodes {
-        for i in 0..1000 {
+        for i in 0..GROUPS {
             guards.push(node.join(format!("g{i}"), counter.clone()).await.unwrap());
         }
     }
     for (n, node) in nodes.iter().enumerate() {
-        for i in 0..1000 {
+        for i in 0..GROUPS {
             let receipt = node.broadcast(format!("g{i}"), "x").await.unwrap();
             assert_eq!(receipt.nodes, Some(3));
         }
-        assert_eq!(counter.deliveries(), (n + 1) * 3000, "each once");
+        assert_eq!(counter.deliveries(), (n + 1) * 3 * GROUPS, "each once");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_it_changes() {
+    const COUNT: usize = scaled(10_000);
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     // One member each on the sender, on the router and on a third node.
     let group = group_routed_by(&nodes[0], "b", "g");
     let mut inboxes = Vec::new();
     for node in &nodes {
-        let options = MailboxOptions::default().capacity(10_000);
+        let options = MailboxOptions::default().capacity(COUNT);
         inboxes.push(node.subscribe_with(&group, options).await.unwrap());
     }
-    for i in 1..=10_000 {
+    for i in 1..=COUNT {
         nodes[0].broadcast(&group, i.to_string()).await.unwrap();
     }
     for inbox in &mut inboxes {
-        let got: Vec<u32> = drain_texts(inbox).iter().map(|text| text.parse().unwrap()).collect();
-        assert!(got.iter().copied().eq(1..=10_000), "in order, each once");
+        let got: Vec<usize> = drain_texts(inbox).iter().map(|text| text.parse().unwrap()).collect();
+        assert!(got.iter().copied().eq(1..=COUNT), "in order, each once");
     }
 
     // While nodes join and leave, the order may change, but no message is lost or duplicated.
@@ -763,8 +766,8 @@ async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_
     let flooded = sender.await.unwrap();
     assert!(flooded > 0, "no broadcast overlapped a view change");
     for inbox in &mut inboxes {
-        let got: Vec<u32> = drain_texts(inbox).iter().map(|text| text.parse().unwrap()).collect();
-        let set: BTreeSet<u32> = got.iter().copied().collect();
+        let got: Vec<usize> = drain_texts(inbox).iter().map(|text| text.parse().unwrap()).collect();
+        let set: BTreeSet<usize> = got.iter().copied().collect();
         assert_eq!((got.len(), set.len()), (2_000, 2_000), "each once");
     }
 }

@@ -250,9 +250,10 @@ async fn who_cannot_wait_is_refused_after_a_million_deliveries_until_others_have
 // Catches: events that are taken from the node under one lock and published under another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_group_is_occupied_and_vacant_in_turn_however_many_threads_come_and_go() {
+    const ROUNDS: usize = scaled(100);
     let [muster] = cluster(&Network::new(), ["a"]).await;
     let (mut events, mut transitions) = (muster.events(), 0);
-    for _ in 0..100 {
+    for _ in 0..ROUNDS {
         // At most 960 events per round, so the reader's buffer does not overflow.
         let guest = |muster: Muster| async move {
             for _ in 0..120 {
@@ -268,5 +269,5 @@ async fn a_group_is_occupied_and_vacant_in_turn_however_many_threads_come_and_go
             }
         }
     }
-    assert!(transitions > 100);
+    assert!(transitions > ROUNDS);
 }

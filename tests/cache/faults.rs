@@ -184,6 +184,7 @@ async fn measured_what_was_deleted_on_one_side_of_a_split_stays_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn cache_01_third_join_empties() {
+    const KEYS: usize = scaled(1000);
     let network = Network::new();
     let (mut nodes, mut all): (Vec<Muster>, Vec<Cache>) = (Vec::new(), Vec::new());
     for (i, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
@@ -191,12 +192,12 @@ async fn cache_01_third_join_empties() {
         all.push(open(&nodes[i], &config()).await);
         settled(&nodes, &all).await;
         if i == 0 {
-            fill(&all[0], 1000, "v").await;
+            fill(&all[0], KEYS, "v").await;
         }
         for cache in &all {
             assert_eq!(
-                count_readable(cache, 1000, "v").await,
-                1000,
+                count_readable(cache, KEYS, "v").await,
+                KEYS,
                 "after {name} joined, on {}",
                 cache.peer()
             );
@@ -238,21 +239,22 @@ async fn cache_02_join_without_sync() {
 
 #[tokio::test(start_paused = true)]
 async fn cache_04_no_active_repair() {
+    const KEYS: usize = scaled(1000);
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
-    fill(&all[0], 1000, "v").await;
+    fill(&all[0], KEYS, "v").await;
     network.crash("c");
     remove_node("c", &mut nodes, &mut all);
     // Repair happens without any read.
     settled(&nodes, &all).await;
     for cache in &all {
         let here = cache.scan(Partition::All, 0, |n, _| n + 1).unwrap();
-        assert_eq!((here.value, here.complete), (1000, true), "each of the two nodes has a full replica");
+        assert_eq!((here.value, here.complete), (KEYS, true), "each of the two nodes has a full replica");
     }
     // A second crash therefore loses nothing either.
     network.crash("b");
     remove_node("b", &mut nodes, &mut all);
     settled(&nodes, &all).await;
-    assert_eq!(count_readable(&all[0], 1000, "v").await, 1000);
+    assert_eq!(count_readable(&all[0], KEYS, "v").await, KEYS);
 }
 
 #[tokio::test(start_paused = true)]

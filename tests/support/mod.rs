@@ -26,6 +26,12 @@ pub const WATCHDOG: Duration = Duration::from_secs(60);
 /// The longest stall that a test on the real clock survives, where a timeout must stay below [`WATCHDOG`].
 pub const LONG_STALL: Duration = Duration::from_secs(15);
 
+/// The size of a workload: `full` in release builds, and a fifth of it in debug builds, where the library
+/// validates its tables after every input.
+pub const fn scaled(full: usize) -> usize {
+    if cfg!(debug_assertions) { full / 5 } else { full }
+}
+
 /// True with `MUSTER_TIMING=1`, which enables the checks that hold only if no thread stalls.
 pub fn timing_checks() -> bool {
     std::env::var("MUSTER_TIMING").is_ok_and(|value| value == "1")

@@ -36,7 +36,7 @@ impl Receiver for FrameCounter {
 /// is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn senders_that_wait_for_room_are_all_woken() {
-    let (senders, each) = (16, 2000);
+    let (senders, each) = (16, scaled(2000));
     let link = LinkConfig { queue_frames: 4, ..tolerant_links() };
     let network = Network::builder().link(link).build();
     let counters = [Arc::new(FrameCounter::default()), Arc::new(FrameCounter::default())];
