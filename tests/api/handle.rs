@@ -334,7 +334,7 @@ async fn hazard_17_leave_and_join_again_around_the_cooldown() {
     let (cooldown, flush) = (config.vacancy_cooldown, config.flush_interval);
     let ms = Duration::from_millis;
     let mut offsets = vec![ms(0), ms(1), cooldown / 2, cooldown - ms(250), cooldown - ms(1), cooldown];
-    offsets.extend((0..40).map(|step| cooldown + flush * step / 20));
+    offsets.extend((0..40).step_by(40 / scaled(40)).map(|step| cooldown + flush * step / 20));
     for (i, offset) in offsets.into_iter().enumerate() {
         let group = group_routed_by(&a, "b", &format!("{i}/"));
         let first = c.subscribe(&group).await.unwrap();
@@ -728,6 +728,7 @@ async fn bc_18_the_number_of_shards_is_private() {
 
 #[tokio::test(start_paused = true)]
 async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_it_changes() {
+    const DURING_CHURN: usize = scaled(2_000);
     const COUNT: usize = scaled(10_000);
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
@@ -751,14 +752,14 @@ async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_
         let (a, group) = (nodes[0].clone(), group.clone());
         tokio::spawn(async move {
             let mut flooded = 0;
-            for i in 1..=2_000 {
+            for i in 1..=DURING_CHURN {
                 let receipt = a.broadcast(&group, i.to_string()).await.unwrap();
                 flooded += usize::from(receipt.decision == Decision::Flooded);
             }
             flooded
         })
     };
-    for round in 0..20 {
+    for round in 0..scaled(20) {
         let guest = start(&network, &format!("guest{round}")).await;
         let _stays = guest.subscribe(&group).await.unwrap();
         guest.shutdown().await;
@@ -768,7 +769,7 @@ async fn tr_07_order_holds_while_the_cluster_is_quiet_and_nothing_is_lost_while_
     for inbox in &mut inboxes {
         let got: Vec<usize> = drain_texts(inbox).iter().map(|text| text.parse().unwrap()).collect();
         let set: BTreeSet<usize> = got.iter().copied().collect();
-        assert_eq!((got.len(), set.len()), (2_000, 2_000), "each once");
+        assert_eq!((got.len(), set.len()), (DURING_CHURN, DURING_CHURN), "each once");
     }
 }
 

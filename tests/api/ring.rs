@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::support::{node_id, peer};
+use crate::support::{node_id, peer, scaled};
 
 fn numbered(count: usize) -> Vec<NodeId> {
     (0..count).map(|index| node_id(&format!("node-{index}"))).collect()
@@ -228,7 +228,7 @@ fn ring_04_fewer_replicas_than_asked() {
     for count in 1..=8 {
         for vnodes in [1, 2, 5, 16, 64, 256] {
             let ring = Ring::of(numbered(count), RingConfig { vnodes });
-            for (index, key) in keys(10_000).enumerate() {
+            for (index, key) in keys(scaled(10_000)).enumerate() {
                 let all = ring.owners(&key, count + 3);
                 assert_eq!(all.len(), count);
                 assert_eq!(all.first().copied(), ring.router_for(&key));

@@ -588,7 +588,7 @@ async fn a_transport_that_panics_loses_no_operation() {
 #[tokio::test(start_paused = true)]
 async fn a_term_deeper_than_the_stack_is_refused_by_every_operation() {
     let (_a, cache) = single_node(&config()).await;
-    let deep = || (0..1 << 20).fold(Term::Nil, |inner, _| Term::List(vec![inner]));
+    let deep = || (0..scaled(1 << 20)).fold(Term::Nil, |inner, _| Term::List(vec![inner]));
     let refused = [
         cache.put(record![deep(), 1]).await.unwrap_err(),
         cache.get_key(deep()).await.unwrap_err(),

@@ -59,16 +59,17 @@ async fn who_falls_silent_or_dies_makes_the_others_unready_before_its_session_en
 
 #[tokio::test(start_paused = true)]
 async fn measured_a_join_hides_nothing() {
+    const KEYS: usize = scaled(500);
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let mut all = open_all(&nodes, &config()).await;
-    fill(&all[0], 500, "v").await;
+    fill(&all[0], KEYS, "v").await;
     nodes.push(start(&network, "c").await);
     all.push(open(&nodes[2], &config()).await);
     // Once during the state transfer and once after it.
     for _ in 0..2 {
         for cache in &all {
-            assert_eq!(count_readable(cache, 500, "v").await, 500, "{}", cache.peer());
+            assert_eq!(count_readable(cache, KEYS, "v").await, KEYS, "{}", cache.peer());
         }
         settled(&nodes, &all).await;
     }
@@ -543,8 +544,9 @@ async fn a_drain_that_is_cut_short_by_the_end_says_so() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_comes_back_gets_its_part_again() {
+    const KEYS: usize = scaled(300);
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
-    fill(&all[0], 300, "v").await;
+    fill(&all[0], KEYS, "v").await;
     for round in 0..3 {
         let name = ["a", "b", "c"][round];
         network.crash(name);
@@ -554,7 +556,7 @@ async fn a_node_that_comes_back_gets_its_part_again() {
         all.push(open(nodes.last().unwrap(), &config()).await);
         settled(&nodes, &all).await;
         for cache in &all {
-            assert_eq!(count_readable(cache, 300, "v").await, 300, "round {round}");
+            assert_eq!(count_readable(cache, KEYS, "v").await, KEYS, "round {round}");
         }
     }
 }

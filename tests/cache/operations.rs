@@ -146,12 +146,13 @@ async fn an_ordered_set_gives_all_in_the_order_of_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_reaches_all_partitions_and_keeps_its_order_within_a_key() {
+    const KEYS: usize = scaled(1000);
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config()).await;
-    fill(&all[1], 1000, "v").await;
+    fill(&all[1], KEYS, "v").await;
     for cache in &all {
-        assert_eq!(count_readable(cache, 1000, "v").await, 1000);
+        assert_eq!(count_readable(cache, KEYS, "v").await, KEYS);
     }
     // More than one chunk of data, with each key written twice.
     let large = "x".repeat(40_000);

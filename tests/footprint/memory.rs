@@ -230,6 +230,7 @@ fn reading_allocates_nothing_or_once() {
 /// Steady state with caller a, router b, and one member each on a, b and c.
 #[test]
 fn a_broadcast_allocates_a_bounded_number_of_times() {
+    const COUNT: usize = if cfg!(debug_assertions) { 2_000 } else { 10_000 };
     let mut cluster = Nodes::new(&["a", "b", "c"]);
     let group = cluster.groups("b", 1).remove(0);
     for at in 0..3 {
@@ -256,11 +257,11 @@ fn a_broadcast_allocates_a_bounded_number_of_times() {
     broadcast(&mut cluster, 3_000);
     cluster.reset();
     cluster.settled = 0;
-    broadcast(&mut cluster, 10_000);
-    assert_eq!(cluster.settled, 10_000);
-    let at: Vec<f64> = cluster.counted.iter().map(|c| per_item(c.count_total as i64, 10_000)).collect();
+    broadcast(&mut cluster, COUNT);
+    assert_eq!(cluster.settled, COUNT);
+    let at: Vec<f64> = cluster.counted.iter().map(|c| per_item(c.count_total as i64, COUNT)).collect();
     // One node may free another's allocation, so only the sum is meaningful.
-    let kept = per_item(cluster.counted.iter().map(|c| c.bytes_current).sum(), 10_000);
+    let kept = per_item(cluster.counted.iter().map(|c| c.bytes_current).sum(), COUNT);
     println!("allocations a broadcast: caller {:.2}, router {:.2}, source {:.2}", at[0], at[1], at[2]);
     println!("bytes kept a broadcast: {kept:.2} on all nodes");
     assert!(kept.abs() < 2.0, "a finished broadcast retains memory");

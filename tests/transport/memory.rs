@@ -83,6 +83,9 @@ impl Harness for Memory {
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
         Arc::new(self.0.node(node))
     }
+    fn peers(&self) -> usize {
+        scaled(60)
+    }
     fn skipped(&self, rule: &str, why: &str) {
         panic!("every rule applies here, but {rule} was skipped: {why}");
     }

@@ -527,10 +527,10 @@ async fn every_heal_brings_the_link_back() {
     assert_eq!((a.log.links().len(), b.log.links().len()), (1, 1), "the session must survive");
 }
 
-/// 100 nodes by default; `MUSTER_PEERS=1000` takes about a minute.
+/// 100 nodes by default, 20 in debug builds; `MUSTER_PEERS=1000` takes about a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_peers_all_linked() {
-    let count: usize = std::env::var("MUSTER_PEERS").ok().and_then(|n| n.parse().ok()).unwrap_or(100);
+    let count: usize = std::env::var("MUSTER_PEERS").ok().and_then(|n| n.parse().ok()).unwrap_or(scaled(100));
     // With the default timeouts, the last assertion also bounds the latency of acknowledgements.
     let network = if timing_checks() { Network::new() } else { tolerant_network() };
     let mut nodes = Vec::new();
@@ -595,7 +595,8 @@ async fn throughput() {
 /// every link must work again. `LINK_SEED` sets the first seed and `LINK_SEEDS` their number.
 #[tokio::test(start_paused = true)]
 async fn random_faults_keep_the_contract() {
-    let seeds: u64 = std::env::var("LINK_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(25);
+    let seeds: u64 =
+        std::env::var("LINK_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(scaled(25) as u64);
     let first: u64 = std::env::var("LINK_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     for seed in first..first + seeds {
         random_faults(seed).await;
