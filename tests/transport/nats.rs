@@ -56,7 +56,6 @@ fn limits() -> NatsLimits {
     NatsLimits {
         discovery_window: Duration::from_secs(2),
         claim_timeout: LONG_STALL,
-        shutdown_timeout: LONG_STALL,
         ..NatsLimits::default()
     }
 }
