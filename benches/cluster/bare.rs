@@ -22,8 +22,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::process::Process;
 use super::words::*;
+use super::worker::Worker;
 
 /// How much is read or written at once, in bytes.
 const CHUNK: usize = 64 << 10;
@@ -139,7 +139,7 @@ async fn fan(mut socket: TcpStream) -> std::io::Result<()> {
 
 /// The conductor's end.
 pub(crate) struct Bare {
-    _process: Process,
+    _worker: Worker,
     echo: String,
     fan: String,
     /// As many workers as a node has.
@@ -149,11 +149,11 @@ pub(crate) struct Bare {
 
 impl Bare {
     pub(crate) fn start() -> Self {
-        let mut process = Process::spawn("bare", "bare");
-        let Answer::Listening { echo, fan } = process.hear() else { panic!("no address") };
+        let mut worker = Worker::spawn("bare", "bare");
+        let Answer::Listening { echo, fan } = worker.recv() else { panic!("no address") };
         let many = Builder::new_multi_thread().enable_all().build().unwrap();
         let one = Builder::new_current_thread().enable_all().build().unwrap();
-        Self { _process: process, echo, fan, many, one }
+        Self { _worker: worker, echo, fan, many, one }
     }
 
     /// Answers a second to so many callers on one connection, each of whom waits for one at a time.
@@ -213,8 +213,8 @@ impl Bare {
 
     /// How long after a `kill -9` of the other end its socket says that it is closed.
     pub(crate) fn close(&self) -> Duration {
-        let mut process = Process::spawn("bare", "killed");
-        let Answer::Listening { echo, .. } = process.hear() else { panic!("no address") };
+        let mut worker = Worker::spawn("bare", "killed");
+        let Answer::Listening { echo, .. } = worker.recv() else { panic!("no address") };
         self.many.block_on(async {
             let mut socket = connect(&echo, b'e').await;
             let closed = tokio::spawn(async move {
@@ -222,7 +222,7 @@ impl Bare {
                 Instant::now()
             });
             let began = Instant::now();
-            tokio::task::block_in_place(|| process.kill());
+            tokio::task::block_in_place(|| worker.process.kill().unwrap());
             closed.await.unwrap() - began
         })
     }

@@ -86,7 +86,7 @@ pub(crate) fn kill(report: &mut Report, bare: &Bare) {
         begin(&mut lab, &groups);
         let mut router = lab.remove("b");
         let fault = now();
-        router.kill();
+        router.process.kill().unwrap();
         lab.ready();
         let_run(many(500, 100) as u64);
         let latest = end(&mut lab, fault, &mut books);
@@ -107,9 +107,9 @@ pub(crate) fn freeze(report: &mut Report) {
     for _ in 0..many(3, 1) {
         begin(&mut lab, &groups);
         let fault = now();
-        lab.node("b").signal("-STOP");
+        lab.node("b").process.freeze().unwrap();
         let_run(1200);
-        lab.node("b").signal("-CONT");
+        lab.node("b").process.thaw().unwrap();
         lab.ready();
         let_run(100);
         let latest = end(&mut lab, fault, &mut books);

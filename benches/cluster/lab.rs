@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::process::Process;
 use super::words::*;
+use super::worker::Worker;
 
 pub(crate) struct Lab {
-    nodes: BTreeMap<&'static str, (Process, String)>,
+    nodes: BTreeMap<&'static str, (Worker, String)>,
 }
 
 impl Lab {
@@ -14,18 +14,18 @@ impl Lab {
     pub(crate) fn of(names: &[&'static str]) -> Self {
         let mut lab = Self { nodes: BTreeMap::new() };
         for name in names {
-            lab.start(name, Process::spawn("node", name));
+            lab.start(name, Worker::spawn("node", name));
         }
         lab.ready();
         lab
     }
 
     /// Starts a node in a process that waits for it; when it began.
-    pub(crate) fn start(&mut self, name: &'static str, mut process: Process) -> Nanos {
+    pub(crate) fn start(&mut self, name: &'static str, mut worker: Worker) -> Nanos {
         let seeds = self.nodes.values().map(|(_, address)| address.clone()).collect();
-        match process.ask(&Act::Start { name: name.into(), seeds }) {
+        match worker.ask(&Act::Start { name: name.into(), seeds }) {
             Answer::Started { address, began } => {
-                self.nodes.insert(name, (process, address));
+                self.nodes.insert(name, (worker, address));
                 began
             }
             other => panic!("{other:?}"),
@@ -34,7 +34,7 @@ impl Lab {
 
     /// A process of this name is put in the place of one that has ended.
     pub(crate) fn restart(&mut self, name: &'static str) {
-        self.start(name, Process::spawn("node", name));
+        self.start(name, Worker::spawn("node", name));
         self.ready();
     }
 
@@ -42,12 +42,12 @@ impl Lab {
         self.nodes.keys().copied().collect()
     }
 
-    pub(crate) fn node(&mut self, name: &str) -> &mut Process {
+    pub(crate) fn node(&mut self, name: &str) -> &mut Worker {
         &mut self.nodes.get_mut(name).expect("it runs").0
     }
 
     /// Takes a node out, for instance because it is to die.
-    pub(crate) fn remove(&mut self, name: &str) -> Process {
+    pub(crate) fn remove(&mut self, name: &str) -> Worker {
         self.nodes.remove(name).expect("it runs").0
     }
 
@@ -58,9 +58,9 @@ impl Lab {
     /// Asks these at the same time.
     pub(crate) fn ask_all(&mut self, names: &[&str], act: &Act) -> Vec<Answer> {
         for name in names {
-            self.node(name).tell(act);
+            self.node(name).send(act);
         }
-        names.iter().map(|name| self.node(name).hear()).collect()
+        names.iter().map(|name| self.node(name).recv()).collect()
     }
 
     /// Waits until all are ready with all; when the last one was.

@@ -6,17 +6,19 @@ mod faults;
 mod lab;
 mod node;
 mod pass;
+#[path = "../../examples/support/process.rs"]
 mod process;
 mod replay;
 mod rows;
 mod words;
+mod worker;
 
 use crate::support::report::Report;
 
 use words::{Nanos, now};
 
 pub(crate) fn main() {
-    match std::env::var(process::CHILD).as_deref() {
+    match std::env::var(worker::CHILD).as_deref() {
         Ok("node") => node::main(),
         Ok("pass") => pass::main(),
         Ok(_) => bare::main(),

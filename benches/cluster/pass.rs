@@ -24,8 +24,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
-use super::process::Process;
 use super::words::*;
+use super::worker::Worker;
 
 const CHUNK: usize = 64 << 10;
 /// As the links do: what is written next by one that has rested for less waits for the tasks that are ready.
@@ -327,16 +327,16 @@ async fn write(peer: Arc<Peer>, mut socket: OwnedWriteHalf) -> std::io::Result<(
 // ---- the conductor
 
 /// So many processes, each connected with all.
-pub(crate) struct Passers(Vec<Process>);
+pub(crate) struct Passers(Vec<Worker>);
 
 impl Passers {
     pub(crate) fn of(count: usize) -> Self {
         let (mut processes, mut seeds) = (Vec::new(), Vec::new());
         for index in 0..count {
-            let mut process = Process::spawn("pass", "pass");
+            let mut worker = Worker::spawn("pass", "pass");
             let act = Act::Start { name: index.to_string(), seeds: seeds.clone() };
-            let Answer::Started { address, .. } = process.ask(&act) else { panic!("no address") };
-            processes.push(process);
+            let Answer::Started { address, .. } = worker.ask(&act) else { panic!("no address") };
+            processes.push(worker);
             seeds.push(address);
         }
         Self(processes)
@@ -347,10 +347,10 @@ impl Passers {
     pub(crate) fn run(&mut self, act: &Act, callers: usize) -> (f64, f64) {
         let before = self.busy();
         let calling = &mut self.0[..callers];
-        calling.iter_mut().for_each(|process| process.tell(act));
+        calling.iter_mut().for_each(|worker| worker.send(act));
         let (mut count, mut longest) = (0, 0);
-        for process in calling {
-            let Answer::Took { count: done, nanos } = process.hear() else { panic!("no count") };
+        for worker in calling {
+            let Answer::Took { count: done, nanos } = worker.recv() else { panic!("no count") };
             count += done;
             longest = longest.max(nanos);
         }
@@ -358,7 +358,7 @@ impl Passers {
     }
 
     fn busy(&mut self) -> Nanos {
-        let each = self.0.iter_mut().map(|process| match process.ask(&Act::Stats) {
+        let each = self.0.iter_mut().map(|worker| match worker.ask(&Act::Stats) {
             Answer::Stats { busy, .. } => busy,
             other => panic!("{other:?}"),
         });

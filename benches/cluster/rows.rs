@@ -116,7 +116,7 @@ pub(crate) fn broadcasts(report: &mut Report, bare: &Bare) {
         let what = format!("one broadcast of {}, processor time of all processes", shown(count));
         report.row(Row::paired(&what, Unit::Seconds, &spent, "that of the three", Target::Shown));
     }
-    let what = "frames of 100 B from a bare process that fills its buffers to one that counts them";
+    let what = "frames of 100 B from a bare worker that fills its buffers to one that counts them";
     report.row(Row::alone(what, Unit::PerSecond, median(frames), "none", Target::Shown));
 }
 
@@ -192,7 +192,7 @@ pub(crate) fn rebalance(report: &mut Report, bare: &Bare, count: usize) {
     let (mut joining, mut leaving, mut join_stall, mut cast_stall) = (vec![], vec![], vec![], vec![]);
     let (mut failed, mut calls) = (0, 0);
     for round in 0..many(3, 1) {
-        let process = super::process::Process::spawn("node", "c");
+        let worker = super::worker::Worker::spawn("node", "c");
         let rest = many(400, 50) as u64;
         // the same probes while nothing happens
         lab.ask("b", Act::Probe { prefix: format!("calm{round}:") });
@@ -200,7 +200,7 @@ pub(crate) fn rebalance(report: &mut Report, bare: &Bare, count: usize) {
         let calm = lab.probed("b");
         lab.ask("b", Act::Probe { prefix: format!("busy{round}:") });
         let_run(rest / 4);
-        let began = lab.start("c", process);
+        let began = lab.start("c", worker);
         let ready = lab.ready();
         let (bytes_in, bytes_out) = lab.bytes("c");
         let_run(rest / 4);
@@ -245,11 +245,11 @@ pub(crate) fn trace(report: &mut Report, bare: &Bare) {
     for _ in 0..many(2, 1) {
         let mut lab = Lab::of(&NODES);
         for (index, name) in NODES.iter().enumerate() {
-            lab.node(name).tell(&Act::Replay { nodes: NODES.len(), index, callers: CALLERS });
+            lab.node(name).send(&Act::Replay { nodes: NODES.len(), index, callers: CALLERS });
         }
         let mut all = Replayed::default();
         for name in NODES {
-            let Answer::Replayed(one) = lab.node(name).hear() else { panic!("no end") };
+            let Answer::Replayed(one) = lab.node(name).recv() else { panic!("no end") };
             all.events += one.events;
             all.says += one.says;
             all.bytes += one.bytes;

@@ -6,13 +6,11 @@
     reason = "a test that cannot go on says so by panicking"
 )]
 
-use std::io::{BufRead, BufReader, Write};
-use std::path::PathBuf;
-use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::process::{Process, WATCHDOG};
 
 /// The example, built with the features of this test: nothing is to be done if all targets were built.
 fn example() -> PathBuf {
@@ -35,88 +33,50 @@ fn example() -> PathBuf {
     folder.join("examples/node")
 }
 
-struct Node {
-    child: Child,
-    input: ChildStdin,
-    lines: Receiver<String>,
-    heard: Vec<String>,
+fn start(binary: &Path, name: &str, seed: Option<&str>) -> Process {
+    let mut command = Command::new(binary);
+    command.args(["--id", name, "--listen", "127.0.0.1:0"]);
+    command.args(seed.iter().flat_map(|seed| ["--seed", seed]));
+    Process::spawn(name, &mut command).unwrap()
 }
 
-impl Node {
-    fn start(name: &str, seed: Option<&str>) -> Self {
-        let mut command = Command::new(example());
-        command.args(["--id", name, "--listen", "127.0.0.1:0"]);
-        command.args(seed.iter().flat_map(|seed| ["--seed", seed]));
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        let (told, lines) = mpsc::channel();
-        std::thread::spawn(move || {
-            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| told.send(line))
-        });
-        Self { child, input, lines, heard: Vec::new() }
-    }
-
-    fn say(&mut self, line: &str) {
-        writeln!(self.input, "{line}").unwrap();
-    }
-
-    /// The first line, of those not looked at yet, that holds this.
-    fn until(&mut self, part: &str) -> String {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let left = end.saturating_duration_since(Instant::now());
-            let line = self.lines.recv_timeout(left);
-            let line = line.unwrap_or_else(|_| panic!("no {part:?} after {:?}", self.heard));
-            self.heard.push(line.clone());
-            if line.contains(part) {
-                return line;
-            }
-        }
-    }
-
-    /// Asks for its status until it has links to so many.
-    fn until_connected(&mut self, others: usize) {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            self.say("status");
-            let line = self.until(" connected, ");
-            if line.starts_with("Ready, ") && line.contains(&format!(", {others} connected, 0 suspect")) {
-                return;
-            }
-            assert!(Instant::now() < end, "never {others}: {:?}", self.heard);
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
+/// Sends a command and returns the next line that contains `expected`.
+fn ask(node: &mut Process, command: &str, expected: &str) -> String {
+    node.send_line(command).unwrap();
+    node.recv_containing(expected).unwrap()
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+/// Polls the node's status until it is ready and connected to exactly `peers` nodes.
+fn until_connected(node: &mut Process, peers: usize) {
+    let deadline = Instant::now() + WATCHDOG;
+    loop {
+        let line = ask(node, "status", " connected, ");
+        if line.starts_with("Ready, ") && line.contains(&format!(", {peers} connected, 0 suspect")) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{}: expected {peers} peers, last status: {line}", node.name());
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
 fn processes_find_each_other_talk_and_leave() {
-    let mut a = Node::start("a", None);
-    let listens = a.until("listens on ");
-    let address = listens.rsplit(' ').next().unwrap().to_owned();
-    let mut others = ["b", "c"].map(|name| Node::start(name, Some(&address)));
-    a.until_connected(2);
-    let [b, c] = &mut others;
-    for node in [&mut *b, &mut *c] {
-        node.until_connected(2);
-        node.say("join lobby");
-        node.until("joined lobby");
+    let binary = example();
+    let mut a = start(&binary, "a", None);
+    let listens = a.recv_containing("listens on ").unwrap();
+    let address = listens.rsplit(' ').next().unwrap();
+    let [mut b, mut c] = ["b", "c"].map(|name| start(&binary, name, Some(address)));
+    until_connected(&mut a, 2);
+    for node in [&mut b, &mut c] {
+        until_connected(node, 2);
+        ask(node, "join lobby", "joined lobby");
     }
-    a.say("say lobby hello there");
-    a.until("sent (");
-    for node in [&mut *b, &mut *c] {
-        let line = node.until("[lobby]");
+    ask(&mut a, "say lobby hello there", "sent (");
+    for node in [&b, &c] {
+        let line = node.recv_containing("[lobby]").unwrap();
         assert!(line.starts_with("[lobby] a") && line.ends_with("hello there"), "{line}");
     }
-    b.say("quit");
-    b.until("ended");
-    assert!(b.child.wait().unwrap().success());
-    a.until_connected(1);
+    ask(&mut b, "quit", "ended");
+    assert!(b.wait().unwrap().success());
+    until_connected(&mut a, 1);
 }

@@ -2,11 +2,14 @@
 
 mod agent;
 mod example_node;
+mod harness;
 #[cfg(feature = "nats")]
 mod nats;
 #[cfg(feature = "nats")]
 #[path = "../support/nats.rs"]
 mod nats_server;
 mod netns;
+#[path = "../../examples/support/process.rs"]
+mod process;
 mod relay;
 mod tcp;

@@ -1,8 +1,8 @@
 //! The nodes of the check as processes of their own: this program again, once for each node.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::net::SocketAddr;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::Failure;
 use super::cluster::Stop;
+use super::process::Process;
 use super::tcp::{Mesh, free_addresses};
 
 /// What a node does not do in this time it does not do.
@@ -27,21 +28,13 @@ pub(crate) struct Fleet {
 struct Place {
     name: Arc<str>,
     http: SocketAddr,
-    process: Mutex<Option<Process>>,
+    process: Mutex<Option<Running>>,
 }
 
-struct Process {
-    child: Child,
-    input: Option<ChildStdin>,
+/// A node process and the last state that it reported.
+struct Running {
+    process: Process,
     state: watch::Receiver<State>,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // An error means that it has ended.
-        let _ended = self.child.kill();
-        let _status = self.child.wait();
-    }
 }
 
 impl Fleet {
@@ -77,15 +70,15 @@ impl Fleet {
     pub(crate) async fn stop_node(&self, name: &str, stop: Stop) -> Result<(), Failure> {
         let place = self.place(name)?;
         let process = place.process.lock().take();
-        let mut process = process.ok_or_else(|| format!("{name} does not run"))?;
-        let ended = tokio::task::spawn_blocking(move || {
-            match stop {
-                Stop::Orderly => drop(process.input.take()),
-                Stop::Crash => process.child.kill()?,
+        let mut process = process.ok_or_else(|| format!("{name} does not run"))?.process;
+        let exited = tokio::task::spawn_blocking(move || match stop {
+            Stop::Orderly => {
+                process.close_input();
+                process.wait()
             }
-            process.child.wait()
+            Stop::Crash => process.kill(),
         });
-        let status = tokio::time::timeout(PATIENCE, ended).await???;
+        let status = exited.await??;
         match stop {
             Stop::Orderly if !status.success() => Err(format!("{name} ended with {status}").into()),
             Stop::Orderly | Stop::Crash => Ok(()),
@@ -125,18 +118,13 @@ impl Fleet {
             }
             command.args(["--seed", address.as_str()]);
         }
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let input = child.stdin.take();
-        let output = child.stdout.take().ok_or("no output")?;
-        let (told, state) = watch::channel((false, 0));
-        std::thread::spawn(move || {
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                if let Some(state) = read(&line) {
-                    told.send_replace(state);
-                }
+        let (sender, state) = watch::channel((false, 0));
+        let child = Process::spawn_with(&place.name, &mut command, move |line| {
+            if let Some(state) = read(&line) {
+                sender.send_replace(state);
             }
-        });
-        *process = Some(Process { child, input, state });
+        })?;
+        *process = Some(Running { process: child.with_watchdog(PATIENCE), state });
         Ok(())
     }
 }

@@ -20,6 +20,9 @@ pub(crate) mod nats;
 #[cfg(feature = "tcp")]
 pub(crate) mod one;
 mod outbox;
+#[cfg(feature = "tcp")]
+#[path = "../../support/process.rs"]
+mod process;
 pub(crate) mod replay;
 mod server;
 mod session;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use super::handle::Agent;
 use super::ledger::{Account, Ledger};
-use super::process::Agent;
 use super::words::*;
 
 /// One scenario at a time: each has the machine for itself, so that times mean something.

@@ -17,7 +17,7 @@
 )]
 
 pub mod child;
+pub mod handle;
 pub mod lab;
 pub mod ledger;
-pub mod process;
 pub mod words;

@@ -1,0 +1,146 @@
+//! One node process, seen from the test.
+
+use std::cell::RefCell;
+use std::io::ErrorKind;
+use std::process::Command as Program;
+use std::time::Instant;
+
+use super::child;
+use super::words::*;
+use crate::process::{Process, WATCHDOG};
+
+pub struct Agent {
+    pub name: String,
+    process: Process,
+    heard: RefCell<Heard>,
+    next: u64,
+}
+
+/// All that it has said.
+#[derive(Default)]
+pub struct Heard {
+    answers: Vec<(u64, Result<Answer, String>)>,
+    pub states: Vec<State>,
+    pub events: Vec<(Micros, Happened, String)>,
+    pub casts: Vec<Cast>,
+}
+
+impl Agent {
+    /// Starts the process, in the network namespace if there is one.
+    pub fn spawn(name: &str, namespace: Option<&str>) -> Self {
+        let binary = std::env::current_exe().unwrap();
+        let mut program = match namespace {
+            None => Program::new(&binary),
+            Some(namespace) => {
+                let mut program = Program::new("ip");
+                program.args(["netns", "exec", namespace]).arg(&binary);
+                program
+            }
+        };
+        program.args(["--exact", child::TEST, "--nocapture", "--test-threads=1"]).env(child::ASKED, "1");
+        let process = Process::spawn(name, &mut program).unwrap();
+        Self { name: name.to_owned(), process, heard: RefCell::default(), next: 1 }
+    }
+
+    /// Says it without waiting; [`Agent::answer`] waits.
+    pub fn tell(&mut self, act: Act) -> u64 {
+        let re = self.next;
+        self.next += 1;
+        self.process.send_json(&Command { re, act }).unwrap();
+        re
+    }
+
+    pub fn answer(&mut self, re: u64) -> Result<Answer, String> {
+        let found = self.wait("an answer", |heard| {
+            let place = heard.answers.iter().position(|(about, _)| *about == re)?;
+            Some(heard.answers.swap_remove(place).1)
+        });
+        found.unwrap_or_else(|| Err(format!("{} ended without an answer", self.name)))
+    }
+
+    pub fn ask(&mut self, act: Act) -> Answer {
+        let what = format!("{act:?}");
+        let re = self.tell(act);
+        self.answer(re).unwrap_or_else(|error| panic!("{}: {what}: {error}", self.name))
+    }
+
+    /// Waits until `look` finds something; `None` if the process ended before.
+    pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&mut Heard) -> Option<T>) -> Option<T> {
+        let deadline = Instant::now() + WATCHDOG;
+        loop {
+            self.catch_up();
+            if let Some(found) = look(&mut self.heard.borrow_mut()) {
+                return Some(found);
+            }
+            match self.process.recv_line_before(deadline) {
+                Ok(line) => self.record(&line),
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => return None,
+                Err(error) => panic!("{error}: expected {what}\n{}", self.history()),
+            }
+        }
+    }
+
+    pub fn heard<T>(&self, look: impl FnOnce(&Heard) -> T) -> T {
+        self.catch_up();
+        look(&self.heard.borrow())
+    }
+
+    /// What it has said of the cluster, in order, for a failure.
+    pub fn history(&self) -> String {
+        self.catch_up();
+        let heard = self.heard.borrow();
+        let states = heard.states.iter().map(|s| (s.at, format!("ready {} {:?}", s.ready, s.view)));
+        let events = heard.events.iter().map(|(at, what, node)| (*at, format!("{what:?} {node}")));
+        let mut all: Vec<_> = states.chain(events).collect();
+        all.sort();
+        all.iter().map(|(at, what)| format!("  {at} {what}\n")).collect()
+    }
+
+    /// `kill -9`. What it said before is still read; returns when that is done.
+    pub fn kill(&mut self) {
+        self.process.kill().unwrap();
+        self.read_to_end();
+    }
+
+    /// Lets it end by itself.
+    pub fn end(&mut self) {
+        self.process.close_input();
+        self.process.wait().unwrap();
+        self.read_to_end();
+    }
+
+    /// `SIGSTOP`; returns when it has been sent.
+    pub fn freeze(&mut self) {
+        self.process.freeze().unwrap();
+    }
+
+    /// `SIGCONT`; returns when it has been sent.
+    pub fn thaw(&mut self) {
+        self.process.thaw().unwrap();
+    }
+
+    fn read_to_end(&self) {
+        self.wait("the end of the output", |_| None::<()>);
+    }
+
+    /// Records all lines that have arrived, so that a condition is never tested against an outdated state.
+    fn catch_up(&self) {
+        while let Some(line) = self.process.try_recv_line() {
+            self.record(&line);
+        }
+    }
+
+    fn record(&self, line: &str) {
+        // The child's test runner prints lines of its own.
+        if !line.starts_with('{') {
+            return;
+        }
+        let mut heard = self.heard.borrow_mut();
+        match serde_json::from_str(line).unwrap_or_else(|error| panic!("{}: {error}: {line}", self.name)) {
+            Word::Answer { re, result } => heard.answers.push((re, result)),
+            Word::State(state) => heard.states.push(state),
+            Word::Event { at, what, node } => heard.events.push((at, what, node)),
+            Word::Cast(cast) => heard.casts.push(cast),
+        }
+    }
+}
