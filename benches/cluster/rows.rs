@@ -116,7 +116,7 @@ pub(crate) fn broadcasts(report: &mut Report, bare: &Bare) {
         let what = format!("one broadcast of {}, processor time of all processes", shown(count));
         report.row(Row::paired(&what, Unit::Seconds, &spent, "that of the three", Target::Shown));
     }
-    let what = "frames of 100 B from a bare worker that fills its buffers to one that counts them";
+    let what = "frames of 100 B from a bare process that fills its buffers to one that counts them";
     report.row(Row::alone(what, Unit::PerSecond, median(frames), "none", Target::Shown));
 }
 
