@@ -11,15 +11,16 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::process::{Process, WATCHDOG};
+use crate::turn::Turn;
 
 /// The example, built with the features of this test: nothing is to be done if all targets were built.
 fn example() -> PathBuf {
     let features = [("tcp", cfg!(feature = "tcp")), ("gossip", cfg!(feature = "gossip"))]
         .into_iter()
         .chain([("nats", cfg!(feature = "nats")), ("cache", cfg!(feature = "cache"))])
-        .chain([("testing", cfg!(feature = "testing"))]);
+        .chain([("consensus", cfg!(feature = "consensus")), ("testing", cfg!(feature = "testing"))]);
     let features: Vec<&str> = features.filter(|(_, on)| *on).map(|(name, _)| name).collect();
-    // target/debug/deps/example_node-0123
+    // target/debug/deps/processes-0123
     let own = std::env::current_exe().unwrap();
     let folder = own.parent().and_then(|deps| deps.parent()).expect("a folder of builds");
     let target = folder.parent().expect("the target folder");
@@ -61,6 +62,7 @@ fn until_connected(node: &mut Process, peers: usize) {
 
 #[test]
 fn processes_find_each_other_talk_and_leave() {
+    let _turn = Turn::shared();
     let binary = example();
     let mut a = start(&binary, "a", None);
     let listens = a.recv_containing("listens on ").unwrap();

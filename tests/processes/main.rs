@@ -13,3 +13,4 @@ mod netns;
 mod process;
 mod relay;
 mod tcp;
+mod turn;

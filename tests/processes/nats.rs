@@ -7,8 +7,6 @@
     reason = "helpers of tests are no test functions"
 )]
 
-mod nats_server;
-
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,9 +16,11 @@ use bytes::Bytes;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::nats::{NatsLimits, NatsTransport, async_nats};
 use muster_router::{Membership, Message, Muster, Status};
-use nats_server::{NatsServer, is_installed};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
+
+use crate::nats_server::{NatsServer, is_installed};
+use crate::turn::Turn;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const GROUPS: usize = 12;
@@ -259,6 +259,7 @@ async fn a_node_that_is_killed_under_load_and_comes_back() {
     if !is_installed("a node that is killed") {
         return;
     }
+    let _turn = Turn::shared();
     let server = NatsServer::start();
     let lab = Arc::new(Lab::new("a node is killed and comes back", &server));
     lab.start_all(&["a", "b", "c", "d"]).await;
@@ -282,6 +283,7 @@ async fn a_server_that_restarts_under_load_loses_nothing() {
     if !is_installed("a server that restarts") {
         return;
     }
+    let _turn = Turn::shared();
     let mut server = NatsServer::start();
     let lab = Arc::new(Lab::new("the server restarts twice", &server));
     lab.start_all(&["a", "b", "c"]).await;
@@ -313,6 +315,7 @@ async fn a_server_that_stays_away_for_longer_than_the_grace() {
     if !is_installed("a server that stays away") {
         return;
     }
+    let _turn = Turn::shared();
     let mut server = NatsServer::start();
     let mut lab = Lab::new("the server is away for longer than the grace", &server);
     lab.link.reconnect_grace = Duration::from_secs(1);
@@ -339,6 +342,7 @@ async fn a_slow_consumer_loses_nothing() {
     if !is_installed("a slow consumer") {
         return;
     }
+    let _turn = Turn::shared();
     let server = NatsServer::start();
     let mut lab = Lab::new("a slow consumer", &server);
     lab.client = || NatsTransport::connect_options().subscription_capacity(6);
@@ -362,6 +366,7 @@ async fn a_server_that_takes_small_messages_only() {
     }
     let config = std::env::temp_dir().join(format!("muster-nats-small-{}.conf", std::process::id()));
     std::fs::write(&config, "max_payload: 1024\n").expect("a file");
+    let _turn = Turn::shared();
     let server = NatsServer::start_with(&["-c", config.to_str().expect("UTF-8")]);
     let mut lab = Lab::new("max_payload of 1 KiB, broadcasts of 100 KB", &server);
     lab.body = 100_000;

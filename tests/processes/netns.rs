@@ -16,22 +16,12 @@
     reason = "what is not as expected fails the test"
 )]
 
-#[path = "support/agent/mod.rs"]
-mod agent;
-#[path = "support/relay.rs"]
-mod relay;
-
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use agent::lab::{Lab, Times, millis_since};
-use agent::words::{Happened, now};
-
-/// Not a test of its own: the process that is a node.
-#[test]
-fn a_node_process() {
-    agent::child::main_if_asked();
-}
+use crate::agent::lab::{Lab, Times, millis_since};
+use crate::agent::words::{Happened, now};
+use crate::relay;
 
 /// Runs a program; what it says if it fails.
 fn run(line: &str) -> Result<(), String> {

@@ -10,17 +10,8 @@
     reason = "what is not as expected fails the test"
 )]
 
-#[path = "support/agent/mod.rs"]
-mod agent;
-
-use agent::lab::{Lab, Times, millis_since};
-use agent::words::{Happened, now};
-
-/// Not a test of its own: the process that is a node.
-#[test]
-fn a_node_process() {
-    agent::child::main_if_asked();
-}
+use crate::agent::lab::{Lab, Times, millis_since};
+use crate::agent::words::{Happened, now};
 
 /// A killed process closes its connections, so it is missed at once; a frozen one is suspect after half a second.
 const LATEST: u64 = 600_000;

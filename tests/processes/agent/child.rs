@@ -17,14 +17,15 @@ use tokio::time::Instant;
 use super::words::*;
 
 /// The test that is a node if it is asked to be one, and the variable that asks.
-pub const TEST: &str = "a_node_process";
+pub const TEST: &str = "agent::child::a_node_process";
 pub const ASKED: &str = "MUSTER_TEST_NODE";
 
 /// How many broadcasts of one node may be under way.
 const UNDER_WAY: usize = 100_000;
 
-/// To be called by the test [`TEST`].
-pub fn main_if_asked() {
+/// The entry point of a node process. In an ordinary test run it does nothing.
+#[test]
+fn a_node_process() {
     if std::env::var_os(ASKED).is_none() {
         return;
     }

@@ -4,14 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-
 use super::handle::Agent;
 use super::ledger::{Account, Ledger};
 use super::words::*;
+use crate::turn::Turn;
 
-/// One scenario at a time: each has the machine for itself, so that times mean something.
-static TURN: Mutex<()> = Mutex::new(());
 static LABS: AtomicU32 = AtomicU32::new(0);
 
 const PORT: u16 = 7001;
@@ -29,7 +26,7 @@ pub struct Lab {
     pub gossip: bool,
     /// The network namespaces of nodes that have one.
     pub namespaces: BTreeMap<String, String>,
-    _turn: MutexGuard<'static, ()>,
+    _turn: Turn,
 }
 
 /// Detection and recovery of a scenario, in milliseconds after the fault.
@@ -45,7 +42,7 @@ pub fn millis_since(fault: Micros, at: Micros) -> u64 {
 
 impl Lab {
     pub fn new(scenario: &'static str) -> Self {
-        let turn = TURN.lock();
+        let turn = Turn::exclusive();
         Self {
             agents: BTreeMap::new(),
             ledger: Ledger::default(),

@@ -5,7 +5,7 @@
 //!             └── Ledger: who sent what when, who had to get it, who did
 //! ```
 //!
-//! A child is the test binary itself, run for the one test that calls [`child::main_if_asked`]. It ends when its
+//! A child is the test binary itself, run for the one test [`child::TEST`]. It ends when its
 //! standard input ends, so no child outlives its test.
 #![allow(
     dead_code,
