@@ -1,4 +1,6 @@
 //! Clusters of real processes that are killed, frozen, partitioned and upgraded.
+//!
+//! The tests assert counts and print times. `MUSTER_TIMING=1` also enforces their time bounds.
 
 mod agent;
 mod example_node;

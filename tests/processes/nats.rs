@@ -285,7 +285,11 @@ async fn a_server_that_restarts_under_load_loses_nothing() {
     }
     let _turn = Turn::shared();
     let mut server = NatsServer::start();
-    let lab = Arc::new(Lab::new("the server restarts twice", &server));
+    let mut lab = Lab::new("the server restarts twice", &server);
+    // The links must outlast the restart, however slow the machine is.
+    (lab.link.reconnect_grace, lab.link.ping_timeout, lab.link.stall_timeout) =
+        (PATIENCE, PATIENCE, PATIENCE);
+    let lab = Arc::new(lab);
     lab.start_all(&["a", "b", "c"]).await;
     let loads: Vec<Load> = ["a", "b", "c"].map(|name| lab.load(name)).into();
     for round in 1..=2 {

@@ -102,7 +102,17 @@ impl Wires {
 
     /// A cluster of all nodes, whole.
     fn lab(&self, scenario: &'static str) -> Lab {
+        self.start(Lab::new(scenario))
+    }
+
+    /// Like [`Self::lab`], for a fault that must not take a link down.
+    fn lab_that_keeps_links(&self, scenario: &'static str) -> Lab {
         let mut lab = Lab::new(scenario);
+        lab.keep_links(&self.nodes.iter().map(String::as_str).collect::<Vec<_>>());
+        self.start(lab)
+    }
+
+    fn start(&self, mut lab: Lab) -> Lab {
         lab.gossip = cfg!(feature = "gossip");
         for node in &self.nodes {
             lab.namespaces.insert(node.clone(), self.namespace(node));
@@ -215,7 +225,7 @@ fn hazard_15_a_full_split_by_link_down_heals() {
 fn hazard_14_a_short_split_loses_nothing() {
     let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab("split for 1 s");
+    let mut lab = wires.lab_that_keeps_links("split for 1 s");
     lab.join_on(&all, "one");
     lab.load(&all, "one", 40, 64);
     lab.let_run(1000);
@@ -298,7 +308,7 @@ fn bc_23_a_connection_that_went_silent_does_not_block_the_next() {
 fn loss_of_5_percent_costs_time_and_no_message() {
     let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab("5 % loss");
+    let mut lab = wires.lab_that_keeps_links("5 % loss");
     lab.join_on(&all, "one");
     for node in all {
         wires.filter(node, "numgen random mod 100 < 5");
@@ -318,7 +328,7 @@ fn loss_of_5_percent_costs_time_and_no_message() {
 fn a_low_rate_by_tbf_costs_time_and_no_message() {
     let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab("4 Mbit/s by tbf");
+    let mut lab = wires.lab_that_keeps_links("4 Mbit/s by tbf");
     lab.join_on(&all, "one");
     for node in all {
         wires.in_node(node, "tc qdisc add dev eth0 root tbf rate 4mbit burst 32kbit latency 400ms");

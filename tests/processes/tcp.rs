@@ -10,7 +10,7 @@
     reason = "what is not as expected fails the test"
 )]
 
-use crate::agent::lab::{Lab, Times, millis_since};
+use crate::agent::lab::{Lab, Times, check_time, millis_since};
 use crate::agent::words::{Happened, now};
 
 /// A killed process closes its connections, so it is missed at once; a frozen one is suspect after half a second.
@@ -39,7 +39,7 @@ fn kill_the_router(mut lab: Lab) {
         Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, whole)) };
     let (account, lag) = lab.close(times);
     assert!(account.flooded > 0, "the router was killed with broadcasts in hand");
-    assert!(account.latest <= LATEST + lag, "the latest after {} ms, lag {lag} us", account.latest / 1000);
+    check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
 #[test]
@@ -57,7 +57,10 @@ fn hazard_13_kill_9_of_the_router_with_gossip() {
 #[test]
 fn hazard_27_a_router_under_sigstop_for_a_moment_loses_nothing() {
     let (all, rest) = (["a", "b", "c"], ["a", "b"]);
-    let mut lab = Lab::of("SIGSTOP of the router for 1.5 s", all);
+    let mut lab = Lab::new("SIGSTOP of the router for 1.5 s");
+    lab.keep_links(&all);
+    lab.start_all(&all);
+    lab.until_whole(&all);
     let group = lab.routed_by("a", "c", "busy");
     for node in all {
         lab.join(node, &group);
@@ -80,7 +83,7 @@ fn hazard_27_a_router_under_sigstop_for_a_moment_loses_nothing() {
     let times =
         Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(thawed, back)) };
     let (account, lag) = lab.close(times);
-    assert!(account.latest <= LATEST + lag, "the latest after {} ms, lag {lag} us", account.latest / 1000);
+    check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
 /// For longer: the others go on without it, and it is a member again when it wakes.
@@ -113,7 +116,7 @@ fn hazard_27_a_router_under_sigstop_for_long_comes_back() {
     let times =
         Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, whole)) };
     let (account, lag) = lab.close(times);
-    assert!(account.latest <= LATEST + lag, "the latest after {} ms, lag {lag} us", account.latest / 1000);
+    check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
 /// Killed and back in less than a second, as its process manager would do it.
@@ -133,14 +136,13 @@ fn restart(scenario: &'static str, clock_set_back: bool) {
     }
     lab.launch(&["c"]);
     let started = millis_since(fault, now());
-    println!("    started again after {started} ms");
     let whole = lab.until_whole(&all);
     lab.join("c", &group);
     lab.load(&["c"], &group, 100, 64);
     lab.let_run(1000);
     lab.rest(&all);
     let (_, lag) = lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
-    assert!(started * 1000 <= 1_000_000 + lag, "it started after {started} ms, lag {lag} us");
+    check_time("restart", started * 1000, 1_000_000, lag);
 }
 
 #[test]
@@ -301,7 +303,7 @@ fn hazard_20_a_process_that_never_reads() {
         println!("    memory of a sender: {before} KiB before, at most {peak} KiB");
         assert!(grown <= 8 * QUEUE as u64 / 1024, "{before} KiB grew to {peak} KiB");
     }
-    assert!(account.latest <= LATEST + lag, "the latest after {} ms, lag {lag} us", account.latest / 1000);
+    check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
 /// The others die, come back without knowing anybody, and are found by the one who stayed.

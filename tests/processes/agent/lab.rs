@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::handle::Agent;
 use super::ledger::{Account, Ledger};
 use super::words::*;
+use crate::process::WATCHDOG;
 use crate::turn::Turn;
 
 static LABS: AtomicU32 = AtomicU32::new(0);
@@ -38,6 +39,20 @@ pub struct Times {
 
 pub fn millis_since(fault: Micros, at: Micros) -> u64 {
     at.saturating_sub(fault) / 1000
+}
+
+/// True if `MUSTER_TIMING=1` turns the time bounds on. They hold only on an otherwise idle machine.
+fn timing_is_checked() -> bool {
+    std::env::var("MUSTER_TIMING").as_deref() == Ok("1")
+}
+
+/// Prints a measured time beside its bound, and enforces the bound with `MUSTER_TIMING=1`. `lag` is the longest
+/// scheduling delay that a node saw, and extends the bound.
+pub fn check_time(what: &str, took: Micros, bound: Micros, lag: Micros) {
+    let line =
+        format!("{what}: {} ms (bound {} ms, scheduling lag {} ms)", took / 1000, bound / 1000, lag / 1000);
+    println!("    {line}");
+    assert!(!timing_is_checked() || took <= bound + lag, "{line}");
 }
 
 impl Lab {
@@ -77,6 +92,19 @@ impl Lab {
         lab.launch(&names);
         lab.until_whole(&names);
         lab
+    }
+
+    /// Prepares these nodes for a fault that must not take a link down. With the default timeouts, a stall of
+    /// the machine could stretch the fault beyond them, so they apply only with `MUSTER_TIMING=1`.
+    pub fn keep_links(&mut self, names: &[&str]) {
+        if timing_is_checked() {
+            return;
+        }
+        let watchdog = u64::try_from(WATCHDOG.as_millis()).ok();
+        for name in names {
+            let link = &mut self.setup(name).link;
+            (link.ping_timeout, link.stall_timeout) = (watchdog, watchdog);
+        }
     }
 
     /// Starts another process of this name at another address; the old one goes on as "old NAME".
@@ -337,11 +365,12 @@ impl Lab {
             self.ledger.casts(name, casts);
         }
         // What has a receipt has been delivered, but for nodes that were suspect: those get a moment.
-        for _ in 0..50 {
+        let deadline = Instant::now() + WATCHDOG;
+        loop {
             for name in &names {
                 self.report(name);
             }
-            if self.ledger.account().missed == 0 {
+            if self.ledger.account().missed == 0 || Instant::now() > deadline {
                 break;
             }
             self.let_run(100);
