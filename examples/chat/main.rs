@@ -1,16 +1,21 @@
 //! A chat on a cluster, in one process or several. `cargo run --release --example chat -- --help` says how.
+//!
+//! [`server`] is the application, and the part to read first. [`check`] holds the clients that test it.
 
 use std::process::ExitCode;
 use std::sync::Arc;
 
-mod app;
+mod check;
+mod cli;
+mod server;
 
-use app::cli::{self, Options, Task};
-use app::cluster::Cluster;
+use check::stage::Place;
+use check::{drive, replay, scenario};
+use cli::{Options, Task};
+use server::Failure;
+use server::cluster::Cluster;
 #[cfg(feature = "tcp")]
-use app::one;
-use app::stage::Place;
-use app::{Failure, check, drive, replay};
+use server::one;
 
 fn main() -> ExitCode {
     let options = match cli::parse(std::env::args().skip(1)) {
@@ -57,7 +62,7 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
         }
         Task::Check => {
             let (nodes, place) = (options.nodes, options.place.clone());
-            check::run(&check::Plan { nodes, place, ..check::Plan::default() }).await?
+            scenario::run(&scenario::Plan { nodes, place, ..scenario::Plan::default() }).await?
         }
         Task::CheckReplay { ref file } => {
             let cluster = start(&options).await?;

@@ -2,23 +2,19 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[allow(dead_code)]
-#[path = "../../examples/chat/app/mod.rs"]
-mod app;
-
 use std::io::Write;
 
-use app::check::{self, Plan};
-use app::cli::{self, Task};
-use app::cluster::{Cluster, Ports};
+use crate::check::scenario::{self, Plan};
 #[cfg(feature = "nats")]
-use app::stage::Place;
-use app::{replay, trace};
+use crate::check::stage::Place;
+use crate::check::{replay, trace};
+use crate::cli::{self, Task};
+use crate::server::cluster::{Cluster, Ports};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
     let plan = Plan { messages: 240, rooms: 12, clients_per_node: 4, rooms_per_client: 5, ..Plan::default() };
-    let report = check::run(&plan).await.unwrap();
+    let report = scenario::run(&plan).await.unwrap();
     assert!(report.passed(), "{report}");
     assert_eq!(report.sent, 240);
     let last = report.to_string().lines().last().unwrap().to_owned();
@@ -30,13 +26,13 @@ async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
 #[cfg(feature = "nats")]
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_misses_anything_over_nats() {
-    if !app::nats::is_installed("the check over NATS") {
+    if !crate::server::nats::is_installed("the check over NATS") {
         return;
     }
     let place = Place::Nats { url: None };
     let plan =
         Plan { messages: 600, rooms: 20, clients_per_node: 3, rooms_per_client: 6, place, ..Plan::default() };
-    let report = check::run(&plan).await.unwrap();
+    let report = scenario::run(&plan).await.unwrap();
     assert!(report.passed(), "{report}");
     assert_eq!(report.sent, 600);
 }

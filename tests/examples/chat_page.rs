@@ -6,21 +6,18 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[allow(dead_code)]
-#[path = "../../examples/chat/app/mod.rs"]
-mod app;
-
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use app::cluster::{Cluster, Ports};
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
+
+use crate::server::cluster::{Cluster, Ports, Stop};
 
 /// How long the browser may take for anything that this test waits for.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -299,7 +296,7 @@ async fn shots(browser: &mut Browser, cluster: &std::sync::Arc<Cluster>, folder:
         shot(browser, &pages[0], folder, drawer).await;
         browser.eval(&pages[0], "close()").await;
     }
-    cluster.stop_node("n2", app::cluster::Stop::Crash).await.unwrap();
+    cluster.stop_node("n2", Stop::Crash).await.unwrap();
     browser.until(&pages[0], "document.querySelector('[data-node=n2] .pill')?.textContent === 'down'").await;
     browser.eval(&pages[0], "again = () => {}; link.socket.close(); undefined").await;
     browser.until(&pages[0], "!link").await;

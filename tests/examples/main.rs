@@ -3,3 +3,13 @@
 mod chat_check;
 mod chat_page;
 mod regions;
+
+// The chat's modules refer to each other from the crate root, as in its own `main.rs`.
+#[allow(dead_code, reason = "parts are used only by the example's `main`")]
+#[path = "../../examples/chat/check/mod.rs"]
+mod check;
+#[path = "../../examples/chat/cli.rs"]
+mod cli;
+#[allow(dead_code, reason = "parts are used only by the example's `main`")]
+#[path = "../../examples/chat/server/mod.rs"]
+mod server;

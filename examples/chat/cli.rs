@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use super::cluster::Ports;
-use super::stage::Place;
+use crate::check::stage::Place;
+use crate::server::cluster::Ports;
 #[cfg(feature = "tcp")]
-use super::tcp::Trust;
+use crate::server::{one::NodeOptions, tcp::Trust};
 
 /// The most nodes that the page still shows well.
 pub(crate) const MAX_NODES: usize = 16;
@@ -52,17 +52,6 @@ pub(crate) enum Task {
     /// One node of a cluster of processes.
     #[cfg(feature = "tcp")]
     Node(NodeOptions),
-}
-
-#[cfg(feature = "tcp")]
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct NodeOptions {
-    pub(crate) id: String,
-    pub(crate) listen: String,
-    pub(crate) seeds: Vec<String>,
-    pub(crate) trust: Trust,
-    /// Started by a check: it tells its state on standard output, and ends in order with standard input.
-    pub(crate) managed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]

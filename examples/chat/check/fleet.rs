@@ -1,6 +1,5 @@
 //! The nodes of the check as processes of their own: this program again, once for each node.
 
-use std::io::Write;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::Arc;
@@ -9,10 +8,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::Failure;
-use super::cluster::Stop;
 use super::process::Process;
-use super::tcp::{Mesh, free_addresses};
+use crate::server::Failure;
+use crate::server::cluster::Stop;
+use crate::server::tcp::{Mesh, free_addresses};
 
 /// What a node does not do in this time it does not do.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -144,10 +143,4 @@ async fn until(place: &Place, holds: impl Fn(State) -> bool) -> Result<(), Failu
 fn read(line: &str) -> Option<State> {
     let (status, seen) = line.strip_prefix("state ")?.split_once(' ')?;
     Some((status == "ready", seen.parse().ok()?))
-}
-
-/// What a managed node says; [`read`] reads it. Nobody reads: the parent is gone, and this ends, too.
-pub(crate) fn say((ready, seen): State) {
-    let line = format!("state {} {seen}\n", if ready { "ready" } else { "busy" });
-    let _parent_gone = std::io::stdout().write_all(line.as_bytes());
 }

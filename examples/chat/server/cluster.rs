@@ -285,7 +285,7 @@ impl Cluster {
             session_left: Notify::new(),
         });
         // The door opens last: whoever gets in finds a node that serves.
-        let streams = super::server::serve(slot.address, node.clone(), Arc::downgrade(self));
+        let streams = super::http::serve(slot.address, node.clone(), Arc::downgrade(self));
         *slot.door.lock() = Some(streams);
         Ok(node)
     }

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::Failure;
-use super::cluster::{Cluster, Ports, Stop};
 #[cfg(feature = "tcp")]
 use super::fleet::Fleet;
+use crate::server::Failure;
+use crate::server::cluster::{Cluster, Ports, Stop};
 
 /// Where the nodes are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -18,13 +18,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
-use super::Failure;
-use super::check::Report;
 use super::client::{self, Sink, Stream};
-use super::cluster::Cluster;
 use super::ledger::Row;
+use super::scenario::Report;
 use super::trace::{self, Kind, Room, Step, node_of};
-use super::wire::{Compact, MAX_FRAME};
+use crate::server::Failure;
+use crate::server::cluster::Cluster;
+use crate::server::wire::{Compact, MAX_FRAME};
 
 /// Websockets to each node.
 const SOCKETS: usize = 16;

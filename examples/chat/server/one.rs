@@ -1,12 +1,21 @@
 //! One node of a cluster of processes: its page for people, or its state for the check that started it.
 
+use std::io::Write;
 use std::sync::Arc;
 
 use super::Failure;
-use super::cli::NodeOptions;
 use super::cluster::{Cluster, Net, Node, Ports, Status};
-use super::fleet;
-use super::tcp::Mesh;
+use super::tcp::{Mesh, Trust};
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct NodeOptions {
+    pub(crate) id: String,
+    pub(crate) listen: String,
+    pub(crate) seeds: Vec<String>,
+    pub(crate) trust: Trust,
+    /// Started by a check: it tells its state on standard output, and ends in order with standard input.
+    pub(crate) managed: bool,
+}
 
 /// Runs until Ctrl-C or SIGTERM, or, if it is managed, until standard input ends; then leaves in order.
 pub(crate) async fn run(options: &NodeOptions, ports: Ports) -> Result<(), Failure> {
@@ -32,11 +41,13 @@ pub(crate) async fn run(options: &NodeOptions, ports: Ports) -> Result<(), Failu
 async fn tell(node: &Node) {
     let mut changes = node.muster.changes();
     loop {
-        let state = {
+        let line = {
             let state = changes.borrow_and_update();
-            (state.status == Status::Ready, state.view.len())
+            let status = if state.status == Status::Ready { "ready" } else { "busy" };
+            format!("state {status} {}\n", state.view.len())
         };
-        fleet::say(state);
+        // If the parent has died, standard input ends too, and that stops the node.
+        let _parent_gone = std::io::stdout().write_all(line.as_bytes());
         if changes.changed().await.is_err() {
             return;
         }

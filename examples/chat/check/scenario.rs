@@ -17,12 +17,13 @@ use serde::Deserialize;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
+use super::Dice;
 use super::client::{self, Sink, Stream};
-use super::cluster::Stop;
 use super::ledger::{Account, Ledger, Row};
 use super::stage::{Place, Stage};
-use super::wire::Command;
-use super::{Dice, Failure};
+use crate::server::Failure;
+use crate::server::cluster::Stop;
+use crate::server::wire::Command;
 
 /// What does not happen in this time does not happen.
 const PATIENCE: Duration = Duration::from_secs(30);

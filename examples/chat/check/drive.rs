@@ -16,11 +16,11 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::Message as Frame;
 
-use super::Failure;
 use super::client::{self, Sink, Stream};
-use super::cluster::Cluster;
 use super::trace::{self, Kind, node_of};
-use super::wire::Command;
+use crate::server::Failure;
+use crate::server::cluster::Cluster;
+use crate::server::wire::Command;
 
 /// What one gateway is to do.
 enum Act {
