@@ -5,19 +5,15 @@
 
 use std::error::Error;
 use std::fmt;
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use clap::{Arg, ArgAction, Command, value_parser};
 use muster_router::cache::{Cache, CacheConfig, CacheError, CallOptions, KeyValue, ReadMode, SessionToken};
 use muster_router::record;
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, Status};
-
-const HELP: &str = "usage: cache [--check] [--keys N]
-  without --check: a short walk, told as it happens
-  --check          writes many keys, kills a node, adds one, drains one; reads all keys after each step,
-                   and exits with 1 if one is missing
-  --keys N         how many keys the check writes (100000)";
 
 /// Far longer than anything here takes.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -27,22 +23,9 @@ const READERS: usize = 32;
 type Failed = Box<dyn Error + Send + Sync>;
 
 fn main() -> ExitCode {
-    let (mut check, mut keys) = (false, 100_000);
-    let mut arguments = std::env::args().skip(1);
-    while let Some(argument) = arguments.next() {
-        match argument.as_str() {
-            "--check" => check = true,
-            "--keys" => match arguments.next().and_then(|keys| keys.parse().ok()) {
-                Some(number) if number > 0 => keys = number,
-                _ => return usage("--keys needs a number above 0"),
-            },
-            "--help" | "-h" => {
-                println!("{HELP}");
-                return ExitCode::SUCCESS;
-            }
-            other => return usage(&format!("unknown: {other}")),
-        }
-    }
+    let options = command().get_matches();
+    let check = options.get_flag("check");
+    let keys = options.get_one::<NonZeroUsize>("keys").map_or(100_000, |keys| keys.get());
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -60,9 +43,21 @@ fn main() -> ExitCode {
     }
 }
 
-fn usage(error: &str) -> ExitCode {
-    eprintln!("cache: {error}\n\n{HELP}");
-    ExitCode::from(2)
+fn command() -> Command {
+    let check = "Write many keys, then kill, add and drain a node, reading all keys after each step.\n\
+                 Exits with 1 if a key is missing";
+    let keys = "Number of keys that --check writes [default: 100000]";
+    Command::new("cache")
+        .about("A replicated cache on three nodes. Without --check, prints a short walkthrough.")
+        .args_override_self(true)
+        .arg(Arg::new("check").long("check").action(ArgAction::SetTrue).help(check))
+        .arg(
+            Arg::new("keys")
+                .long("keys")
+                .value_name("N")
+                .value_parser(value_parser!(NonZeroUsize))
+                .help(keys),
+        )
 }
 
 /// A node of the cluster with its end of the cache.

@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clap::{Arg, Command, value_parser};
 use muster_router::cache::{CacheConfig, Term, WriteMode};
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::tcp::TcpTransport;
@@ -23,12 +24,23 @@ use tokio::task::JoinSet;
 const SIZE: usize = 100;
 const PATIENCE: Duration = Duration::from_secs(600);
 
+fn command() -> Command {
+    let number = |name: &'static str| Arg::new(name).value_parser(value_parser!(usize));
+    Command::new("cost").about("Runs broadcasts or cache puts on one thread, for a profiler.").args([
+        Arg::new("workload")
+            .value_parser(["broadcasts", "puts"])
+            .default_value("broadcasts")
+            .help("Operation to run"),
+        number("count").default_value("400").help("Operations per caller"),
+        number("groups").default_value("1").help("Number of groups that the broadcasts rotate through"),
+    ])
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let mut args = std::env::args().skip(1);
-    let what = args.next().unwrap_or_else(|| "broadcasts".into());
-    let mut number = |usual| args.next().and_then(|count| count.parse().ok()).unwrap_or(usual);
-    let (each, groups) = (number(400), number(1));
+    let options = command().get_matches();
+    let what: &String = options.get_one("workload").unwrap();
+    let [each, groups] = ["count", "groups"].map(|name| *options.get_one::<usize>(name).unwrap());
     let began;
     let done = match what.as_str() {
         "broadcasts" => {
@@ -41,7 +53,7 @@ async fn main() {
             began = Instant::now();
             puts(&nodes, each).await
         }
-        other => panic!("`{other}` is neither `broadcasts` nor `puts`"),
+        other => unreachable!("clap accepted the workload {other:?}"),
     };
     println!("{done} {what}, {:.2} us each", began.elapsed().as_secs_f64() * 1e6 / done as f64);
     // an orderly end would be part of the count

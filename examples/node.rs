@@ -13,93 +13,80 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use muster_router::transport::tcp::{Secret, TcpTransport, TlsOptions};
 use muster_router::{Event, Membership, Message, Muster};
 use tokio::sync::mpsc;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-const HELP: &str = "\
-One node of a cluster.
+const COMMANDS: &str = "\
+Commands on standard input:
+  join GROUP      Receive the group's broadcasts
+  leave GROUP     Stop receiving them
+  say GROUP TEXT  Broadcast TEXT to the group
+  status          Show the node's status and counters
+  members         Show the nodes of the view
+  drain           Hand this node's routing over to the other nodes
+  quit            Drain and exit (so does Ctrl-C)";
 
-Usage: node --id NAME --listen HOST:PORT [--seed HOST:PORT]... [options]
-
-  --id NAME            its name; no other live node has it
-  --listen HOST:PORT   where others connect to; port 0 takes a free one
-  --advertise HOST:PORT what others are told, if they cannot use the address it listens on
-  --seed HOST:PORT     a node to meet; may be given several times and may be this one
-  --dns HOST:PORT      a name whose addresses are nodes, resolved again every 5 s
-  --gossip             members find each other by gossip (feature `gossip`)
-  --secret-file FILE   a secret that all nodes share, at least 16 bytes
-  --tls-dir DIR        ca.pem, cert.pem and key.pem; the certificate's name is the node's
-  --insecure           listen beyond loopback with neither
-
-Then, on standard input:
-  join GROUP           get what is said there     say GROUP TEXT       say it to all members
-  leave GROUP          get it no more             status               how sure this node is
-  members              the nodes of the view      drain                leave the routing to others
-  quit                 drain, then end (so does Ctrl-C)
-";
-
-/// What was asked for on the command line.
-#[derive(Default)]
-struct Options {
-    id: String,
-    listen: String,
-    advertise: Option<String>,
-    seeds: Vec<String>,
-    dns: Option<String>,
-    gossip: bool,
-    secret_file: Option<PathBuf>,
-    tls_dir: Option<PathBuf>,
-    insecure: bool,
+fn command() -> Command {
+    let option = |name: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(name).long(name).value_name(value).allow_hyphen_values(true).help(help)
+    };
+    let required = |arg: Arg| arg.required(true).value_parser(NonEmptyStringValueParser::new());
+    let path = |arg: Arg| arg.value_parser(value_parser!(PathBuf));
+    let flag = |name: &'static str, help: &'static str| {
+        Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+    };
+    Command::new("node")
+        .about("One node of a TCP cluster.")
+        .after_help(COMMANDS)
+        .args_override_self(true)
+        .args([
+            required(option("id", "NAME", "Name of the node, unique among live nodes")),
+            required(option(
+                "listen",
+                "HOST:PORT",
+                "Address on which it accepts peers; port 0 picks a free port",
+            )),
+            option("advertise", "HOST:PORT", "Address announced to peers, if it differs from --listen"),
+            option("seed", "HOST:PORT", "Address of a node to connect to; repeatable, and may be this node")
+                .action(ArgAction::Append),
+            option("dns", "HOST:PORT", "DNS name that resolves to nodes, queried every 5 s"),
+            flag("gossip", "Discover nodes by gossip (feature `gossip`)"),
+            path(option("secret-file", "FILE", "Secret shared by all nodes, at least 16 bytes")),
+            path(option(
+                "tls-dir",
+                "DIR",
+                "ca.pem, cert.pem and key.pem; the certificate must name the node",
+            )),
+            flag("insecure", "Allow a non-loopback address without a secret or TLS"),
+        ])
 }
 
-/// `None` asks for the help text.
-fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>, String> {
-    let mut options = Options::default();
-    while let Some(option) = arguments.next() {
-        let mut value = || arguments.next().ok_or_else(|| format!("{option} needs a value"));
-        match option.as_str() {
-            "--id" => options.id = value()?,
-            "--listen" => options.listen = value()?,
-            "--advertise" => options.advertise = Some(value()?),
-            "--seed" => options.seeds.push(value()?),
-            "--dns" => options.dns = Some(value()?),
-            "--secret-file" => options.secret_file = Some(value()?.into()),
-            "--tls-dir" => options.tls_dir = Some(value()?.into()),
-            "--gossip" => options.gossip = true,
-            "--insecure" => options.insecure = true,
-            "--help" | "-h" => return Ok(None),
-            _ => return Err(format!("unknown option {option:?}")),
-        }
-    }
-    for (name, given) in [("--id", &options.id), ("--listen", &options.listen)] {
-        if given.is_empty() {
-            return Err(format!("{name} is missing"));
-        }
-    }
-    Ok(Some(options))
-}
-
-fn transport(options: &Options) -> Result<TcpTransport, Failure> {
-    let mut builder = TcpTransport::builder(&options.id).listen(&options.listen).seeds(&options.seeds);
-    if let Some(address) = &options.advertise {
+fn transport(options: &ArgMatches) -> Result<TcpTransport, Failure> {
+    let text = |name| options.get_one::<String>(name);
+    let (id, listen) = text("id").zip(text("listen")).ok_or("--id and --listen are required")?;
+    let seeds = options.get_many::<String>("seed").unwrap_or_default();
+    let mut builder = TcpTransport::builder(id).listen(listen).seeds(seeds);
+    if let Some(address) = text("advertise") {
         builder = builder.advertise(address);
     }
-    if let Some(name) = &options.dns {
+    if let Some(name) = text("dns") {
         builder = builder.dns(name, Duration::from_secs(5));
     }
-    if let Some(file) = &options.secret_file {
+    if let Some(file) = options.get_one::<PathBuf>("secret-file") {
         builder = builder.secret(Secret::from_file(file)?);
     }
-    if let Some(folder) = &options.tls_dir {
+    if let Some(folder) = options.get_one::<PathBuf>("tls-dir") {
         builder = builder.tls(TlsOptions::from_dir(folder)?);
     }
-    if options.insecure {
+    if options.get_flag("insecure") {
         builder = builder.insecure();
     }
-    if options.gossip {
+    if options.get_flag("gossip") {
         #[cfg(feature = "gossip")]
         {
             builder = builder.gossip(muster_router::transport::tcp::GossipOptions::default());
@@ -111,17 +98,7 @@ fn transport(options: &Options) -> Result<TcpTransport, Failure> {
 }
 
 fn main() -> ExitCode {
-    let options = match parse(std::env::args().skip(1)) {
-        Ok(Some(options)) => options,
-        Ok(None) => {
-            print!("{HELP}");
-            return ExitCode::SUCCESS;
-        }
-        Err(error) => {
-            eprintln!("node: {error}\n\n{HELP}");
-            return ExitCode::from(2);
-        }
-    };
+    let options = command().get_matches();
     tracing_subscriber::fmt()
         .with_env_filter(
             // a refused node has to be seen without RUST_LOG
@@ -141,7 +118,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(options: &Options) -> Result<(), Failure> {
+async fn run(options: &ArgMatches) -> Result<(), Failure> {
     let transport = std::sync::Arc::new(transport(options)?);
     let muster = Muster::builder("node").transport(transport.clone()).start().await?;
     if let Some(address) = transport.local_addr() {

@@ -2,46 +2,22 @@
 
 use std::path::PathBuf;
 
+use clap::error::ErrorKind;
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+
 use crate::check::stage::Place;
 use crate::server::cluster::Ports;
 #[cfg(feature = "tcp")]
 use crate::server::{one::NodeOptions, tcp::Trust};
 
 /// The most nodes that the page still shows well.
-pub(crate) const MAX_NODES: usize = 16;
-
-pub(crate) const HELP: &str = "\
-A chat on a cluster of muster-router nodes, all in this process unless you say otherwise.
-
-Usage: chat [--nodes N] [--port BASE] [--replay FILE [--speed X]] [--check]
-
-  --nodes N      how many nodes to start, 1 to 16 (default 3; with --check 2 to 16)
-  --port BASE    the first node's HTTP port, 1 to 65535 (default 8101); the others follow;
-                 a port that is taken is replaced by a free one
-  --replay FILE  let the people of a recorded trace join, talk and leave
-                 (tab-separated: minute, room, event (join, msg, leave), user, bytes)
-  --speed X      with --replay: minutes of the trace per second, above 0 (default 1)
-  --check        no page: real websocket clients on every node send 3000 messages in 50 rooms while a
-                 node is stopped and restarted; prints what they should and did receive
-  --check --replay FILE
-                 the same question for the whole trace, as fast as it goes
-  --help         this text
-
-With the feature `tcp` (cargo run --features tcp --example chat -- …):
-  --transport T  what connects the nodes, memory, tcp or, with the feature `nats`, nats (default memory)
-  --nats URL     with --transport nats: the server, instead of one that is started for this and restarted by --check
-  --processes N  with --check --transport tcp: N nodes, each in a process of its own
-  --kill         with --processes: one of them is killed (kill -9) and started again
-
-  --id NAME --listen HOST:PORT [--seed HOST:PORT]... [--port PORT] [--secret-file FILE] [--tls-dir DIR]
-                 one node in this process, for a cluster of several: its name, where the others connect to it,
-                 nodes to meet, the port of its page, and what keeps strangers out
-";
+const MAX_NODES: i64 = 16;
+const DEFAULT_NODES: u8 = 3;
+const DEFAULT_PORT: u16 = 8101;
 
 /// What to do.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Task {
-    Help,
     Serve {
         replay: Option<(PathBuf, f64)>,
     },
@@ -63,215 +39,177 @@ pub(crate) struct Options {
     pub(crate) place: Place,
 }
 
-/// What only a build with the feature `tcp` has.
-#[derive(Default)]
-struct Network {
-    transport: Option<String>,
-    nats: Option<String>,
-    processes: Option<u64>,
-    kill: bool,
-    id: Option<String>,
-    listen: Option<String>,
-    seeds: Vec<String>,
-    secret_file: Option<PathBuf>,
-    tls_dir: Option<PathBuf>,
-    managed: bool,
+fn command() -> Command {
+    let option = |name: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(name).long(name).value_name(value).allow_hyphen_values(true).help(help)
+    };
+    let path = |name, value, help| option(name, value, help).value_parser(value_parser!(PathBuf));
+    let flag = |name: &'static str, help: &'static str| {
+        Arg::new(name).long(name).action(ArgAction::SetTrue).overrides_with(name).help(help)
+    };
+    Command::new("chat")
+        .about("A chat on a cluster of muster-router nodes. By default all nodes run in this process.")
+        .args([
+            option("nodes", "N", "Number of nodes, 1 to 16; at least 2 with --check [default: 3]")
+                .value_parser(value_parser!(u8).range(1..=MAX_NODES)),
+            option(
+                "port",
+                "BASE",
+                "HTTP port of the first node; the other nodes take the following ports.\n\
+                 A port that is in use is replaced by a free one [default: 8101]",
+            )
+            .value_parser(value_parser!(u16).range(1..)),
+            path(
+                "replay",
+                "FILE",
+                "Replay a recorded trace with the tab-separated columns\n\
+                 minute, room, event (join, msg or leave), user and bytes",
+            ),
+            option("speed", "X", "With --replay: minutes of the trace per second [default: 1]")
+                .value_parser(positive),
+            flag(
+                "check",
+                "Send 3000 messages in 50 rooms from websocket clients while a node stops, crashes\n\
+                 and restarts, and verify every delivery. With --replay: verify the trace at full speed",
+            ),
+        ])
+        .next_help_heading("Transports (cargo run --features tcp,nats --example chat)")
+        .args([
+            option("transport", "NAME", "Transport between the nodes [default: memory]")
+                .value_parser(["memory", "tcp", "nats"]),
+            option(
+                "nats",
+                "URL",
+                "With --transport nats: the server to use.\n\
+                 By default the chat starts its own, which --check also restarts",
+            ),
+            option("processes", "N", "With --check --transport tcp: run N nodes, each in its own process")
+                .value_parser(value_parser!(u8).range(2..=MAX_NODES)),
+            flag("kill", "With --processes: kill one process with SIGKILL and restart it"),
+        ])
+        .next_help_heading("One node of a TCP cluster (cargo run --features tcp --example chat)")
+        .args([
+            option("id", "NAME", "Name of the node"),
+            option("listen", "HOST:PORT", "Address on which the node accepts its peers"),
+            option("seed", "HOST:PORT", "Address of a node to connect to; repeatable")
+                .action(ArgAction::Append),
+            path("secret-file", "FILE", "Shared secret that authenticates peers"),
+            path("tls-dir", "DIR", "Directory with ca.pem, cert.pem and key.pem for mutual TLS"),
+            flag("managed", "Report the state on standard output, and stop when standard input ends")
+                .hide(true),
+        ])
 }
 
-/// Reads the arguments, without the program's name.
-pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Options, String> {
-    let mut arguments = arguments.into_iter();
-    let (mut nodes, mut port, mut replay, mut speed) = (None, None, None, None);
-    let (mut check, mut help) = (false, false);
-    let mut network = Network::default();
-    while let Some(argument) = arguments.next() {
-        let (option, mut inline) = match argument.split_once('=') {
-            Some((option, value)) if option.starts_with("--") => (option.to_owned(), Some(value.to_owned())),
-            _ => (argument.clone(), None),
-        };
-        let mut value = |allowed: &str| {
-            inline.take().or_else(|| arguments.next()).ok_or(format!("{option} needs a value: {allowed}"))
-        };
-        match option.as_str() {
-            "--nodes" => {
-                once(&option, &mut nodes, number(&option, &value("1 to 16")?, 1, MAX_NODES as u64)?)?
-            }
-            "--port" => {
-                once(&option, &mut port, number(&option, &value("1 to 65535")?, 1, u64::from(u16::MAX))?)?
-            }
-            "--replay" => once(&option, &mut replay, PathBuf::from(value("the path of a trace")?))?,
-            "--speed" => once(&option, &mut speed, positive(&option, &value("a number above 0")?)?)?,
-            "--transport" => once(&option, &mut network.transport, value("memory, tcp or nats")?)?,
-            "--nats" => once(&option, &mut network.nats, value("the URL of a server")?)?,
-            "--processes" => once(
-                &option,
-                &mut network.processes,
-                number(&option, &value("2 to 16")?, 2, MAX_NODES as u64)?,
-            )?,
-            "--kill" => network.kill = true,
-            "--id" => once(&option, &mut network.id, value("the name of a node")?)?,
-            "--listen" => once(&option, &mut network.listen, value("host:port")?)?,
-            "--seed" => network.seeds.push(value("host:port")?),
-            "--secret-file" => {
-                once(&option, &mut network.secret_file, PathBuf::from(value("the path of a secret")?))?
-            }
-            "--tls-dir" => {
-                once(&option, &mut network.tls_dir, PathBuf::from(value("the path of a folder")?))?
-            }
-            "--managed" => network.managed = true,
-            "--check" => check = true,
-            "--help" | "-h" => help = true,
-            _ => {
-                return Err(format!(
-                    "unknown option {argument:?}; allowed are --nodes, --port, --replay, --speed, --check, --transport, --nats, \
-                     --processes, --kill, --id, --listen, --seed, --secret-file, --tls-dir and --help"
-                ));
-            }
-        }
-        if let Some(value) = inline {
-            return Err(format!("{option} takes no value, {value:?} was given"));
-        }
-    }
-    if help {
-        return Ok(Options { task: Task::Help, nodes: 0, ports: Ports::Any, place: Place::Memory });
-    }
-    if network.id.is_some() || network.listen.is_some() {
-        if check || nodes.is_some() || replay.is_some() || network.processes.is_some() {
-            return Err(
-                "--id and --listen start one node; --check, --nodes, --replay and --processes start all"
-                    .into(),
-            );
-        }
-        return one_node(network, port);
-    }
-    if !network.seeds.is_empty()
-        || network.secret_file.is_some()
-        || network.tls_dir.is_some()
-        || network.managed
-    {
-        return Err(
-            "--seed, --secret-file and --tls-dir are for one node: --id and --listen are missing".into()
-        );
-    }
-    let place = network.place(check && replay.is_none(), nodes.is_some())?;
-    if let Some(processes) = network.processes {
-        nodes = Some(processes);
-    }
-    if check && nodes == Some(1) {
-        return Err(
-            "--check stops a node while the others go on: --nodes must be 2 to 16, 1 was given".into()
-        );
-    }
-    if check && port.is_some() {
-        return Err("--check takes any free ports; --port is for the page".into());
-    }
-    let task = match (check, replay, speed) {
-        (_, None, Some(_)) => {
-            return Err("--speed says how fast to --replay FILE; no --replay was given".into());
-        }
-        (true, Some(_), Some(_)) => {
-            return Err("--check --replay goes as fast as it can; --speed is not for it".into());
-        }
-        (true, Some(file), None) => Task::CheckReplay { file },
-        (true, None, None) => Task::Check,
-        (false, replay, speed) => Task::Serve { replay: replay.map(|file| (file, speed.unwrap_or(1.0))) },
+/// Parses the arguments that follow the program's name. As usual with clap, `--help` is returned as an error.
+pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Options, clap::Error> {
+    let mut command = command().no_binary_name(true);
+    let matches = command.try_get_matches_from_mut(arguments)?;
+    let options = if given(&matches, "id") || given(&matches, "listen") {
+        one_node(&matches)
+    } else {
+        whole_cluster(&matches)
     };
-    let nodes = nodes.map_or(3, |nodes| usize::try_from(nodes).unwrap_or(MAX_NODES));
-    let ports = match (check, port) {
-        (true, _) => Ports::Any,
-        (false, port) => Ports::From(port.and_then(|port| u16::try_from(port).ok()).unwrap_or(8101)),
-    };
-    Ok(Options { task, nodes, ports, place })
+    options.map_err(|message| command.error(ErrorKind::ArgumentConflict, message))
 }
 
-impl Network {
-    /// Where all nodes of this start are.
-    fn place(&self, plain_check: bool, nodes: bool) -> Result<Place, String> {
-        let (tcp, nats) = match self.transport.as_deref() {
-            None | Some("memory") => (false, false),
-            Some("tcp") => (true, false),
-            Some("nats") => (false, true),
-            Some(other) => return Err(format!("--transport {other:?}: memory, tcp or nats is allowed")),
-        };
-        if self.nats.is_some() && !nats {
-            return Err("--nats is for --transport nats".into());
-        }
-        if self.processes.is_some() && !(tcp && plain_check) {
-            return Err("--processes is for --check --transport tcp".into());
-        }
-        if self.processes.is_some() && nodes {
-            return Err("--processes says how many nodes; --nodes is not for it".into());
-        }
-        if self.kill && self.processes.is_none() {
-            return Err("--kill kills one of --processes N; no --processes was given".into());
-        }
-        if nats {
-            #[cfg(feature = "nats")]
-            return Ok(Place::Nats { url: self.nats.clone() });
-            #[cfg(not(feature = "nats"))]
-            return Err("this needs the feature nats: cargo run --features nats --example chat -- …".into());
-        }
-        if !tcp {
-            return Ok(Place::Memory);
-        }
+fn given(matches: &ArgMatches, name: &str) -> bool {
+    matches.value_source(name) == Some(clap::parser::ValueSource::CommandLine)
+}
+
+/// Returns the message of the first rule that is violated. The rules depend on values and combinations of
+/// options, which clap's `requires` and `conflicts_with` cannot express.
+fn reject(rules: &[(bool, &'static str)]) -> Result<(), &'static str> {
+    rules.iter().find(|(violated, _)| *violated).map_or(Ok(()), |(_, message)| Err(message))
+}
+
+fn whole_cluster(matches: &ArgMatches) -> Result<Options, &'static str> {
+    let has = |name| given(matches, name);
+    let check = has("check");
+    let transport = matches.get_one::<String>("transport").map_or("memory", String::as_str);
+    let nodes = matches.get_one("processes").or(matches.get_one("nodes")).copied().unwrap_or(DEFAULT_NODES);
+    reject(&[
+        (
+            ["seed", "secret-file", "tls-dir", "managed"].into_iter().any(has),
+            "--seed, --secret-file and --tls-dir require --id and --listen",
+        ),
+        (has("nats") && transport != "nats", "--nats requires --transport nats"),
+        (has("processes") && !(check && transport == "tcp"), "--processes requires --check --transport tcp"),
+        (
+            has("processes") && (has("nodes") || has("replay")),
+            "--processes conflicts with --nodes and --replay",
+        ),
+        (has("kill") && !has("processes"), "--kill requires --processes"),
+        (check && nodes == 1, "--check stops one of the nodes, so --nodes must be 2 to 16"),
+        (check && has("port"), "--check uses any free ports and conflicts with --port"),
+        (has("speed") && !has("replay"), "--speed requires --replay"),
+        (has("speed") && check, "--check --replay runs at full speed and conflicts with --speed"),
+    ])?;
+    let place = match transport {
         #[cfg(feature = "tcp")]
-        return Ok(match self.processes {
-            Some(_) => Place::Processes { kill: self.kill },
-            None => Place::Tcp,
-        });
+        "tcp" if has("processes") => Place::Processes { kill: has("kill") },
+        #[cfg(feature = "tcp")]
+        "tcp" => Place::Tcp,
         #[cfg(not(feature = "tcp"))]
-        Err(NEEDS_TCP.into())
-    }
+        "tcp" => return Err(NEEDS_TCP),
+        #[cfg(feature = "nats")]
+        "nats" => Place::Nats { url: matches.get_one("nats").cloned() },
+        #[cfg(not(feature = "nats"))]
+        "nats" => {
+            return Err("NATS requires the feature nats: cargo run --features nats --example chat -- …");
+        }
+        _ => Place::Memory,
+    };
+    let speed = matches.get_one("speed").copied().unwrap_or(1.0);
+    let task = match (check, matches.get_one::<PathBuf>("replay").cloned()) {
+        (true, Some(file)) => Task::CheckReplay { file },
+        (true, None) => Task::Check,
+        (false, replay) => Task::Serve { replay: replay.map(|file| (file, speed)) },
+    };
+    let port = matches.get_one("port").copied().unwrap_or(DEFAULT_PORT);
+    let ports = if check { Ports::Any } else { Ports::From(port) };
+    Ok(Options { task, nodes: nodes.into(), ports, place })
 }
 
 #[cfg(not(feature = "tcp"))]
-const NEEDS_TCP: &str = "this needs the feature tcp: cargo run --features tcp --example chat -- …";
+const NEEDS_TCP: &str = "TCP requires the feature tcp: cargo run --features tcp --example chat -- …";
 
 #[cfg(not(feature = "tcp"))]
-fn one_node(_network: Network, _port: Option<u64>) -> Result<Options, String> {
-    Err(NEEDS_TCP.into())
+fn one_node(_matches: &ArgMatches) -> Result<Options, &'static str> {
+    Err(NEEDS_TCP)
 }
 
 #[cfg(feature = "tcp")]
-fn one_node(network: Network, port: Option<u64>) -> Result<Options, String> {
-    let Network { id, listen, seeds, secret_file, tls_dir, managed, kill, transport, .. } = network;
-    if kill || transport.is_some_and(|transport| transport != "tcp") {
-        return Err(
-            "--id and --listen start one node over tcp; --kill and another --transport are not for it".into(),
-        );
-    }
+fn one_node(matches: &ArgMatches) -> Result<Options, &'static str> {
+    reject(&[
+        (
+            ["check", "nodes", "replay", "processes", "kill"].into_iter().any(|name| given(matches, name)),
+            "--id and --listen start one node and conflict with --check, --nodes, --replay, --processes and --kill",
+        ),
+        (
+            matches.get_one::<String>("transport").is_some_and(|transport| transport != "tcp"),
+            "--id and --listen require --transport tcp",
+        ),
+    ])?;
     let options = NodeOptions {
-        id: id.ok_or("--listen starts one node; its --id is missing")?,
-        listen: listen.ok_or("--id starts one node; --listen is missing")?,
-        seeds,
-        trust: Trust { secret_file, tls_dir },
-        managed,
+        id: matches.get_one("id").cloned().ok_or("--listen requires --id")?,
+        listen: matches.get_one("listen").cloned().ok_or("--id requires --listen")?,
+        seeds: matches.get_many("seed").unwrap_or_default().cloned().collect(),
+        trust: Trust {
+            secret_file: matches.get_one("secret-file").cloned(),
+            tls_dir: matches.get_one("tls-dir").cloned(),
+        },
+        managed: matches.get_flag("managed"),
     };
-    let port = port.and_then(|port| u16::try_from(port).ok());
-    let ports = match port {
-        Some(port) if managed => Ports::Just(port),
-        port => Ports::From(port.unwrap_or(8101)),
+    let ports = match matches.get_one("port").copied() {
+        Some(port) if options.managed => Ports::Just(port),
+        port => Ports::From(port.unwrap_or(DEFAULT_PORT)),
     };
     Ok(Options { task: Task::Node(options), nodes: 1, ports, place: Place::Tcp })
 }
 
-fn once<T>(option: &str, place: &mut Option<T>, value: T) -> Result<(), String> {
-    if place.replace(value).is_some() {
-        return Err(format!("{option} was given twice"));
-    }
-    Ok(())
-}
-
-fn number(option: &str, given: &str, low: u64, high: u64) -> Result<u64, String> {
-    match given.parse() {
-        Ok(number) if (low..=high).contains(&number) => Ok(number),
-        _ => Err(format!("{option} {given:?}: a whole number from {low} to {high} is allowed")),
-    }
-}
-
-fn positive(option: &str, given: &str) -> Result<f64, String> {
-    match given.parse::<f64>() {
-        Ok(number) if number > 0.0 && number.is_finite() => Ok(number),
-        _ => Err(format!("{option} {given:?}: a number above 0 is allowed")),
-    }
+fn positive(text: &str) -> Result<f64, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|speed: &f64| *speed > 0.0 && speed.is_finite())
+        .ok_or("expected a number above 0")
 }

@@ -18,13 +18,7 @@ use server::cluster::Cluster;
 use server::one;
 
 fn main() -> ExitCode {
-    let options = match cli::parse(std::env::args().skip(1)) {
-        Ok(options) => options,
-        Err(error) => {
-            eprintln!("chat: {error}\n\n{}", cli::HELP);
-            return ExitCode::from(2);
-        }
-    };
+    let options = cli::parse(std::env::args().skip(1)).unwrap_or_else(|error| error.exit());
     tracing_subscriber::fmt().with_env_filter(log_filter()).with_writer(std::io::stderr).init();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
@@ -44,10 +38,6 @@ fn main() -> ExitCode {
 
 async fn run(options: Options) -> Result<ExitCode, Failure> {
     let report = match options.task {
-        Task::Help => {
-            print!("{}", cli::HELP);
-            return Ok(ExitCode::SUCCESS);
-        }
         #[cfg(feature = "tcp")]
         Task::Node(ref node) => {
             one::run(node, options.ports).await?;

@@ -7,29 +7,26 @@ use std::process::ExitCode;
 mod app;
 
 use app::check::{self, Plan};
+use clap::{Arg, ArgAction, Command, value_parser};
 
-const HELP: &str = "usage: regions [--check] [--rounds N]
-  without --check: one short round, told as it happens
-  --check          more of it, quietly; exits with 1 if a delivery is missing or came twice
-  --rounds N       how often both clusters change (6; with --check 18)";
+fn command() -> Command {
+    let check =
+        "Run more rounds and print only the result. Exits with 1 if a delivery is missed or duplicated";
+    let rounds = "Number of times that both clusters change [default: 6, or 18 with --check]";
+    Command::new("regions")
+        .about("Two regions joined by gateways. Without --check, runs a few rounds and prints each.")
+        .args_override_self(true)
+        .arg(Arg::new("check").long("check").action(ArgAction::SetTrue).help(check))
+        .arg(Arg::new("rounds").long("rounds").value_name("N").value_parser(value_parser!(u64)).help(rounds))
+}
 
 fn main() -> ExitCode {
-    let mut plan = Plan { tell: true, rounds: 6, ..Plan::default() };
-    let mut arguments = std::env::args().skip(1);
-    while let Some(argument) = arguments.next() {
-        match argument.as_str() {
-            "--check" => plan = Plan::default(),
-            "--rounds" => match arguments.next().and_then(|rounds| rounds.parse().ok()) {
-                Some(rounds) => plan.rounds = rounds,
-                None => return usage("--rounds needs a number"),
-            },
-            "--help" | "-h" => {
-                println!("{HELP}");
-                return ExitCode::SUCCESS;
-            }
-            other => return usage(&format!("unknown: {other}")),
-        }
+    let options = command().get_matches();
+    let mut plan = Plan::default();
+    if !options.get_flag("check") {
+        (plan.tell, plan.rounds) = (true, 6);
     }
+    plan.rounds = options.get_one("rounds").copied().unwrap_or(plan.rounds);
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -47,9 +44,4 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-fn usage(error: &str) -> ExitCode {
-    eprintln!("regions: {error}\n\n{HELP}");
-    ExitCode::from(2)
 }

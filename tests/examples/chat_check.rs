@@ -5,7 +5,7 @@
 use std::io::Write;
 
 use crate::check::scenario::{self, Plan};
-#[cfg(feature = "nats")]
+#[cfg(any(feature = "nats", feature = "tcp"))]
 use crate::check::stage::Place;
 use crate::check::{replay, trace};
 use crate::cli::{self, Task};
@@ -83,26 +83,50 @@ fn options_are_read_and_bad_ones_named() {
     assert_eq!(options.task, Task::Serve { replay: Some(("t.tsv".into(), 2.5)) });
     assert_eq!(parse("--check").unwrap().task, Task::Check);
     assert_eq!(parse("--check --replay t.tsv").unwrap().task, Task::CheckReplay { file: "t.tsv".into() });
-    assert_eq!(parse("--help").unwrap().task, Task::Help);
+    let help = parse("--help").unwrap_err();
+    assert_eq!((help.kind(), help.exit_code()), (clap::error::ErrorKind::DisplayHelp, 0));
     for (line, says) in [
-        ("--nods 3", "unknown option \"--nods\""),
-        ("--nodes", "--nodes needs a value"),
-        ("--nodes 0", "--nodes \"0\": a whole number from 1 to 16"),
-        ("--nodes 17", "from 1 to 16"),
-        ("--nodes three", "\"three\""),
-        ("--nodes 3 --nodes 4", "given twice"),
-        ("--port 65536", "from 1 to 65535"),
-        ("--check=yes", "takes no value"),
+        ("--nods 3", "unexpected argument '--nods'"),
+        ("--nodes", "a value is required for '--nodes"),
+        ("--nodes 0", "0 is not in 1..=16"),
+        ("--nodes 17", "17 is not in 1..=16"),
+        ("--nodes three", "'three'"),
+        ("--nodes 3 --nodes 4", "cannot be used multiple times"),
+        ("--port 65536", "1..=65535"),
+        ("--check=yes", "unexpected value 'yes'"),
         ("--check --nodes 1", "2 to 16"),
         ("--check --port 8101", "any free ports"),
-        ("--speed 2", "no --replay"),
+        ("--speed 2", "--speed requires --replay"),
         ("--replay t.tsv --speed 0", "above 0"),
-        ("--check --replay t.tsv --speed 2", "as fast as it can"),
-        ("--transport carrier-pigeon", "memory, tcp or nats"),
-        ("--nats nats://127.0.0.1", "is for --transport nats"),
-        ("chat.tsv", "unknown option \"chat.tsv\""),
+        ("--check --replay t.tsv --speed 2", "full speed"),
+        ("--transport carrier-pigeon", "memory, tcp, nats"),
+        ("--nats nats://127.0.0.1", "requires --transport nats"),
+        ("--check --processes 3", "requires --check --transport tcp"),
+        ("--check --transport tcp --processes 3 --nodes 3", "conflicts with --nodes"),
+        ("--check --kill", "requires --processes"),
+        ("--check --seed 127.0.0.1:7001", "require --id and --listen"),
+        ("chat.tsv", "unexpected argument 'chat.tsv'"),
     ] {
         let error = parse(line).unwrap_err();
-        assert!(error.contains(says), "{line}: {error}");
+        assert!(error.to_string().contains(says), "{line}: {error}");
+        assert_eq!(error.exit_code(), 2, "{line}");
+    }
+}
+
+#[cfg(feature = "tcp")]
+#[test]
+fn tcp_options_select_one_node_or_several_processes() {
+    let parse = |line: &str| cli::parse(line.split_whitespace().map(str::to_owned));
+    let options = parse("--check --transport tcp --processes 4 --kill").unwrap();
+    assert_eq!((options.nodes, options.place), (4, Place::Processes { kill: true }));
+    let options =
+        parse("--id a --listen h:1 --seed h:2 --seed h:3 --tls-dir d --port 9000 --managed").unwrap();
+    let Task::Node(node) = options.task else { panic!("{options:?}") };
+    assert_eq!((&*node.id, &*node.listen, node.seeds.len()), ("a", "h:1", 2));
+    assert_eq!((node.trust.tls_dir, options.ports), (Some("d".into()), Ports::Just(9000)));
+    for line in
+        ["--id a", "--listen h:1", "--id a --listen h:1 --check", "--id a --listen h:1 --transport memory"]
+    {
+        assert_eq!(parse(line).unwrap_err().exit_code(), 2, "{line}");
     }
 }
