@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use muster_router::{Group, Membership, Message};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::node::Life;
@@ -51,13 +53,8 @@ fn load() -> Result<Vec<Event>, String> {
 
 /// As recorded ones are: few rooms are busy, one event in eight is a join and few are leaves, and lines are short.
 fn made_up() -> Vec<Event> {
-    let mut state = 0x9e37_79b9_7f4a_7c15u64;
-    let mut roll = move |below: usize| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 16) as usize % below
-    };
+    let mut random = SplitMix64::seed_from_u64(1);
+    let mut roll = move |below: usize| (random.next_u64() % below as u64) as usize;
     let mut present: Vec<Vec<usize>> = vec![Vec::new(); ROOMS];
     let mut met = vec![0; ROOMS];
     let mut events = Vec::with_capacity(EVENTS);

@@ -8,6 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 const DELAY: Duration = Duration::from_millis(50);
 const JITTER: u64 = 30_000;
 
@@ -60,14 +63,13 @@ fn pass(mut from: TcpStream, mut to: TcpStream, seed: u64, carried: Arc<AtomicU6
     // at most 256 pieces wait, as in the buffers of a network
     let (sender, pieces) = mpsc::sync_channel::<(Instant, Vec<u8>)>(256);
     std::thread::spawn(move || {
-        let mut random = seed;
+        let mut random = SplitMix64::seed_from_u64(seed);
         let mut buffer = vec![0; 16 * 1024];
         while let Ok(length) = from.read(&mut buffer) {
             if length == 0 {
                 break;
             }
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            let due = Instant::now() + DELAY + Duration::from_micros((random >> 33) % JITTER);
+            let due = Instant::now() + DELAY + Duration::from_micros(random.next_u64() % JITTER);
             if sender.send((due, buffer[..length].to_vec())).is_err() {
                 break;
             }

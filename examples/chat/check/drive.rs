@@ -72,13 +72,13 @@ fn words(seed: usize, bytes: usize) -> String {
         "has", "anyone", "tried", "the", "new", "kernel", "with", "this", "driver", "it", "works", "here",
         "after", "a", "clean", "install",
     ];
-    let mut dice = super::Dice::new(seed as u64);
+    let mut below = super::seeded(seed as u64);
     let mut text = String::new();
     while text.len() < bytes.max(1) {
         if !text.is_empty() {
             text.push(' ');
         }
-        text.push_str(WORDS[dice.roll(WORDS.len())]);
+        text.push_str(WORDS[below(WORDS.len())]);
     }
     text
 }

@@ -18,19 +18,11 @@ pub(crate) mod scenario;
 pub(crate) mod stage;
 pub(crate) mod trace;
 
-/// A small deterministic generator (splitmix64): the same choices in every run of the check.
-pub(crate) struct Dice(u64);
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    pub(crate) fn roll(&mut self, sides: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % sides.max(1) as u64) as usize
-    }
+/// Returns a function that draws numbers below a given limit. The same seed gives the same numbers.
+fn seeded(seed: u64) -> impl FnMut(usize) -> usize {
+    let mut random = SplitMix64::seed_from_u64(seed);
+    move |limit| (random.next_u64() % limit.max(1) as u64) as usize
 }

@@ -17,9 +17,9 @@ use serde::Deserialize;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
-use super::Dice;
 use super::client::{self, Sink, Stream};
 use super::ledger::{Account, Ledger, Row};
+use super::seeded;
 use super::stage::{Place, Stage};
 use crate::server::Failure;
 use crate::server::cluster::Stop;
@@ -143,12 +143,12 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
         next: Mutex::new(0),
         kept: Mutex::new(0),
     });
-    let mut dice = Dice::new(plan.seed);
+    let mut below = seeded(plan.seed);
     let mut clients = Vec::new();
     for number in 0..plan.nodes * plan.clients_per_node {
         let mut rooms = HashSet::new();
         while rooms.len() < plan.rooms_per_client.min(plan.rooms) {
-            rooms.insert(dice.roll(plan.rooms));
+            rooms.insert(below(plan.rooms));
         }
         clients.push(Client::start(shared.clone(), number, number % plan.nodes, rooms).await?);
     }
@@ -551,7 +551,7 @@ impl Client {
             *next += 1;
             *next - 1
         };
-        let room = Dice::new(message as u64).roll(self.shared.rooms);
+        let room = seeded(message as u64)(self.shared.rooms);
         self.open.insert(message, room);
         self.say(message, room).await
     }

@@ -81,5 +81,5 @@ pub(crate) fn node_of(user: &str, nodes: usize) -> usize {
     let hash = user.bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
     });
-    super::Dice::new(hash).roll(nodes)
+    super::seeded(hash)(nodes)
 }

@@ -10,6 +10,8 @@ use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::{Membership, Message, Muster, NodeId, ScopeState, Status};
 use parking_lot::Mutex;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -33,19 +35,13 @@ pub(crate) struct World {
 }
 
 impl World {
-    fn group(&self, random: &mut Random) -> String {
-        format!("room:{}", random.below(self.groups))
+    fn group(&self, random: &mut SplitMix64) -> String {
+        format!("room:{}", below(random, self.groups))
     }
 }
 
-/// Numbers that look random, from a seed.
-pub(crate) struct Random(pub u64);
-
-impl Random {
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % limit.max(1)
-    }
+fn below(random: &mut SplitMix64, limit: u64) -> u64 {
+    random.next_u64() % limit.max(1)
 }
 
 /// How long a link is cut: everybody talks on meanwhile.
@@ -112,7 +108,7 @@ impl Site {
         let (wide, counts) = (world.wide.clone(), world.counts.clone());
         let node = Node::start(muster, wide, self.seeds.clone(), counts, world.broken).await?;
         self.started += 1;
-        let mut random = Random((self.index as u64) << 32 | self.started);
+        let mut random = SplitMix64::seed_from_u64((self.index as u64) << 32 | self.started);
         let mut members = Vec::new();
         for _ in 0..world.members {
             let group = world.group(&mut random);
@@ -126,10 +122,10 @@ impl Site {
             node.clone(),
             Arc::clone(&passing),
             Arc::clone(&self.staying),
-            random.below(999),
+            below(&mut random, 999),
         ));
         for _ in 0..2 {
-            busy.spawn(call(world.clone(), self.index, node.clone(), random.below(9999)));
+            busy.spawn(call(world.clone(), self.index, node.clone(), below(&mut random, 9999)));
         }
         self.nodes.insert(name.clone(), Resident { node, busy, members, passing });
         Ok(())
@@ -232,13 +228,13 @@ async fn come_and_go(
     staying: Arc<RwLock<()>>,
     seed: u64,
 ) {
-    let mut random = Random(seed);
+    let mut random = SplitMix64::seed_from_u64(seed);
     while !world.quiet.load(Ordering::Relaxed) {
         let group = world.group(&mut random);
         // a node that drains or stops takes nobody in
         let Ok(guest) = join(&world, region, &node, &group).await else { return };
         *passing.lock() = Some(guest);
-        sleep(Duration::from_millis(5 + random.below(20))).await;
+        sleep(Duration::from_millis(5 + below(&mut random, 20))).await;
         let _no_link_is_cut = staying.read().await;
         let gone = passing.lock().take();
         if let Some((membership, member)) = gone {
@@ -250,7 +246,7 @@ async fn come_and_go(
 
 /// Broadcasts, one after the other.
 async fn call(world: World, region: usize, node: Arc<Node>, seed: u64) {
-    let mut random = Random(seed);
+    let mut random = SplitMix64::seed_from_u64(seed);
     while !world.quiet.load(Ordering::Relaxed) {
         let group = world.group(&mut random);
         let cast = world.ledger.begin(region, &group);
@@ -258,6 +254,6 @@ async fn call(world: World, region: usize, node: Arc<Node>, seed: u64) {
         if node.broadcast(&group, payload).await.is_ok() {
             world.ledger.end(cast);
         }
-        sleep(Duration::from_millis(1 + random.below(4))).await;
+        sleep(Duration::from_millis(1 + below(&mut random, 4))).await;
     }
 }
