@@ -8,6 +8,9 @@
 //!
 //! Then type `join lobby` in one and `say lobby hello` in another.
 
+#[path = "support/logging.rs"]
+mod logging;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -99,15 +102,7 @@ fn transport(options: &ArgMatches) -> Result<TcpTransport, Failure> {
 
 fn main() -> ExitCode {
     let options = command().get_matches();
-    tracing_subscriber::fmt()
-        .with_env_filter(
-            // a refused node has to be seen without RUST_LOG
-            tracing_subscriber::EnvFilter::builder()
-                .with_default_directive(tracing_subscriber::filter::LevelFilter::WARN.into())
-                .from_env_lossy(),
-        )
-        .with_writer(std::io::stderr)
-        .init();
+    logging::init();
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::from);
     match runtime.and_then(|runtime| runtime.block_on(run(&options))) {
         Ok(()) => ExitCode::SUCCESS,

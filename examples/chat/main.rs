@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 mod check;
 mod cli;
+#[path = "../support/logging.rs"]
+mod logging;
 mod server;
 
 use check::stage::Place;
@@ -19,7 +21,7 @@ use server::one;
 
 fn main() -> ExitCode {
     let options = cli::parse(std::env::args().skip(1)).unwrap_or_else(|error| error.exit());
-    tracing_subscriber::fmt().with_env_filter(log_filter()).with_writer(std::io::stderr).init();
+    logging::init();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -93,11 +95,4 @@ async fn serve(cluster: &Arc<Cluster>, replay: Option<(std::path::PathBuf, f64)>
         }
         end = tokio::signal::ctrl_c() => Ok(end?),
     }
-}
-
-/// Warnings are shown, or what `RUST_LOG` says: a node that is refused has to be seen.
-fn log_filter() -> tracing_subscriber::EnvFilter {
-    tracing_subscriber::EnvFilter::builder()
-        .with_default_directive(tracing_subscriber::filter::LevelFilter::WARN.into())
-        .from_env_lossy()
 }

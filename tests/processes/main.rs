@@ -5,6 +5,8 @@
 mod agent;
 mod example_node;
 mod harness;
+#[path = "../../examples/support/logging.rs"]
+mod logging;
 #[cfg(feature = "nats")]
 mod nats;
 #[cfg(feature = "nats")]

@@ -36,10 +36,7 @@ fn a_node_process() {
 }
 
 async fn run() {
-    tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
-        .with_writer(std::io::stderr)
-        .init();
+    crate::logging::init();
     let (said, saying) = mpsc::channel::<Word>();
     std::thread::spawn(move || write(&saying));
     let (commands, mut coming) = tokio::sync::mpsc::unbounded_channel();
