@@ -1,5 +1,5 @@
-//! What one process does without a network, each beside its floor. Criterion runs and judges ours; in each of its
-//! samples the floor is measured, too, turn by turn, because the machine is shared and only ratios last.
+//! Single-process benchmarks, each paired with a baseline. Every round alternates between the two, so that
+//! their ratio stays meaningful on a shared machine.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, reason = "a bench")]
 
 #[path = "local/counted.rs"]
@@ -11,11 +11,10 @@ mod support;
 use std::collections::HashMap;
 use std::hint::black_box;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cpu_time::ThreadTime;
-use criterion::{Criterion, SamplingMode};
 use dashmap::DashMap;
 use futures_util::FutureExt;
 use hashring::HashRing;
@@ -32,9 +31,12 @@ use support::report::{Report, Row, Target, Unit};
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Turns of ours and the floor in one sample.
 const TURNS: u64 = 4;
+/// Rounds per row. The report shows their median.
+const ROUNDS: usize = 30;
+/// The intended wall-clock length of one round, including untimed setup.
+const ROUND_TIME: Duration = Duration::from_millis(70);
 
 struct Bench {
-    criterion: Criterion,
     report: Report,
 }
 
@@ -46,16 +48,6 @@ enum As {
 }
 
 impl Bench {
-    fn new() -> Self {
-        let mut criterion = Criterion::default().sample_size(30).warm_up_time(Duration::from_millis(500));
-        criterion = criterion.measurement_time(Duration::from_secs(2)).without_plots();
-        if support::smoke() {
-            criterion = criterion.sample_size(10).warm_up_time(Duration::from_millis(1));
-            criterion = criterion.measurement_time(Duration::from_millis(1));
-        }
-        Self { criterion: criterion.configure_from_args(), report: Report::new("local") }
-    }
-
     /// Both take a number of iterations, of `each` units, and say how long they took.
     #[allow(clippy::too_many_arguments, reason = "a row")]
     fn pair(
@@ -67,39 +59,47 @@ impl Bench {
         against: &str,
         mut floor: impl FnMut(u64) -> Duration,
     ) {
-        let mut rounds: Vec<(u64, Round)> = Vec::new();
-        let mut group = self.criterion.benchmark_group("local");
-        group.sampling_mode(SamplingMode::Flat);
-        group.bench_function(name, |bencher| {
-            bencher.iter_custom(|iterations| {
-                let (mut our_time, mut floor_time) = (Duration::ZERO, Duration::ZERO);
-                for turn in 0..TURNS {
-                    let share = iterations / TURNS + u64::from(turn < iterations % TURNS);
-                    our_time += ours(share);
-                    floor_time += floor(share);
-                }
-                let per = |time: Duration| time.as_secs_f64() / iterations as f64 / each;
-                let (ours, floor) = (per(our_time), per(floor_time));
-                rounds.push((
-                    iterations,
-                    match shown {
-                        As::Time => Round { ours, floor },
-                        As::Rate => Round { ours: 1.0 / ours, floor: 1.0 / floor },
-                    },
-                ));
-                our_time
-            });
-        });
-        group.finish();
-        // warming up has other numbers of iterations, all samples have the same
-        let Some((last, _)) = rounds.last().copied() else { return };
-        rounds.retain(|(iterations, _)| *iterations == last);
-        let rounds: Vec<Round> = rounds.into_iter().map(|(_, round)| round).collect();
+        if !support::wanted(name) {
+            return;
+        }
+        let mut round = |iterations: u64| {
+            let (mut our_time, mut floor_time) = (Duration::ZERO, Duration::ZERO);
+            for turn in 0..TURNS.min(iterations) {
+                let share = iterations / TURNS + u64::from(turn < iterations % TURNS);
+                our_time += ours(share);
+                floor_time += floor(share);
+            }
+            let per = |time: Duration| time.as_secs_f64() / iterations as f64 / each;
+            let (ours, floor) = (per(our_time), per(floor_time));
+            match shown {
+                As::Time => Round { ours, floor },
+                As::Rate => Round { ours: 1.0 / ours, floor: 1.0 / floor },
+            }
+        };
+        let (rounds, round_time) =
+            if support::smoke() { (1, Duration::from_millis(1)) } else { (ROUNDS, ROUND_TIME) };
+        let iterations = calibrate(round_time, &mut round);
+        let rounds: Vec<Round> = (0..rounds).map(|_| round(iterations)).collect();
         let unit = match shown {
             As::Time => Unit::Seconds,
             As::Rate => Unit::PerSecond,
         };
         self.report.row(Row::paired(what, unit, &rounds, against, target));
+    }
+}
+
+/// Returns the number of iterations that makes a round last about `round_time`. It doubles the count until a
+/// round lasts several times as long, which also warms up caches and allocations.
+fn calibrate(round_time: Duration, mut round: impl FnMut(u64) -> Round) -> u64 {
+    let mut iterations = 1;
+    loop {
+        let start = Instant::now();
+        round(iterations);
+        let rounds = start.elapsed().div_duration_f64(round_time);
+        if rounds >= 4.0 {
+            return (iterations as f64 / rounds).ceil() as u64;
+        }
+        iterations *= 2;
     }
 }
 
@@ -410,7 +410,7 @@ fn main() {
     if counted::counted() {
         return;
     }
-    let mut bench = Bench::new();
+    let mut bench = Bench { report: Report::new("local") };
     router(&mut bench);
     targets(&mut bench);
     local_members(&mut bench);
@@ -418,7 +418,6 @@ fn main() {
     fan_out(&mut bench);
     crowd::rows(&mut bench);
     cache(&mut bench);
-    bench.criterion.final_summary();
     instructions(&mut bench.report);
     bench.report.finish();
 }

@@ -5,7 +5,7 @@ pub(crate) mod report;
 
 use std::time::Duration;
 
-/// Whether this run only shows that everything works: `MUSTER_BENCH_SMOKE=1`, or criterion's `--test`.
+/// Whether this run only shows that everything works: `MUSTER_BENCH_SMOKE=1`, or the argument `--test`.
 pub(crate) fn smoke() -> bool {
     std::env::var_os("MUSTER_BENCH_SMOKE").is_some() || std::env::args().any(|arg| arg == "--test")
 }
