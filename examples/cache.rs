@@ -29,7 +29,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("cache: no runtime: {error}");
+            eprintln!("cache: cannot start the runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -111,26 +111,26 @@ async fn checked(keys: usize) -> Result<(), Failed> {
         let Some(node) = nodes.get(batch % nodes.len()) else { continue };
         written += node.cache.put_batch(records).await?;
     }
-    println!("wrote {written} keys on 3 nodes with 2 copies in {:.1?}", start.elapsed());
+    println!("wrote {written} keys on 3 nodes with 2 replicas in {:.1?}", start.elapsed());
     let mut least = read_all("written", &nodes, keys).await?;
 
     network.crash("b");
     nodes.retain(|node| node.to_string() != "b");
     least = least.min(read_all("killed b", &nodes, keys).await?);
     settled(&nodes).await?;
-    least = least.min(read_all("two copies again", &nodes, keys).await?);
+    least = least.min(read_all("replicas restored", &nodes, keys).await?);
 
     nodes.push(Node::start(&network, "d", &config).await?);
     least = least.min(read_all("added d", &nodes, keys).await?);
     settled(&nodes).await?;
-    least = least.min(read_all("d has its part", &nodes, keys).await?);
+    least = least.min(read_all("rebalanced to d", &nodes, keys).await?);
 
     let leaver = nodes.remove(0);
     leaver.muster.drain(PATIENCE).await?;
     leaver.muster.shutdown().await;
     least = least.min(read_all("drained a", &nodes, keys).await?);
     settled(&nodes).await?;
-    least = least.min(read_all("two copies again", &nodes, keys).await?);
+    least = least.min(read_all("replicas restored", &nodes, keys).await?);
 
     if least == keys {
         println!("check passed: {least} of {keys} readable after each step");
@@ -189,10 +189,10 @@ async fn walk() -> Result<(), Failed> {
         nodes.push(Node::start(&network, name, &config).await?);
     }
     settled(&nodes).await?;
-    println!("three nodes, {} partitions, two copies of each", config.partitions);
+    println!("three nodes, {} partitions, two replicas of each", config.partitions);
 
     let [a, b, c] = [0, 1, 2].map(|i: usize| nodes.get(i).cloned());
-    let (Some(a), Some(b), Some(c)) = (a, b, c) else { return Err("three were started".into()) };
+    let (Some(a), Some(b), Some(c)) = (a, b, c) else { return Err("expected three nodes".into()) };
     let baskets: KeyValue<String, Vec<String>> = a.cache.keyvalue("basket")?;
     for user in ["ada", "bob", "eve"] {
         baskets.put(&user.into(), &vec!["apple".into()]).await?;
@@ -210,7 +210,7 @@ async fn walk() -> Result<(), Failed> {
     let hers = elsewhere.with(nearest).within(&session)?.get(&"ada".into()).await?;
     println!("ada's next request, on c, reads her own write: {hers:?}");
 
-    println!("killing b, without a goodbye");
+    println!("crashing b");
     network.crash("b");
     drop(b);
     nodes.retain(|node| node.to_string() != "b");
@@ -223,6 +223,6 @@ async fn walk() -> Result<(), Failed> {
     }
     settled(&nodes).await?;
     let readiness = a.cache.readiness();
-    println!("{} of {} partitions have two copies again", readiness.complete, readiness.partitions);
+    println!("{} of {} partitions have two replicas again", readiness.complete, readiness.partitions);
     Ok(())
 }

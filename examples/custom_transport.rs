@@ -54,7 +54,7 @@ impl Directory {
     fn enter(self: &Arc<Self>, node: &NodeId, address: SocketAddr) -> Result<Entry, TransportError> {
         let mut addresses = self.addresses.lock();
         if addresses.contains_key(node) {
-            return Err(TransportError::Failed { reason: format!("the name {node} is taken") });
+            return Err(TransportError::Failed { reason: format!("the name {node} is already in use") });
         }
         addresses.insert(node.clone(), address);
         self.changed.notify_waiters();
@@ -194,10 +194,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     for node in &nodes {
         let receipt = node.broadcast("room:42", format!("hello from {}", node.node())).await?;
-        println!("{} has spoken: {:?}, {:?} nodes have it", node.node(), receipt.decision, receipt.nodes);
+        println!("{} broadcast: {:?}, reached {:?} nodes", node.node(), receipt.decision, receipt.nodes);
         for (inbox, at) in inboxes.iter_mut().zip(&nodes) {
             let message = inbox.recv().await.ok_or("the inbox was closed")?;
-            println!("  {} has heard: {}", at.node(), String::from_utf8_lossy(message.payload()));
+            println!("  {} received: {}", at.node(), String::from_utf8_lossy(message.payload()));
         }
     }
     Ok(())

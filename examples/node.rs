@@ -144,7 +144,7 @@ async fn run(options: &ArgMatches) -> Result<(), Failure> {
         println!("! {waiting}");
     }
     muster.shutdown().await;
-    println!("ended");
+    println!("stopped");
     Ok(())
 }
 
@@ -190,14 +190,14 @@ async fn follow(
         ("status", _) => {
             let now = muster.summary();
             println!("{}, {} connected, {} suspect", now.status, now.connected.len(), now.suspect.len());
-            println!("{} members here, {:?}", now.memberships, now.counters);
+            println!("{} local memberships, {:?}", now.memberships, now.counters);
         }
         ("members", _) => println!("{}", muster.members()),
         ("drain", _) => {
             muster.drain(Duration::from_secs(10)).await?;
-            println!("drained: the others route, members here stay");
+            println!("drained: other nodes now route; local members stay joined");
         }
-        _ => println!("! join GROUP, leave GROUP, say GROUP TEXT, status, members, drain, quit"),
+        _ => println!("! commands: join GROUP, leave GROUP, say GROUP TEXT, status, members, drain, quit"),
     }
     Ok(())
 }
@@ -214,8 +214,8 @@ async fn tell(muster: Muster) {
         match event {
             Event::NodeUp(peer) => println!("+ {peer}"),
             Event::NodeDown(peer) => println!("- {peer}"),
-            Event::NodeSuspect(peer) => println!("? {peer} is silent"),
-            Event::NodeResumed(peer) => println!("+ {peer} is back, nothing was lost"),
+            Event::NodeSuspect(peer) => println!("? {peer} is suspected"),
+            Event::NodeResumed(peer) => println!("+ {peer} resumed without loss"),
             Event::Status { status, .. } => {
                 let now = format!("* {status}, {} in the view", muster.members().len());
                 if now != last {
@@ -225,7 +225,7 @@ async fn tell(muster: Muster) {
             }
             Event::Superseded { by } => println!("! superseded by {by}"),
             Event::Partitioned { peer, missing } => {
-                println!("! {peer} reaches {missing}, this node does not")
+                println!("! {peer} is connected to {missing}, but this node is not")
             }
             Event::Stopped => return,
             _ => {}

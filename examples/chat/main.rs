@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("chat: no runtime: {error}");
+            eprintln!("chat: cannot start the runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -77,7 +77,7 @@ async fn start(options: &Options) -> Result<Arc<Cluster>, Failure> {
 }
 
 async fn serve(cluster: &Arc<Cluster>, replay: Option<(std::path::PathBuf, f64)>) -> Result<(), Failure> {
-    println!("The chat runs; open two of these and talk (Ctrl-C ends it):");
+    println!("The chat is running. Open two of these pages and send a message (Ctrl-C to stop):");
     for (name, address) in cluster.addresses() {
         println!("  {name}  http://{address}/");
     }
@@ -90,7 +90,7 @@ async fn serve(cluster: &Arc<Cluster>, replay: Option<(std::path::PathBuf, f64)>
     tokio::select! {
         result = driven => {
             result?;
-            println!("The trace has ended; the chat goes on.");
+            println!("The replay has finished; the chat keeps running.");
             Ok(tokio::signal::ctrl_c().await?)
         }
         end = tokio::signal::ctrl_c() => Ok(end?),

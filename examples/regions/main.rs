@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("regions: no runtime: {error}");
+            eprintln!("regions: cannot start the runtime: {error}");
             return ExitCode::FAILURE;
         }
     };

@@ -67,7 +67,7 @@ fn a_broken_trace_says_where() {
     assert!(error("room\n").contains("the first line"));
     let line = |fields: &str| format!("minute\troom\tevent\tuser\tbytes\n{fields}\n");
     assert!(error(&line("0\tr0\tjoin\tu0")).starts_with("line 2: 4 fields instead of 5"));
-    assert!(error(&line("x\tr0\tjoin\tu0\t0")).starts_with("line 2: no minute"));
+    assert!(error(&line("x\tr0\tjoin\tu0\t0")).starts_with("line 2: invalid minute"));
     assert!(error(&line("0\tr0\tkick\tu0\t0")).contains("join, msg or leave"));
     assert!(error(&line("0\tr0\tmsg\tu0\t-1")).contains("bytes"));
 }

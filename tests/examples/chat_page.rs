@@ -127,7 +127,7 @@ impl Browser {
         self.write(page, "#name", name).await;
         self.write(page, "#first", rooms).await;
         self.key(page, "Enter").await;
-        self.until(page, "document.querySelector('#subtitle').textContent.includes('you are on')").await;
+        self.until(page, "document.querySelector('#subtitle').textContent.includes('connected to')").await;
     }
 
     /// Types into a field as a keyboard would, over what is in it.
@@ -205,7 +205,9 @@ async fn what_is_typed_on_node_1_is_read_on_node_3() {
     browser.say(&ada, text).await;
     browser.until(&grace, &shows(text)).await;
     browser.until(&ada, &format!("{} && !document.querySelector('.waiting')", shows(text))).await;
-    browser.until(&ada, "document.querySelector('#receipt').textContent.includes('confirmed by n1')").await;
+    browser
+        .until(&ada, "document.querySelector('#receipt').textContent.includes('acknowledged by n1')")
+        .await;
     let sent = browser.eval(&ada, "document.querySelectorAll('#log .body').length").await;
     assert_eq!(sent, 1, "shown once to its sender");
 

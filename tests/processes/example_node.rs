@@ -78,7 +78,7 @@ fn processes_find_each_other_talk_and_leave() {
         let line = node.recv_containing("[lobby]").unwrap();
         assert!(line.starts_with("[lobby] a") && line.ends_with("hello there"), "{line}");
     }
-    ask(&mut b, "quit", "ended");
+    ask(&mut b, "quit", "stopped");
     assert!(b.wait().unwrap().success());
     until_connected(&mut a, 1);
 }

@@ -37,7 +37,11 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, file: &Path, speed: f64) -> Resu
     let mut busiest: Vec<_> = rooms.iter().map(|room| (room.steps.len(), &room.name)).collect();
     busiest.sort_unstable_by(|a, b| b.cmp(a));
     let names: Vec<_> = busiest.iter().take(5).map(|(_, name)| name.as_str()).collect();
-    println!("{} rooms come to life at {speed} minutes a second; look at {}.", rooms.len(), names.join(", "));
+    println!(
+        "Replaying {} rooms at {speed} minutes per second. Busiest rooms: {}.",
+        rooms.len(),
+        names.join(", ")
+    );
 
     // All rooms in one order of time; within a minute, room by room.
     let mut steps = Vec::new();
@@ -61,7 +65,7 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, file: &Path, speed: f64) -> Resu
             Kind::Leave => Act::Leave { user, room },
             Kind::Say => Act::Say { user, room, text: words(count, step.bytes) },
         };
-        gateways[node].send(act).map_err(|_| "a gateway has ended early")?;
+        gateways[node].send(act).map_err(|_| "a gateway stopped unexpectedly")?;
     }
     Ok(())
 }

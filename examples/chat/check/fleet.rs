@@ -69,7 +69,7 @@ impl Fleet {
     pub(crate) async fn stop_node(&self, name: &str, stop: Stop) -> Result<(), Failure> {
         let place = self.place(name)?;
         let process = place.process.lock().take();
-        let mut process = process.ok_or_else(|| format!("{name} does not run"))?.process;
+        let mut process = process.ok_or_else(|| format!("{name} is not running"))?.process;
         let exited = tokio::task::spawn_blocking(move || match stop {
             Stop::Orderly => {
                 process.close_input();
@@ -79,7 +79,7 @@ impl Fleet {
         });
         let status = exited.await??;
         match stop {
-            Stop::Orderly if !status.success() => Err(format!("{name} ended with {status}").into()),
+            Stop::Orderly if !status.success() => Err(format!("{name} exited with {status}").into()),
             Stop::Orderly | Stop::Crash => Ok(()),
         }
     }
@@ -101,13 +101,16 @@ impl Fleet {
     }
 
     fn place(&self, name: &str) -> Result<&Place, Failure> {
-        self.places.iter().find(|place| *place.name == *name).ok_or_else(|| format!("no node {name}").into())
+        self.places
+            .iter()
+            .find(|place| *place.name == *name)
+            .ok_or_else(|| format!("unknown node {name}").into())
     }
 
     fn launch(&self, place: &Place) -> Result<(), Failure> {
         let mut process = place.process.lock();
         if process.is_some() {
-            return Err(format!("{} runs already", place.name).into());
+            return Err(format!("{} is already running", place.name).into());
         }
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["--id", &*place.name, "--port", &place.http.port().to_string(), "--managed"]);
@@ -130,12 +133,12 @@ impl Fleet {
 
 async fn until(place: &Place, holds: impl Fn(State) -> bool) -> Result<(), Failure> {
     let state = place.process.lock().as_ref().map(|process| process.state.clone());
-    let mut state = state.ok_or_else(|| format!("{} does not run", place.name))?;
+    let mut state = state.ok_or_else(|| format!("{} is not running", place.name))?;
     let reached = tokio::time::timeout(PATIENCE, state.wait_for(|state| holds(*state))).await;
     match reached {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(_)) => Err(format!("{} has ended early", place.name).into()),
-        Err(_) => Err(format!("{} is not ready in time", place.name).into()),
+        Ok(Err(_)) => Err(format!("{} exited unexpectedly", place.name).into()),
+        Err(_) => Err(format!("{} timed out before it was ready", place.name).into()),
     }
 }
 

@@ -117,7 +117,9 @@ impl Ledger {
                 said.flooded = flooded;
                 self.confirmed += 1;
             }
-            _ => self.trouble.push(format!("a receipt for message {message}, which was not open")),
+            _ => self
+                .trouble
+                .push(format!("unexpected receipt for message {message}, which was not in flight")),
         }
     }
 
@@ -126,9 +128,11 @@ impl Ledger {
         let member = &mut self.memberships[membership];
         *member.got.entry(message).or_default() += 1;
         let wrong = match self.said.get(message).and_then(Option::as_ref) {
-            None => "which nobody has sent",
-            Some(said) if said.room != room || member.room != room => "of another room",
-            Some(said) if said.receipt.is_some_and(|receipt| receipt < member.asked) => "of before its join",
+            None => "which was never sent",
+            Some(said) if said.room != room || member.room != room => "which belongs to another room",
+            Some(said) if said.receipt.is_some_and(|receipt| receipt < member.asked) => {
+                "which was acknowledged before the join"
+            }
             Some(_) => return,
         };
         self.trouble.push(format!("membership {membership} received message {message}, {wrong}"));
@@ -183,7 +187,7 @@ fn settle(account: &mut Account, index: usize, member: &Membership, message: usi
     row.duplicated += u64::from(copies.saturating_sub(said.sends));
     if must && copies == 0 {
         account.trouble.push(format!(
-            "missed: message {message} in room {} (sent at {}, confirmed at {:?}) by membership {index} on n{} \
+            "missed: message {message} in room {} (sent at {}, acknowledged at {:?}) by membership {index} on n{} \
              (joined at {:?}, left at {:?})",
             said.room,
             said.sent,
@@ -195,7 +199,7 @@ fn settle(account: &mut Account, index: usize, member: &Membership, message: usi
     }
     if copies > said.sends {
         account.trouble.push(format!(
-            "duplicated: message {message} (sent {} times) came {copies} times to membership {index} on n{}",
+            "duplicated: message {message} (sent {} times) was delivered {copies} times to membership {index} on n{}",
             said.sends,
             member.node + 1
         ));

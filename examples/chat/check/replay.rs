@@ -1,6 +1,6 @@
 //! `--check --replay FILE`: a whole trace, as fast as it goes, and the question whether everybody got everything.
 //!
-//! Users are spread over the nodes by a hash of their name. A gateway carries them over 16 websockets a node,
+//! Users are spread over the nodes by a hash of their name. A gateway carries them over 16 websockets per node,
 //! a room always over the same one, in the binary protocol; each user in each room is a member of its own.
 //!
 //! The events of a room happen in their order, the rooms at once. Messages go out up to [`WINDOW`] at a time;
@@ -191,7 +191,7 @@ fn progress(places: &[Place], began: Instant) {
 /// One room from its first event to its last.
 async fn play(room: &Room, place: &Place, senders: &Senders) -> Result<(), String> {
     let send = |user: usize, command| {
-        senders[place.nodes[user]].send(command).map_err(|_| "its websocket has ended".to_owned())
+        senders[place.nodes[user]].send(command).map_err(|_| "the websocket closed".to_owned())
     };
     let number = wire(place.number);
     let (mut moves, mut expected, mut inside) = (0, 0u64, Bits::default());
@@ -245,7 +245,7 @@ impl Place {
             if tokio::time::timeout(PATIENCE, progress).await.is_err() {
                 let seen = self.seen.lock();
                 return Err(format!(
-                    "nothing for {} s, with {} of {} messages confirmed and {} joins and leaves",
+                    "no progress for {} s, with {} of {} messages acknowledged and {} joins and leaves",
                     PATIENCE.as_secs(),
                     seen.receipts,
                     seen.sent,
@@ -275,13 +275,16 @@ impl Place {
 
     fn deliver(&self, seen: &mut Seen, payload: &Bytes, to: &[u32], node: usize) {
         let Some(said) = unpack(self, payload).filter(|said| *said < seen.sent) else {
-            seen.trouble.push(format!("a message of {} bytes that nobody sent so", payload.len()));
+            seen.trouble.push(format!("received a corrupt or unknown message of {} bytes", payload.len()));
             return;
         };
         for user in to {
             let user = (*user as usize).wrapping_sub(self.base);
             if self.nodes.get(user) != Some(&node) {
-                seen.trouble.push(format!("message {said} came to user {user} over node n{}", node + 1));
+                seen.trouble.push(format!(
+                    "message {said} was delivered to user {user} by the wrong node n{}",
+                    node + 1
+                ));
             } else if seen.heard[user].insert(said) {
                 seen.deliveries += 1;
             } else {
@@ -340,12 +343,12 @@ async fn read(mut stream: Stream, node: usize, places: Arc<[Place]>) {
         let Frame::Binary(mut frame) = frame else { continue };
         while !frame.is_empty() {
             let Ok(item) = Compact::read(&mut frame) else {
-                complain(&places, "a malformed frame");
+                complain(&places, "malformed frame");
                 return;
             };
             match places.get(item.room() as usize) {
                 Some(place) => place.take(item, node),
-                None => complain(&places, "something of a room that there is not"),
+                None => complain(&places, "received an item for an unknown room"),
             }
         }
     }
@@ -375,15 +378,14 @@ fn report(rooms: &[Room], places: &[Place], nodes: usize, took: Duration) -> Rep
             row.missed += missed;
             if missed + stray > 0 {
                 let name = &room.users[user];
-                trouble
-                    .push(format!("{name} in {}: {missed} missed, {stray} that were not for it", room.name));
+                trouble.push(format!("{name} in {}: {missed} missed, {stray} unexpected", room.name));
             }
         }
     }
-    let mut lines = vec!["node  users in rooms  should receive  did receive  missed".to_owned()];
+    let mut lines = vec!["node  memberships    expected   delivered  missed".to_owned()];
     for (number, row) in rows.iter().enumerate() {
         lines.push(format!(
-            "n{:<4} {:>13} {:>15} {:>12} {:>7}",
+            "n{:<4} {:>11} {:>11} {:>11} {:>7}",
             number + 1,
             row.memberships,
             row.should,
@@ -397,7 +399,8 @@ fn report(rooms: &[Room], places: &[Place], nodes: usize, took: Duration) -> Rep
     }
     let seconds = took.as_secs_f64();
     lines.push(format!(
-        "{} rooms, {SOCKETS} websockets a node, {seconds:.1} s: {:.0} messages and {:.0} deliveries a second; {flooded} flooded",
+        "{} rooms, {SOCKETS} websockets per node, {seconds:.1} s: {:.0} messages and {:.0} deliveries \
+         per second; {flooded} flooded",
         rooms.len(),
         sent as f64 / seconds,
         total.did as f64 / seconds,

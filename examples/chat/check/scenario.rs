@@ -157,7 +157,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
         Ok(Ok(())) => Vec::new(),
         Ok(Err(error)) => vec![error.to_string()],
         Err(_) => vec![format!(
-            "the check did not end: {} messages confirmed",
+            "the check timed out with {} messages acknowledged",
             shared.ledger.lock().confirmed_count()
         )],
     };
@@ -266,13 +266,11 @@ async fn settle(shared: &Arc<Shared>, clients: &[ClientHandle]) -> Result<(), Fa
 }
 
 fn report(account: Account, mut trouble: Vec<String>) -> Report {
-    let mut lines = vec![
-        "node  memberships  should receive  did receive  allowed either way  missed  duplicated".to_owned(),
-    ];
+    let mut lines = vec!["node  memberships  expected  delivered  optional  missed  duplicated".to_owned()];
     let mut total = Row::default();
     for (number, row) in account.rows.iter().enumerate() {
         lines.push(format!(
-            "n{:<4} {:>11} {:>15} {:>12} {:>19} {:>7} {:>11}",
+            "n{:<4} {:>11} {:>9} {:>10} {:>9} {:>7} {:>11}",
             number + 1,
             row.memberships,
             row.should,
@@ -290,8 +288,9 @@ fn report(account: Account, mut trouble: Vec<String>) -> Report {
         total.duplicated += row.duplicated;
     }
     lines.push(format!(
-        "{} of {} messages were flooded while the view changed, the others targeted; {} were sent again after a \
-         crash ({} second copies, dropped by their id); allowed either way: the member came or went meanwhile",
+        "{} of {} messages were flooded during view changes and the rest targeted; {} were resent after a \
+         crash ({} repeats, which clients drop by id)\n\
+         optional: the member joined or left while the message was in flight",
         account.flooded, account.sent, account.resent, total.again
     ));
     trouble.extend(account.trouble);
@@ -308,11 +307,11 @@ struct ClientHandle {
 impl ClientHandle {
     async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> Order) -> Result<(), Failure> {
         let (done, answer) = oneshot::channel();
-        self.orders.send(order(done)).map_err(|_| "a client has ended early")?;
+        self.orders.send(order(done)).map_err(|_| "a client stopped unexpectedly")?;
         tokio::time::timeout(PATIENCE, answer)
             .await
-            .map_err(|_| "a client does not follow its orders")?
-            .map_err(|_| "a client has ended early".into())
+            .map_err(|_| "a client timed out on a command")?
+            .map_err(|_| "a client stopped unexpectedly".into())
     }
 }
 
@@ -454,7 +453,7 @@ impl Client {
             Order::Move(node, done) => self.connect(node, Some(done)).await,
             Order::Settle(done) => {
                 let Some(primary) = self.primary else {
-                    return Err("not connected when everything should be settled".into());
+                    return Err("not connected at the final synchronization".into());
                 };
                 self.ask(primary, Pending::Echo(done), |re| Command::Echo { re }).await
             }
@@ -508,7 +507,7 @@ impl Client {
             }
             return Ok(());
         }
-        Err("no node takes a connection".into())
+        Err("no node accepts connections".into())
     }
 
     async fn join(&mut self, id: u64, room: usize) -> Result<(), Failure> {
@@ -636,7 +635,7 @@ impl Client {
             Some(Pending::Echo(done)) => {
                 let _asked_no_more = done.send(());
             }
-            Some(Pending::Say { .. }) | None => return Err("an answer to no question".into()),
+            Some(Pending::Say { .. }) | None => return Err("response without a matching request".into()),
         }
         Ok(())
     }
@@ -649,8 +648,8 @@ impl Client {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 self.join(id, room).await
             }
-            Some(Pending::Say { message }) => Err(format!("message {message} was refused: {why}").into()),
-            Some(Pending::Leave | Pending::Echo(_)) | None => Err(format!("refused: {why}").into()),
+            Some(Pending::Say { message }) => Err(format!("message {message} was rejected: {why}").into()),
+            Some(Pending::Leave | Pending::Echo(_)) | None => Err(format!("command rejected: {why}").into()),
         }
     }
 
@@ -661,20 +660,17 @@ impl Client {
         let message = said.id.parse::<usize>().ok();
         let membership = number.and_then(|room| connection.memberships.get(&room));
         let (Some(room), Some(message), Some(membership)) = (number, message, membership) else {
-            ledger.trouble(format!(
-                "{}: something of {room:?} that nobody here waits for: {:?}",
-                self.user, said.id
-            ));
+            ledger.trouble(format!("{}: unexpected message in room {room:?}: {:?}", self.user, said.id));
             return;
         };
         if said.text != text_of(message) {
-            ledger.trouble(format!("message {message} arrived changed: {:?}", said.text));
+            ledger.trouble(format!("message {message} was corrupted: {:?}", said.text));
         }
         for user in to {
             if **user == *self.user {
                 ledger.received(*membership, room, message);
             } else {
-                ledger.trouble(format!("message {message} came to {}, for {user}", self.user));
+                ledger.trouble(format!("message {message} for {user} was delivered to {}", self.user));
             }
         }
     }

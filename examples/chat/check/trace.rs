@@ -51,16 +51,16 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Room>, String> {
         let [minute, room, event, user, bytes] = fields[..] else {
             return Err(bad(&format!("{} fields instead of 5", fields.len())));
         };
-        let minute = minute.parse().map_err(|_| bad("no minute"))?;
-        let bytes = bytes.parse().map_err(|_| bad("no number of bytes"))?;
+        let minute = minute.parse().map_err(|_| bad("invalid minute"))?;
+        let bytes = bytes.parse().map_err(|_| bad("invalid number of bytes"))?;
         let kind = match event {
             "join" => Kind::Join,
             "msg" => Kind::Say,
             "leave" => Kind::Leave,
-            _ => return Err(bad("an event that is not join, msg or leave")),
+            _ => return Err(bad("unknown event (expected join, msg or leave)")),
         };
         if room.is_empty() || user.is_empty() {
-            return Err(bad("an empty room or user"));
+            return Err(bad("empty room or user"));
         }
         let number = *numbers.entry(room).or_insert_with(|| {
             rooms.push(Room { name: room.to_owned(), ..Room::default() });

@@ -97,7 +97,7 @@ impl Node {
         // People who do not move in time are cut off, and connect elsewhere then.
         let _moved = tokio::time::timeout(MOVE_TIME, self.until_empty()).await;
         if let Err(waiting) = self.muster.drain(DRAIN_TIME).await {
-            eprintln!("{} stops without having drained: {waiting}", self.name);
+            eprintln!("{} is stopping before its drain completed: {waiting}", self.name);
         }
         self.phase.send_replace(Phase::Closed);
         let _flushed = tokio::time::timeout(MOVE_TIME, self.until_empty()).await;
@@ -202,7 +202,7 @@ impl Cluster {
             #[cfg(feature = "nats")]
             Net::Nats(nats) => {
                 if nats.restart_server().await? {
-                    println!("the nats-server was killed and started again with messages in hand");
+                    println!("nats-server was killed and restarted with messages in flight");
                 }
                 Ok(())
             }
@@ -255,8 +255,8 @@ impl Cluster {
             let mut life = slot.life.lock();
             match &*life {
                 Life::Down => *life = Life::Starting,
-                Life::Starting => return Err(format!("{} is starting already", slot.name).into()),
-                Life::Up(_) => return Err(format!("{} runs already", slot.name).into()),
+                Life::Starting => return Err(format!("{} is already starting", slot.name).into()),
+                Life::Up(_) => return Err(format!("{} is already running", slot.name).into()),
                 Life::Stopping(_) => return Err(format!("{} is still stopping", slot.name).into()),
             }
         }
@@ -314,7 +314,7 @@ impl Cluster {
             let mut life = slot.life.lock();
             match &*life {
                 Life::Up(_) if alone => {
-                    return Err(format!("{name} is the last node that runs; it stays").into());
+                    return Err(format!("{name} is the last running node and cannot be stopped").into());
                 }
                 Life::Up(node) => {
                     let node = node.clone();
@@ -322,7 +322,7 @@ impl Cluster {
                     node
                 }
                 Life::Down | Life::Starting | Life::Stopping(_) => {
-                    return Err(format!("{name} does not run").into());
+                    return Err(format!("{name} is not running").into());
                 }
             }
         };
@@ -392,7 +392,7 @@ impl Cluster {
     fn index(&self, name: &str) -> Result<usize, Failure> {
         self.slots.iter().position(|slot| &*slot.name == name).ok_or_else(|| {
             let names: Vec<_> = self.slots.iter().map(|slot| &*slot.name).collect();
-            format!("there is no node {name:?}; the nodes are {}", names.join(", ")).into()
+            format!("unknown node {name:?}; the nodes are {}", names.join(", ")).into()
         })
     }
 }

@@ -62,7 +62,7 @@ async fn websocket(
 ) -> Response {
     if !same_host(&headers) {
         // Or any web page that somebody visits could stop nodes here.
-        return (StatusCode::FORBIDDEN, "this page is not of this host\n").into_response();
+        return (StatusCode::FORBIDDEN, "the Origin header does not match the host\n").into_response();
     }
     upgrade
         .max_message_size(MAX_FRAME)

@@ -161,7 +161,7 @@ impl Task {
                 }
             }
             if let Err(error) = result {
-                eprintln!("{}: the list of people of {:?} starts over: {error}", self.node, self.room);
+                eprintln!("{}: restarting presence tracking for room {:?}: {error}", self.node, self.room);
                 tokio::time::sleep(RETRY).await;
             }
         }
@@ -178,11 +178,11 @@ impl Task {
         loop {
             let wake = due.unwrap_or(told_at + AGAIN);
             tokio::select! {
-                word = seen.recv() => self.hear(&word.ok_or("its node has stopped")?).await,
-                message = said.recv() => self.remember(&message.ok_or("its node has stopped")?),
+                word = seen.recv() => self.hear(&word.ok_or("the node has stopped")?).await,
+                message = said.recv() => self.remember(&message.ok_or("the node has stopped")?),
                 () = self.hub.changed.notified() => due = Some(due.unwrap_or((told_at + PACE).max(Instant::now()))),
                 change = views.changed() => {
-                    change.map_err(|_| "its node has stopped")?;
+                    change.map_err(|_| "the node has stopped")?;
                     // Somebody may have come who has not heard our list, or gone.
                     due = Some(due.unwrap_or((told_at + PACE).max(Instant::now())));
                 }

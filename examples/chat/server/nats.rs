@@ -31,7 +31,9 @@ impl Nats {
                 let server = NatsServer::start();
                 (server.url(), Some(server))
             }
-            None => return Err("nats-server was not found: install it, or give one with --nats URL".into()),
+            None => {
+                return Err("nats-server was not found: install it, or name a server with --nats URL".into());
+            }
         };
         Ok(Self { url, server: Mutex::new(server), lives: Mutex::default() })
     }

@@ -30,7 +30,7 @@ pub(crate) async fn run(options: &NodeOptions, ports: Ports) -> Result<(), Failu
         }
     } else {
         for (name, address) in cluster.addresses() {
-            println!("{name} listens on {} and serves http://{address}/ (Ctrl-C ends it).", options.listen);
+            println!("{name} listens on {} and serves http://{address}/ (Ctrl-C to stop).", options.listen);
         }
         end_signal().await?;
     }

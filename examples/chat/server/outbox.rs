@@ -139,7 +139,7 @@ impl Outbox {
             if items.is_empty() {
                 if closed {
                     let (code, reason) = if overflowed {
-                        (close_code::AGAIN, "this client reads too slowly")
+                        (close_code::AGAIN, "slow consumer: send queue overflowed")
                     } else {
                         (close_code::NORMAL, "bye")
                     };

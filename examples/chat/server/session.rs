@@ -158,7 +158,7 @@ impl Session {
     fn text(&mut self, text: &str) {
         match serde_json::from_str::<Command>(text) {
             Ok(command) => self.command(command),
-            Err(error) => self.failed(None, format!("not a command: {error}")),
+            Err(error) => self.failed(None, format!("invalid command: {error}")),
         }
     }
 
@@ -211,7 +211,7 @@ impl Session {
             (1..=MAX_TEXT)
                 .contains(&given)
                 .then_some(())
-                .ok_or(format!("a text of {given} bytes; 1 to {MAX_TEXT} are allowed"))
+                .ok_or(format!("the text has {given} bytes; 1 to {MAX_TEXT} are allowed"))
         });
         let payload = fits.and_then(|()| serde_json::to_vec(&said).map_err(|error| error.to_string()));
         match payload {
@@ -334,7 +334,7 @@ impl Session {
             Err(why) => match key {
                 Key::Text { .. } => answer.iter().for_each(|re| self.failed(Some(*re), why.clone())),
                 Key::Compact { user, room } => {
-                    self.outbox.compact(Compact::Failed { room, why: format!("join of {user}: {why}") });
+                    self.outbox.compact(Compact::Failed { room, why: format!("join of user {user}: {why}") });
                 }
             },
         }
@@ -364,7 +364,7 @@ impl Session {
                     });
                 }
                 Ok(_) | Err(_) => {
-                    self.failed(None, "not a sequence of commands");
+                    self.failed(None, "malformed binary frame");
                     return false;
                 }
             }

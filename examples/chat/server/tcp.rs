@@ -46,7 +46,7 @@ impl Mesh {
 
     pub(crate) fn transport(&self, name: &str) -> Result<Arc<dyn Transport>, Failure> {
         let (_, listen) =
-            self.nodes.iter().find(|(known, _)| **known == *name).ok_or("a node without an address")?;
+            self.nodes.iter().find(|(known, _)| **known == *name).ok_or("the node has no listen address")?;
         let mut builder = TcpTransport::builder(name).listen(listen).seeds(&self.seeds);
         if let Some(file) = &self.trust.secret_file {
             builder = builder.secret(Secret::from_file(file)?);

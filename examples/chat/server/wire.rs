@@ -130,7 +130,7 @@ impl Event<'_> {
         serde_json::to_string(self).unwrap_or_else(|error| {
             // None of the types above can fail to serialise; say so if one ever does.
             format!(
-                r#"{{"is":"failed","re":null,"why":"not encodable ({} characters)"}}"#,
+                r#"{{"is":"failed","re":null,"why":"cannot encode the event (error of {} characters)"}}"#,
                 error.to_string().len()
             )
         })

@@ -74,16 +74,16 @@ impl fmt::Display for Report {
         let Self { totals, changes, gateways_killed, cuts, targeted, flooded, again, copies } = self;
         writeln!(
             f,
-            "{changes} changes of the clusters, {gateways_killed} gateways killed, {cuts} links cut and healed"
+            "{changes} cluster changes, {gateways_killed} gateways killed, {cuts} links cut and healed"
         )?;
         writeln!(
             f,
-            "between regions: {targeted} by the router's table, {flooded} flooded, {again} handed over again, {copies} second copies dropped"
+            "between regions: {targeted} targeted, {flooded} flooded, {again} retried, {copies} duplicates dropped"
         )?;
         let verdict = match (self.passed(), self.proves_something()) {
             (true, _) => "check passed",
             (false, true) => "check FAILED",
-            (false, false) => "check FAILED (it proves nothing)",
+            (false, false) => "check FAILED (not every path was exercised)",
         };
         write!(f, "{verdict}: {totals}")
     }
@@ -157,9 +157,11 @@ async fn until_sent(world: &World, more: u64) -> Result<(), Failure> {
     let (wanted, deadline) = (world.ledger.sent() + more, Instant::now() + PATIENCE);
     while world.ledger.sent() < wanted {
         if Instant::now() > deadline {
-            return Err(
-                format!("{more} broadcasts take longer than {PATIENCE:?}: {}", world.ledger.count()).into()
-            );
+            return Err(format!(
+                "{more} broadcasts did not complete within {PATIENCE:?}: {}",
+                world.ledger.count()
+            )
+            .into());
         }
         sleep(Duration::from_millis(5)).await;
     }
@@ -173,9 +175,9 @@ enum Change {
     Grow,
     /// The gateway is killed, and started again once the others talk without it.
     KillGateway,
-    /// A node leaves in order and comes back.
+    /// A node drains, leaves and rejoins.
     Roll,
-    /// A node is killed and started again at once.
+    /// A node is killed and restarted immediately.
     Restart,
     /// The link of two nodes breaks for a moment; both live on.
     Cut,
@@ -213,7 +215,7 @@ impl Change {
                 site.start(&other).await
             }
             (Change::Cut, Some(gateway), Some(other)) => site.cut(&gateway, &other).await,
-            _ => Err("a region without nodes".into()),
+            _ => Err("the region has no nodes".into()),
         }
     }
 }
@@ -222,10 +224,10 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Change::Grow => "the fourth node joins or leaves",
-            Change::KillGateway => "the gateway is killed, later started again",
-            Change::Roll => "a node leaves in order and comes back",
-            Change::Restart => "a node is killed and started again at once",
-            Change::Cut => "the link of two nodes is cut and healed",
+            Change::KillGateway => "the gateway is killed and later restarted",
+            Change::Roll => "a node drains, leaves and rejoins",
+            Change::Restart => "a node is killed and restarted immediately",
+            Change::Cut => "a link between two nodes is cut and healed",
         })
     }
 }

@@ -165,7 +165,7 @@ impl Site {
             let muster = &from.node.muster;
             while muster.summary().suspect.iter().any(|peer| peer.node == *to) {
                 if Instant::now() > deadline {
-                    return Err(format!("{} and {to} do not come together again", muster.node()).into());
+                    return Err(format!("{} and {to} did not reconnect", muster.node()).into());
                 }
                 sleep(Duration::from_millis(5)).await;
             }

@@ -110,7 +110,7 @@ function ready(conn) {
   link = conn;
   tries = 0;
   again.last = null;
-  if (old || ready.before) tell(`You are on ${conn.node} now.`, 'good', 2500);
+  if (old || ready.before) tell(`Reconnected to ${conn.node}.`, 'good', 2500);
   ready.before = true;
   watch();
   // What was not confirmed goes again under its old id.
@@ -271,7 +271,7 @@ function appendLine(before, said) {
   if (said.mine) line.classList.add('mine');
   if (said.waiting) line.classList.add('waiting');
   const from = make('div', 'from');
-  const name = make('b', '', said.name || 'nobody');
+  const name = make('b', '', said.name || 'anonymous');
   name.dir = 'auto';
   const time = make('time', '', new Date(said.at).toLocaleTimeString([], { hour: '2-digit', minute: '2-digit' }));
   time.dateTime = new Date(said.at).toISOString();
@@ -334,8 +334,8 @@ function showTop() {
   const route = picture?.room?.name === current ? picture.room : null;
   const parts = [];
   if (room) parts.push(people === 1 ? '1 person' : `${people} people`);
-  if (route) parts.push(route.router ? `routed by ${route.router}` : 'flooding while the view changes');
-  if (link) parts.push(`you are on ${link.node}`);
+  if (route) parts.push(route.router ? `router ${route.router}` : 'flooding while the view changes');
+  if (link) parts.push(`connected to ${link.node}`);
   $('subtitle').textContent = parts.join(' · ');
   const fine = picture?.nodes.every((node) => node.state === 'up' && node.status === 'Ready');
   $('cluster-light').className = fine ? 'dot' : 'dot warn';
@@ -350,7 +350,7 @@ function showPeople() {
   $('people-count').textContent = people.length || '';
   $('people-list').replaceChildren(...people.map((person) => {
     const row = make('li');
-    const name = make('span', 'who', (person.name || 'nobody') + (person.user === me.user ? ' (you)' : ''));
+    const name = make('span', 'who', (person.name || 'anonymous') + (person.user === me.user ? ' (you)' : ''));
     name.dir = 'auto';
     name.title = person.name;
     row.append(face(person.user, person.name || '?'), name, make('span', 'tag', person.node));
@@ -375,13 +375,13 @@ function showCluster() {
   const room = picture.room;
   const facts = [];
   if (room && room.name === current) {
-    facts.push(fact('Routed by', room.router ? chip(room.router, 'good') : chip('nobody: flooding', 'warn')));
+    facts.push(fact('Router', room.router ? chip(room.router, 'good') : chip('none (flooding)', 'warn')));
     const holders = Object.entries(room.holders);
-    facts.push(fact('Held by', ...(holders.length ? holders.map(([node]) => chip(node)) : [chip('no node')])));
-    facts.push(fact('Table says', ...(room.table.length ? room.table.map((node) => chip(node)) : [chip(room.router ? 'the router only' : '–')])));
+    facts.push(fact('Members on', ...(holders.length ? holders.map(([node]) => chip(node)) : [chip('none')])));
+    facts.push(fact('Routing table', ...(room.table.length ? room.table.map((node) => chip(node)) : [chip(room.router ? 'no remote nodes' : '–')])));
   }
   if (lastReceipt) {
-    facts.push(fact('Last sent', chip(lastReceipt.decision, lastReceipt.decision === 'targeted' ? 'good' : 'warn'), ...(lastReceipt.nodes == null ? [] : [chip(nodes(lastReceipt.nodes))])));
+    facts.push(fact('Last message', chip(lastReceipt.decision, lastReceipt.decision === 'targeted' ? 'good' : 'warn'), ...(lastReceipt.nodes == null ? [] : [chip(nodes(lastReceipt.nodes))])));
   }
   $('route').replaceChildren(...facts);
   const focused = document.activeElement?.dataset?.act;
@@ -413,7 +413,7 @@ function nodeCard(node, alone) {
   card.append(head);
   if (node.view.length) {
     const sockets = node.sessions === 1 ? '1 connection' : `${node.sessions} connections`;
-    card.append(make('div', 'facts', `sees ${node.view.join(', ')} · ${sockets}`));
+    card.append(make('div', 'facts', `view: ${node.view.join(', ')} · ${sockets}`));
   }
   const acts = make('div', 'acts');
   const act = (label, cls, command, off) => {
@@ -457,7 +457,7 @@ function tell(text, kind, time) {
 function showBanner() {
   const banner = $('banner');
   const kept = outbox.size;
-  const keep = kept ? ` ${kept === 1 ? '1 message is' : `${kept} messages are`} kept and will be sent.` : '';
+  const keep = kept ? ` ${kept === 1 ? '1 message is' : `${kept} messages are`} queued and will be sent.` : '';
   let text = '';
   let kind = '';
   if (!link) text = `Connecting to another node …${keep}`;
@@ -473,7 +473,7 @@ function showReceipt() {
   if (!lastReceipt) { box.textContent = ''; return; }
   const good = lastReceipt.decision === 'targeted';
   box.replaceChildren(chip(lastReceipt.decision, good ? 'good' : 'warn'),
-    make('span', '', `Last message ${lastReceipt.nodes == null ? 'delivered' : nodes(lastReceipt.nodes)}, confirmed by ${lastReceipt.node}`));
+    make('span', '', `Last message ${lastReceipt.nodes == null ? 'delivered' : `sent ${nodes(lastReceipt.nodes)}`}, acknowledged by ${lastReceipt.node}`));
 }
 
 function show() {
@@ -513,7 +513,7 @@ document.addEventListener('keydown', (event) => { if (event.key === 'Escape') cl
 $('enter').onsubmit = (event) => {
   event.preventDefault();
   me.name = $('name').value.trim();
-  if (!me.name || !$('first').value.trim()) { $('door-note').textContent = 'A name and a room, please.'; return; }
+  if (!me.name || !$('first').value.trim()) { $('door-note').textContent = 'Enter a name and a room.'; return; }
   try { localStorage.setItem('name', me.name); } catch { /* a private window */ }
   $('door').hidden = true;
   $('app').hidden = false;
