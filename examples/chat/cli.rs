@@ -183,7 +183,7 @@ fn one_node(matches: &ArgMatches) -> Result<Options, &'static str> {
     reject(&[
         (
             ["check", "nodes", "replay", "processes", "kill"].into_iter().any(|name| given(matches, name)),
-            "--id and --listen start one node and conflict with --check, --nodes, --replay, --processes and --kill",
+            "--id and --listen conflict with --check, --nodes, --replay, --processes and --kill",
         ),
         (
             matches.get_one::<String>("transport").is_some_and(|transport| transport != "tcp"),

@@ -6,7 +6,7 @@
 //! * A watchdog bounds every wait for a line or for the child's exit. Writes are not bounded: they block if
 //!   the child stops reading and the pipe is full.
 //! * Dropping a [`Process`] kills and reaps the child. If the parent dies instead, the child's standard input
-//!   closes and a frozen child is resumed, so a child that exits at the end of its input is never left behind.
+//!   closes and a frozen child is resumed, so a child that exits at end of input is never left behind.
 //! * Every error message starts with the name of the process.
 #![allow(dead_code, reason = "no includer uses every method")]
 
@@ -208,8 +208,8 @@ impl Process {
         }
     }
 
-    /// A shell that runs `script` with the child's process id as `$0`. The standard library can send no signal
-    /// but `SIGKILL`, and the crate forbids `unsafe`.
+    /// A shell that runs `script` with the child's process id as `$0`. The standard library can send no
+    /// signal but `SIGKILL`, and the crate forbids `unsafe`.
     fn shell(&mut self, script: &str) -> io::Result<Command> {
         // The id of a reaped child may already belong to another process.
         if let Some(status) = self.child.try_wait()? {

@@ -46,8 +46,8 @@ fn timing_is_checked() -> bool {
     std::env::var("MUSTER_TIMING").as_deref() == Ok("1")
 }
 
-/// Prints a measured time beside its bound, and enforces the bound with `MUSTER_TIMING=1`. `lag` is the longest
-/// scheduling delay that a node saw, and extends the bound.
+/// Prints a measured time beside its bound, and enforces the bound with `MUSTER_TIMING=1`. `lag` is the
+/// longest scheduling delay that a node saw, and extends the bound.
 pub fn check_time(what: &str, took: Micros, bound: Micros, lag: Micros) {
     let line =
         format!("{what}: {} ms (bound {} ms, scheduling lag {} ms)", took / 1000, bound / 1000, lag / 1000);
