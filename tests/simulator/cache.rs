@@ -41,8 +41,8 @@ fn no_schedule_breaks_a_promise() {
     let first = first_seed();
     println!("the first seed is {first}; the same runs again with:");
     println!(
-        "SIM_SEED={first} SIM_STEPS={budget} cargo test --release --features cache --test cache_simulation \
-         no_schedule -- --nocapture"
+        "SIM_SEED={first} SIM_STEPS={budget} cargo test --release --all-features --test simulator \
+         cache::no_schedule -- --nocapture"
     );
     let began = Instant::now();
     let mut seed = first;
@@ -108,7 +108,7 @@ fn no_schedule_breaks_a_promise() {
 }
 
 /// How many of so many seeds break a promise, and which: `SIM_SEED=… SIM_RUNS=… cargo test --release --features cache
-/// --test cache_simulation survey -- --ignored --nocapture`.
+/// --test simulator cache::survey -- --ignored --nocapture`.
 #[test]
 #[ignore = "goes on after a failure: for whoever looks for all of them"]
 fn survey() {
@@ -129,7 +129,7 @@ fn survey() {
     assert!(broken.is_empty());
 }
 
-/// Replays one run: `SIM_SEED=… SIM_STEPS=… cargo test --features cache --test cache_simulation replay -- --ignored
+/// Replays one run: `SIM_SEED=… SIM_STEPS=… cargo test --test simulator cache::replay -- --ignored
 /// --nocapture`; `SIM_LOG=200` prints so many of the last things that happened.
 #[test]
 #[ignore = "replays one seed, given by SIM_SEED"]
@@ -149,7 +149,7 @@ fn one_seed_gives_one_trace_in_two_processes() {
     for seed in 101..104 {
         let here = run(&Options::of_seed(seed).steps(300)).expect("nothing is broken").trace;
         let output = std::process::Command::new(std::env::current_exe().expect("this test's path"))
-            .args(["print_trace", "--exact", "--ignored", "--nocapture"])
+            .args(["cache::print_trace", "--exact", "--ignored", "--nocapture"])
             .env("SIM_SEED", seed.to_string())
             .output()
             .expect("this test runs");

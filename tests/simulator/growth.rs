@@ -1,7 +1,7 @@
 //! What a cluster costs as it grows: the shipped cores, driven by hand in virtual time, with every message counted
 //! as it would be on the wire, and each count held against the formula in the guide (`guide::growth`), as are the bytes.
 //!
-//! `cargo test --release --test growth -- --nocapture` prints the table, up to 1000 nodes, and a million groups.
+//! `cargo test --release --test simulator growth:: -- --nocapture` prints the table, up to 1000 nodes, and a million groups.
 //! `GROWTH="50x20000"` (nodes x groups) looks at one size.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 

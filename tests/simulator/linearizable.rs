@@ -9,18 +9,20 @@
 //!   split both sides may go on (`expected_nodes` forbids it to the smaller one).
 //!
 //! `MUSTER_LINEAR_SEED` runs one seed again, `MUSTER_LINEAR_FROM` is the first of as many fresh ones as there are otherwise
-//! fixed ones. That broken rules are found is shown by tests/mutations/strong.rs.
+//! fixed ones. That broken rules are found is shown by `mutations/strong.rs`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
-#[path = "cache_linearizable/mod.rs"]
-mod linear;
+mod cluster;
+pub(crate) mod history;
+pub(crate) mod run;
+pub(crate) mod survive;
 
 use std::time::Instant;
 
-use linear::history::{Call, is_linearizable, is_recent};
-use linear::run::{Faults, Report, Run, execute, strong};
-use linear::survive::survive;
+use self::history::{Call, is_linearizable, is_recent};
+use self::run::{Faults, Report, Run, execute, strong};
+use self::survive::survive;
 use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
 
@@ -36,8 +38,8 @@ fn number(name: &str) -> Option<u64> {
 fn command(name: &str, seed: u64) -> String {
     let profile = if cfg!(debug_assertions) { "" } else { "--release " };
     format!(
-        "MUSTER_LINEAR_SEED={seed} cargo test {profile}--features consensus --test cache_linearizable {name} \
-         -- --nocapture"
+        "MUSTER_LINEAR_SEED={seed} cargo test {profile}--all-features --test simulator \
+         linearizable::{name} -- --nocapture"
     )
 }
 

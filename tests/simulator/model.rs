@@ -10,7 +10,7 @@
 //! tombstones have had their time (every table is exactly the truth).
 //!
 //! A check that never sees the interesting transition proves nothing, so each configuration names what has to
-//! occur in it ([`Sight`]). `cargo test --release --test model_routing -- --nocapture` prints how many states
+//! occur in it ([`Sight`]). `cargo test --release --test simulator model:: -- --nocapture` prints how many states
 //! each configuration has and what occurred; `MODEL_DEPTH=n` adds larger ones, for n seconds each.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test may fail")]

@@ -8,10 +8,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests")]
 
 #[cfg(feature = "cache")]
-#[path = "mutations/cache.rs"]
 mod cache;
 #[cfg(feature = "consensus")]
-#[path = "mutations/strong.rs"]
 mod strong;
 
 use std::time::{Duration, Instant};

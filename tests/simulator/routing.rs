@@ -34,7 +34,8 @@ fn no_schedule_breaks_a_promise() {
     let first = first_seed();
     println!("the first seed is {first}; the same runs again with:");
     println!(
-        "SIM_SEED={first} SIM_STEPS={budget} cargo test --release --test simulation no_schedule -- --nocapture"
+        "SIM_SEED={first} SIM_STEPS={budget} cargo test --release --all-features --test simulator \
+         routing::no_schedule_breaks -- --nocapture"
     );
     let began = Instant::now();
     let mut seed = first;
@@ -101,7 +102,8 @@ fn no_schedule_of_connections_breaks_a_promise() {
     let first = first_seed();
     println!("the first seed is {first}; the same runs again with:");
     println!(
-        "SIM_SEED={first} SIM_STEPS={} cargo test --release --test simulation of_connections -- --nocapture",
+        "SIM_SEED={first} SIM_STEPS={} cargo test --release --all-features --test simulator \
+         routing::no_schedule_of_connections -- --nocapture",
         number("SIM_STEPS").unwrap_or(300_000)
     );
     let began = Instant::now();
@@ -150,7 +152,7 @@ fn no_schedule_of_connections_breaks_a_promise() {
     assert!(happened.iter().all(|count| *count > 0), "{links:?}");
 }
 
-/// Replays one run: `SIM_SEED=… SIM_STEPS=… cargo test --test simulation replay -- --ignored --nocapture`.
+/// Replays one run: `SIM_SEED=… SIM_STEPS=… cargo test --test simulator routing::replay -- --ignored --nocapture`.
 #[test]
 #[ignore = "replays one seed, given by SIM_SEED"]
 fn replay() {
@@ -168,7 +170,7 @@ fn one_seed_gives_one_trace_in_two_processes() {
     for seed in 101..104 {
         let here = run(&Options::of_seed(seed).steps(2_000)).expect("nothing is broken").trace;
         let output = std::process::Command::new(std::env::current_exe().expect("this test's path"))
-            .args(["print_trace", "--exact", "--ignored", "--nocapture"])
+            .args(["routing::print_trace", "--exact", "--ignored", "--nocapture"])
             .env("SIM_SEED", seed.to_string())
             .output()
             .expect("this test runs");

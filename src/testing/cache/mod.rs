@@ -143,8 +143,8 @@ impl Failure {
         let Options { seed, nodes, steps, .. } = &self.options;
         let nodes = nodes.map(|nodes| format!(" SIM_NODES={nodes}")).unwrap_or_default();
         format!(
-            "SIM_SEED={seed}{nodes} SIM_STEPS={steps} cargo test --features cache --test cache_simulation replay \
-             -- --nocapture --ignored"
+            "SIM_SEED={seed}{nodes} SIM_STEPS={steps} cargo test --all-features --test simulator \
+             cache::replay -- --nocapture --ignored"
         )
     }
 }

@@ -140,7 +140,8 @@ impl Failure {
         let nodes = nodes.map(|nodes| format!(" SIM_NODES={nodes}")).unwrap_or_default();
         let links = if self.options.links.is_some() { " SIM_LINKS=1" } else { "" };
         format!(
-            "SIM_SEED={seed}{nodes}{links} SIM_STEPS={steps} cargo test --test simulation replay -- --nocapture --ignored"
+            "SIM_SEED={seed}{nodes}{links} SIM_STEPS={steps} cargo test --all-features --test simulator \
+             routing::replay -- --nocapture --ignored"
         )
     }
 }

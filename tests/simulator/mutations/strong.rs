@@ -7,14 +7,10 @@ use std::time::Instant;
 
 use muster_router::cache::replica::{Mutation, Rules};
 
-#[path = "../cache_linearizable/mod.rs"]
-#[allow(dead_code, reason = "tests/cache_linearizable.rs uses the rest")]
-mod linear;
-
 use super::number;
-use linear::history::is_linearizable;
-use linear::run::{execute, strong};
-use linear::survive::survive;
+use crate::linearizable::history::is_linearizable;
+use crate::linearizable::run::{execute, strong};
+use crate::linearizable::survive::survive;
 
 /// How many runs a mutation may survive; few in debug builds, which are slow.
 const RUNS: u64 = if cfg!(debug_assertions) { 10 } else { 300 };
