@@ -5,6 +5,7 @@
 pub mod cache;
 pub mod conformance;
 pub mod fuzz;
+mod kit;
 pub mod oracle;
 pub mod sim;
 

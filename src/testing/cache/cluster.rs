@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::links::{End, Frame, Links};
+use super::links::{Frame, Links};
 use super::oracle::{Demand, Kind, Op, Oracle, Tally, What, class_of, tell};
 use super::step::{Place, ReadKind, Step, WriteKind};
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, PartitionStatus, Shard, codec};
@@ -23,6 +23,7 @@ use crate::cache::{
     WriteMode,
 };
 use crate::ring::{Ring, RingConfig};
+use crate::testing::kit::{Checked, End};
 use crate::testing::oracle::Violation;
 use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
@@ -116,9 +117,7 @@ pub(super) struct Cluster {
     log: Option<Vec<String>>,
 }
 
-type Outcome1 = Result<(), Violation>;
-
-fn broken(promise: &'static str, what: String) -> Outcome1 {
+fn broken(promise: &'static str, what: String) -> Checked {
     Err(Violation::new(promise, what))
 }
 
@@ -152,7 +151,7 @@ impl Cluster {
             Oracle::new(setup.kind, config.table.is_set(), config.partitions, usize::from(setup.sessions));
         Self {
             spots: (0..setup.places).filter_map(spot).collect(),
-            links: Links::new(setup.places),
+            links: Links::closed(setup.places),
             events: BTreeMap::new(),
             oracle,
             now: Duration::from_secs(1000),
@@ -170,7 +169,7 @@ impl Cluster {
     }
 
     /// Starts the first nodes and waits until they are one cluster.
-    pub(super) fn boot(&mut self) -> Outcome1 {
+    pub(super) fn boot(&mut self) -> Checked {
         for place in 0..self.setup.first {
             self.start(place)?;
         }
@@ -234,7 +233,7 @@ impl Cluster {
     }
 
     pub(super) fn is_cut(&self, a: usize, b: usize) -> bool {
-        let link = self.links.get(a, b).0;
+        let link = self.links.link(a, b).0;
         link.cut || link.blocked != [false; 2]
     }
 

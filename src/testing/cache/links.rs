@@ -6,17 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-/// What one end of a session knows of it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum End {
-    /// It has not been told yet.
-    Waiting,
-    /// It has been told that the other is up.
-    Up,
-    /// It has been told that the other is down, or has died.
-    #[default]
-    Gone,
-}
+use crate::testing::kit::{End, Mesh};
 
 /// What is on its way: which shard it is for, and the encoded message.
 #[derive(Clone, Debug)]
@@ -82,34 +72,15 @@ impl Link {
     }
 }
 
-/// All links.
-#[derive(Clone, Debug)]
-pub(super) struct Links {
-    places: usize,
-    links: Vec<Link>,
-}
+pub(super) type Links = Mesh<Link>;
 
 impl Links {
-    pub(super) fn new(places: usize) -> Self {
-        Self { places, links: vec![Link::default(); places * places] }
-    }
-
-    /// The link between two places, and which side of it the first one is.
-    pub(super) fn get(&self, a: usize, b: usize) -> (&Link, usize) {
-        (&self.links[a.min(b) * self.places + a.max(b)], usize::from(a > b))
-    }
-
-    pub(super) fn get_mut(&mut self, a: usize, b: usize) -> (&mut Link, usize) {
-        (&mut self.links[a.min(b) * self.places + a.max(b)], usize::from(a > b))
-    }
-
-    /// Every pair, the lower place first.
-    pub(super) fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
-        let places = self.places;
-        (0..places).flat_map(move |a| (a + 1..places).map(move |b| (a, b)))
+    /// Creates a mesh in which every link is closed.
+    pub(super) fn closed(places: usize) -> Self {
+        Self::new(places, Link { ends: [End::Gone; 2], ..Link::default() })
     }
 
     pub(super) fn in_flight(&self) -> usize {
-        self.links.iter().map(Link::in_flight).sum()
+        self.iter().map(Link::in_flight).sum()
     }
 }

@@ -30,7 +30,6 @@ mod fencing;
 mod links;
 mod oracle;
 mod schedule;
-mod shrink;
 mod step;
 
 use std::fmt;
@@ -39,6 +38,7 @@ use std::time::Duration;
 
 use crate::cache::replica::Rules;
 use crate::cache::{CacheConfig, Table};
+use crate::testing::kit::{self, Checked, Simulation, catch_panic};
 use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
 
@@ -48,6 +48,9 @@ pub use step::{Place, ReadKind, Step, WriteKind};
 
 use cluster::{Cluster, Setup};
 use schedule::{Scheduler, Temper};
+
+/// The most replays that shrinking one failure may take.
+const SHRINK_ATTEMPTS: usize = 3_000;
 
 /// What a run is made of. Everything that is not given is drawn from the seed.
 #[derive(Clone, Debug)]
@@ -140,12 +143,7 @@ pub struct Failure {
 impl Failure {
     /// The line that replays it.
     pub fn replay(&self) -> String {
-        let Options { seed, nodes, steps, .. } = &self.options;
-        let nodes = nodes.map(|nodes| format!(" SIM_NODES={nodes}")).unwrap_or_default();
-        format!(
-            "SIM_SEED={seed}{nodes} SIM_STEPS={steps} cargo test --all-features --test simulator \
-             cache::replay -- --nocapture --ignored"
-        )
+        kit::replay_command("cache", self.options.seed, self.options.nodes, self.options.steps)
     }
 }
 
@@ -154,10 +152,7 @@ impl fmt::Display for Failure {
         writeln!(f, "{}", self.violation)?;
         writeln!(f, "replay with: {}", self.replay())?;
         writeln!(f, "{}", self.setup)?;
-        writeln!(f, "shortened to {} steps, which break {}:", self.schedule.len(), self.shortened)?;
-        for (index, step) in self.schedule.iter().enumerate() {
-            writeln!(f, "  {index:3} {step}")?;
-        }
+        kit::write_schedule(f, &self.schedule, &self.shortened)?;
         write!(f, "{}", self.stand)
     }
 }
@@ -217,23 +212,56 @@ pub fn run(options: &Options) -> Result<Report, Box<Failure>> {
     let setup = setup(options, &mut random);
     let mut schedule = Vec::with_capacity(options.steps);
     let mut steps = 0;
-    let outcome = caught(|| attempt(options, &setup, &mut random, &mut schedule, &mut steps));
-    outcome.map_err(|violation| Box::new(shrink::failure(options, &setup, violation, schedule, steps)))
+    let outcome = catch_panic(|| attempt(options, &setup, &mut random, &mut schedule, &mut steps));
+    outcome.map_err(|violation| Box::new(failure(options, &setup, violation, schedule, steps)))
 }
 
-/// A panic in a node is a broken promise as well.
-fn caught<T>(act: impl FnOnce() -> Result<T, Violation>) -> Result<T, Violation> {
-    // what `act` leaves behind is only looked at for the report
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(act)).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        Err(Violation::new("panic", text.unwrap_or("a panic without a text")))
-    })
+/// Builds the report of a failed run, and shrinks its schedule if the options ask for that.
+fn failure(
+    options: &Options,
+    setup: &Setup,
+    violation: Violation,
+    mut schedule: Vec<Step>,
+    steps: u64,
+) -> Failure {
+    let (mut shortened, mut log, mut stand) = (violation.clone(), Vec::new(), String::new());
+    if options.shorten {
+        let build = || {
+            let mut cluster = Cluster::new(setup.clone());
+            catch_panic(|| cluster.boot()).ok().map(|()| cluster)
+        };
+        schedule = kit::shrink(build, schedule, options.seed, violation.promise, SHRINK_ATTEMPTS);
+        // Only this last replay keeps a log, because formatting every message is slow.
+        let mut cluster = Cluster::new(setup.clone());
+        cluster.keep_log();
+        let at_boot = catch_panic(|| cluster.boot()).err();
+        if let Some(violation) =
+            at_boot.or_else(|| Some(kit::replay(&mut cluster, &schedule, options.seed)?.1))
+        {
+            (shortened, log, stand) = (violation, cluster.log().to_vec(), cluster.describe());
+        }
+    }
+    let setup = format!("{setup:?}");
+    Failure { options: options.clone(), violation, steps, setup, schedule, shortened, log, stand }
 }
 
-/// After every so many steps all copies are looked at.
-fn look(cluster: &mut Cluster, index: usize) -> Result<(), Violation> {
-    if index % 20 == 19 { cluster.judge_copies() } else { Ok(()) }
+impl Simulation for Cluster {
+    type Step = Step;
+
+    /// Checks all replicas after every 20th step.
+    fn apply_nth(&mut self, index: usize, step: Step) -> Checked {
+        self.apply(step)?;
+        if index % 20 == 19 { self.judge_copies() } else { Ok(()) }
+    }
+
+    fn converge(&mut self, seed: u64) -> Result<Duration, Violation> {
+        converge::converge(self, seed)
+    }
+
+    fn merge(first: Step, second: Step) -> Option<Step> {
+        let (Step::Time(first), Step::Time(second)) = (first, second) else { return None };
+        first.checked_add(second).map(Step::Time)
+    }
 }
 
 fn attempt(
@@ -250,12 +278,11 @@ fn attempt(
     for index in 0..options.steps {
         let step = scheduler.next(&cluster);
         schedule.push(step);
-        let outcome = cluster.apply(step);
+        let outcome = cluster.apply_nth(index, step);
         *steps = cluster.inputs();
         outcome?;
-        look(&mut cluster, index)?;
     }
-    let outcome = converge::converge(&mut cluster, options.seed);
+    let outcome = cluster.converge(options.seed);
     *steps = cluster.inputs();
     let heal_to_whole = outcome?;
     Ok(Report {

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::links::Linked;
-use super::network::{End, Frame, Network, Out};
+use super::network::{Frame, Link, Network, Out};
 use super::step::{CastKind, LinkStep, Place, Step};
 use crate::node::message::{DataMessage, Message};
 use crate::node::relay::{Audience, Begun, NewCast, Settled};
 use crate::node::{Effect, JoinStart, Node, NodeEvent, Published, Settings, Status, Ticket, Time};
+use crate::testing::kit::{Checked, End};
 use crate::testing::oracle::{self, CastId, Joined, Life, Oracle, Tally, Violation};
 use crate::transport::link::{LinkConfig, LinkRules};
 use crate::transport::{self, Lane};
@@ -111,7 +112,7 @@ impl Cluster {
         Self {
             oracle: Oracle::of_hot_groups(settings.hot_from < usize::MAX),
             settings,
-            net: Network::new(ids.len()),
+            net: Network::new(ids.len(), Link::default()),
             linked: None,
             spots: ids.into_iter().map(spot).collect(),
             names: Arc::new(index),
@@ -308,15 +309,13 @@ impl Cluster {
     }
 }
 
-pub(super) type Outcome = Result<(), Violation>;
-
 // Steps.
 impl Cluster {
     /// Does one step, or nothing if it cannot be done now.
     ///
     /// # Errors
     /// The first promise that it broke.
-    pub fn apply(&mut self, step: Step) -> Outcome {
+    pub fn apply(&mut self, step: Step) -> Checked {
         self.mix(&step);
         let at = usize::from;
         match step {
@@ -385,7 +384,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn start(&mut self, place: usize) -> Outcome {
+    pub fn start(&mut self, place: usize) -> Checked {
         self.start_with(place, self.settings.clone())
     }
 
@@ -393,7 +392,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn start_with(&mut self, place: usize, settings: Settings) -> Outcome {
+    pub fn start_with(&mut self, place: usize, settings: Settings) -> Checked {
         let Some(spot) = self.spots.get_mut(place).filter(|spot| spot.node.is_none()) else { return Ok(()) };
         spot.life += 1;
         spot.settled = false;
@@ -412,7 +411,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn settle(&mut self, place: usize) -> Outcome {
+    pub fn settle(&mut self, place: usize) -> Checked {
         let now = self.now;
         self.input(place, |node, _| node.handle_discovery_settled(now))?;
         self.spots[place].settled = self.spots[place].node.is_some();
@@ -423,12 +422,12 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn crash(&mut self, place: usize) -> Outcome {
+    pub fn crash(&mut self, place: usize) -> Checked {
         self.die(place, false)
     }
 
     /// The same; if it `vanished`, its connections do not break either.
-    pub(super) fn die(&mut self, place: usize, vanished: bool) -> Outcome {
+    pub(super) fn die(&mut self, place: usize, vanished: bool) -> Checked {
         if self.spots[place].node.take().is_none() {
             return Ok(());
         }
@@ -460,7 +459,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn drain(&mut self, place: usize) -> Outcome {
+    pub fn drain(&mut self, place: usize) -> Checked {
         let now = self.now;
         self.spots[place].drained = self.spots[place].node.is_some();
         self.input(place, |node, _| node.drain(now))
@@ -470,7 +469,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn tell_up(&mut self, at: usize, of: usize) -> Outcome {
+    pub fn tell_up(&mut self, at: usize, of: usize) -> Checked {
         if at == of || self.node(at).is_none() || self.node(of).is_none() || self.linked.is_some() {
             return Ok(());
         }
@@ -503,7 +502,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn tell_down(&mut self, at: usize, of: usize, lose: bool) -> Outcome {
+    pub fn tell_down(&mut self, at: usize, of: usize, lose: bool) -> Checked {
         if at == of || self.node(at).is_none() || self.linked.is_some() {
             return Ok(());
         }
@@ -526,7 +525,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn tell_suspect(&mut self, at: usize, of: usize, blocked: bool) -> Outcome {
+    pub fn tell_suspect(&mut self, at: usize, of: usize, blocked: bool) -> Checked {
         if at == of || self.node(at).is_none() || !self.up(at, of) || self.linked.is_some() {
             return Ok(());
         }
@@ -549,7 +548,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn tell_resumed(&mut self, at: usize, of: usize) -> Outcome {
+    pub fn tell_resumed(&mut self, at: usize, of: usize) -> Checked {
         if at == of || self.node(at).is_none() || !self.up(at, of) || self.linked.is_some() {
             return Ok(());
         }
@@ -567,7 +566,7 @@ impl Cluster {
         self.input(at, |node, wire| node.handle_peer_resumed(&peer, wire, now))
     }
 
-    fn set_blocked(&mut self, from: usize, to: usize, blocked: bool) -> Outcome {
+    fn set_blocked(&mut self, from: usize, to: usize, blocked: bool) -> Checked {
         if from != to && self.linked.is_none() {
             let (link, side) = self.net.link_mut(from, to);
             if link.open && !link.closed() {
@@ -589,7 +588,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`], where a link is given up.
-    pub fn pass(&mut self, time: Time) -> Outcome {
+    pub fn pass(&mut self, time: Time) -> Checked {
         if self.linked.is_some() {
             return self.pass_linked(time);
         }
@@ -603,7 +602,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn timers(&mut self, place: usize) -> Outcome {
+    pub fn timers(&mut self, place: usize) -> Checked {
         let now = self.now;
         self.input(place, |node, wire| node.handle_timeout(wire, now))
     }
@@ -612,7 +611,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn work(&mut self, place: usize) -> Outcome {
+    pub fn work(&mut self, place: usize) -> Checked {
         let now = self.now;
         let mut more = false;
         self.spots[place].work = false;
@@ -625,7 +624,7 @@ impl Cluster {
     }
 
     /// Gives an input to the node and carries out what it asks for.
-    pub(super) fn input(&mut self, place: usize, act: impl FnOnce(&Node<u64>, &mut Out<'_>)) -> Outcome {
+    pub(super) fn input(&mut self, place: usize, act: impl FnOnce(&Node<u64>, &mut Out<'_>)) -> Checked {
         let sent = self.act(place, act);
         self.count_payload(place, sent)?;
         self.collect(place)
@@ -663,7 +662,7 @@ impl Cluster {
         sent
     }
 
-    fn count_payload(&mut self, from: usize, sent: Vec<(Peer, u64, usize)>) -> Outcome {
+    fn count_payload(&mut self, from: usize, sent: Vec<(Peer, u64, usize)>) -> Checked {
         for (origin, seq, to) in sent {
             let Some(place) = self.names.get(&origin.node).copied() else { continue };
             let origin = Life { place, life: origin.incarnation.get() };
@@ -673,7 +672,7 @@ impl Cluster {
     }
 
     /// A sender is told that its queue has room again.
-    fn tell_room(&mut self, from: usize, to: usize) -> Outcome {
+    fn tell_room(&mut self, from: usize, to: usize) -> Checked {
         if from == to {
             return Ok(());
         }
@@ -687,7 +686,7 @@ impl Cluster {
         self.input(from, |node, wire| node.handle_room(&peer, wire))
     }
 
-    pub(super) fn collect(&mut self, place: usize) -> Outcome {
+    pub(super) fn collect(&mut self, place: usize) -> Checked {
         let mut outcome = Ok(());
         let mut changed = false;
         while let Some(effect) = self.spots[place].node.as_ref().and_then(Node::poll_effect) {
@@ -740,7 +739,7 @@ impl Cluster {
         }
     }
 
-    fn answered(&mut self, place: usize, ticket: Ticket, ok: bool) -> Outcome {
+    fn answered(&mut self, place: usize, ticket: Ticket, ok: bool) -> Checked {
         let life = self.life(place);
         let now = self.now;
         let spot = &mut self.spots[place];
@@ -803,7 +802,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn inject(&mut self, from: &Peer, to: usize, message: Message) -> Outcome {
+    pub fn inject(&mut self, from: &Peer, to: usize, message: Message) -> Checked {
         let now = self.now;
         self.input(to, |node, wire| node.handle_message(from, message, wire, now))
     }
@@ -812,7 +811,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn leave(&mut self, place: usize, group: usize, number: u64) -> Outcome {
+    pub fn leave(&mut self, place: usize, group: usize, number: u64) -> Checked {
         let Some(name) = self.groups.get(group).cloned() else { return Ok(()) };
         self.oracle.left(group, Joined { at: self.life(place), number });
         self.touched.insert((group, self.life(place)), self.steps + 1);
@@ -821,7 +820,7 @@ impl Cluster {
         self.input(place, |node, _| gone = node.leave(name.as_bytes(), number, now))
     }
 
-    fn leave_nth(&mut self, place: usize, group: usize, which: usize) -> Outcome {
+    fn leave_nth(&mut self, place: usize, group: usize, which: usize) -> Checked {
         let life = self.life(place);
         let here: Vec<u64> =
             self.oracle.members(group).iter().filter(|m| m.at == life).map(|m| m.number).collect();
@@ -831,7 +830,7 @@ impl Cluster {
         }
     }
 
-    fn cancel_nth(&mut self, place: usize, which: usize) -> Outcome {
+    fn cancel_nth(&mut self, place: usize, which: usize) -> Checked {
         let waiting = &self.spots[place].waiting;
         let Some(waiting) = waiting.get(which % waiting.len().max(1)).cloned() else { return Ok(()) };
         let Some(name) = self.groups.get(waiting.group).cloned() else { return Ok(()) };
@@ -846,7 +845,7 @@ impl Cluster {
 
 // Frames.
 impl Cluster {
-    fn send(&mut self, from: usize, to: usize) -> Outcome {
+    fn send(&mut self, from: usize, to: usize) -> Checked {
         if from != to && self.linked.is_some() {
             return self.send_linked(from, to);
         }
@@ -871,7 +870,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn deliver(&mut self, from: usize, to: usize, lane: Lane) -> Outcome {
+    pub fn deliver(&mut self, from: usize, to: usize, lane: Lane) -> Checked {
         if from == to {
             return Ok(());
         }
@@ -897,7 +896,7 @@ impl Cluster {
         to: usize,
         peer: &Peer,
         frame: transport::Frame,
-    ) -> Outcome {
+    ) -> Checked {
         self.mix_bytes(&frame.head);
         if frame.lane == Lane::Data {
             let message = postcard::from_bytes(&frame.head)
@@ -972,7 +971,7 @@ impl Cluster {
     }
 
     /// A caller that wires its own hops asks the router, and a hop takes no time: a decision must name everybody.
-    fn ask(&self, place: usize, group: usize) -> Outcome {
+    fn ask(&self, place: usize, group: usize) -> Checked {
         let Some(node) = self.node(place) else { return Ok(()) };
         let name = self.groups[group].as_bytes();
         let (router, hash) = node.with_published(|p| (p.router(name).clone(), p.sender_hash()));
@@ -1024,7 +1023,7 @@ impl Cluster {
         peer: &Peer,
         message: DataMessage,
         body: Bytes,
-    ) -> Outcome {
+    ) -> Checked {
         if let DataMessage::Route { cast, hash, .. } = &message {
             // the origin floods when its router goes: what is lost then is not the decision's fault
             if self.up(from, to) {
@@ -1066,7 +1065,7 @@ impl Cluster {
     }
 
     /// The origin takes a broadcast for settled: everybody reachable must have it.
-    fn settled(&mut self, place: usize, settled: &Settled) -> Outcome {
+    fn settled(&mut self, place: usize, settled: &Settled) -> Checked {
         let Some(cast) = self.receipts.remove(&settled.ticket) else {
             return Err(Violation::new("receipt", format!("n{place}: {settled:?} was awaited by nobody")));
         };
@@ -1084,7 +1083,7 @@ impl Cluster {
     }
 
     /// What the router decides must name everybody who must get the broadcast.
-    fn check_decision(&self, router: usize, group: usize, hash: ViewHash, id: CastId) -> Outcome {
+    fn check_decision(&self, router: usize, group: usize, hash: ViewHash, id: CastId) -> Checked {
         let Some(node) = self.node(router) else { return Ok(()) };
         let Ok(targets) = node.target_peers(self.groups[group].as_bytes(), hash) else { return Ok(()) };
         for (member, session) in self.oracle.waiting(id) {
@@ -1121,7 +1120,7 @@ impl Cluster {
     ///
     /// # Errors
     /// P1.
-    pub fn judge(&mut self) -> Outcome {
+    pub fn judge(&mut self) -> Checked {
         let mut oracle = std::mem::take(&mut self.oracle);
         let outcome = oracle.judge(|origin, at, session| self.kept_between(origin, at, session));
         self.oracle = oracle;
@@ -1135,7 +1134,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`]; P6 if it does not come to rest.
-    pub fn run(&mut self) -> Outcome {
+    pub fn run(&mut self) -> Checked {
         for _ in 0..1_000_000 {
             if !self.run_once()? {
                 return Ok(());
@@ -1184,7 +1183,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::run`].
-    pub fn pass_time(&mut self, time: Time) -> Outcome {
+    pub fn pass_time(&mut self, time: Time) -> Checked {
         let tick = self.settings.tick();
         let end = self.now.saturating_add(time);
         while self.now < end {
@@ -1205,7 +1204,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn connect(&mut self, a: usize, b: usize) -> Outcome {
+    pub fn connect(&mut self, a: usize, b: usize) -> Checked {
         if self.linked.is_some() {
             return self.apply(Step::Link(LinkStep::Dial(a as Place, b as Place)));
         }
@@ -1217,7 +1216,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn cut(&mut self, a: usize, b: usize) -> Outcome {
+    pub fn cut(&mut self, a: usize, b: usize) -> Checked {
         self.tell_down(a, b, true)?;
         self.tell_down(b, a, true)
     }
@@ -1226,7 +1225,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn kill(&mut self, place: usize) -> Outcome {
+    pub fn kill(&mut self, place: usize) -> Checked {
         self.crash(place)?;
         for other in 0..self.spots.len() {
             self.tell_down(other, place, true)?;
@@ -1238,7 +1237,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn start_all(&mut self, places: impl IntoIterator<Item = usize>) -> Outcome {
+    pub fn start_all(&mut self, places: impl IntoIterator<Item = usize>) -> Checked {
         for place in places {
             self.start(place)?;
             let others: Vec<usize> = self.running().filter(|other| *other != place).collect();
@@ -1257,7 +1256,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn heal(&mut self) -> Outcome {
+    pub fn heal(&mut self) -> Checked {
         self.heal_linked()?;
         for (a, b) in self.net.pairs().collect::<Vec<_>>() {
             let (link, _) = self.net.link_mut(a, b);
@@ -1291,7 +1290,7 @@ impl Cluster {
     ///
     /// # Errors
     /// P5, with the first difference.
-    pub fn check_tables(&self) -> Outcome {
+    pub fn check_tables(&self) -> Checked {
         let mut truth = Vec::new();
         let mut seen = Vec::new();
         for place in self.running() {
@@ -1345,7 +1344,7 @@ impl Cluster {
     ///
     /// # Errors
     /// P5, with the first difference.
-    pub fn check_quiet(&self) -> Outcome {
+    pub fn check_quiet(&self) -> Checked {
         let told = self.linked.as_ref().is_none_or(|linked| !linked.is_any_pending());
         let moving = !told || self.net.disturbed() || self.net.in_flight() > 0 || self.net.woken();
         let running: Vec<usize> = self.running().collect();
@@ -1399,7 +1398,7 @@ impl Cluster {
     ///
     /// # Errors
     /// P6.
-    pub fn check_drained(&self) -> Outcome {
+    pub fn check_drained(&self) -> Checked {
         for place in self.running().filter(|place| self.spots[*place].drained) {
             let waits = self.node(place).map(Node::drain_waiting_for).unwrap_or_default();
             if !waits.is_empty() {
@@ -1414,7 +1413,7 @@ impl Cluster {
     ///
     /// # Errors
     /// P6 or "contract".
-    pub fn check_settled(&self) -> Outcome {
+    pub fn check_settled(&self) -> Checked {
         if let Some((_, cast)) = self.receipts.iter().next() {
             let origin = self.oracle.origin(*cast);
             return Err(Violation::new("P6", format!("a receipt of {origin:?} is never given")));
@@ -1437,7 +1436,7 @@ impl Cluster {
     ///
     /// # Errors
     /// P7, with what is left.
-    pub fn check_empty(&self) -> Outcome {
+    pub fn check_empty(&self) -> Checked {
         for place in self.running() {
             let Some(node) = self.node(place) else { continue };
             let counts = node.counts();
@@ -1465,7 +1464,7 @@ impl Cluster {
     ///
     /// # Errors
     /// P4; "calm" if something is disturbed.
-    pub fn check_precision(&self, cast: CastId, place: usize, group: usize) -> Outcome {
+    pub fn check_precision(&self, cast: CastId, place: usize, group: usize) -> Checked {
         if !self.oracle.is_calm_since(cast) {
             return Err(Violation::new("calm", "something is disturbed in a healed cluster"));
         }
@@ -1493,7 +1492,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::apply`].
-    pub fn leave_all(&mut self) -> Outcome {
+    pub fn leave_all(&mut self) -> Checked {
         for group in 0..self.oracle.groups() {
             for member in self.oracle.members(group).to_vec() {
                 self.leave(member.at.place, group, member.number)?;

@@ -8,11 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::{Cluster, MAX_UNDER_WAY, Outcome};
-use super::network::{self, End};
+use super::cluster::{Cluster, MAX_UNDER_WAY};
+use super::network;
 use super::pipes::{Item, Pipes};
 use super::step::{LinkStep, Place, Seen, Step};
 use crate::node::Time;
+use crate::testing::kit::{Checked, End};
 use crate::testing::oracle::Violation;
 use crate::transport::link::{DownReason, Effect, LinkConfig, LinkRules, LinkStats, Links, Output, RawId};
 use crate::transport::{Frame, Lane, SendError, Terms};
@@ -193,7 +194,7 @@ fn contract(what: String) -> Violation {
 
 // Steps.
 impl Cluster {
-    pub(super) fn apply_link(&mut self, step: LinkStep) -> Outcome {
+    pub(super) fn apply_link(&mut self, step: LinkStep) -> Checked {
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let at = usize::from;
         match step {
@@ -234,7 +235,7 @@ impl Cluster {
         }
     }
 
-    fn dial(&mut self, a: usize, b: usize) -> Outcome {
+    fn dial(&mut self, a: usize, b: usize) -> Checked {
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let both = linked.at(a).is_some() && linked.at(b).is_some();
         if a == b || !both || linked.pipes.held_by(a, b) >= MOST {
@@ -245,7 +246,7 @@ impl Cluster {
         self.carry_out(a)
     }
 
-    fn carry(&mut self, from: usize, to: usize, nth: usize, later: bool) -> Outcome {
+    fn carry(&mut self, from: usize, to: usize, nth: usize, later: bool) -> Checked {
         let now = self.now;
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let Some((raw, item)) = linked.pipes.carry(from, to, nth) else { return Ok(()) };
@@ -280,7 +281,7 @@ impl Cluster {
         if writes { self.flush(from) } else { Ok(()) }
     }
 
-    fn break_link(&mut self, at: usize, of: usize, nth: usize, keep: usize, seen: Seen) -> Outcome {
+    fn break_link(&mut self, at: usize, of: usize, nth: usize, keep: usize, seen: Seen) -> Checked {
         let now = self.now;
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let keep = (seen == Seen::Both).then_some(keep);
@@ -294,7 +295,7 @@ impl Cluster {
         self.carry_out(at)
     }
 
-    fn cut_link(&mut self, a: usize, b: usize, seen: Seen) -> Outcome {
+    fn cut_link(&mut self, a: usize, b: usize, seen: Seen) -> Checked {
         if let Some(linked) = self.linked.as_mut() {
             linked.pipes.cut(a, b, true);
         }
@@ -308,7 +309,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn disconnect(&mut self, at: usize, of: usize) -> Outcome {
+    fn disconnect(&mut self, at: usize, of: usize) -> Checked {
         if at == of {
             return Ok(());
         }
@@ -321,14 +322,14 @@ impl Cluster {
         self.carry_out(at)
     }
 
-    fn stop(&mut self, place: usize) -> Outcome {
+    fn stop(&mut self, place: usize) -> Checked {
         self.link_input(place, |links, now| links.shutdown(now))?;
         self.carry_out(place)?;
         self.die(place, false)
     }
 
     /// An input of the link layer, after all that came of the one before.
-    fn link_input(&mut self, place: usize, act: impl FnOnce(&mut Links, Time)) -> Outcome {
+    fn link_input(&mut self, place: usize, act: impl FnOnce(&mut Links, Time)) -> Checked {
         self.carry_out(place)?;
         let now = self.now;
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
@@ -350,7 +351,7 @@ impl Cluster {
     }
 
     /// Tells the node all that its link layer has decided, and then writes.
-    pub(super) fn carry_out(&mut self, place: usize) -> Outcome {
+    pub(super) fn carry_out(&mut self, place: usize) -> Checked {
         while self.report(place)? {}
         Ok(())
     }
@@ -369,7 +370,7 @@ impl Cluster {
     }
 
     /// Writes what the link layer has, once its node knows all that it decided.
-    pub(super) fn flush(&mut self, place: usize) -> Outcome {
+    pub(super) fn flush(&mut self, place: usize) -> Checked {
         let now = self.now;
         let Some(linked) = self.linked.as_mut().filter(|linked| !linked.pending[place]) else {
             return Ok(());
@@ -412,7 +413,7 @@ impl Cluster {
     }
 
     /// Time goes by; less than asked for if a timer would be late, or a frame that moves be under way for too long.
-    pub(super) fn pass_linked(&mut self, time: Time) -> Outcome {
+    pub(super) fn pass_linked(&mut self, time: Time) -> Checked {
         for place in 0..self.len() {
             self.carry_out(place)?;
         }
@@ -464,7 +465,7 @@ impl Cluster {
 
 // What the link layers report.
 impl Cluster {
-    fn effect(&mut self, place: usize, effect: Effect) -> Outcome {
+    fn effect(&mut self, place: usize, effect: Effect) -> Checked {
         match effect {
             Effect::Up(peer) => self.link_up(place, peer),
             Effect::Down(peer, DownReason::Broken) => {
@@ -495,7 +496,7 @@ impl Cluster {
         }
     }
 
-    fn link_up(&mut self, place: usize, peer: Peer) -> Outcome {
+    fn link_up(&mut self, place: usize, peer: Peer) -> Checked {
         let of = self.place_of(&peer).filter(|of| *of != place);
         let of = of.ok_or_else(|| contract(format!("n{place} is told that {peer} is up: there is none")))?;
         let mut lives = [self.life(place).life, peer.incarnation.get()];
@@ -534,7 +535,7 @@ impl Cluster {
         self.input(place, |node, wire| node.handle_peer_up(peer, wire, now))
     }
 
-    fn link_down(&mut self, place: usize, peer: &Peer) -> Outcome {
+    fn link_down(&mut self, place: usize, peer: &Peer) -> Checked {
         let of = self.reported(place, peer, "down")?;
         let (link, side) = self.net.link_mut(place, of);
         link.end(side, false);
@@ -553,7 +554,7 @@ impl Cluster {
         self.input(place, |node, wire| node.handle_peer_down(peer, wire, now))
     }
 
-    fn link_suspect(&mut self, place: usize, peer: &Peer, suspect: bool) -> Outcome {
+    fn link_suspect(&mut self, place: usize, peer: &Peer, suspect: bool) -> Checked {
         let of = self.reported(place, peer, if suspect { "suspect" } else { "resumed" })?;
         let (link, side) = self.net.link_mut(place, of);
         if std::mem::replace(&mut link.suspect[side], suspect) == suspect {
@@ -567,7 +568,7 @@ impl Cluster {
         })
     }
 
-    fn link_room(&mut self, place: usize, peer: &Peer) -> Outcome {
+    fn link_room(&mut self, place: usize, peer: &Peer) -> Checked {
         let of = self.reported(place, peer, "room")?;
         let (link, side) = self.net.link_mut(place, of);
         link.room[side] |= std::mem::take(&mut link.full[side]);
@@ -577,7 +578,7 @@ impl Cluster {
     }
 
     /// A frame came out: it must be the next one that went in at the other end, in this very session.
-    fn link_frame(&mut self, place: usize, peer: &Peer, frame: Frame) -> Outcome {
+    fn link_frame(&mut self, place: usize, peer: &Peer, frame: Frame) -> Checked {
         let of = self.reported(place, peer, "a frame")?;
         let lane = frame.lane;
         let (link, side) = self.net.link_mut(place, of);
@@ -599,7 +600,7 @@ impl Cluster {
     }
 
     /// The node's sender takes what it has for a peer, as long as there is room.
-    pub(super) fn send_linked(&mut self, from: usize, to: usize) -> Outcome {
+    pub(super) fn send_linked(&mut self, from: usize, to: usize) -> Checked {
         let (link, side) = self.net.link_mut(from, to);
         link.wake[side] = false;
         if link.ends[side] != End::Up {
@@ -688,7 +689,7 @@ impl Cluster {
     }
 
     /// The network is whole again: every pair of nodes must be linked before the link layers' times are over.
-    pub(super) fn heal_linked(&mut self) -> Outcome {
+    pub(super) fn heal_linked(&mut self) -> Checked {
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         linked.pipes.heal();
         linked.redial.clear();

@@ -18,7 +18,6 @@ mod network;
 mod pipes;
 mod random;
 mod schedule;
-mod shrink;
 mod step;
 mod wires;
 
@@ -26,6 +25,7 @@ use std::fmt;
 
 use crate::config::Config;
 use crate::node::{Rules, Settings, Time};
+use crate::testing::kit::{self, Checked, Simulation, catch_panic};
 use crate::testing::oracle::{Tally, Violation};
 use crate::transport::link::{LinkConfig, LinkRules};
 
@@ -35,6 +35,9 @@ pub use random::Random;
 pub use step::{CastKind, LinkStep, Place, Seen, Step};
 
 use schedule::{Scheduler, Temper};
+
+/// The most replays that shrinking one failure may take.
+const SHRINK_ATTEMPTS: usize = 5_000;
 
 /// What a run is made of. Everything that is not given is drawn from the seed.
 #[derive(Clone, Debug)]
@@ -136,13 +139,9 @@ pub struct Failure {
 impl Failure {
     /// The line that replays it.
     pub fn replay(&self) -> String {
-        let Options { seed, nodes, steps, .. } = &self.options;
-        let nodes = nodes.map(|nodes| format!(" SIM_NODES={nodes}")).unwrap_or_default();
-        let links = if self.options.links.is_some() { " SIM_LINKS=1" } else { "" };
-        format!(
-            "SIM_SEED={seed}{nodes}{links} SIM_STEPS={steps} cargo test --all-features --test simulator \
-             routing::replay -- --nocapture --ignored"
-        )
+        let Options { seed, nodes, steps, links, .. } = self.options;
+        let links = if links.is_some() { "SIM_LINKS=1 " } else { "" };
+        format!("{links}{}", kit::replay_command("routing", seed, nodes, steps))
     }
 }
 
@@ -150,10 +149,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} (after {} node steps of {} nodes)", self.violation, self.steps, self.nodes)?;
         writeln!(f, "replay with: {}", self.replay())?;
-        writeln!(f, "shortened to {} steps, which break {}:", self.schedule.len(), self.shortened)?;
-        for (index, step) in self.schedule.iter().enumerate() {
-            writeln!(f, "  {index:3} {step}")?;
-        }
+        kit::write_schedule(f, &self.schedule, &self.shortened)?;
         write!(f, "{}", self.stand)
     }
 }
@@ -257,43 +253,67 @@ fn link_config(random: &mut Random, room: usize) -> (LinkConfig, usize) {
 pub fn run(options: &Options) -> Result<Report, Box<Failure>> {
     let mut random = Random::new(options.seed);
     let setup = Setup::draw(options, &mut random);
-    let mut log = Vec::with_capacity(options.steps);
+    let mut schedule = Vec::with_capacity(options.steps);
     let mut steps = 0;
-    let outcome = caught(|| attempt(options, &setup, &mut random, &mut log, &mut steps));
-    match outcome {
-        Ok(report) => Ok(report),
-        Err(violation) => Err(Box::new(shrink::failure(options, &setup, violation, log, steps))),
-    }
+    let outcome = catch_panic(|| attempt(options, &setup, &mut random, &mut schedule, &mut steps));
+    outcome.map_err(|violation| Box::new(failure(options, &setup, violation, schedule, steps)))
 }
 
-/// A panic in a node is a broken promise as well.
-fn caught<T>(act: impl FnOnce() -> Result<T, Violation>) -> Result<T, Violation> {
-    // what `act` leaves behind is only looked at for the report
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(act)).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        Err(Violation::new("panic", text.unwrap_or("a panic without a text")))
-    })
+/// Builds the report of a failed run, and shrinks its schedule if the options ask for that.
+fn failure(
+    options: &Options,
+    setup: &Setup,
+    violation: Violation,
+    mut schedule: Vec<Step>,
+    steps: u64,
+) -> Failure {
+    let (mut shortened, mut stand) = (violation.clone(), String::new());
+    if options.shorten {
+        let build = || catch_panic(|| setup.build()).ok();
+        schedule = kit::shrink(build, schedule, options.seed, violation.promise, SHRINK_ATTEMPTS);
+        if let Some(mut cluster) = build()
+            && let Some((_, violation)) = kit::replay(&mut cluster, &schedule, options.seed)
+        {
+            (shortened, stand) = (violation, cluster.describe());
+        }
+    }
+    Failure { options: options.clone(), violation, nodes: setup.nodes, steps, schedule, shortened, stand }
+}
+
+impl Simulation for Cluster {
+    type Step = Step;
+
+    fn apply_nth(&mut self, _: usize, step: Step) -> Checked {
+        self.apply(step)
+    }
+
+    fn converge(&mut self, seed: u64) -> Result<Time, Violation> {
+        converge::converge(self, seed)
+    }
+
+    fn merge(first: Step, second: Step) -> Option<Step> {
+        let (Step::Time(first), Step::Time(second)) = (first, second) else { return None };
+        first.checked_add(second).map(Step::Time)
+    }
 }
 
 fn attempt(
     options: &Options,
     setup: &Setup,
     random: &mut Random,
-    log: &mut Vec<Step>,
+    schedule: &mut Vec<Step>,
     steps: &mut u64,
 ) -> Result<Report, Violation> {
     let mut cluster = setup.build()?;
     let mut scheduler = Scheduler::new(random.clone(), setup.temper.clone());
     for _ in 0..options.steps {
         let step = scheduler.next(&cluster);
-        log.push(step);
+        schedule.push(step);
         let outcome = cluster.apply(step);
         *steps = cluster.steps();
         outcome?;
     }
-    let heal_to_ready =
-        converge::converge(&mut cluster, options.seed).inspect_err(|_| *steps = cluster.steps())?;
+    let heal_to_ready = cluster.converge(options.seed).inspect_err(|_| *steps = cluster.steps())?;
     *steps = cluster.steps();
     Ok(Report {
         steps: cluster.steps(),

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::node::Time;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Sent, Wire};
+use crate::testing::kit::{End, Mesh};
 use crate::transport::link::Links;
 use crate::transport::{self, Lane, SendError};
 use crate::types::{NodeId, Peer};
@@ -20,18 +21,6 @@ pub(super) struct Frame {
     pub(super) sent: Time,
     pub(super) head: Bytes,
     pub(super) body: Bytes,
-}
-
-/// What one end of a session knows of it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) enum End {
-    /// It has not been told yet.
-    #[default]
-    Waiting,
-    /// It has been told that the other is up.
-    Up,
-    /// It has been told that the other is down, or has died.
-    Gone,
 }
 
 /// Both directions between two places, from the side of the lower one (0) and the higher one (1).
@@ -124,52 +113,28 @@ impl Link {
     }
 }
 
-/// All links.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Network {
-    nodes: usize,
-    links: Vec<Link>,
-}
+pub(super) type Network = Mesh<Link>;
 
 impl Network {
-    pub(super) fn new(nodes: usize) -> Self {
-        Self { nodes, links: vec![Link::default(); nodes * nodes] }
-    }
-
-    /// The link between two places, and which side of it the first one is.
-    pub(super) fn link(&self, a: usize, b: usize) -> (&Link, usize) {
-        (&self.links[a.min(b) * self.nodes + a.max(b)], usize::from(a > b))
-    }
-
-    pub(super) fn link_mut(&mut self, a: usize, b: usize) -> (&mut Link, usize) {
-        (&mut self.links[a.min(b) * self.nodes + a.max(b)], usize::from(a > b))
-    }
-
-    /// Every pair, the lower place first.
-    pub(super) fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
-        let nodes = self.nodes;
-        (0..nodes).flat_map(move |a| (a + 1..nodes).map(move |b| (a, b)))
-    }
-
     /// When the oldest frame under way was sent.
     pub(super) fn oldest(&self) -> Option<Time> {
-        let fronts = self.links.iter().flat_map(|link| link.lanes.iter().flatten());
+        let fronts = self.iter().flat_map(|link| link.lanes.iter().flatten());
         fronts.filter_map(|lane| lane.front()).map(|frame| frame.sent).min()
     }
 
     /// How many frames are under way.
     pub(super) fn in_flight(&self) -> usize {
-        self.links.iter().flat_map(|link| link.lanes.iter().flatten()).map(VecDeque::len).sum()
+        self.iter().flat_map(|link| link.lanes.iter().flatten()).map(VecDeque::len).sum()
     }
 
     /// Whether any sender was woken.
     pub(super) fn woken(&self) -> bool {
-        self.links.iter().any(|link| link.wake != [false; 2])
+        self.iter().any(|link| link.wake != [false; 2])
     }
 
     /// Whether any link is opening, closing, suspect, blocked or full.
     pub(super) fn disturbed(&self) -> bool {
-        self.links.iter().any(|l| {
+        self.iter().any(|l| {
             l.suspect != [false; 2]
                 || l.blocked != [false; 2]
                 || l.full != [false; 2]

@@ -1,9 +1,9 @@
 //! Draws the next step of a schedule: mostly frames and work, sometimes a fault.
 
 use super::cluster::Cluster;
-use super::network::End;
 use super::random::Random;
 use super::step::{CastKind, Place, Step};
+use crate::testing::kit::End;
 use crate::transport::Lane;
 
 /// How a run is to be: drawn from its seed.

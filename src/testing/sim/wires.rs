@@ -2,9 +2,9 @@
 
 use super::cluster::Cluster;
 use super::links::Linked;
-use super::network::End;
 use super::schedule::Scheduler;
 use super::step::{LinkStep, Place, Seen, Step};
+use crate::testing::kit::End;
 
 impl Scheduler {
     /// Something that moves between two link layers, or between one and its node.

@@ -4,7 +4,7 @@ use super::*;
 
 impl Cluster {
     /// An input for every shard of a node.
-    pub(super) fn input(&mut self, place: usize, act: impl Fn(&mut CacheNode, Duration)) -> Outcome1 {
+    pub(super) fn input(&mut self, place: usize, act: impl Fn(&mut CacheNode, Duration)) -> Checked {
         for shard in 0..self.spots[place].nodes.len() {
             self.input_of(place, shard, &act)?;
         }
@@ -16,7 +16,7 @@ impl Cluster {
         place: usize,
         shard: usize,
         act: impl FnOnce(&mut CacheNode, Duration),
-    ) -> Outcome1 {
+    ) -> Checked {
         self.message(place, shard, false, act)
     }
 
@@ -26,7 +26,7 @@ impl Cluster {
         shard: usize,
         forwarded: bool,
         act: impl FnOnce(&mut CacheNode, Duration),
-    ) -> Outcome1 {
+    ) -> Checked {
         let now = self.local(place);
         self.inputs += 1;
         let spot = &mut self.spots[place];
@@ -64,7 +64,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn carry_out(&mut self, place: usize, shard: usize, effect: CacheEffect) -> Outcome1 {
+    pub(super) fn carry_out(&mut self, place: usize, shard: usize, effect: CacheEffect) -> Checked {
         match effect {
             CacheEffect::Send { to, lane, message } => self.send(place, shard, &to, lane, &message),
             CacheEffect::Done { ticket, result } => match self.spots[place].waiting.remove(&ticket) {
@@ -79,7 +79,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn answered(&mut self, op: usize, result: Result<Reply, CacheError>) -> Outcome1 {
+    pub(super) fn answered(&mut self, op: usize, result: Result<Reply, CacheError>) -> Checked {
         self.note(|| format!("answer #{op} {result:?}"));
         self.trace = xxh3_64_with_seed(format!("{op} {result:?}").as_bytes(), self.trace);
         let reply = match result {
@@ -131,7 +131,7 @@ impl Cluster {
         Demand { min_copies, expected_nodes, here }
     }
 
-    pub(super) fn event(&mut self, place: usize, event: CacheEvent) -> Outcome1 {
+    pub(super) fn event(&mut self, place: usize, event: CacheEvent) -> Checked {
         self.note(|| format!("n{place} event {event:?}"));
         match event {
             CacheEvent::Conflict { partition, loser } => self.oracle.conflict(partition.get(), loser),
@@ -148,7 +148,7 @@ impl Cluster {
     }
 
     /// Who serves what is looked at whenever a node says that something has changed.
-    pub(super) fn changed(&mut self, place: usize, shard: usize) -> Outcome1 {
+    pub(super) fn changed(&mut self, place: usize, shard: usize) -> Checked {
         let of = self.setup.shards;
         for partition in self.partitions().filter(|p| p.get() % of == shard as u32) {
             let Some(status) = self.status(place, partition) else { continue };
@@ -192,7 +192,7 @@ impl Cluster {
     }
 
     /// A partition of which nobody knew anything begins only among enough nodes.
-    fn check_birth(&self, place: usize, partition: u32, news: bool) -> Outcome1 {
+    fn check_birth(&self, place: usize, partition: u32, news: bool) -> Checked {
         let spot = &self.spots[place];
         let born = news && !spot.knows.contains(&partition) && !self.gave_up.contains(&partition);
         let (seen, expected) = (spot.most_seen, self.setup.config.expected_nodes.unwrap_or(0));
@@ -203,7 +203,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn check_deadlines(&self) -> Outcome1 {
+    pub(super) fn check_deadlines(&self) -> Checked {
         let late = self.spots.iter().flat_map(|spot| spot.waiting.values());
         match late.filter(|(_, deadline)| *deadline + ms(1) < self.now).map(|(op, _)| *op).next() {
             Some(op) => broken("deadline", format!("{} is still open", tell(self.oracle.op(op)))),

@@ -4,7 +4,7 @@ use super::*;
 
 impl Cluster {
     /// All copies that count as whole are compared with what their history tells of.
-    pub(in crate::testing::cache) fn judge_copies(&mut self) -> Outcome1 {
+    pub(in crate::testing::cache) fn judge_copies(&mut self) -> Checked {
         for partition in self.partitions() {
             for place in 0..self.spots.len() {
                 let node = self.spots[place].nodes.get((partition.get() % self.setup.shards) as usize);
@@ -18,7 +18,7 @@ impl Cluster {
     }
 
     /// In a cluster at rest: all copies are alike, nobody else holds anything, and nothing waits.
-    pub(in crate::testing::cache) fn judge_rest(&mut self) -> Outcome1 {
+    pub(in crate::testing::cache) fn judge_rest(&mut self) -> Checked {
         if !self.is_whole() {
             return broken("convergence", format!("not whole any more: {}", self.unwhole()));
         }
@@ -56,7 +56,7 @@ impl Cluster {
     }
 
     /// What was acknowledged is there, overwritten, or reported.
-    pub(in crate::testing::cache) fn account(&mut self) -> Outcome1 {
+    pub(in crate::testing::cache) fn account(&mut self) -> Checked {
         for partition in self.partitions() {
             let Some(first) = self.wanted(partition).first().copied() else { continue };
             let node = self.spots[first].nodes.get((partition.get() % self.setup.shards) as usize);

@@ -3,7 +3,7 @@
 use super::*;
 
 impl Cluster {
-    pub(in crate::testing::cache) fn apply(&mut self, step: Step) -> Outcome1 {
+    pub(in crate::testing::cache) fn apply(&mut self, step: Step) -> Checked {
         self.note(|| format!("STEP {step}"));
         let places = self.len();
         let at = |place: Place| usize::from(place) % places;
@@ -45,7 +45,7 @@ impl Cluster {
             Step::HealAll => self.links.pairs().for_each(|(a, b)| self.heal(a, b)),
             Step::Slow(a, b, millis) => {
                 if let Some((a, b)) = pair(a, b) {
-                    let (link, side) = self.links.get_mut(a, b);
+                    let (link, side) = self.links.link_mut(a, b);
                     link.slow[side] = ms(millis.into());
                 }
             }
@@ -57,7 +57,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn start(&mut self, place: usize) -> Outcome1 {
+    pub(super) fn start(&mut self, place: usize) -> Checked {
         if self.spots[place].running {
             return Ok(());
         }
@@ -91,7 +91,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn open(&mut self, place: usize) -> Outcome1 {
+    pub(super) fn open(&mut self, place: usize) -> Checked {
         if !self.spots[place].running || self.is_open(place) {
             return Ok(());
         }
@@ -114,7 +114,7 @@ impl Cluster {
         self.spots[place].nodes = (0..of).map(node).collect();
         for other in 0..self.len() {
             let up = other != place && {
-                let (link, side) = self.links.get(place, other);
+                let (link, side) = self.links.link(place, other);
                 link.ends[side] == End::Up
             };
             if up {
@@ -127,12 +127,12 @@ impl Cluster {
 
     /// The peer at the other end of a link, in the life that it had when the link began.
     pub(super) fn linked(&self, at: usize, of: usize) -> Peer {
-        let (link, side) = self.links.get(at, of);
+        let (link, side) = self.links.link(at, of);
         let life = link.lives[1 - side];
         Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN))
     }
 
-    pub(super) fn crash(&mut self, place: usize) -> Outcome1 {
+    pub(super) fn crash(&mut self, place: usize) -> Checked {
         if !self.spots[place].running || !self.may_lose(place) {
             return Ok(());
         }
@@ -180,12 +180,12 @@ impl Cluster {
     /// Nobody takes what is on its way to a node that is gone.
     fn links_are_empty(&self) -> bool {
         let running = |(a, b): &(usize, usize)| self.spots[*a].running && self.spots[*b].running;
-        self.links.pairs().filter(running).all(|(a, b)| self.links.get(a, b).0.in_flight() == 0)
+        self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.in_flight() == 0)
     }
 
     fn links_are_up(&self) -> bool {
         let running = |(a, b): &(usize, usize)| self.spots[*a].running && self.spots[*b].running;
-        self.links.pairs().filter(running).all(|(a, b)| self.links.get(a, b).0.is_up())
+        self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.is_up())
     }
 
     pub(super) fn stop(&mut self, place: usize) {
@@ -201,7 +201,7 @@ impl Cluster {
         for other in (0..self.len()).filter(|other| *other != place) {
             let lost = self.draw(5, place, other, life, 1) == 0;
             let detect = 5 + self.draw(6, place, other, life, 400);
-            let (link, side) = self.links.get_mut(place, other);
+            let (link, side) = self.links.link_mut(place, other);
             let session = link.session;
             link.ends[side] = End::Gone;
             link.clear(1 - side);
@@ -225,7 +225,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn drain(&mut self, place: usize) -> Outcome1 {
+    pub(super) fn drain(&mut self, place: usize) -> Checked {
         let others = (0..self.len()).any(|p| p != place && self.is_open(p) && !self.spots[p].draining);
         if !self.is_open(place) || self.spots[place].draining || !others {
             return Ok(());
@@ -234,7 +234,7 @@ impl Cluster {
         self.input(place, CacheNode::drain)
     }
 
-    pub(super) fn close(&mut self, place: usize) -> Outcome1 {
+    pub(super) fn close(&mut self, place: usize) -> Checked {
         if !self.is_open(place) || !self.may_lose(place) || self.setup.kind == Kind::Split {
             return Ok(());
         }
@@ -242,7 +242,7 @@ impl Cluster {
         self.say_bye(place)
     }
 
-    pub(super) fn say_bye(&mut self, place: usize) -> Outcome1 {
+    pub(super) fn say_bye(&mut self, place: usize) -> Checked {
         self.input(place, CacheNode::close)?;
         self.spots[place].nodes.clear();
         self.spots[place].serves.clear();
@@ -257,11 +257,11 @@ impl Cluster {
     }
 
     /// The link breaks; `a` is told now.
-    pub(super) fn cut(&mut self, a: usize, b: usize, gap: u16, for_long: bool) -> Outcome1 {
+    pub(super) fn cut(&mut self, a: usize, b: usize, gap: u16, for_long: bool) -> Checked {
         if self.setup.kind == Kind::Whole && for_long {
             return Ok(());
         }
-        let (link, side) = self.links.get_mut(a, b);
+        let (link, side) = self.links.link_mut(a, b);
         link.cut |= for_long;
         let session = link.session;
         if link.ends[side] == End::Up {
@@ -270,7 +270,7 @@ impl Cluster {
             let gap = if self.setup.kind == Kind::Whole { gap % 20 } else { gap };
             let lost = self.draw(7, a, b, session.into(), 1) == 0;
             if lost {
-                let (link, side) = self.links.get_mut(a, b);
+                let (link, side) = self.links.link_mut(a, b);
                 link.clear(side);
             }
             self.later(gap.into(), Event::Down { at: b, of: a, session });
@@ -283,7 +283,7 @@ impl Cluster {
         if self.setup.kind == Kind::Whole {
             return;
         }
-        let (link, side) = self.links.get_mut(from, to);
+        let (link, side) = self.links.link_mut(from, to);
         if link.is_up() && !link.blocked[side] {
             link.blocked[side] = true;
             let session = link.session;
@@ -293,7 +293,7 @@ impl Cluster {
     }
 
     pub(super) fn heal(&mut self, a: usize, b: usize) {
-        let (link, _) = self.links.get_mut(a, b);
+        let (link, _) = self.links.link_mut(a, b);
         (link.cut, link.blocked, link.slow) = (false, [false; 2], [Duration::ZERO; 2]);
         if link.closed() {
             let delay = 5 + self.draw(8, a, b, self.session_of(a, b), 150);
@@ -304,7 +304,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn write(&mut self, place: usize, session: u8, kind: WriteKind, mode: WriteMode) -> Outcome1 {
+    pub(super) fn write(&mut self, place: usize, session: u8, kind: WriteKind, mode: WriteMode) -> Checked {
         let session = usize::from(session) % usize::from(self.setup.sessions);
         if !self.is_open(place) || self.oracle.is_busy(session) {
             return Ok(());
@@ -362,7 +362,7 @@ impl Cluster {
         kind: ReadKind,
         mode: ReadMode,
         own: bool,
-    ) -> Outcome1 {
+    ) -> Checked {
         let session = usize::from(session) % usize::from(self.setup.sessions);
         if !self.is_open(place) || self.oracle.is_busy(session) {
             return Ok(());
@@ -383,7 +383,7 @@ impl Cluster {
         self.begin(asked, Operation::Read(read))
     }
 
-    pub(super) fn begin(&mut self, op: Op, operation: Operation) -> Outcome1 {
+    pub(super) fn begin(&mut self, op: Op, operation: Operation) -> Checked {
         let (place, partition) = (op.place, PartitionId::new(op.partition));
         let now = self.local(place);
         let deadline = now + ms(self.setup.patience);
@@ -409,7 +409,7 @@ impl Cluster {
         self.input_of(place, shard, |node, now| node.operate(ticket, partition, operation, options, now))
     }
 
-    pub(super) fn cancel(&mut self, place: usize) -> Outcome1 {
+    pub(super) fn cancel(&mut self, place: usize) -> Checked {
         let Some((ticket, (op, _))) = self.spots[place].waiting.pop_first() else { return Ok(()) };
         let shard = (self.oracle.op(op).partition % self.setup.shards) as usize;
         self.oracle.abandon(op);
@@ -417,7 +417,7 @@ impl Cluster {
     }
 
     /// The operator gives up what only dead nodes had.
-    pub(in crate::testing::cache) fn accept_loss(&mut self, partition: PartitionId) -> Outcome1 {
+    pub(in crate::testing::cache) fn accept_loss(&mut self, partition: PartitionId) -> Checked {
         let shard = (partition.get() % self.setup.shards) as usize;
         self.gave_up.insert(partition.get());
         for place in 0..self.len() {
@@ -433,6 +433,6 @@ impl Cluster {
 
     /// Which session of their link two places are in.
     pub(super) fn session_of(&self, a: usize, b: usize) -> u64 {
-        self.links.get(a, b).0.session.into()
+        self.links.link(a, b).0.session.into()
     }
 }

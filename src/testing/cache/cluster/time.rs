@@ -3,7 +3,7 @@
 use super::*;
 
 impl Cluster {
-    pub(in crate::testing::cache) fn run_for(&mut self, time: Duration) -> Outcome1 {
+    pub(in crate::testing::cache) fn run_for(&mut self, time: Duration) -> Checked {
         let end = self.now + time;
         while self.step(end)? {}
         self.now = end;
@@ -37,11 +37,11 @@ impl Cluster {
         Ok(true)
     }
 
-    pub(super) fn happen(&mut self, event: Event) -> Outcome1 {
+    pub(super) fn happen(&mut self, event: Event) -> Checked {
         match event {
             Event::Connect(a, b) => self.connect(a, b)?,
             Event::Up { at, of, session } => {
-                let (link, side) = self.links.get(at, of);
+                let (link, side) = self.links.link(at, of);
                 if link.session == session && link.ends[side] == End::Waiting {
                     match link.cut {
                         true => self.never_up(at, of)?,
@@ -50,13 +50,13 @@ impl Cluster {
                 }
             }
             Event::Down { at, of, session } => {
-                let (link, side) = self.links.get(at, of);
+                let (link, side) = self.links.link(at, of);
                 if link.session == session && link.ends[side] == End::Up {
                     self.tell_down(at, of)?;
                 }
             }
             Event::Suspect { from, to, session } => {
-                let (link, side) = self.links.get_mut(from, to);
+                let (link, side) = self.links.link_mut(from, to);
                 if link.session == session && link.blocked[side] {
                     link.cut = true;
                     self.tell_down(to, from)?;
@@ -91,24 +91,24 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn connect(&mut self, a: usize, b: usize) -> Outcome1 {
+    pub(super) fn connect(&mut self, a: usize, b: usize) -> Checked {
         let lives = [self.spots[a.min(b)].life, self.spots[a.max(b)].life];
         let both = self.spots[a].running && self.spots[b].running;
-        let (link, side) = self.links.get(a, b);
+        let (link, side) = self.links.link(a, b);
         if !both || link.cut || link.blocked != [false; 2] {
             return Ok(());
         }
         if !link.closed() {
             // an end that has not yet been told of the earlier life, is told first
             for (at, of, end) in [(a, b, link.ends[side]), (b, a, link.ends[1 - side])] {
-                let (link, side) = self.links.get(at, of);
+                let (link, side) = self.links.link(at, of);
                 if end == End::Up && link.lives[1 - side] != self.spots[of].life {
                     self.tell_down(at, of)?;
                 }
             }
             return Ok(());
         }
-        let (link, _) = self.links.get_mut(a, b);
+        let (link, _) = self.links.link_mut(a, b);
         link.begin(lives);
         let session = link.session;
         let (first, second) = if self.draw(10, a, b, session.into(), 1) == 0 { (a, b) } else { (b, a) };
@@ -117,8 +117,8 @@ impl Cluster {
         self.tell_up(first, second)
     }
 
-    pub(super) fn tell_up(&mut self, at: usize, of: usize) -> Outcome1 {
-        let (link, side) = self.links.get_mut(at, of);
+    pub(super) fn tell_up(&mut self, at: usize, of: usize) -> Checked {
+        let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Up;
         let peer = self.linked(at, of);
         self.note(|| format!("n{at} is told: {peer} up"));
@@ -129,8 +129,8 @@ impl Cluster {
     }
 
     /// The link breaks before this end was told of it.
-    pub(super) fn never_up(&mut self, at: usize, of: usize) -> Outcome1 {
-        let (link, side) = self.links.get_mut(at, of);
+    pub(super) fn never_up(&mut self, at: usize, of: usize) -> Checked {
+        let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Gone;
         if link.ends[1 - side] == End::Up {
             self.tell_down(of, at)?;
@@ -138,9 +138,9 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn tell_down(&mut self, at: usize, of: usize) -> Outcome1 {
+    pub(super) fn tell_down(&mut self, at: usize, of: usize) -> Checked {
         let peer = self.linked(at, of);
-        let (link, side) = self.links.get_mut(at, of);
+        let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Gone;
         link.clear(1 - side);
         match link.ends[1 - side] {
@@ -152,7 +152,7 @@ impl Cluster {
             }
             End::Gone => {}
         }
-        if self.links.get(at, of).0.closed() {
+        if self.links.link(at, of).0.closed() {
             let short = self.setup.kind == Kind::Whole;
             let most = if short { 10 } else { 150 };
             let delay = 2 + self.draw(13, at, of, self.session_of(at, of), most);
@@ -166,7 +166,7 @@ impl Cluster {
 
     /// What was held up on its way goes on.
     pub(super) fn resume(&mut self, from: usize, to: usize) {
-        let (link, side) = self.links.get(from, to);
+        let (link, side) = self.links.link(from, to);
         let session = link.session;
         let counts: Vec<usize> = link.lanes[side].iter().map(|queue| queue.frames.len()).collect();
         for (lane, count) in counts.into_iter().enumerate() {
@@ -186,10 +186,10 @@ impl Cluster {
     }
 
     /// A node commits a view of the peers that it is connected with.
-    pub(super) fn take_view(&mut self, at: usize) -> Outcome1 {
+    pub(super) fn take_view(&mut self, at: usize) -> Checked {
         let mut view = BTreeSet::from([self.peer(at)]);
         for other in (0..self.len()).filter(|other| *other != at) {
-            let (link, side) = self.links.get(at, other);
+            let (link, side) = self.links.link(at, other);
             let peer = self.linked(at, other);
             // in a run without splits a short break of a link changes no view
             let whole = self.setup.kind == Kind::Whole && self.spots[other].running;
@@ -209,7 +209,7 @@ impl Cluster {
         self.tell_view(at)
     }
 
-    pub(super) fn tell_view(&mut self, at: usize) -> Outcome1 {
+    pub(super) fn tell_view(&mut self, at: usize) -> Checked {
         let view: Vec<Peer> = self.spots[at].view.iter().cloned().collect();
         self.spots[at].most_seen = self.spots[at].most_seen.max(view.len());
         let settled = self.spots[at].settled;
@@ -217,9 +217,9 @@ impl Cluster {
         self.input(at, |node, now| node.handle_view(&view, settled, now))
     }
 
-    pub(super) fn deliver(&mut self, from: usize, to: usize, lane: usize, session: u32) -> Outcome1 {
+    pub(super) fn deliver(&mut self, from: usize, to: usize, lane: usize, session: u32) -> Checked {
         let peer = self.linked(to, from);
-        let (link, side) = self.links.get_mut(from, to);
+        let (link, side) = self.links.link_mut(from, to);
         let ready = link.session == session && link.ends[1 - side] == End::Up && !link.blocked[side];
         if !ready {
             return Ok(());
@@ -283,7 +283,7 @@ impl Cluster {
         to: &Peer,
         lane: Lane,
         message: &CacheMessage,
-    ) -> Outcome1 {
+    ) -> Checked {
         let Some(target) = self.spots.iter().position(|spot| spot.id == to.node) else {
             return broken("address", format!("n{from} sends to {to}: {message:?}"));
         };
@@ -296,7 +296,7 @@ impl Cluster {
             return broken("codec", format!("{error}: {message:?}"));
         }
         let bytes = Bytes::from(bytes);
-        let (link, side) = self.links.get_mut(from, target);
+        let (link, side) = self.links.link_mut(from, target);
         if !known || link.ends[side] != End::Up || link.ends[1 - side] == End::Gone {
             return Ok(());
         }
@@ -307,7 +307,7 @@ impl Cluster {
         let sent = queue.sent;
         let delay = self.draw(16 + lane.index() as u64, from, target, sent, self.setup.delay * 1000);
         let arrives = self.now + Duration::from_micros(200 + delay) + slow;
-        let (link, side) = self.links.get_mut(from, target);
+        let (link, side) = self.links.link_mut(from, target);
         let queue = &mut link.lanes[side][lane.index()];
         queue.last = queue.last.max(arrives);
         let arrives = queue.last;
