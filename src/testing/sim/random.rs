@@ -1,31 +1,22 @@
 //! Random numbers from one seed, the same on every platform and in every release.
 
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 /// A small generator (xoshiro256++), seeded by splitmix64.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Random([u64; 4]);
+pub struct Random(Xoshiro256PlusPlus);
 
 impl Random {
     /// Of this seed; equal seeds give equal numbers.
     pub fn new(seed: u64) -> Self {
-        let mut state = seed;
-        let mut next = || {
-            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = state;
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            z ^ (z >> 31)
-        };
-        Self([next(), next(), next(), next()])
+        Self(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
     /// Any 64 bits.
     #[allow(clippy::should_implement_trait, reason = "it never ends, and callers want no Option")]
     pub fn next(&mut self) -> u64 {
-        let [a, b, c, d] = self.0;
-        let result = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
-        let (c, d) = (c ^ a, d ^ b);
-        self.0 = [a ^ d, b ^ c, c ^ (b << 17), d.rotate_left(45)];
-        result
+        self.0.next_u64()
     }
 
     /// A number below `bound`; 0 for 0.

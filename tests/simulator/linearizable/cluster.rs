@@ -10,23 +10,21 @@ use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, CacheError, Operation, Options, PartitionId, Reply, WriteMode};
 use muster_router::transport::Lane;
 use muster_router::{Incarnation, NodeId, Peer};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-/// Numbers that follow from a seed.
+/// The generator of this harness. The known seeds in `mutations/strong.rs` depend on its exact sequence,
+/// which differs from that of `testing::sim::Random`.
 #[derive(Debug)]
-pub(crate) struct Random(u64);
+pub(crate) struct Random(SplitMix64);
 
 impl Random {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(seed ^ 0x9e37_79b9_7f4a_7c15)
+        Self(SplitMix64::seed_from_u64(seed ^ 0x9e37_79b9_7f4a_7c15))
     }
 
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % bound.max(1)
+        self.0.next_u64() % bound.max(1)
     }
 
     pub(crate) fn millis(&mut self, below: u64) -> Duration {
