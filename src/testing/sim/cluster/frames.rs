@@ -1,0 +1,288 @@
+//! Frames and broadcasts. Every frame is encoded and decoded, and the oracle checks every routing decision
+//! and every delivery.
+
+use super::*;
+
+impl Cluster {
+    pub(super) fn send(&mut self, from: usize, to: usize) -> Checked {
+        if from != to && self.linked.is_some() {
+            return self.send_linked(from, to);
+        }
+        if from == to || !self.net.link(from, to).0.connected() {
+            return Ok(());
+        }
+        let (peer, now) = (self.peer(to), self.now);
+        let Some(node) = &self.spots[from].node else { return Ok(()) };
+        let (link, side) = self.net.link_mut(from, to);
+        link.wake[side] = false;
+        while let Some(out) = node.poll_transmit(&peer, now) {
+            let Ok(head) = postcard::to_allocvec(&out.message) else {
+                return Err(Violation::new("wire", format!("{:?} cannot be encoded", out.message)));
+            };
+            let frame = Frame { sent: now, head: head.into(), body: Bytes::new() };
+            link.lanes[side][out.lane.index()].push_back(frame);
+        }
+        self.collect(from)
+    }
+
+    /// The next frame of a lane arrives.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn deliver(&mut self, from: usize, to: usize, lane: Lane) -> Checked {
+        if from == to {
+            return Ok(());
+        }
+        let (link, side) = self.net.link_mut(from, to);
+        if !link.may_deliver(side, lane) {
+            return Ok(());
+        }
+        let life = link.lives[side];
+        let Some(frame) = link.lanes[side][lane.index()].pop_front() else { return Ok(()) };
+        if lane == Lane::Data {
+            let full = std::mem::take(&mut link.full[side]);
+            link.room[side] |= full;
+            self.stale |= full;
+        }
+        let peer = self.peer_of(from, life);
+        self.hand_over(from, to, &peer, transport::Frame { lane, head: frame.head, body: frame.body })
+    }
+
+    /// A frame has arrived and is given to the node.
+    pub(in crate::testing::sim) fn hand_over(
+        &mut self,
+        from: usize,
+        to: usize,
+        peer: &Peer,
+        frame: transport::Frame,
+    ) -> Checked {
+        self.mix_bytes(&frame.head);
+        if frame.lane == Lane::Data {
+            let message = postcard::from_bytes(&frame.head)
+                .map_err(|error| Violation::new("wire", format!("a data frame does not decode: {error}")))?;
+            return self.deliver_data(from, to, peer, message, frame.body);
+        }
+        let message: Message = postcard::from_bytes(&frame.head)
+            .map_err(|error| Violation::new("wire", format!("a frame does not decode: {error}")))?;
+        let now = self.now;
+        self.input(to, |node, wire| node.handle_message(peer, message, wire, now))
+    }
+
+    /// A broadcast begins; `None` if nobody runs here or a queue is full.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn cast(&mut self, place: usize, group: usize, kind: CastKind) -> Result<Option<CastId>, Violation> {
+        let Some(name) = self.groups.get(group).cloned() else { return Ok(None) };
+        if self.node(place).is_none() {
+            return Ok(None);
+        }
+        self.ask(place, group)?;
+        let origin = self.life(place);
+        let members = self.oracle.members(group);
+        let except = match kind {
+            CastKind::ExceptOwn => members.iter().find(|m| m.at == origin).copied(),
+            CastKind::ExceptOther => members.iter().find(|m| m.at != origin).copied(),
+            CastKind::All | CastKind::AtMostOnce | CastKind::OneNode => None,
+        };
+        let only = match kind {
+            CastKind::OneNode => members.iter().map(|m| m.at).find(|at| *at != origin),
+            _ => None,
+        };
+        self.next_ticket += 1;
+        let ticket = Ticket(self.next_ticket);
+        let at_most_once = kind == CastKind::AtMostOnce;
+        let new = NewCast {
+            group: name.clone(),
+            body: Bytes::copy_from_slice(&(self.oracle.tally().broadcasts).to_le_bytes()),
+            except: except.map(|m| MemberId::new(self.peer(m.at.place), m.number)),
+            headers: Vec::new(),
+            at_most_once,
+            audience: only.map_or(Audience::Group, |only| Audience::Node(self.peer(only.place))),
+            ticket: (!at_most_once).then_some(ticket),
+        };
+        let mut begun = None;
+        let sent = self.act(place, |node, wire| begun = Some(node.broadcast(new, wire)));
+        let Some(Begun::Sent { id, deliver_here }) = begun else {
+            self.refused += 1;
+            self.collect(place)?;
+            return Ok(None);
+        };
+        let new = oracle::NewCast { origin, seq: id.seq, group, except, only, at_most_once };
+        let mut oracle = std::mem::take(&mut self.oracle);
+        let cast = oracle.began(new, |life| {
+            if life == origin {
+                return Some(0);
+            }
+            let (link, side) = self.net.link(place, life.place);
+            (self.connected(place, life.place) && link.lives[1 - side] == life.life).then_some(link.session)
+        });
+        self.oracle = oracle;
+        if !at_most_once {
+            self.receipts.insert(ticket, cast);
+        }
+        self.count_payload(place, sent)?;
+        if deliver_here {
+            self.deliver_here(place, origin, id.seq, group)?;
+        }
+        self.collect(place)?;
+        Ok(Some(cast))
+    }
+
+    /// A caller that wires its own hops asks the router, and a hop takes no time: a decision must name everybody.
+    fn ask(&self, place: usize, group: usize) -> Checked {
+        let Some(node) = self.node(place) else { return Ok(()) };
+        let name = self.groups[group].as_bytes();
+        let (router, hash) = node.with_published(|p| (p.router(name).clone(), p.sender_hash()));
+        let Some(at) = self.names.get(&router.node).copied() else { return Ok(()) };
+        if at != place && !(self.connected(place, at) && self.peer(at) == router) {
+            return Ok(());
+        }
+        let Some(Ok(targets)) = self.node(at).map(|node| node.target_peers(name, hash)) else {
+            return Ok(());
+        };
+        for member in self.oracle.members(group) {
+            let connected = member.at.place == place || self.connected(place, member.at.place);
+            if connected && !targets.contains(&self.peer(member.at.place)) {
+                let what = format!(
+                    "n{place} asks n{at}, which names {targets:?} for group {group}; member {} on {} is missing",
+                    member.number, member.at
+                );
+                return Err(Violation::new("P1", what));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a broadcast to the members of this node.
+    fn deliver_here(
+        &mut self,
+        place: usize,
+        origin: Life,
+        seq: u64,
+        group: usize,
+    ) -> Result<bool, Violation> {
+        let Some(node) = &self.spots[place].node else { return Ok(false) };
+        let members = node.local_members(self.groups[group].as_bytes());
+        let at = self.life(place);
+        let except = self.oracle.find(origin, seq).and_then(|cast| self.oracle.except(cast));
+        for member in members.iter() {
+            let joined = Joined { at, number: member.number };
+            if except != Some(joined) {
+                self.oracle.delivered(origin, seq, group, joined)?;
+            }
+        }
+        Ok(!members.is_empty())
+    }
+
+    fn deliver_data(
+        &mut self,
+        from: usize,
+        to: usize,
+        peer: &Peer,
+        message: DataMessage,
+        body: Bytes,
+    ) -> Checked {
+        if let DataMessage::Route { cast, hash, .. } = &message {
+            // the origin floods when its router goes: what is lost then is not the decision's fault
+            if self.up(from, to) {
+                let origin = Life { place: from, life: cast.id.origin.incarnation.get() };
+                for (seq, group) in cast.items() {
+                    let group = self.group_index.get(group).copied();
+                    if let (Some(id), Some(group)) = (self.oracle.find(origin, seq), group) {
+                        self.check_decision(to, group, *hash, id)?;
+                    }
+                }
+            }
+        }
+        let now = self.now;
+        let mut delivery = None;
+        self.input(to, |node, wire| delivery = node.handle_data_frame(peer, message, body, wire, now))?;
+        let Some(delivery) = delivery else { return Ok(()) };
+        let name = &delivery.cast.id.origin;
+        let Some(place) = self.names.get(&name.node).copied() else {
+            return Err(Violation::new("unknown", format!("{delivery:?} came from nowhere")));
+        };
+        let origin = Life { place, life: name.incarnation.get() };
+        for (seq, group, payload) in delivery.cast.payloads(&delivery.body) {
+            let Some(index) = self.group_index.get(group).copied() else {
+                return Err(Violation::new("unknown", format!("{delivery:?} is for a group of nobody")));
+            };
+            let number = self.oracle.find(origin, seq).map_or(u64::MAX, |cast| cast.0 as u64);
+            if *payload != number.to_le_bytes() {
+                return Err(Violation::new("payload", format!("{name}:{seq} came with another's payload")));
+            }
+            let some = self.deliver_here(to, origin, seq, index)?;
+            if let Some(node) = self.spots[to].node.as_ref().filter(|_| !some && delivery.targeted) {
+                node.tell_not_held(peer, group, now);
+            }
+        }
+        if let Some(node) = &self.spots[to].node {
+            node.delivered(peer, delivery.hop);
+        }
+        self.collect(to)
+    }
+
+    /// The origin takes a broadcast for settled: everybody reachable must have it.
+    pub(super) fn settled(&mut self, place: usize, settled: &Settled) -> Checked {
+        let Some(cast) = self.receipts.remove(&settled.ticket) else {
+            return Err(Violation::new("receipt", format!("n{place}: {settled:?} was awaited by nobody")));
+        };
+        let mut oracle = std::mem::take(&mut self.oracle);
+        let outcome = oracle.settled(cast, |origin, at, session| {
+            // a suspect gets it when it resumes
+            self.kept_between(origin, at, session)
+                && (origin == at || {
+                    let (link, side) = self.net.link(origin.place, at.place);
+                    !link.suspect[side]
+                })
+        });
+        self.oracle = oracle;
+        outcome
+    }
+
+    /// What the router decides must name everybody who must get the broadcast.
+    fn check_decision(&self, router: usize, group: usize, hash: ViewHash, id: CastId) -> Checked {
+        let Some(node) = self.node(router) else { return Ok(()) };
+        let Ok(targets) = node.target_peers(self.groups[group].as_bytes(), hash) else { return Ok(()) };
+        for (member, session) in self.oracle.waiting(id) {
+            let peer = self.peer(member.at.place);
+            if !targets.contains(&peer) && self.kept(id, member, session) {
+                return Err(Violation::new(
+                    "P1",
+                    format!(
+                        "router n{router} decides {targets:?} for group {group}; member {} on {} is missing",
+                        member.number, member.at
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn kept(&self, id: CastId, member: Joined, session: u32) -> bool {
+        let Some(origin) = self.oracle.origin(id) else { return false };
+        self.kept_between(origin, member.at, session)
+    }
+
+    fn kept_between(&self, origin: Life, at: Life, session: u32) -> bool {
+        if self.life(origin.place) != origin || self.node(origin.place).is_none() {
+            return false;
+        }
+        if origin == at {
+            return true;
+        }
+        self.connected(origin.place, at.place) && self.net.link(origin.place, at.place).0.session == session
+    }
+
+    /// Judges all broadcasts: nothing is on its way.
+    ///
+    /// # Errors
+    /// P1.
+    pub fn judge(&mut self) -> Checked {
+        let mut oracle = std::mem::take(&mut self.oracle);
+        let outcome = oracle.judge(|origin, at, session| self.kept_between(origin, at, session));
+        self.oracle = oracle;
+        outcome
+    }
+}

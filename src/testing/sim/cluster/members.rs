@@ -1,0 +1,108 @@
+//! Joins and leaves. The oracle counts a member from the success of its join until its leave begins.
+
+use super::*;
+
+impl Cluster {
+    /// A new member joins; its number, whether or not it is answered yet.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn join(&mut self, place: usize, group: usize) -> Result<Option<u64>, Violation> {
+        let Some(number) = self.node(place).map(Node::next_member_number) else { return Ok(None) };
+        self.join_as(place, group, number).map(|_| Some(number))
+    }
+
+    /// The member of this number joins (again).
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn join_as(
+        &mut self,
+        place: usize,
+        group: usize,
+        number: u64,
+    ) -> Result<Option<JoinStart<u64>>, Violation> {
+        let Some(name) = self.groups.get(group).cloned() else { return Ok(None) };
+        self.next_ticket += 1;
+        let ticket = Ticket(self.next_ticket);
+        let (life, now) = (self.life(place), self.now);
+        let Some(node) = &self.spots[place].node else { return Ok(None) };
+        self.steps += 1;
+        let start = node.join(name, number, number, ticket, now);
+        // one that is refused tells no router anything
+        if matches!(start, JoinStart::Joined | JoinStart::Waiting) {
+            self.touched.insert((group, life), self.steps);
+        }
+        match &start {
+            JoinStart::Joined => self.oracle.joined(group, Joined { at: life, number }),
+            JoinStart::Waiting => {
+                self.spots[place].waiting.push(Waiting { ticket, group, number, since: now });
+            }
+            JoinStart::AlreadyMember | JoinStart::Unsettled(_) | JoinStart::Refused(_) => {}
+        }
+        self.collect(place)?;
+        Ok(Some(start))
+    }
+
+    /// A message arrives outside the order of its lane: a late one, or one more time.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn inject(&mut self, from: &Peer, to: usize, message: Message) -> Checked {
+        let now = self.now;
+        self.input(to, |node, wire| node.handle_message(from, message, wire, now))
+    }
+
+    /// A member leaves.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn leave(&mut self, place: usize, group: usize, number: u64) -> Checked {
+        let Some(name) = self.groups.get(group).cloned() else { return Ok(()) };
+        self.oracle.left(group, Joined { at: self.life(place), number });
+        self.touched.insert((group, self.life(place)), self.steps + 1);
+        let now = self.now;
+        let mut gone = None;
+        self.input(place, |node, _| gone = node.leave(name.as_bytes(), number, now))
+    }
+
+    pub(super) fn leave_nth(&mut self, place: usize, group: usize, which: usize) -> Checked {
+        let life = self.life(place);
+        let here: Vec<u64> =
+            self.oracle.members(group).iter().filter(|m| m.at == life).map(|m| m.number).collect();
+        match here.get(which % here.len().max(1)) {
+            Some(number) => self.leave(place, group, *number),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn cancel_nth(&mut self, place: usize, which: usize) -> Checked {
+        let waiting = &self.spots[place].waiting;
+        let Some(waiting) = waiting.get(which % waiting.len().max(1)).cloned() else { return Ok(()) };
+        let Some(name) = self.groups.get(waiting.group).cloned() else { return Ok(()) };
+        let mut given_up = false;
+        self.input(place, |node, _| given_up = node.cancel_join(name.as_bytes(), waiting.ticket).is_some())?;
+        if given_up {
+            self.spots[place].waiting.retain(|other| other.ticket != waiting.ticket);
+        }
+        Ok(())
+    }
+
+    /// Every member leaves, every waiting join is given up.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn leave_all(&mut self) -> Checked {
+        for group in 0..self.oracle.groups() {
+            for member in self.oracle.members(group).to_vec() {
+                self.leave(member.at.place, group, member.number)?;
+            }
+        }
+        for place in 0..self.spots.len() {
+            while !self.spots[place].waiting.is_empty() {
+                self.cancel_nth(place, 0)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,458 @@
+//! Single steps: the life cycle of a node, reports about its links, time, and the effects of an input.
+//!
+//! Every input ends by draining the node's effects, so no effect is pending between two steps.
+
+use super::*;
+
+impl Cluster {
+    /// Does one step, or nothing if it cannot be done now.
+    ///
+    /// # Errors
+    /// The first promise that it broke.
+    pub fn apply(&mut self, step: Step) -> Checked {
+        self.mix(&step);
+        let at = usize::from;
+        match step {
+            Step::Start(n) => self.start(at(n)),
+            Step::Settle(n) => self.settle(at(n)),
+            Step::Crash(n) => self.crash(at(n)),
+            Step::Drain(n) => self.drain(at(n)),
+            Step::Up(a, b) => self.tell_up(at(a), at(b)),
+            Step::Down { at: a, of, lose } => self.tell_down(at(a), at(of), lose),
+            Step::Suspect { at: a, of, blocked } => self.tell_suspect(at(a), at(of), blocked),
+            Step::Resume { at: a, of } => self.tell_resumed(at(a), at(of)),
+            Step::Block(a, b) => self.set_blocked(at(a), at(b), true),
+            Step::Unblock(a, b) => self.set_blocked(at(a), at(b), false),
+            Step::Send(a, b) => self.send(at(a), at(b)),
+            Step::Deliver(a, b, lane) => self.deliver(at(a), at(b), lane),
+            Step::Room(a, b) => self.tell_room(at(a), at(b)),
+            Step::Work(n) => self.work(at(n)),
+            Step::Timeout(n) => self.timers(at(n)),
+            Step::Quiet => self.check_quiet(),
+            Step::Time(ms) => self.pass(Time::from_millis(u64::from(ms))),
+            Step::Join(n, g) => self.join(at(n), usize::from(g)).map(|_| ()),
+            Step::Leave(n, g, which) => self.leave_nth(at(n), usize::from(g), usize::from(which)),
+            Step::Cancel(n, which) => self.cancel_nth(at(n), usize::from(which)),
+            Step::Cast(n, g, kind) => self.cast(at(n), usize::from(g), kind).map(|_| ()),
+            Step::Link(step) => self.apply_link(step),
+        }
+    }
+
+    fn mix(&mut self, step: &Step) {
+        // the step's text would do; its parts are cheaper
+        let parts = match *step {
+            Step::Start(n) => [1, n, 0, 0],
+            Step::Settle(n) => [2, n, 0, 0],
+            Step::Crash(n) => [3, n, 0, 0],
+            Step::Drain(n) => [4, n, 0, 0],
+            Step::Up(a, b) => [5, a, b, 0],
+            Step::Down { at, of, lose } => [6, at, of, u8::from(lose)],
+            Step::Suspect { at, of, blocked } => [7, at, of, u8::from(blocked)],
+            Step::Resume { at, of } => [8, at, of, 0],
+            Step::Block(a, b) => [9, a, b, 0],
+            Step::Unblock(a, b) => [10, a, b, 0],
+            Step::Send(a, b) => [11, a, b, 0],
+            Step::Deliver(a, b, lane) => [12, a, b, lane.index() as u8],
+            Step::Work(n) => [13, n, 0, 0],
+            Step::Timeout(n) => [14, n, 0, 0],
+            Step::Quiet => [21, 0, 0, 0],
+            Step::Time(ms) => [15, ms as u8, (ms >> 8) as u8, (ms >> 16) as u8],
+            Step::Join(n, g) => [16, n, g as u8, (g >> 8) as u8],
+            Step::Leave(n, g, which) => [17, n, g as u8, which],
+            Step::Cancel(n, which) => [18, n, which, 0],
+            Step::Room(a, b) => [20, a, b, 0],
+            Step::Cast(n, g, kind) => [19, n, g as u8, kind as u8],
+            Step::Link(step) => {
+                self.mix_bytes(format!("{step:?}").as_bytes());
+                return;
+            }
+        };
+        self.mix_bytes(&parts);
+    }
+
+    pub(super) fn mix_bytes(&mut self, bytes: &[u8]) {
+        self.trace = xxh3_64_with_seed(bytes, self.trace);
+    }
+
+    /// A node starts here, in the next life, if none runs.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn start(&mut self, place: usize) -> Checked {
+        self.start_with(place, self.settings.clone())
+    }
+
+    /// A node with settings of its own starts here, if none runs.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn start_with(&mut self, place: usize, settings: Settings) -> Checked {
+        let Some(spot) = self.spots.get_mut(place).filter(|spot| spot.node.is_none()) else { return Ok(()) };
+        spot.life += 1;
+        spot.settled = false;
+        spot.superseded = false;
+        spot.drained = false;
+        let me = self.peer(place);
+        if let Some(linked) = self.linked.as_mut() {
+            linked.start(me.clone(), place);
+        }
+        let node = Node::new(me, settings, self.now);
+        self.spots[place].node = Some(node);
+        self.collect(place)
+    }
+
+    /// The node's discovery has settled.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn settle(&mut self, place: usize) -> Checked {
+        let now = self.now;
+        self.input(place, |node, _| node.handle_discovery_settled(now))?;
+        self.spots[place].settled = self.spots[place].node.is_some();
+        Ok(())
+    }
+
+    /// The node dies. The others find out one by one; what it sent still arrives until then.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn crash(&mut self, place: usize) -> Checked {
+        self.die(place, false)
+    }
+
+    /// The same; if it `vanished`, its connections do not break either.
+    pub(in crate::testing::sim) fn die(&mut self, place: usize, vanished: bool) -> Checked {
+        if self.spots[place].node.take().is_none() {
+            return Ok(());
+        }
+        if let Some(linked) = self.linked.as_mut() {
+            linked.end(place, vanished);
+        }
+        self.oracle.died(self.life(place));
+        let dead = self.life(place);
+        self.receipts.retain(|_, cast| self.oracle.origin(*cast) != Some(dead));
+        let spot = &mut self.spots[place];
+        spot.waiting.clear();
+        spot.work = false;
+        for other in 0..self.spots.len() {
+            if other == place {
+                continue;
+            }
+            let (link, side) = self.net.link_mut(place, other);
+            link.old[side] = None;
+            if link.ends[side] != End::Gone {
+                link.end(side, false);
+            }
+        }
+        self.stale = true;
+        self.refresh_calm();
+        Ok(())
+    }
+
+    /// The node begins to drain.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn drain(&mut self, place: usize) -> Checked {
+        let now = self.now;
+        self.spots[place].drained = self.spots[place].node.is_some();
+        self.input(place, |node, _| node.drain(now))
+    }
+
+    /// One end is told that the other is up. The first call of a pair opens a session.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn tell_up(&mut self, at: usize, of: usize) -> Checked {
+        if at == of || self.node(at).is_none() || self.node(of).is_none() || self.linked.is_some() {
+            return Ok(());
+        }
+        let lives = [self.spots[at.min(of)].life, self.spots[at.max(of)].life];
+        let (link, side) = self.net.link_mut(at, of);
+        let reborn = link.ends[side] == End::Gone && link.lives[side] != lives[side];
+        if link.closed() {
+            link.begin(lives);
+        } else if reborn && link.ends[1 - side] == End::Up {
+            // the reborn one has met the other, who has not noticed yet that the earlier life is over
+            link.old[1 - side] = Some(link.lives[side]);
+            link.begin(lives);
+        }
+        if link.ends[side] != End::Waiting || link.lives != lives {
+            return Ok(());
+        }
+        if link.old[side].is_some() {
+            self.tell_down(at, of, true)?;
+        }
+        let (link, side) = self.net.link_mut(at, of);
+        link.ends[side] = End::Up;
+        link.open = link.ends[1 - side] == End::Up;
+        self.stale = true;
+        let (peer, now) = (self.peer(of), self.now);
+        self.input(at, |node, wire| node.handle_peer_up(peer, wire, now))
+    }
+
+    /// One end is told that the other is down; `lose` what it had sent, or let it arrive until the other is
+    /// told as well.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn tell_down(&mut self, at: usize, of: usize, lose: bool) -> Checked {
+        if at == of || self.node(at).is_none() || self.linked.is_some() {
+            return Ok(());
+        }
+        let (link, side) = self.net.link_mut(at, of);
+        let life = match link.old[side].take() {
+            Some(old) => old,
+            None if link.ends[side] == End::Up => {
+                link.end(side, lose);
+                link.lives[1 - side]
+            }
+            None => return Ok(()),
+        };
+        self.stale = true;
+        let peer = Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
+        let now = self.now;
+        self.input(at, |node, wire| node.handle_peer_down(&peer, wire, now))
+    }
+
+    /// One end is told that the other is suspect; `blocked` if the link stands still in fact.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn tell_suspect(&mut self, at: usize, of: usize, blocked: bool) -> Checked {
+        if at == of || self.node(at).is_none() || !self.up(at, of) || self.linked.is_some() {
+            return Ok(());
+        }
+        let (link, side) = self.net.link_mut(at, of);
+        if !link.open || link.suspect[side] {
+            return Ok(());
+        }
+        link.suspect[side] = true;
+        if blocked {
+            link.blocked = [true; 2];
+        }
+        let life = link.lives[1 - side];
+        self.stale = true;
+        let peer = Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
+        let now = self.now;
+        self.input(at, |node, wire| node.handle_peer_suspect(&peer, wire, now))
+    }
+
+    /// One end is told that a suspect is back.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn tell_resumed(&mut self, at: usize, of: usize) -> Checked {
+        if at == of || self.node(at).is_none() || !self.up(at, of) || self.linked.is_some() {
+            return Ok(());
+        }
+        let (link, side) = self.net.link_mut(at, of);
+        if !std::mem::take(&mut link.suspect[side]) {
+            return Ok(());
+        }
+        if link.suspect == [false; 2] {
+            link.blocked = [false; 2];
+        }
+        let life = link.lives[1 - side];
+        self.stale = true;
+        let peer = Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
+        let now = self.now;
+        self.input(at, |node, wire| node.handle_peer_resumed(&peer, wire, now))
+    }
+
+    fn set_blocked(&mut self, from: usize, to: usize, blocked: bool) -> Checked {
+        if from != to && self.linked.is_none() {
+            let (link, side) = self.net.link_mut(from, to);
+            if link.open && !link.closed() {
+                link.blocked[side] = blocked;
+                self.stale = true;
+                self.refresh_calm();
+            }
+        }
+        Ok(())
+    }
+
+    /// Holds a lane back from one to the other, or lets it go: for schedules by hand.
+    pub fn hold(&mut self, from: usize, to: usize, lane: Lane, held: bool) {
+        let (link, side) = self.net.link_mut(from, to);
+        link.held[side][lane.index()] = held;
+    }
+
+    /// Time goes by; less than asked for if a frame would be under way for longer than a link allows.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`], where a link is given up.
+    pub fn pass(&mut self, time: Time) -> Checked {
+        if self.linked.is_some() {
+            return self.pass_linked(time);
+        }
+        let end = self.now.saturating_add(time);
+        let limit = self.net.oldest().map_or(end, |sent| sent.saturating_add(MAX_UNDER_WAY).max(self.now));
+        self.now = end.min(limit);
+        Ok(())
+    }
+
+    /// The node looks at its timers.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn timers(&mut self, place: usize) -> Checked {
+        let now = self.now;
+        self.input(place, |node, wire| node.handle_timeout(wire, now))
+    }
+
+    /// One step of background work.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn work(&mut self, place: usize) -> Checked {
+        let now = self.now;
+        let mut more = false;
+        self.spots[place].work = false;
+        self.input(place, |node, wire| {
+            node.release(wire);
+            more = node.work(now);
+        })?;
+        self.spots[place].work |= more;
+        Ok(())
+    }
+
+    /// Gives an input to the node and carries out what it asks for.
+    pub(in crate::testing::sim) fn input(
+        &mut self,
+        place: usize,
+        act: impl FnOnce(&Node<u64>, &mut Out<'_>),
+    ) -> Checked {
+        let sent = self.act(place, act);
+        self.count_payload(place, sent)?;
+        self.collect(place)
+    }
+
+    /// Gives an input to the node; what payload it sent.
+    pub(super) fn act(
+        &mut self,
+        place: usize,
+        act: impl FnOnce(&Node<u64>, &mut Out<'_>),
+    ) -> Vec<(Peer, u64, usize)> {
+        // a link that has just become suspect excuses what the node does about it
+        self.refresh_calm();
+        let Some(node) = self.spots.get(place).and_then(|spot| spot.node.as_ref()) else {
+            return Vec::new();
+        };
+        self.steps += 1;
+        let mut out = Out {
+            net: &mut self.net,
+            names: &self.names,
+            from: place,
+            room: self.room,
+            now: self.now,
+            sent: Vec::new(),
+            busy: false,
+            links: self.linked.as_mut().and_then(|linked| linked.at(place)),
+            untold: None,
+        };
+        act(node, &mut out);
+        let Out { sent, busy, untold, .. } = out;
+        if let (Some(to), Some(linked)) = (untold, self.linked.as_mut()) {
+            let what = format!("n{place}'s link takes a frame to n{to}, of which it has not been told");
+            linked.broken.get_or_insert_with(|| Violation::new("contract", what));
+        }
+        if busy {
+            self.stale = true;
+            self.refresh_calm();
+        }
+        sent
+    }
+
+    pub(super) fn count_payload(&mut self, from: usize, sent: Vec<(Peer, u64, usize)>) -> Checked {
+        for (origin, seq, to) in sent {
+            let Some(place) = self.names.get(&origin.node).copied() else { continue };
+            let origin = Life { place, life: origin.incarnation.get() };
+            self.oracle.payload_sent(origin, seq, from, to)?;
+        }
+        Ok(())
+    }
+
+    /// A sender is told that its queue has room again.
+    fn tell_room(&mut self, from: usize, to: usize) -> Checked {
+        if from == to {
+            return Ok(());
+        }
+        let (link, side) = self.net.link_mut(from, to);
+        if !std::mem::take(&mut link.room[side]) {
+            return Ok(());
+        }
+        self.stale = true;
+        let life = link.lives[1 - side];
+        let peer = self.peer_of(to, life);
+        self.input(from, |node, wire| node.handle_room(&peer, wire))
+    }
+
+    pub(in crate::testing::sim) fn collect(&mut self, place: usize) -> Checked {
+        let mut outcome = Ok(());
+        let mut changed = false;
+        while let Some(effect) = self.spots[place].node.as_ref().and_then(Node::poll_effect) {
+            match effect {
+                Effect::Transmit(peer) => {
+                    if let Some(to) = self.names.get(&peer.node).copied() {
+                        let (link, side) = self.net.link_mut(place, to);
+                        link.wake[side] = link.ends[side] == End::Up;
+                    }
+                }
+                // what is held back is sent with the next bit of work, whenever that is
+                Effect::Work | Effect::Release => self.spots[place].work = true,
+                Effect::Joined { ticket, result } => {
+                    let answered = self.answered(place, ticket, result.is_ok());
+                    outcome = outcome.and(answered);
+                }
+                Effect::Changed => changed = true,
+                Effect::Settled(settled) => {
+                    let judged = self.settled(place, &settled);
+                    outcome = outcome.and(judged);
+                }
+                Effect::Room => {}
+                Effect::Event(NodeEvent::Superseded { .. }) => self.spots[place].superseded = true,
+                Effect::Event(_) => {}
+            }
+        }
+        if changed {
+            let now = self.node(place).map(|node| node.with_published(|p| (p.status, p.hash)));
+            let spot = &mut self.spots[place];
+            let (status, hash) = now.unwrap_or((Status::Converging, ViewHash::UNSETTLED));
+            spot.status = status;
+            if std::mem::replace(&mut spot.hash, hash) != hash {
+                self.view_changed = self.steps;
+            }
+            self.stale = true;
+        }
+        self.refresh_calm();
+        if self.steps.is_multiple_of(512)
+            && let Some(node) = self.node(place)
+        {
+            node.check_invariants().map_err(|broken| Violation::new("invariant", broken))?;
+        }
+        outcome.and_then(|()| self.flush(place))
+    }
+
+    fn refresh_calm(&mut self) {
+        if std::mem::take(&mut self.stale) {
+            self.calm = !self.net.disturbed() && self.is_decided() && self.is_ready();
+            self.oracle.set_calm(self.calm);
+        }
+    }
+
+    fn answered(&mut self, place: usize, ticket: Ticket, ok: bool) -> Checked {
+        let life = self.life(place);
+        let now = self.now;
+        let spot = &mut self.spots[place];
+        let Some(at) = spot.waiting.iter().position(|waiting| waiting.ticket == ticket) else {
+            return Err(Violation::new("join", format!("{life}: {ticket:?} was answered but does not wait")));
+        };
+        let waiting = spot.waiting.swap_remove(at);
+        self.longest_join = self.longest_join.max(now.saturating_sub(waiting.since));
+        if ok {
+            self.oracle.joined(waiting.group, Joined { at: life, number: waiting.number });
+        }
+        Ok(())
+    }
+}
