@@ -26,17 +26,15 @@ use self::survive::survive;
 use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
 
+use crate::runner::{number, profile};
+
 /// Fewer in a debug build, which is slow.
 const STRONG: (u64, usize) = if cfg!(debug_assertions) { (5, 600) } else { (100, 2200) };
 const SYNC: (u64, usize) = if cfg!(debug_assertions) { (3, 600) } else { (20, 2000) };
 const SURVIVE: (u64, usize) = if cfg!(debug_assertions) { (1, 6) } else { (6, 20) };
 
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|number| number.parse().expect("a number"))
-}
-
 fn command(name: &str, seed: u64) -> String {
-    let profile = if cfg!(debug_assertions) { "" } else { "--release " };
+    let profile = profile();
     format!(
         "MUSTER_LINEAR_SEED={seed} cargo test {profile}--all-features --test simulator \
          linearizable::{name} -- --nocapture"

@@ -10,3 +10,4 @@ mod linearizable;
 mod model;
 mod mutations;
 mod routing;
+mod runner;

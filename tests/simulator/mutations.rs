@@ -12,15 +12,18 @@ mod cache;
 #[cfg(feature = "consensus")]
 mod strong;
 
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use muster_router::node::message::Message;
 use muster_router::node::{Mutation, Rules, Settings};
 use muster_router::testing::oracle::Violation;
-use muster_router::testing::sim::{CastKind, Cluster, Options, Place, Step, run};
+use muster_router::testing::sim::{CastKind, Cluster, Options, Place, Step};
 use muster_router::transport::Lane;
 use muster_router::transport::link::{LinkMutation, LinkRules};
 use muster_router::{Config, Ring};
+
+use crate::runner::{Seeded, number};
 
 /// How many runs of the simulator a mutation may survive; few in debug builds, which are slow.
 const RUNS: u64 = if cfg!(debug_assertions) { 40 } else { 3_000 };
@@ -67,118 +70,93 @@ const FOUND_IN_LINKS: &[(LinkMutation, u64)] = &[
     (LinkMutation::QueueOutlives, 2),
 ];
 
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
 #[test]
 fn every_broken_rule_is_caught() {
-    let only = std::env::var("MUTATION").ok();
-    let runs = number("MUTATION_RUNS").unwrap_or(RUNS);
-    let hook = std::panic::take_hook();
-    if only.is_none() {
-        std::panic::set_hook(Box::new(|_| {}));
-    }
-    let mut survivors = Vec::new();
-    let mut all = 0;
-    for mutation in Mutation::ALL {
-        let name = format!("{mutation:?}");
-        if only.as_ref().is_some_and(|only| *only != name) {
-            continue;
-        }
-        if *mutation == Mutation::NoSecondLook {
-            println!("{name:26} not counted: loom, the_second_look_of_a_decision_is_needed in tests/loom.rs");
-            continue;
-        }
-        all += 1;
-        match by_hand(*mutation).or_else(|| by_seed(*mutation, runs, only.is_some())) {
-            Some(how) => println!("{name:26} {how}"),
-            None => {
-                println!("{name:26} survived");
-                survivors.push(*mutation);
-            }
-        }
-    }
-    std::panic::set_hook(hook);
-    let named = |name: &String| LinkMutation::ALL.iter().any(|mutation| format!("{mutation:?}") == *name);
-    assert!(all > 0 || only.as_ref().is_some_and(named), "MUTATION names no broken rule: {only:?}");
-    println!("{} of {all} caught", all - survivors.len());
-    assert!(survivors.is_empty(), "{survivors:?} survived: a hole in the checks");
+    println!("NoSecondLook is not counted: see the_second_look_of_a_decision_is_needed in tests/loom.rs");
+    let mutations = Mutation::ALL.iter().filter(|mutation| **mutation != Mutation::NoSecondLook);
+    catch_all("routing", mutations, |mutation| {
+        let options = |seed, rules| Options::of_seed(seed).rules(rules);
+        let seeds = seeds(FOUND, mutation, 1, RUNS);
+        by_hand(mutation).or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
+    });
 }
 
 #[test]
 fn every_broken_rule_of_the_link_layer_is_caught() {
-    let only = std::env::var("MUTATION").ok();
-    let runs = number("MUTATION_RUNS").unwrap_or(RUNS);
-    let hook = std::panic::take_hook();
-    if only.is_none() {
-        std::panic::set_hook(Box::new(|_| {}));
-    }
+    catch_all("link", LinkMutation::ALL, |mutation| {
+        let options = |seed, rules| Options::of_seed(seed).links(rules);
+        let seeds = seeds(FOUND_IN_LINKS, mutation, 1, RUNS);
+        by_seed(seeds, options, LinkRules::broken(mutation), LinkRules::all())
+    });
+}
+
+/// Guards against a misspelt `MUTATION`, which would select nothing and pass.
+#[test]
+fn the_selected_mutation_exists() {
+    let exists = Mutation::ALL.iter().any(is_selected) || LinkMutation::ALL.iter().any(is_selected);
+    #[cfg(feature = "cache")]
+    let exists = {
+        use muster_router::cache::replica::Mutation;
+        exists || [Mutation::ALL, Mutation::BY_HAND, Mutation::STRONG].concat().iter().any(is_selected)
+    };
+    assert!(exists, "MUTATION names no mutation: {:?}", std::env::var("MUTATION"));
+}
+
+fn is_selected(mutation: &impl Debug) -> bool {
+    std::env::var("MUTATION").ok().is_none_or(|only| only == format!("{mutation:?}"))
+}
+
+/// Asserts that `catch` catches every selected mutation. `catch` returns a line that says how.
+fn catch_all<'a, M: Copy + Debug + 'a>(
+    layer: &str,
+    mutations: impl IntoIterator<Item = &'a M>,
+    catch: impl Fn(M) -> Option<String>,
+) {
+    let selected: Vec<M> = mutations.into_iter().copied().filter(is_selected).collect();
     let mut survivors = Vec::new();
-    let mut all = 0;
-    for mutation in LinkMutation::ALL {
-        let name = format!("{mutation:?}");
-        if only.as_ref().is_some_and(|only| *only != name) {
-            continue;
-        }
-        all += 1;
-        match in_links_by_seed(*mutation, runs, only.is_some()) {
-            Some(how) => println!("{name:26} {how}"),
-            None => {
-                println!("{name:26} survived");
-                survivors.push(*mutation);
-            }
-        }
+    for mutation in &selected {
+        let began = Instant::now();
+        let how = catch(*mutation).unwrap_or_else(|| {
+            survivors.push(*mutation);
+            "survived".to_owned()
+        });
+        println!("{layer} {:26} {:8.1?} {how}", format!("{mutation:?}"), began.elapsed());
     }
-    std::panic::set_hook(hook);
-    println!("{} of {all} caught", all - survivors.len());
-    assert!(survivors.is_empty(), "{survivors:?} survived: a hole in the checks");
+    println!("{layer}: {} of {} caught", selected.len() - survivors.len(), selected.len());
+    assert!(survivors.is_empty(), "no check catches {survivors:?}");
 }
 
-/// As [`by_seed`], with link layers.
-fn in_links_by_seed(mutation: LinkMutation, runs: u64, print: bool) -> Option<String> {
-    let began = Instant::now();
-    let known = FOUND_IN_LINKS.iter().filter(|(m, _)| *m == mutation).map(|(_, seed)| *seed);
-    let first = number("SIM_SEED").unwrap_or(1);
-    known.chain(first..first + runs).find_map(|seed| {
-        let options = Options::of_seed(seed).links(LinkRules::broken(mutation));
-        let options = if print { options } else { options.unshortened() };
-        let failure = run(&options).err()?;
-        let whole = Options::of_seed(seed).links(LinkRules::all()).unshortened();
-        run(&whole).expect("the whole link layer keeps its promises");
-        if print {
-            println!("{failure}");
-        }
-        let what: String = failure.violation.to_string().chars().take(90).collect();
-        Some(format!("simulator, seed {seed}, {} steps, {:.1?}: {what}", failure.steps, began.elapsed()))
-    })
+/// Returns the seeds to try: the known ones, then `MUTATION_RUNS` seeds from `SIM_SEED`. `first` and `runs`
+/// are the defaults of these variables.
+fn seeds<M: PartialEq>(found: &[(M, u64)], mutation: M, first: u64, runs: u64) -> impl Iterator<Item = u64> {
+    let first = number("SIM_SEED").unwrap_or(first);
+    let known = found.iter().filter(move |(other, _)| *other == mutation).map(|(_, seed)| *seed);
+    known.chain(first..first + number("MUTATION_RUNS").unwrap_or(runs))
 }
 
-/// The layer, the seed and the steps that caught it.
-fn by_seed(mutation: Mutation, runs: u64, print: bool) -> Option<String> {
-    let began = Instant::now();
-    let mut steps = 0;
-    let known = FOUND.iter().filter(|(m, _)| *m == mutation).map(|(_, seed)| *seed);
-    let first = number("SIM_SEED").unwrap_or(1);
-    known.chain(first..first + runs).find_map(|seed| {
-        let options = Options::of_seed(seed).rules(Rules::broken(mutation));
-        let options = if print { options } else { options.unshortened() };
-        match run(&options) {
-            Ok(report) => {
-                steps += report.steps;
-                None
-            }
-            Err(failure) => {
-                // the same run under the whole protocol: what is found is the mutation's
-                run(&Options::of_seed(seed).unshortened()).expect("the whole protocol keeps its promises");
-                steps += failure.steps;
-                if print {
-                    println!("{failure}");
-                }
-                let what: String = failure.violation.to_string().chars().take(90).collect();
-                Some(format!("simulator, seed {seed}, {steps} steps, {:.1?}: {what}", began.elapsed()))
-            }
+/// Finds the first seed that fails under the `broken` rules, and checks that it passes under the `intact`
+/// ones, so that the failure is due to the mutation.
+fn by_seed<O: Seeded, R: Copy>(
+    mut seeds: impl Iterator<Item = u64>,
+    options: impl Fn(u64, R) -> O,
+    broken: R,
+    intact: R,
+) -> Option<String> {
+    let shrink = std::env::var_os("MUTATION").is_some();
+    let promise = std::env::var("MUTATION_PROMISE").ok();
+    seeds.find_map(|seed| {
+        let failed = options(seed, broken).run(shrink).err()?;
+        if promise.as_ref().is_some_and(|only| only != failed.violation.promise) {
+            return None;
         }
+        if let Err(failed) = options(seed, intact).run(false) {
+            panic!("seed {seed} fails without a mutation: {}", failed.violation);
+        }
+        if shrink {
+            println!("{}", failed.text);
+        }
+        let what: String = failed.violation.to_string().chars().take(90).collect();
+        Some(format!("simulator, seed {seed}, {} node inputs: {what}", failed.inputs))
     })
 }
 

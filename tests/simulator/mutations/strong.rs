@@ -3,11 +3,9 @@
 //!
 //! `MUTATION=Name` tries one, `MUTATION_RUNS` says how many runs it may survive, `SIM_SEED` is the first of them.
 
-use std::time::Instant;
-
 use muster_router::cache::replica::{Mutation, Rules};
 
-use super::number;
+use super::{catch_all, seeds};
 use crate::linearizable::history::is_linearizable;
 use crate::linearizable::run::{execute, strong};
 use crate::linearizable::survive::survive;
@@ -28,32 +26,13 @@ const FOUND: &[(Mutation, u64)] = &[
 
 #[test]
 fn every_broken_rule_of_strong_is_caught() {
-    let only = std::env::var("MUTATION").ok();
-    let runs = number("MUTATION_RUNS").unwrap_or(RUNS);
-    let asked = |mutation: &&Mutation| only.as_ref().is_none_or(|only| *only == format!("{mutation:?}"));
-    let all: Vec<Mutation> = Mutation::STRONG.iter().filter(asked).copied().collect();
-    let mut survivors = Vec::new();
-    for mutation in &all {
-        let name = format!("{mutation:?}");
-        match by_seed(*mutation, runs) {
-            Some(how) => println!("strong {name:25} {how}"),
-            None => {
-                println!("strong {name:25} survived");
-                survivors.push(*mutation);
-            }
-        }
-    }
-    println!("{} of {} caught, of those of strong", all.len() - survivors.len(), all.len());
-    assert!(survivors.is_empty(), "{survivors:?} survived: a hole in the checks");
+    catch_all("strong", Mutation::STRONG, by_seed);
 }
 
 /// The seed that caught it, and how.
-fn by_seed(mutation: Mutation, runs: u64) -> Option<String> {
-    let began = Instant::now();
-    let known = FOUND.iter().filter(|(m, _)| *m == mutation).map(|(_, seed)| *seed);
-    let first = number("SIM_SEED").unwrap_or(0);
+fn by_seed(mutation: Mutation) -> Option<String> {
     let mut operations = 0;
-    known.chain(first..first + runs).find_map(|seed| {
+    seeds(FOUND, mutation, 0, RUNS).find_map(|seed| {
         let what = what_is_wrong(seed, mutation, &mut operations)?;
         // the same run under the whole protocol: what is found is the mutation's
         let whole = execute(&strong(seed, OPERATIONS, Rules::all()));
@@ -61,7 +40,7 @@ fn by_seed(mutation: Mutation, runs: u64) -> Option<String> {
             whole.histories.iter().all(|history| is_linearizable(history)),
             "seed {seed}, nothing broken"
         );
-        Some(format!("seed {seed}, {operations} operations, {:.1?}: {what}", began.elapsed()))
+        Some(format!("seed {seed}, {operations} operations: {what}"))
     })
 }
 
