@@ -1,8 +1,8 @@
-//! The suite that every [`Transport`] must pass, for those who bring their own.
+//! The conformance suite for implementations of [`Transport`].
 //!
-//! A [`Harness`] says how to make a network and the transports on it, and which faults it can cause;
-//! [`transport_conformance!`](crate::transport_conformance) turns it into one test per rule, once on a
-//! runtime of one thread and once on several.
+//! A [`Harness`] creates a network and the transports on it, and injects the faults that it supports.
+//! [`transport_conformance!`](crate::transport_conformance) generates two tests per rule from it: one on a
+//! current-thread runtime and one on a multi-thread runtime.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -20,7 +20,7 @@
 //!     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
 //!         Arc::new(self.0.node(node))
 //!     }
-//!     // optional: what cannot be caused is said to be unsupported, and the rules that need it are skipped
+//!     // Optional. A rule that needs an unsupported fault is skipped.
 //!     async fn crash(&self, node: &str) -> Result<(), Unsupported> {
 //!         self.0.crash(node);
 //!         Ok(())
@@ -31,12 +31,13 @@
 //! # fn main() {}
 //! ```
 //!
-//! It needs the feature `testing` of this crate, and `tokio` with `macros`, `rt-multi-thread` and `time`
-//! among the dev-dependencies. `MUSTER_PEERS=1000` makes the rule on many peers a large one.
+//! The suite needs the feature `testing` of this crate, and `tokio` with `macros`, `rt-multi-thread` and
+//! `time` among the dev-dependencies. `MUSTER_PEERS=1000` sets the number of nodes in [`many_peers`].
 //!
-//! The rules are plain functions, so that one can be run alone, and so that a transport which is broken on
-//! purpose can be shown to fail. Besides what a rule is about, each also checks what must hold at all times:
-//! see [`Recorder`].
+//! Each rule is a plain async function, so a test can run one alone or show that a deliberately broken
+//! transport fails it. Every rule also checks the invariants listed at [`Recorder`]. A rule returns an error
+//! that describes the first violation or timeout. It is not cancel safe: dropping its future leaves its
+//! transports and sender tasks running.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,16 +61,16 @@ use crate::types::{Incarnation, NodeId, Peer};
 #[doc(inline)]
 pub use crate::transport_conformance;
 
-/// `Ok` if the rule holds or was skipped; otherwise what was seen instead.
+/// `Ok` if the rule holds or was skipped, or else a description of the violation.
 pub type Verdict = Result<(), String>;
 
-/// The harness cannot cause this fault.
+/// The harness cannot inject this fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the harness cannot do this")]
+#[error("the harness does not support this fault")]
 pub struct Unsupported;
 
-/// Times of links under which only what a rule does takes a link down, however busy the machine is. For a
-/// [`Harness`]; in a server they would hide a peer that hangs.
+/// Returns link timeouts so long (60 s) that only an injected fault takes a link down, however busy the
+/// machine is. Use them only in a [`Harness`]: in a server they would hide a hung peer.
 pub fn patient_links() -> LinkConfig {
     let patience = Duration::from_secs(60);
     LinkConfig {
@@ -81,67 +82,71 @@ pub fn patient_links() -> LinkConfig {
     }
 }
 
-/// A network to test transports on.
+/// Creates transports on a test network and injects faults into it.
+///
+/// Each fault method returns [`Unsupported`] by default, and a rule that needs the fault is then skipped.
 #[async_trait]
 pub trait Harness: Send + Sync + 'static {
-    /// A fresh network, apart from all others: tests run at the same time.
+    /// Creates a network that is isolated from all others, because tests run concurrently.
     async fn new() -> Self
     where
         Self: Sized;
 
-    /// A transport that has not been started. The same name may be asked for again: that is another life of
-    /// the same node, or a rival for its name.
+    /// Creates a transport that has not been started. A name may be requested again, for a later incarnation
+    /// of the node or for a duplicate of a running one.
     async fn transport(&self, node: &str) -> Arc<dyn Transport>;
 
-    /// How long a rule waits for what must happen. Passing never takes that long.
+    /// Returns the timeout for each event that a rule awaits. A passing rule does not wait it out.
     fn patience(&self) -> Duration {
         Duration::from_secs(30)
     }
 
-    /// How many nodes the rule on many peers starts, if `MUSTER_PEERS` does not say. Each is linked to each.
+    /// Returns the number of nodes in the full mesh of [`many_peers`], unless `MUSTER_PEERS` is set.
     fn peers(&self) -> usize {
         60
     }
 
-    /// Whether a second start under a live name is an error at once. Say no where it can be told only later.
+    /// Returns true if starting a second node under a running node's name fails at once. Return false if the
+    /// transport detects the duplicate only later.
     fn refuses_duplicates(&self) -> bool {
         true
     }
 
-    /// Called when a rule, or a part of one, is not checked.
+    /// Reports that a rule, or a part of one, was skipped. The default prints to standard error.
     fn skipped(&self, rule: &str, why: &str) {
         eprintln!("conformance: {rule} is skipped: {why}");
     }
 
-    /// Breaks the connection between two nodes for less than the grace: nothing may be lost.
+    /// Breaks the connection between two nodes for less than the reconnect grace. No frame may be lost.
     async fn blip(&self, _a: &str, _b: &str) -> Result<(), Unsupported> {
         Err(Unsupported)
     }
 
-    /// Keeps two nodes apart until [`Harness::heal`]; both must report the other down meanwhile.
+    /// Separates two nodes until [`Harness::heal`]. Each must report the other down in the meantime.
     async fn cut(&self, _a: &str, _b: &str) -> Result<(), Unsupported> {
         Err(Unsupported)
     }
 
-    /// Ends a [`Harness::cut`] and a [`Harness::cut_seen_by`].
+    /// Ends a [`Harness::cut`] or a [`Harness::cut_seen_by`].
     async fn heal(&self, _a: &str, _b: &str) -> Result<(), Unsupported> {
         Err(Unsupported)
     }
 
-    /// The same, but only `a` is told at once; an idle `b` need not notice. Then `a` gives `b` up, and `b` finds out
-    /// by the next connection: one session replaces another in one step.
+    /// Separates two nodes like [`Harness::cut`], but only `a` notices at once. An idle `b` learns from the
+    /// next connection that `a` has ended the session, so at `b` one session replaces another in a single
+    /// step.
     async fn cut_seen_by(&self, _a: &str, _b: &str) -> Result<(), Unsupported> {
         Err(Unsupported)
     }
 
-    /// Ends a node without a goodbye, as `kill -9` would. When this returns, the name may be started again
-    /// on another transport value.
+    /// Ends a node without notifying its peers, as `kill -9` would. After this returns, the name may be
+    /// started again on another transport value.
     async fn crash(&self, _node: &str) -> Result<(), Unsupported> {
         Err(Unsupported)
     }
 
-    /// Stops a node in its tracks, with its links open, until [`Harness::thaw`]. Without it, the rule on
-    /// back-pressure blocks the receiver, which it can do on several threads only.
+    /// Suspends a node with its links open, until [`Harness::thaw`]. Without this fault, [`back_pressure`]
+    /// blocks the receiver instead, which works only on a multi-thread runtime.
     async fn freeze(&self, _node: &str) -> Result<(), Unsupported> {
         Err(Unsupported)
     }
@@ -152,9 +157,9 @@ pub trait Harness: Send + Sync + 'static {
     }
 }
 
-/// Makes one test per rule of [`testing::conformance`](crate::testing::conformance) for a
-/// [`Harness`](crate::testing::conformance::Harness): `transport_conformance!(MyHarness);` at the top of a
-/// test file or in a module of its own.
+/// Generates the tests of [`testing::conformance`](crate::testing::conformance) for a
+/// [`Harness`](crate::testing::conformance::Harness). Write `transport_conformance!(MyHarness);` at the top
+/// level of a test file or in a module of its own.
 #[macro_export]
 macro_rules! transport_conformance {
     ($harness:ty) => {
@@ -217,7 +222,7 @@ macro_rules! transport_conformance {
     };
 }
 
-/// What a transport has reported.
+/// One call from a transport to its [`Receiver`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     /// [`Receiver::peer_up`].
@@ -234,23 +239,24 @@ pub enum Seen {
     Frame(Peer, Frame),
 }
 
-/// Everything that one life of a node has heard.
+/// All reports that one incarnation of a node has received.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// What was reported, in order, each with a number from the clock that all recorders of a test share.
+    /// The reports in order, each stamped by the logical clock that all recorders of a test share.
     pub events: Vec<(u64, Seen)>,
-    /// Who is up now.
+    /// The peers that are currently up.
     pub up: BTreeMap<NodeId, Peer>,
     /// How often each peer was reported up.
     pub ups: BTreeMap<Peer, usize>,
     /// How often each peer was reported down.
     pub downs: BTreeMap<Peer, usize>,
-    /// How many frames each peer has sent.
+    /// The number of frames received from each peer.
     pub frames: BTreeMap<Peer, usize>,
     /// How often discovery has settled.
     pub settled: usize,
-    /// What must never happen and did.
+    /// The first eight violations of the transport contract.
     pub violations: Vec<String>,
+    /// The peers for which a report is in progress.
     inside: BTreeSet<Peer>,
     latest: BTreeMap<NodeId, Incarnation>,
     ended: Option<Ended>,
@@ -258,35 +264,35 @@ pub struct Log {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
-    /// Nothing may be reported any more.
+    /// Any further report is a violation.
     Shutdown,
-    /// What a killed process would have said counts for nothing.
+    /// Further reports are ignored, because a killed process would not have received them.
     Crash,
 }
 
 impl Log {
-    /// How many frames this peer has sent.
+    /// Returns the number of frames received from this peer.
     pub fn frames_from(&self, peer: &Peer) -> usize {
         self.frames.get(peer).copied().unwrap_or(0)
     }
 
-    /// How often this peer was reported up.
+    /// Returns how often this peer was reported up.
     pub fn ups_of(&self, peer: &Peer) -> usize {
         self.ups.get(peer).copied().unwrap_or(0)
     }
 
-    /// How often this peer was reported down.
+    /// Returns how often this peer was reported down.
     pub fn downs_of(&self, peer: &Peer) -> usize {
         self.downs.get(peer).copied().unwrap_or(0)
     }
 
-    /// Whether exactly this peer is up.
+    /// Returns true if exactly this incarnation is up.
     pub fn is_up(&self, peer: &Peer) -> bool {
         self.up.get(&peer.node) == Some(peer)
     }
 
     fn violation(&mut self, what: String) {
-        // the first ones say it; a broken transport may say it a million times
+        // Keep only the first few: a broken transport may repeat a violation a million times.
         if self.violations.len() < 8 {
             self.violations.push(what);
         }
@@ -300,20 +306,20 @@ impl Log {
                 }
                 let latest = self.latest.insert(peer.node.clone(), peer.incarnation);
                 if latest.is_some_and(|latest| latest > peer.incarnation) {
-                    self.violation(format!("{peer} was reported up after a later life of it"));
+                    self.violation(format!("{peer} was reported up after a later incarnation"));
                 }
                 *self.ups.entry(peer.clone()).or_default() += 1;
             }
             Seen::Down(peer) => {
                 if !self.is_up(peer) {
-                    self.violation(format!("{peer} was reported down and was not up"));
+                    self.violation(format!("{peer} was reported down while it was not up"));
                 }
                 self.up.remove(&peer.node);
                 *self.downs.entry(peer.clone()).or_default() += 1;
             }
             Seen::Suspect(peer) | Seen::Resumed(peer) => {
                 if !self.is_up(peer) {
-                    self.violation(format!("{seen:?} and it was not up"));
+                    self.violation(format!("{seen:?} was reported while the peer was not up"));
                 }
             }
             Seen::Settled => {
@@ -341,12 +347,12 @@ impl Log {
             .take(12)
             .map(|(_, seen)| format!("{seen:?}"))
             .collect();
-        format!("frames {:?}; what else, the latest first: {tail:?}", self.frames)
+        format!("frames {:?}; other reports, latest first: {tail:?}", self.frames)
     }
 }
 
 thread_local! {
-    /// This thread is inside a `send` or `try_send` of a rule.
+    /// True while this thread is inside a rule's call of `send` or `try_send`.
     static SENDING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -365,10 +371,13 @@ impl Drop for Sending {
     }
 }
 
-/// A [`Receiver`] that keeps what it hears, lets a test wait for a condition, and notes at once what no
-/// transport may do: frames of, or news about, a peer that is not up; a peer up twice, or an earlier life after
-/// a later one; two reports of one peer at a time; a report from inside a send; anything after `shutdown`
-/// has returned.
+/// A [`Receiver`] that logs every report, lets a test wait for a condition, and records these violations:
+///
+/// * a frame from, or a status report about, a peer that is not up;
+/// * a peer reported up twice, or an earlier incarnation after a later one;
+/// * two concurrent reports about one peer;
+/// * discovery settling more than once;
+/// * a report from inside a rule's send, or after a rule's `shutdown` has returned.
 pub struct Recorder {
     log: Mutex<Log>,
     changed: watch::Sender<u64>,
@@ -380,12 +389,12 @@ pub struct Recorder {
     probe: OnceLock<Probe>,
 }
 
-/// Looks at every `Up` and `Down` while it is being reported; says what is wrong.
+/// A check that runs inside every `peer_up` and `peer_down` call.
 type Probe = Box<dyn Fn(&Seen) -> Verdict + Send + Sync>;
 
 impl Recorder {
-    /// A recorder that waits at most `patience` for anything. `clock` numbers the events of all recorders of
-    /// a test.
+    /// Creates a recorder whose waits time out after `patience`. All recorders of a test share `clock`, which
+    /// orders their events.
     pub fn new(clock: Arc<AtomicU64>, patience: Duration) -> Arc<Self> {
         Arc::new(Self {
             log: Mutex::default(),
@@ -399,15 +408,18 @@ impl Recorder {
         })
     }
 
-    /// Looks at the log.
+    /// Calls `look` with the log locked.
     pub fn with<T>(&self, look: impl FnOnce(&Log) -> T) -> T {
         look(&self.log.lock())
     }
 
-    /// Waits until the log fulfils a condition. Cancel-safe.
+    /// Waits until the log satisfies a condition. `what` names the condition in the error.
     ///
     /// # Errors
-    /// What was awaited and what was seen instead, when the patience has run out or a violation was noted.
+    /// Returns the first recorded violation, or on timeout a summary of the log.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only reads the log.
     pub async fn until(&self, what: &str, fulfilled: impl Fn(&Log) -> bool) -> Verdict {
         let mut changes = self.changed.subscribe();
         let wait = async {
@@ -423,7 +435,7 @@ impl Recorder {
                     }
                 }
                 if changes.changed().await.is_err() {
-                    return Err(format!("{}: nothing more can come", self.name()));
+                    return Err(format!("{}: the recorder was closed", self.name()));
                 }
             }
         };
@@ -433,7 +445,8 @@ impl Recorder {
         })
     }
 
-    /// While shut, [`Receiver::frame`] does not return (for twice the patience at most).
+    /// Closes or opens the gate. While it is closed, [`Receiver::frame`] blocks, for at most twice the
+    /// timeout.
     pub fn shut_gate(&self, shut: bool) {
         *self.closed.lock() = shut;
         self.opened.notify_all();
@@ -454,7 +467,8 @@ impl Recorder {
         })
     }
 
-    /// Looks, then gives a transport that does not wait for the report the chance to be caught.
+    /// Runs the probe, then yields the thread, to expose a transport that continues before the report
+    /// returns.
     fn look(&self, seen: &Seen) {
         let verdict = self.probe.get().map_or(Ok(()), |probe| probe(seen));
         if let Err(violation) = verdict {
@@ -463,7 +477,7 @@ impl Recorder {
         std::thread::yield_now();
     }
 
-    /// Notes a report; `during` is what takes place before it returns.
+    /// Records a report, and runs `during` while the report counts as in progress.
     fn hear(&self, seen: Seen, during: impl FnOnce()) {
         let peer = match &seen {
             Seen::Up(peer) | Seen::Suspect(peer) | Seen::Resumed(peer) | Seen::Down(peer) => {
@@ -533,12 +547,12 @@ impl Receiver for Recorder {
     }
 }
 
-/// The terms that the rules start transports with.
+/// The terms with which the rules start their transports.
 fn terms() -> Terms {
     Terms { scope: "conformance".to_owned(), vnodes: 64, protocol: 1 }
 }
 
-/// One life of a node.
+/// One incarnation of a node.
 #[derive(Clone)]
 struct Node {
     transport: Arc<dyn Transport>,
@@ -552,7 +566,7 @@ impl Node {
         self.transport.try_send(to, frame)
     }
 
-    /// Sends, waiting for room; notes reports from inside the send.
+    /// Sends, waiting for capacity. A report from inside the send, or a timeout, is recorded as a violation.
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let mut sent = pin!(self.transport.send(to, frame));
         let patience = self.recorder.patience;
@@ -619,7 +633,7 @@ impl<'h> Nodes<'h> {
         Ok(node)
     }
 
-    /// Two nodes that see one another.
+    /// Starts the nodes `a` and `b`, and waits until each sees the other up.
     async fn pair(&self) -> Result<(Node, Node), String> {
         let a = self.start("a").await?;
         let b = self.start("b").await?;
@@ -633,7 +647,7 @@ impl<'h> Nodes<'h> {
         Ok(())
     }
 
-    /// Ends all nodes and checks what must always hold, between any two of them, too.
+    /// Shuts all nodes down, then checks the invariants of each node and of each pair.
     async fn finish(self) -> Verdict {
         let nodes = std::mem::take(&mut *self.started.lock());
         for node in &nodes {
@@ -648,7 +662,7 @@ impl<'h> Nodes<'h> {
     }
 }
 
-/// What one end of a link has said about the other, by the shared clock; 0 is never.
+/// The reports at one end of a link about the other. Times are from the shared clock, and 0 means never.
 #[derive(Clone, Copy, Default)]
 struct End {
     up: bool,
@@ -656,7 +670,8 @@ struct End {
     last_down: u64,
 }
 
-/// Both ends are up before a frame is delivered at either; neither is up again before both were down.
+/// Checks that both ends are up before either receives a frame, and that neither is up again before both were
+/// down.
 fn check_pairs(nodes: &[Node]) -> Verdict {
     let mut events: Vec<(u64, Peer, Seen)> = Vec::new();
     let mut owners = BTreeSet::new();
@@ -701,11 +716,11 @@ async fn linked(a: &Node, b: &Node) -> Verdict {
     b.recorder.until(&format!("{} up", a.me), |log| log.is_up(&a.me)).await
 }
 
-/// A frame that says whose it is and which.
+/// Builds a frame whose head holds the sender's tag and a sequence number.
 fn numbered(lane: Lane, tag: u8, number: u64) -> Frame {
     let mut head = vec![tag];
     head.extend_from_slice(&number.to_le_bytes());
-    // bodies of many lengths, the empty one among them
+    // Vary the length of the body, including zero.
     let body = vec![number as u8; (number % 7) as usize * 3];
     Frame::new(lane, head, body)
 }
@@ -716,7 +731,7 @@ fn read_number(frame: &Frame) -> Option<(u8, u64)> {
     Some((*tag, u64::from_le_bytes(number)))
 }
 
-/// The numbers that came from `peer` with this tag on this lane, in the order of arrival.
+/// Returns the sequence numbers received from `peer` with this tag on this lane, in order of arrival.
 fn numbers(log: &Log, peer: &Peer, lane: Lane, tag: u8) -> Vec<u64> {
     let read = log.events.iter().filter_map(|(_, seen)| match seen {
         Seen::Frame(from, frame) if from == peer && frame.lane == lane => read_number(frame),
@@ -725,7 +740,7 @@ fn numbers(log: &Log, peer: &Peer, lane: Lane, tag: u8) -> Vec<u64> {
     read.filter(|(theirs, _)| *theirs == tag).map(|(_, number)| number).collect()
 }
 
-/// Exactly 0, 1, … came, unchanged.
+/// Checks that exactly the frames `0..count` arrived, in order and unchanged.
 fn in_order(at: &Node, from: &Peer, lane: Lane, tag: u8, count: u64) -> Verdict {
     let got = at.recorder.with(|log| numbers(log, from, lane, tag));
     for (place, number) in (0_u64..).zip(&got) {
@@ -734,14 +749,14 @@ fn in_order(at: &Node, from: &Peer, lane: Lane, tag: u8, count: u64) -> Verdict 
         }
     }
     if got.len() as u64 != count {
-        return Err(format!("{}: {lane:?} of {from}, task {tag}: {} of {count} came", at.me, got.len()));
+        return Err(format!("{}: {lane:?} of {from}, task {tag}: {} of {count} arrived", at.me, got.len()));
     }
     at.recorder.with(|log| {
         for (_, seen) in &log.events {
             let Seen::Frame(_, frame) = seen else { continue };
             if let Some((tag, number)) = read_number(frame) {
                 if *frame != numbered(frame.lane, tag, number) {
-                    return Err(format!("{}: frame {number} of task {tag} came changed", at.me));
+                    return Err(format!("{}: frame {number} of task {tag} arrived corrupted", at.me));
                 }
             }
         }
@@ -749,7 +764,7 @@ fn in_order(at: &Node, from: &Peer, lane: Lane, tag: u8, count: u64) -> Verdict 
     })
 }
 
-/// Sends `count` numbered frames, every other one without waiting if there is room.
+/// Sends `count` numbered frames. Every second one tries `try_send` first.
 fn spawn_numbered(from: &Node, to: &Peer, lane: Lane, tag: u8, count: u64) -> JoinHandle<Verdict> {
     let (from, to) = (from.clone(), to.clone());
     tokio::spawn(async move {
@@ -772,10 +787,10 @@ fn spawn_numbered(from: &Node, to: &Peer, lane: Lane, tag: u8, count: u64) -> Jo
 }
 
 async fn join(task: JoinHandle<Verdict>) -> Verdict {
-    task.await.unwrap_or_else(|error| Err(format!("a sending task ended badly: {error}")))
+    task.await.unwrap_or_else(|error| Err(format!("a sender task failed: {error}")))
 }
 
-/// The lanes and tasks of a flood in one direction.
+/// The lane and tag of each sender task in one direction of a load test.
 const FLOOD: [(Lane, u8); 4] = [(Lane::Control, 1), (Lane::Data, 2), (Lane::Data, 3), (Lane::Bulk, 4)];
 
 fn spawn_flood(from: &Node, to: &Peer, count: u64) -> Vec<JoinHandle<Verdict>> {
@@ -791,7 +806,7 @@ async fn flood_arrived(at: &Node, from: &Peer, count: u64) -> Verdict {
     Ok(())
 }
 
-/// A short exchange both ways, to show that a link works.
+/// Sends one frame on each lane in both directions, to check that a link works.
 async fn exchange(a: &Node, b: &Node, tag: u8) -> Verdict {
     for (from, to) in [(a, b), (b, a)] {
         for lane in Lane::ALL {
@@ -808,7 +823,8 @@ async fn exchange(a: &Node, b: &Node, tag: u8) -> Verdict {
     Ok(())
 }
 
-/// Frames of one lane arrive in order, each once, from several tasks, on all lanes, both ways.
+/// Checks that the frames of a lane arrive in order and exactly once, with several tasks sending on all lanes
+/// in both directions.
 pub async fn order_per_lane(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -823,7 +839,7 @@ pub async fn order_per_lane(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// Whoever sends as soon as it has reported a peer up is heard after that peer has reported it up.
+/// Checks that a frame sent right after `peer_up` arrives only after the receiver's own `peer_up`.
 pub async fn up_before_the_first_frame(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let hub = nodes.start("hub").await?;
@@ -846,7 +862,8 @@ pub async fn up_before_the_first_frame(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// A node that shuts down is down for the others after the last frame it has sent, and nothing is lost.
+/// Checks that a node that shuts down is reported down after its last delivered frame, and that the delivered
+/// frames are a prefix of those sent.
 pub async fn down_after_the_last_frame(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -855,7 +872,8 @@ pub async fn down_after_the_last_frame(harness: &dyn Harness) -> Verdict {
         join(task).await?;
     }
     flood_arrived(&a, &b.me, count).await?;
-    // these are accepted and then the node leaves: some may be lost with it, none may come after its end
+    // The node shuts down right after these are accepted. Some may be lost, but none may arrive after the
+    // report that it is down.
     for number in 0..100 {
         b.must_send(&a.me, numbered(Lane::Data, 9, number)).await?;
     }
@@ -865,16 +883,16 @@ pub async fn down_after_the_last_frame(harness: &dyn Harness) -> Verdict {
     in_order(&a, &b.me, Lane::Data, 9, late.len() as u64)?;
     match a.try_send(&b.me, numbered(Lane::Data, 0, 0)) {
         Err(SendError::NoLink(_)) => {}
-        other => return Err(format!("a send to a peer that is down gave {other:?}")),
+        other => return Err(format!("a send to a peer that is down returned {other:?}")),
     }
-    // a frame that comes now would be noted: the other links still work
+    // The recorder would flag a late frame during this exchange, which also shows that other links work.
     let c = nodes.start("c").await?;
     linked(&a, &c).await?;
     exchange(&a, &c, 10).await?;
     nodes.finish().await
 }
 
-/// A node that crashes is reported down by the others.
+/// Checks that a crashed node is reported down by all others.
 pub async fn crash_is_down_for_the_others(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -893,7 +911,7 @@ pub async fn crash_is_down_for_the_others(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// Two nodes that are kept apart report one another down, both; then up again, and the link works.
+/// Checks that two separated nodes both report the other down, and that the link works again after healing.
 pub async fn cut_is_down_for_both(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -914,7 +932,7 @@ pub async fn cut_is_down_for_both(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// What was accepted before a link went down does not arrive on the next one.
+/// Checks that a frame accepted before a link went down does not arrive in the next session.
 pub async fn nothing_of_a_closed_session_in_the_next(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -925,7 +943,7 @@ pub async fn nothing_of_a_closed_session_in_the_next(harness: &dyn Harness) -> V
     for (from, to) in [(&a, &b), (&b, &a)] {
         for number in 0..200 {
             for lane in Lane::ALL {
-                // kept for the case that the link comes back in time; it will not
+                // The transport keeps these in case the link returns within the grace, which it will not.
                 let _ = from.try_send(&to.me, numbered(lane, 1, number));
             }
         }
@@ -950,7 +968,7 @@ pub async fn nothing_of_a_closed_session_in_the_next(harness: &dyn Harness) -> V
                             && ups > 1
                             && read_number(frame).is_some_and(|(tag, _)| tag == 1) =>
                     {
-                        return Err(format!("{}: a frame of the closed session with {peer} came", at.me));
+                        return Err(format!("{}: a frame of the closed session with {peer} arrived", at.me));
                     }
                     _ => {}
                 }
@@ -961,7 +979,7 @@ pub async fn nothing_of_a_closed_session_in_the_next(harness: &dyn Harness) -> V
     nodes.finish().await
 }
 
-/// What was sent to one life of a node does not reach the next life, even in the middle of a flood.
+/// Checks that a frame sent to one incarnation does not reach the next, even under continuous load.
 pub async fn nothing_for_an_earlier_life_reaches_the_next(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -979,7 +997,7 @@ pub async fn nothing_for_an_earlier_life_reaches_the_next(harness: &dyn Harness)
             Ok(())
         })
     };
-    b.recorder.until("the flood", |log| log.frames_from(&a.me) > 100).await?;
+    b.recorder.until("the first frames of the load", |log| log.frames_from(&a.me) > 100).await?;
     if nodes.crash(&b).await.is_err() {
         b.shutdown().await?;
     }
@@ -992,12 +1010,12 @@ pub async fn nothing_for_an_earlier_life_reaches_the_next(harness: &dyn Harness)
         return Err(format!("{} got {} frames that were sent to {}", reborn.me, strays.len(), b.me));
     }
     if reborn.me.incarnation <= b.me.incarnation {
-        return Err(format!("{} was reborn as {}", b.me, reborn.me));
+        return Err(format!("{} restarted without a higher incarnation as {}", b.me, reborn.me));
     }
     nodes.finish().await
 }
 
-/// While a peer is reported down there is no link to it, though its next session may exist already.
+/// Checks that a send from inside `peer_down` returns `NoLink`, although the next session may already exist.
 pub async fn no_link_while_down_is_reported(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -1006,7 +1024,7 @@ pub async fn no_link_while_down_is_reported(harness: &dyn Harness) -> Verdict {
         let (Seen::Down(peer), Some(transport)) = (seen, transport.upgrade()) else { return Ok(()) };
         match transport.try_send(peer, numbered(Lane::Data, 7, 0)) {
             Err(SendError::NoLink(_)) => Ok(()),
-            other => Err(format!("a send to {peer} from inside its peer_down gave {other:?}")),
+            other => Err(format!("a send to {peer} from inside its peer_down returned {other:?}")),
         }
     };
     let _ = b.recorder.probe.set(Box::new(probe));
@@ -1024,22 +1042,23 @@ pub async fn no_link_while_down_is_reported(harness: &dyn Harness) -> Verdict {
     exchange(&a, &b, 2).await?;
     let strays = a.recorder.with(|log| numbers(log, &b.me, Lane::Data, 7).len());
     if strays > 0 {
-        return Err(format!("{strays} frames came that were sent while {} was reported down", a.me));
+        return Err(format!("{strays} frames arrived that were sent while {} was reported down", a.me));
     }
     nodes.finish().await
 }
 
-/// How many sessions `sessions_that_replace_one_another_share_no_frame` has at most, and for how long.
+/// The most session replacements in one run of the rule below, and the time after which it begins no more.
 const REPLACED: u64 = 40;
 const REPLACING: Duration = Duration::from_secs(4);
 
-/// Whoever numbers the frames of each session, from its `peer_up` until its `peer_down`, is never found to have sent
-/// one of them into another session, however quickly one replaces the other.
+/// Checks that a frame sent between a session's `peer_up` and `peer_down` never arrives in another session,
+/// however quickly sessions replace each other.
 pub async fn sessions_that_replace_one_another_share_no_frame(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
-    // the end with the higher name finds out by the next connection
+    // `b`, which has the higher name, learns of each replacement from the next connection.
     let (a, b) = nodes.pair().await?;
-    // the session that b believes in, its last frame, and whether it is up; a transport holds no lock in a report
+    // The session that `b` sees, its last frame number, and whether it is up. Locking this in the probe
+    // cannot deadlock, because a transport holds no lock during a report.
     let link = Arc::new(Mutex::new((1_u64, 0_u64, true)));
     let probe = {
         let link = link.clone();
@@ -1091,7 +1110,7 @@ pub async fn sessions_that_replace_one_another_share_no_frame(harness: &dyn Harn
     nodes.finish().await
 }
 
-/// One end gives the other up, and they meet again; `false` if the harness cannot do that.
+/// Makes `a` end the session and waits for the next one. Returns false if the harness cannot do that.
 async fn replace_session(harness: &dyn Harness, a: &Node, b: &Node, round: u64) -> Result<bool, String> {
     let downs = usize::try_from(round).unwrap_or(usize::MAX);
     let heard = a.recorder.with(|log| log.frames_from(&b.me));
@@ -1106,7 +1125,7 @@ async fn replace_session(harness: &dyn Harness, a: &Node, b: &Node, round: u64) 
     Ok(true)
 }
 
-/// In each session that `at` has seen, the frames of `from` are 1, 2, … of one session of `from`.
+/// Checks that in the nth session at `at`, the frames from `from` are 1, 2, … of the sender's nth session.
 fn sessions_apart(at: &Node, from: &Peer) -> Verdict {
     let mut expected = (0_u64, 1_u64);
     at.recorder.with(|log| {
@@ -1117,7 +1136,7 @@ fn sessions_apart(at: &Node, from: &Peer) -> Verdict {
                     let session = frame.body.get(..8).and_then(|bytes| bytes.try_into().ok());
                     let got = (session.map(u64::from_le_bytes), read_number(frame).map(|(_, number)| number));
                     if got != (Some(expected.0), Some(expected.1)) {
-                        return Err(format!("{}: {got:?} came where {expected:?} was due", at.me));
+                        return Err(format!("{}: expected {expected:?}, received {got:?}", at.me));
                     }
                     expected.1 += 1;
                 }
@@ -1128,7 +1147,7 @@ fn sessions_apart(at: &Node, from: &Peer) -> Verdict {
     })
 }
 
-/// Frames of more than 1 MiB and frames with nothing in them arrive as they were sent.
+/// Checks that frames of more than 1 MiB and empty frames arrive unchanged.
 pub async fn large_and_empty_frames(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -1161,18 +1180,21 @@ pub async fn large_and_empty_frames(harness: &dyn Harness) -> Verdict {
             });
             if got != sent {
                 let lengths: Vec<(usize, usize)> = got.iter().map(|f| (f.head.len(), f.body.len())).collect();
-                return Err(format!("{}: {lane:?} frames came changed; heads and bodies {lengths:?}", to.me));
+                return Err(format!(
+                    "{}: {lane:?} frames arrived corrupted; heads and bodies {lengths:?}",
+                    to.me
+                ));
             }
         }
     }
     nodes.finish().await
 }
 
-/// The bytes after which a transport that never says `Busy` has no bound: 320 MB.
+/// A transport that accepts this many 16 KiB frames (about 330 MB) without `Busy` counts as unbounded.
 const UNBOUNDED: u64 = 20_000;
 
-/// A receiver that takes nothing makes `try_send` say `Busy` and give the frame back, on that lane alone; then
-/// room returns, and nothing is lost or out of order.
+/// Checks that a stalled receiver makes `try_send` return `Busy` with the frame, on that lane only, and that
+/// no frame is lost or reordered once the receiver continues.
 pub async fn back_pressure(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -1196,7 +1218,7 @@ pub async fn back_pressure(harness: &dyn Harness) -> Verdict {
         match a.try_send(&b.me, frame(accepted)) {
             Ok(()) => accepted += 1,
             Err(SendError::Busy(back)) if back == frame(accepted) => break Ok(()),
-            Err(other) => break Err(format!("a full queue gave {other:?} for frame {accepted}")),
+            Err(other) => break Err(format!("a full queue returned {other:?} for frame {accepted}")),
         }
         if accepted == UNBOUNDED {
             break Err(format!("{accepted} frames of 16 KiB were accepted and none was taken"));
@@ -1212,7 +1234,7 @@ pub async fn back_pressure(harness: &dyn Harness) -> Verdict {
         b.recorder.shut_gate(false);
     }
     filled?;
-    control.map_err(|error| format!("control is stuck behind data: {error:?}"))?;
+    control.map_err(|error| format!("the control lane is blocked by the data lane: {error:?}"))?;
     let total = accepted + 500;
     for number in accepted..total {
         a.must_send(&b.me, frame(number)).await?;
@@ -1222,15 +1244,16 @@ pub async fn back_pressure(harness: &dyn Harness) -> Verdict {
         .await?;
     let got = b.recorder.with(|log| numbers(log, &a.me, Lane::Data, 2));
     if !got.iter().copied().eq(0..total) {
-        return Err(format!("of {total} frames, {} came, or not in order", got.len()));
+        return Err(format!("expected {total} frames in order, received {}", got.len()));
     }
-    // all of it was acknowledged or is about to be: room for one must return
+    // All frames are acknowledged or about to be, so capacity for another must return.
     a.must_send(&b.me, frame(total)).await?;
     exchange(&b, &a, 3).await?;
     nodes.finish().await
 }
 
-/// Whom there is no link to is `NoLink`, with the frame given back; also before the start and after the end.
+/// Checks that a send to a peer without a link returns `NoLink` with the frame, also before `start` and after
+/// `shutdown`.
 pub async fn unknown_peers(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let idle = harness.transport("idle").await;
@@ -1255,11 +1278,11 @@ pub async fn unknown_peers(harness: &dyn Harness) -> Verdict {
 fn no_link(result: Result<(), SendError>, frame: &Frame, to: &Peer) -> Verdict {
     match result {
         Err(SendError::NoLink(back)) if back == *frame => Ok(()),
-        other => Err(format!("a send to {to} gave {other:?} where NoLink and the frame are due")),
+        other => Err(format!("a send to {to} returned {other:?}, expected NoLink with the frame")),
     }
 }
 
-/// A frame is for one life of a node: to an earlier one there is no link.
+/// Checks that a send to an earlier incarnation of a connected node returns `NoLink`.
 pub async fn earlier_incarnations(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -1276,7 +1299,7 @@ pub async fn earlier_incarnations(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// Connections that break for a moment in the middle of a flood lose nothing, and nobody is reported down.
+/// Checks that a connection that breaks briefly under load loses no frame and causes no `peer_down`.
 pub async fn blip_loses_nothing(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -1303,7 +1326,7 @@ pub async fn blip_loses_nothing(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// A second node of a live name does not start, and the first one does not notice.
+/// Checks that a second node under a running node's name fails to start and does not disturb the first.
 pub async fn duplicate_identity(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     if !harness.refuses_duplicates() {
@@ -1323,13 +1346,13 @@ pub async fn duplicate_identity(harness: &dyn Harness) -> Verdict {
     recorder.end(Ended::Shutdown);
     exchange(&a, &b, 1).await?;
     if b.recorder.with(|log| log.downs_of(&a.me)) > 0 {
-        return Err(format!("{} was reported down because of a rival that did not start", a.me));
+        return Err(format!("{} was reported down because of a refused duplicate", a.me));
     }
     recorder.with(|log| match log.events.len() {
         0 => Ok(()),
-        more => Err(format!("a rival that did not start was told {more} things")),
+        more => Err(format!("a refused duplicate received {more} reports")),
     })?;
-    // the name is free again once its holder has gone
+    // The name is free again after its holder has shut down.
     a.shutdown().await?;
     let next = nodes.start_on(rival, terms()).await?;
     linked(&next, &b).await?;
@@ -1337,7 +1360,7 @@ pub async fn duplicate_identity(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// After `shutdown`, the same value starts again under a higher incarnation.
+/// Checks that a transport value can start again after `shutdown`, with a higher incarnation.
 pub async fn restart_on_the_same_value(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (mut a, b) = nodes.pair().await?;
@@ -1358,7 +1381,7 @@ pub async fn restart_on_the_same_value(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// A transport that runs does not start a second time, and goes on running.
+/// Checks that a second `start` of a running transport fails and has no effect.
 pub async fn double_start(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -1366,7 +1389,7 @@ pub async fn double_start(harness: &dyn Harness) -> Verdict {
     let receiver: Arc<dyn Receiver> = recorder.clone();
     match a.transport.start(Inbound::new(Arc::downgrade(&receiver), terms())).await {
         Err(TransportError::AlreadyStarted { node }) if node == a.me.node => {}
-        other => return Err(format!("a second start gave {other:?} where AlreadyStarted is due")),
+        other => return Err(format!("a second start returned {other:?}, expected AlreadyStarted")),
     }
     exchange(&a, &b, 1).await?;
     if b.recorder.with(|log| log.downs_of(&a.me)) > 0 || recorder.with(|log| !log.events.is_empty()) {
@@ -1375,7 +1398,7 @@ pub async fn double_start(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// Sends until there is no link any more.
+/// Sends until the transport returns `NoLink`.
 fn spawn_endless(from: &Node, to: &Peer, lane: Lane) -> JoinHandle<Verdict> {
     let (from, to) = (from.clone(), to.clone());
     tokio::spawn(async move {
@@ -1391,8 +1414,8 @@ fn spawn_endless(from: &Node, to: &Peer, lane: Lane) -> JoinHandle<Verdict> {
     })
 }
 
-/// A node may shut down while it and others send: nothing is reported to it afterwards, and all senders get
-/// `NoLink` in the end.
+/// Checks that a node can shut down while it and its peers send: it receives no further report, and every
+/// sender eventually gets `NoLink`.
 pub async fn shutdown_while_sending(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
@@ -1406,7 +1429,7 @@ pub async fn shutdown_while_sending(harness: &dyn Harness) -> Verdict {
         }
     }
     for (at, from) in [(&a, &b), (&b, &a), (&a, &c)] {
-        at.recorder.until("the flood", |log| log.frames_from(&from.me) > 200).await?;
+        at.recorder.until("the first frames of the load", |log| log.frames_from(&from.me) > 200).await?;
     }
     a.shutdown().await?;
     for other in [&b, &c] {
@@ -1415,13 +1438,14 @@ pub async fn shutdown_while_sending(harness: &dyn Harness) -> Verdict {
     for task in tasks {
         timeout(harness.patience(), join(task))
             .await
-            .map_err(|_| format!("a sender never heard that {} has gone", a.me))??;
+            .map_err(|_| format!("a sender never got NoLink after {} shut down", a.me))??;
     }
     exchange(&b, &c, 2).await?;
     nodes.finish().await
 }
 
-/// Every start reports once that discovery has settled, alone or not; with the peers that were there, up.
+/// Checks that every start reports exactly once that discovery has settled, also without peers, and that a
+/// peer that was already running is reported up.
 pub async fn discovery_settles_once(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let a = nodes.start("a").await?;
@@ -1440,7 +1464,8 @@ pub async fn discovery_settles_once(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// A full mesh in which everyone hears everyone, of [`Harness::peers`] nodes or as many as `MUSTER_PEERS` says.
+/// Checks that every node of a full mesh receives one frame from every other. The mesh has `MUSTER_PEERS`
+/// nodes, or else [`Harness::peers`].
 pub async fn many_peers(harness: &dyn Harness) -> Verdict {
     let given = std::env::var("MUSTER_PEERS").ok().and_then(|n| n.parse().ok());
     let count = given.unwrap_or_else(|| harness.peers()).max(2);
@@ -1450,7 +1475,7 @@ pub async fn many_peers(harness: &dyn Harness) -> Verdict {
         mesh.push(nodes.start(&format!("n{number:04}")).await?);
     }
     for node in &mesh {
-        node.recorder.until("everyone up", |log| log.up.len() == count - 1).await?;
+        node.recorder.until("all peers up", |log| log.up.len() == count - 1).await?;
     }
     for from in &mesh {
         for to in mesh.iter().filter(|to| to.me != from.me) {
@@ -1458,7 +1483,7 @@ pub async fn many_peers(harness: &dyn Harness) -> Verdict {
         }
     }
     for node in &mesh {
-        node.recorder.until("a frame of everyone", |log| log.frames.len() == count - 1).await?;
+        node.recorder.until("a frame from every peer", |log| log.frames.len() == count - 1).await?;
         if let Some(peer) =
             node.recorder.with(|log| log.frames.iter().find(|(_, n)| **n != 1).map(|(p, _)| p.clone()))
         {
@@ -1468,7 +1493,7 @@ pub async fn many_peers(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// Nodes of other terms are not linked; those of the same terms are, on the same network.
+/// Checks that nodes on one network connect only if their [`Terms`] are equal.
 pub async fn other_terms_are_refused(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let others = [

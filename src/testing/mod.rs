@@ -1,5 +1,5 @@
-//! For tests of this crate and of servers that are built on it: the rules of a transport, a simulated
-//! cluster and its oracle.
+//! Test support for this crate and for servers built on it: a conformance suite for transports, deterministic
+//! simulators of the routing protocol and the cache with their oracles, and fuzz targets.
 
 #[cfg(feature = "cache")]
 pub mod cache;
@@ -12,12 +12,13 @@ pub mod sim;
 use crate::node::message::{DataMessage, Message};
 use crate::transport::wire;
 
-/// The head of a control or bulk frame, as it travels; `None` for what cannot be encoded, which no message is.
+/// Encodes the head of a control or bulk frame in the wire format. Returns `None` if serialization fails,
+/// which no current message does.
 pub fn control_head(message: &Message) -> Option<bytes::Bytes> {
     wire::encode_control(message)
 }
 
-/// The head of a data frame, as it travels.
+/// Encodes the head of a data frame in the wire format. Returns `None` if serialization fails.
 pub fn data_head(message: &DataMessage) -> Option<bytes::Bytes> {
     wire::encode_data(message)
 }

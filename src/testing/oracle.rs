@@ -1,21 +1,25 @@
-//! What must hold, whoever carries it out: a checker that knows who has joined and which broadcasts began
-//! when, and nothing of how the cluster works.
+//! A black-box checker for the delivery guarantees of the routing protocol. It knows the true membership and
+//! nothing of how the cluster routes.
 //!
-//! It is told of four things (a join was answered, a member left, a node died, a broadcast began) and of
-//! every delivery, and says which promise of the protocol is broken. The numbers are those of the protocol
-//! page: P1 no missed delivery, P2 once, P3 order, P4 precision.
+//! The caller reports every successful join, leave, crash, broadcast and delivery. The oracle returns the
+//! first violation, numbered as in the protocol guide: P1 no missed delivery, P2 at most once, P3 order and
+//! P4 precision.
+//!
+//! A member must receive a broadcast if it had joined when the broadcast began, has not left, and its node
+//! has stayed connected to the origin in one session. Order and precision are checked only while the cluster
+//! is *calm*: all nodes are `Ready`, and no link is suspect, full or changing.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use smallvec::SmallVec;
 
-/// One life of one place in the cluster under test.
+/// One incarnation of the node at one place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Life {
-    /// Which place.
+    /// The node's position in the cluster.
     pub place: usize,
-    /// Which life of it.
+    /// The incarnation, counted from 1.
     pub life: u64,
 }
 
@@ -25,17 +29,17 @@ impl fmt::Display for Life {
     }
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which promise: "P1" to "P7", or the name of a check.
+    /// The guarantee: `"P1"` to `"P7"`, or the name of a check.
     pub promise: &'static str,
-    /// What happened.
+    /// A description of the violation.
     pub what: String,
 }
 
 impl Violation {
-    /// A broken promise, told.
+    /// Creates a violation of the guarantee `promise`.
     pub fn new(promise: &'static str, what: impl Into<String>) -> Self {
         Self { promise, what: what.into() }
     }
@@ -49,16 +53,16 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// A member as the oracle knows it.
+/// Identifies a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Joined {
-    /// Where it lives.
+    /// The incarnation that hosts the member.
     pub at: Life,
-    /// Its number there.
+    /// The member's number on that node.
     pub number: u64,
 }
 
-/// Somebody who must get a broadcast, and over which session of the link he was reachable when it began.
+/// A member that must receive a broadcast, with the session that connected it to the origin at the start.
 #[derive(Clone, Copy, Debug)]
 struct Must {
     member: Joined,
@@ -66,76 +70,76 @@ struct Must {
     got: bool,
 }
 
-/// Names a broadcast for the oracle.
+/// Identifies a broadcast: its index in the order in which broadcasts began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CastId(pub usize);
 
-/// One broadcast.
 #[derive(Clone, Debug)]
 struct Cast {
     origin: Life,
     seq: u64,
     group: usize,
     must: SmallVec<[Must; 4]>,
-    /// Others that got it, and may get it once: members that joined later.
+    /// Members that received it without being required to, such as those that joined later.
     others: SmallVec<[Joined; 2]>,
-    /// Not in `must` on purpose.
+    /// The member that must not receive it.
     except: Option<Joined>,
-    /// The one life whose members it is for.
+    /// If set, only members on this incarnation may receive it.
     only: Option<Life>,
-    /// The places that payload was sent to while nothing was disturbed.
+    /// The sender and receiver of each payload frame, recorded while the calm lasts.
     sent: SmallVec<[(usize, usize); 4]>,
-    /// How often the calm had been disturbed when it began; `None` if there was none.
+    /// The calm period in which it began, if it began in one.
     calm: Option<u64>,
-    /// It may be lost when anything is disturbed.
+    /// It may be lost unless the cluster stays calm.
     at_most_once: bool,
 }
 
-/// A broadcast that begins.
+/// The parameters of a broadcast, for [`Oracle::began`].
 #[derive(Clone, Copy, Debug)]
 pub struct NewCast {
-    /// Where.
+    /// The incarnation that sends it.
     pub origin: Life,
-    /// Its number there.
+    /// Its sequence number at the origin.
     pub seq: u64,
-    /// To which group.
+    /// The index of its group.
     pub group: usize,
-    /// A member that must not get it.
+    /// A member that must not receive it.
     pub except: Option<Joined>,
-    /// The one life whose members it is for.
+    /// If set, only members on this incarnation may receive it.
     pub only: Option<Life>,
-    /// It may be lost when anything is disturbed.
+    /// It may be lost unless the cluster stays calm.
     pub at_most_once: bool,
 }
 
-/// What the oracle has seen, in numbers.
+/// The oracle's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Broadcasts that began.
     pub broadcasts: u64,
-    /// Broadcasts judged to the end.
+    /// Broadcasts that [`Oracle::judge`] has checked.
     pub checked: u64,
-    /// Deliveries that had to happen.
+    /// Required deliveries of the checked broadcasts.
     pub expected: u64,
-    /// Deliveries that happened: `needed` and `extra`.
+    /// All deliveries: `needed` plus `extra`.
     pub seen: u64,
-    /// Deliveries that had to happen and did: with `excused` and `missed`, all that were expected.
+    /// Required deliveries that happened.
     pub needed: u64,
-    /// Deliveries that nobody asked for and nobody minds: to members that joined when the broadcast was under
-    /// way, or that were not connected when it began.
+    /// Deliveries that were allowed but not required: the member joined after the broadcast began, or its
+    /// node was not connected then.
     pub extra: u64,
-    /// Deliveries that had to happen and did not, excused by a crash, a leave or a lost link.
+    /// Required deliveries that did not happen. In a run without a violation, a crash, a leave, a lost link
+    /// or at-most-once delivery excuses each.
     pub excused: u64,
-    /// Deliveries that had to happen and did not.
+    /// Broadcasts with a required delivery that did not happen and has no excuse.
     pub missed: u64,
-    /// Second copies at a member.
+    /// Duplicate deliveries to a member.
     pub duplicated: u64,
-    /// Deliveries whose order was judged.
+    /// Deliveries whose order was checked.
     pub ordered: u64,
 }
 
 impl Tally {
-    /// Adds another one's numbers.
+    /// Adds the counters of another run.
     pub fn add(&mut self, other: &Tally) {
         self.broadcasts += other.broadcasts;
         self.checked += other.checked;
@@ -150,15 +154,17 @@ impl Tally {
     }
 }
 
-/// The checker. Groups and places are numbers, from 0.
+/// The checker. Groups and places are indices from 0.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
     members: Vec<Vec<Joined>>,
     casts: Vec<Cast>,
     ids: BTreeMap<(Life, u64), usize>,
     open: Vec<usize>,
-    /// The last broadcast in order: by origin, group and member.
+    /// The last sequence number delivered in this calm period, by origin, group, member and at-most-once
+    /// flag.
     last: BTreeMap<(Life, usize, Joined, bool), u64>,
+    /// The number of calm periods that have ended, which identifies the current one.
     disturbed: u64,
     calm: bool,
     /// Groups may become hot.
@@ -168,52 +174,54 @@ pub struct Oracle {
 
 // Getters.
 impl Oracle {
-    /// Of no members and no broadcasts.
+    /// Creates an oracle without members or broadcasts.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Of a cluster whose groups may become hot: what began before a member joined may come to it late.
+    /// Creates an oracle for a cluster whose groups may become `hot`. There, a broadcast that began before a
+    /// member joined may reach that member out of order.
     pub fn of_hot_groups(hot: bool) -> Self {
         Self { hot, ..Self::default() }
     }
 
-    /// The members of a group, in no order.
+    /// Returns the members of a group, in no particular order.
     pub fn members(&self, group: usize) -> &[Joined] {
         self.members.get(group).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether this life has members of the group.
+    /// Returns true if this incarnation hosts a member of the group.
     pub fn holds(&self, group: usize, at: Life) -> bool {
         self.members(group).iter().any(|member| member.at == at)
     }
 
-    /// How many groups have been named.
+    /// Returns one more than the highest index of a group that has had a member.
     pub fn groups(&self) -> usize {
         self.members.len()
     }
 
-    /// What it has seen.
+    /// Returns the counters.
     pub fn tally(&self) -> Tally {
         self.tally
     }
 
-    /// The broadcast's number at its origin, if the oracle knows it.
+    /// Looks up a broadcast by its origin and sequence number.
     pub fn find(&self, origin: Life, seq: u64) -> Option<CastId> {
         self.ids.get(&(origin, seq)).copied().map(CastId)
     }
 
-    /// The member that must not get it.
+    /// Returns the member that must not receive the broadcast.
     pub fn except(&self, cast: CastId) -> Option<Joined> {
         self.casts.get(cast.0).and_then(|cast| cast.except)
     }
 
-    /// Where it began.
+    /// Returns the origin of the broadcast.
     pub fn origin(&self, cast: CastId) -> Option<Life> {
         self.casts.get(cast.0).map(|cast| cast.origin)
     }
 
-    /// The places that must still get it, with the session over which they were reachable.
+    /// Iterates over the current members that must still receive the broadcast, each with the session that
+    /// connected it to the origin at the start.
     pub fn waiting(&self, cast: CastId) -> impl Iterator<Item = (Joined, u32)> {
         let cast = self.casts.get(cast.0);
         let group = cast.map_or(usize::MAX, |cast| cast.group);
@@ -223,20 +231,20 @@ impl Oracle {
             .map(|must| (must.member, must.session))
     }
 
-    /// How many broadcasts are not judged yet.
+    /// Returns the number of broadcasts that [`Oracle::judge`] has yet to check.
     pub fn open(&self) -> usize {
         self.open.len()
     }
 
-    /// Whether the calm has lasted since the broadcast began.
+    /// Returns true if the cluster has been calm ever since the broadcast began.
     pub fn is_calm_since(&self, cast: CastId) -> bool {
         self.casts.get(cast.0).is_some_and(|cast| self.calm && cast.calm == Some(self.disturbed))
     }
 }
 
-// What it is told.
+// Events.
 impl Oracle {
-    /// A join was answered with success.
+    /// Records a successful join.
     pub fn joined(&mut self, group: usize, member: Joined) {
         if self.members.len() <= group {
             self.members.resize_with(group + 1, Vec::new);
@@ -246,19 +254,19 @@ impl Oracle {
         }
     }
 
-    /// A member left, or began to.
+    /// Records that a member has begun to leave.
     pub fn left(&mut self, group: usize, member: Joined) {
         if let Some(members) = self.members.get_mut(group) {
             members.retain(|other| *other != member);
         }
     }
 
-    /// A life has ended.
+    /// Records a crash, which removes the members on that incarnation.
     pub fn died(&mut self, life: Life) {
         self.members.iter_mut().for_each(|members| members.retain(|member| member.at != life));
     }
 
-    /// Whether the whole cluster is `Ready` and no link is suspect or changing.
+    /// Records whether the cluster is calm.
     pub fn set_calm(&mut self, calm: bool) {
         if self.calm && !calm {
             self.disturbed += 1;
@@ -267,8 +275,8 @@ impl Oracle {
         self.calm = calm;
     }
 
-    /// A broadcast began. `session` names the link's session with a life if both its ends are up (anything
-    /// for the origin itself).
+    /// Records the start of a broadcast. `session` returns the number of the origin's session with an
+    /// incarnation, or `None` if they are not connected. For the origin itself, any number will do.
     pub fn began(&mut self, new: NewCast, session: impl Fn(Life) -> Option<u32>) -> CastId {
         let NewCast { origin, seq, group, except, only, at_most_once } = new;
         let mut must = SmallVec::new();
@@ -299,11 +307,11 @@ impl Oracle {
         CastId(id)
     }
 
-    /// A member got a broadcast.
+    /// Records and checks a delivery to a member.
     ///
     /// # Errors
-    /// P2 if it had it already, P3 if it came before an earlier one although nothing was disturbed, "except"
-    /// if it must not get it, "unknown" if no such broadcast began.
+    /// Returns P2 for a duplicate, and P3 for a delivery out of order in a calm cluster. Returns `"except"`,
+    /// `"audience"` or `"group"` for a wrong recipient, and `"unknown"` if no such broadcast began.
     pub fn delivered(
         &mut self,
         origin: Life,
@@ -314,7 +322,7 @@ impl Oracle {
         let Some(id) = self.ids.get(&(origin, seq)).copied() else {
             return Err(Violation::new(
                 "unknown",
-                format!("{member:?} got {origin}:{seq}, which nobody sent"),
+                format!("{member:?} got {origin}:{seq}, which was never sent"),
             ));
         };
         self.tally.seen += 1;
@@ -323,7 +331,7 @@ impl Oracle {
         if cast.group != group {
             return Err(Violation::new(
                 "group",
-                format!("{origin}:{seq} to group {} came to {group}", cast.group),
+                format!("{origin}:{seq} to group {} arrived in group {group}", cast.group),
             ));
         }
         if cast.except == Some(member) {
@@ -355,14 +363,16 @@ impl Oracle {
             false => self.tally.needed += 1,
         }
         let early = self.hot && cast.others.contains(&member);
-        // what is for one node goes there without the router
+        // A broadcast to one node bypasses the router, so it is not ordered with the others.
         if calm && cast.calm == Some(disturbed) && cast.only.is_none() && !early {
             self.tally.ordered += 1;
             let last = self.last.entry((origin, group, member, cast.at_most_once)).or_default();
             if *last > seq {
                 return Err(Violation::new(
                     "P3",
-                    format!("{member:?} got {origin}:{seq} of group {group} after {origin}:{last}, in calm"),
+                    format!(
+                        "{member:?} got {origin}:{seq} of group {group} after {origin}:{last} while calm"
+                    ),
                 ));
             }
             *last = seq;
@@ -370,11 +380,12 @@ impl Oracle {
         Ok(())
     }
 
-    /// A frame with the payload of a broadcast was sent from one place to another.
+    /// Records that one place sent the payload of a broadcast to another.
     ///
     /// # Errors
-    /// P4 if the same place had sent one there before and nothing was disturbed since the broadcast began. One comes
-    /// from the router and one from the origin when the origin begins to send to the holders itself.
+    /// Returns P4 if the same sender has sent it to the same receiver before, and the cluster has been calm
+    /// since the broadcast began. Two different senders are allowed: the router and the origin both send when
+    /// a group becomes hot.
     pub fn payload_sent(&mut self, origin: Life, seq: u64, from: usize, to: usize) -> Result<(), Violation> {
         let Some(id) = self.ids.get(&(origin, seq)).copied() else { return Ok(()) };
         let (calm, disturbed) = (self.calm, self.disturbed);
@@ -383,23 +394,23 @@ impl Oracle {
             return Ok(());
         }
         if cast.sent.contains(&(from, to)) {
-            return Err(Violation::new("P4", format!("{origin}:{seq} was sent to n{to} twice, in calm")));
+            return Err(Violation::new("P4", format!("{origin}:{seq} was sent to n{to} twice while calm")));
         }
         cast.sent.push((from, to));
         Ok(())
     }
 
-    /// The places that payload was sent to while nothing was disturbed since the broadcast began.
+    /// Returns the receiver of each payload frame that was sent while the calm lasted.
     pub fn sent_to(&self, cast: CastId) -> Vec<usize> {
         let cast = self.casts.get(cast.0);
         cast.into_iter().flat_map(|cast| cast.sent.iter().map(|(_, to)| *to)).collect()
     }
 
-    /// Judges a broadcast that its origin takes for settled: everybody reachable has it. `reachable` says
-    /// whether the session with a life still stands and was not suspect.
+    /// Checks a broadcast whose origin has issued the receipt. `reachable(origin, host, session)` must return
+    /// true if that session is still up and not suspect.
     ///
     /// # Errors
-    /// P1, with who missed it.
+    /// Returns P1 if a reachable member lacks the broadcast.
     pub fn settled(
         &mut self,
         cast: CastId,
@@ -412,11 +423,11 @@ impl Oracle {
         }
     }
 
-    /// Judges every broadcast that is not judged yet: nothing is on its way any more. `kept` says whether the
-    /// session with a life has stood since.
+    /// Checks all unchecked broadcasts. Call it only when no frame is in flight. `kept(origin, host,
+    /// session)` must return true if that session is still up.
     ///
     /// # Errors
-    /// P1, with who missed it.
+    /// Returns P1 if a member missed a broadcast without an excuse.
     pub fn judge(&mut self, kept: impl Fn(Life, Life, u32) -> bool) -> Result<(), Violation> {
         for id in std::mem::take(&mut self.open) {
             let Some(cast) = self.casts.get(id) else { continue };
@@ -518,7 +529,7 @@ mod tests {
         oracle.began(cast(1, None), |_| Some(1));
         assert!(oracle.payload_sent(A, 1, 0, 1).is_ok());
         assert_eq!(oracle.payload_sent(A, 1, 0, 1).unwrap_err().promise, "P4");
-        assert!(oracle.payload_sent(A, 1, 2, 1).is_ok(), "by the router");
+        assert!(oracle.payload_sent(A, 1, 2, 1).is_ok(), "another sender may send it too");
         oracle.set_calm(false);
         assert!(oracle.payload_sent(A, 1, 0, 1).is_ok());
     }
@@ -548,7 +559,11 @@ mod tests {
                 oracle.began(cast(seq, None), |_| Some(1));
             });
             assert!(oracle.delivered(A, 3, 0, M).is_ok());
-            assert_eq!(oracle.delivered(A, 2, 0, M).unwrap_err().promise, "P3", "it had joined");
+            assert_eq!(
+                oracle.delivered(A, 2, 0, M).unwrap_err().promise,
+                "P3",
+                "the member had already joined"
+            );
             oracle.delivered(A, 1, 0, M)
         };
         assert!(late(true).is_ok());

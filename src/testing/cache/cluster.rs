@@ -1,4 +1,10 @@
-//! A cluster of cache nodes and its network, moved one step at a time.
+//! A discrete-event simulation of cache nodes and their network.
+//!
+//! A step injects a fault, begins an operation or advances time. Deliveries, link reports and view changes
+//! are events in a queue ordered by time and then by insertion. Their delays are hashes of the seed and the
+//! link instead of draws from a shared generator, so removing a step leaves most other delays unchanged,
+//! which helps shrinking. The routing protocol is not simulated: a node's view follows its links after a
+//! delay.
 
 mod effects;
 mod judge;
@@ -28,57 +34,59 @@ use crate::testing::oracle::Violation;
 use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// How long a link may carry nothing before the transport gives it up.
+/// The time after which the transport drops a blocked link.
 const SUSPICION: Duration = Duration::from_millis(1500);
-/// Messages under way at once: more is a flood.
+/// More messages than this in flight count as a message storm.
 const MAX_IN_FLIGHT: usize = 20_000;
-/// Inputs of a node at one moment: more is a loop.
+/// More inputs than this at one node in one instant count as a livelock.
 const MAX_AT_ONCE: u32 = 20_000;
 
-/// What a cluster begins with.
+/// The initial conditions of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Setup {
     pub(super) kind: Kind,
     pub(super) places: usize,
-    /// How many of them start at once.
+    /// The number of places that start at the beginning.
     pub(super) first: usize,
     pub(super) keys: u8,
     pub(super) sessions: u8,
     pub(super) shards: u32,
     pub(super) config: Arc<CacheConfig>,
-    /// How long operations may take, in milliseconds.
+    /// The timeout of an operation, in milliseconds.
     pub(super) patience: u64,
-    /// How many bytes each record is longer than it needs to be.
+    /// The bytes of padding in each record.
     pub(super) padding: usize,
-    /// The longest that a frame takes on a link that is not slow, in milliseconds.
+    /// The largest random delay of a frame, in milliseconds.
     pub(super) delay: u64,
-    /// The longest until a node knows of a change of a link, in milliseconds.
+    /// The largest random delay between a link report and the view change, in milliseconds.
     pub(super) view_delay: u64,
     pub(super) rules: Rules,
     pub(super) seed: u64,
 }
 
-/// One place: a name, and the node that lives there now.
+/// One place: a node name, and the incarnation that runs under it.
 #[derive(Debug)]
 struct Spot {
     id: NodeId,
     life: u64,
     running: bool,
+    /// The global time at which this node's clock read zero.
     born: Duration,
-    /// One for each shard; none while the cache is closed.
+    /// One node per shard. Empty while the cache is closed.
     nodes: Vec<CacheNode>,
     openings: u32,
     draining: bool,
     view: BTreeSet<Peer>,
     settled: bool,
-    /// By ticket: which operation waits, and until when.
+    /// By ticket: the oracle's index of each pending operation, and its deadline.
     waiting: BTreeMap<u64, (usize, Duration)>,
-    /// Which partitions it serves, and in which epoch.
+    /// The partitions that this node serves, with their epochs.
     serves: BTreeMap<u32, Epoch>,
-    /// Of which partitions it has heard who else serves them.
+    /// The partitions for which this node has seen another primary.
     knows: BTreeSet<u32>,
-    /// The most nodes that its view had in this life.
+    /// The largest view of this incarnation.
     most_seen: usize,
+    /// The instant of the last input, and the number of inputs at that instant.
     inputs: (Duration, u32),
 }
 
@@ -94,7 +102,8 @@ enum Event {
     Leave { at: usize, life: u64 },
 }
 
-/// Nodes that share a cache, in a network of the caller's whims. Every step returns the first promise that it broke.
+/// Cache nodes in a network that the schedule controls. Every step returns the first violation that it
+/// caused.
 #[derive(Debug)]
 pub(super) struct Cluster {
     setup: Setup,
@@ -106,12 +115,12 @@ pub(super) struct Cluster {
     order: u64,
     tickets: u64,
     trace: u64,
-    /// How many crashes a run without splits allows from one time that all is whole to the next, and how many it had.
+    /// In a `Whole` run: the crashes allowed until the cluster is next at rest, and the crashes so far.
     budget: usize,
     spent: usize,
-    /// How many inputs nodes have taken.
+    /// The number of inputs that the nodes have handled.
     inputs: u64,
-    /// Partitions of which the operator has given something up.
+    /// The partitions for which the operator has accepted data loss.
     gave_up: BTreeSet<u32>,
     pub(super) healing: bool,
     log: Option<Vec<String>>,
@@ -125,7 +134,7 @@ const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-// Making one, and looking at it.
+// Construction and getters.
 impl Cluster {
     pub(super) fn new(setup: Setup) -> Self {
         let spot = |place: usize| {
@@ -168,7 +177,7 @@ impl Cluster {
         }
     }
 
-    /// Starts the first nodes and waits until they are one cluster.
+    /// Starts the first nodes and gives them 3 s to form a cluster.
     pub(super) fn boot(&mut self) -> Checked {
         for place in 0..self.setup.first {
             self.start(place)?;
@@ -176,7 +185,7 @@ impl Cluster {
         self.run_for(ms(3000))
     }
 
-    /// Keeps a log of everything from now on.
+    /// Logs every step, message and response from now on.
     pub(super) fn keep_log(&mut self) {
         self.log = Some(Vec::new());
     }
@@ -266,7 +275,8 @@ impl Cluster {
         self.node(place, partition)?.store(partition)
     }
 
-    /// A number that depends on the seed and these only, so that a step left out changes nothing else.
+    /// Returns a number in `0..=most` that depends only on the seed and the arguments. `what` separates the
+    /// uses.
     fn draw(&self, what: u64, a: usize, b: usize, n: u64, most: u64) -> u64 {
         let mut bytes = [0; 32];
         for (at, number) in [what, a as u64, b as u64, n].into_iter().enumerate() {
@@ -284,7 +294,7 @@ impl Cluster {
         self.at(self.now + ms(millis), event);
     }
 
-    /// Who should keep a partition by the ring.
+    /// Returns the places that the ring assigns to a partition, primary first.
     fn wanted(&self, partition: PartitionId) -> Vec<usize> {
         let takes_part = |place: &usize| self.is_open(*place) && !self.spots[*place].draining;
         let places: Vec<usize> = (0..self.len()).filter(takes_part).collect();
@@ -295,10 +305,10 @@ impl Cluster {
         owners.into_iter().filter_map(place).collect()
     }
 
-    /// What keeps a partition from having its full number of owners, as its owners say.
+    /// Describes why a partition lacks its full set of active owners, or returns `None` if it has them.
     pub(super) fn missing(&self, partition: PartitionId) -> Option<String> {
         let wanted = self.wanted(partition);
-        let Some(first) = wanted.first() else { return Some("nobody takes part".into()) };
+        let Some(first) = wanted.first() else { return Some("no node takes part".into()) };
         let serving: Vec<usize> =
             (0..self.len()).filter(|p| self.status(*p, partition).is_some_and(|s| s.serving)).collect();
         if serving != [*first] {
@@ -329,22 +339,22 @@ impl Cluster {
         self.spots.iter().all(|spot| !spot.running || spot.view == running)
     }
 
-    /// Every partition has its full number of active owners.
+    /// True if all views agree and every partition has its full set of active owners.
     pub(super) fn is_whole(&self) -> bool {
         self.views_agree() && self.partitions().all(|partition| self.missing(partition).is_none())
     }
 
-    /// The first partition that is not as it should be, in words.
+    /// Describes why the cluster is not at rest.
     pub(super) fn unwhole(&self) -> String {
         let missing =
             self.partitions().find_map(|p| self.missing(p).map(|why| format!("partition {p}: {why}")));
         missing.unwrap_or_else(|| {
             let views: Vec<_> = self.spots.iter().map(|s| &s.view).collect();
-            format!("{} messages on their way, views: {views:?}", self.links.in_flight())
+            format!("{} messages in flight, views: {views:?}", self.links.in_flight())
         })
     }
 
-    /// How the nodes stand.
+    /// Describes every node and replica, for a failure report.
     pub(super) fn describe(&self) -> String {
         let mut text = format!("at {:.4}, {} in flight\n", self.now.as_secs_f64(), self.links.in_flight());
         for (place, spot) in self.spots.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! The second phase: no more faults, and everything has to come to rest as it should be.
+//! The second phase of a run: ends all faults, then checks that the replicas converge, that every write is
+//! accounted for, that operations succeed and that tombstones expire.
 
 use std::time::Duration;
 
@@ -9,19 +10,19 @@ use crate::cache::{ReadMode, WriteMode};
 use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
 
-/// How long a cluster without faults may take until all copies are whole.
+/// The time that a cluster without faults may take to come to rest.
 const PATIENCE: Duration = Duration::from_secs(40);
-/// When the operator gives up what only dead nodes had.
+/// In a `Wild` run, the time after which the operator accepts the loss of data that only crashed nodes had.
 const LOSS: Duration = Duration::from_secs(10);
 
-/// From the end of the faults until all copies were whole, and everybody had heard of the last fault.
+/// Runs the second phase. Returns the time from healing until the cluster was first at rest.
 pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Violation> {
     let mut random = Random::new(seed ^ 0x5eed);
     cluster.healing = true;
     cluster.apply(Step::HealAll)?;
     let all = cluster.setup().config.expected_nodes.is_some();
     for place in 0..cluster.len() {
-        // most of the dead come back
+        // Restart three quarters of the crashed nodes, or all of them if `expected_nodes` is set.
         if !cluster.is_running(place) && (all || !random.one_in(4)) {
             cluster.apply(Step::Start(place as Place))?;
         }
@@ -29,7 +30,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     }
     let open = |cluster: &Cluster, place: usize| cluster.is_open(place) && !cluster.is_draining(place);
     if !(0..cluster.len()).any(|place| open(cluster, place)) {
-        // who drains does not come back in this life
+        // Draining cannot be undone within an incarnation, so restart every node.
         (0..cluster.len()).try_for_each(|place| {
             cluster.apply(Step::Crash(place as Place))?;
             cluster.apply(Step::Start(place as Place))
@@ -37,12 +38,12 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     }
     let took = until_whole(cluster, all)?;
 
-    // merges, and what waits still
+    // Let merges finish and pending operations time out.
     let patience = cluster.setup().patience;
     cluster.apply(Step::Time(3000 + patience as u16))?;
     if cluster.setup().kind == Kind::Wild && !cluster.is_whole() {
-        // a node that had begun alone was whole by itself; now it has met the others, and waits with them for owners that
-        // they know to have been there, and that are dead
+        // A node that started alone looked fully replicated. It has now met the others, and waits with them
+        // for crashed owners that they know of.
         until_whole(cluster, all)?;
         cluster.apply(Step::Time(3000 + patience as u16))?;
     }
@@ -51,15 +52,15 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     probe(cluster, &mut random)?;
     cluster.judge_rest()?;
 
-    // tombstones go when everybody has had them
+    // A tombstone expires once every owner has it and its time to live has passed.
     let ttl = cluster.setup().config.tombstone_ttl;
     if ttl < Duration::from_secs(30) {
         cluster.run_for(2 * ttl + Duration::from_secs(10))?;
         cluster.judge_rest()?;
         let (tombstones, kept) = cluster.leftovers();
-        // a side of too few nodes forgets nothing
+        // A cluster with too few nodes to write purges nothing.
         if tombstones > 0 && cluster.may_write() {
-            return Err(Violation::new("leftovers", format!("{tombstones} tombstones stay for ever")));
+            return Err(Violation::new("leftovers", format!("{tombstones} tombstones never expire")));
         }
         if kept > 20_000 {
             return Err(Violation::new("leftovers", format!("{kept} entries are kept by a node at rest")));
@@ -68,7 +69,8 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     Ok(took)
 }
 
-/// Lets time go by until all copies are whole and no fault is still to be heard of; how long it took.
+/// Advances time until the cluster is at rest, and returns how long that took. With `all`, restarts every
+/// node that stops.
 fn until_whole(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
     let since = cluster.now();
     while !cluster.is_at_rest() {
@@ -83,7 +85,8 @@ fn until_whole(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> 
             }
         }
         cluster.apply(Step::Time(50))?;
-        // who was draining when everything was mended has gone, and may be one of those that a birth waits for
+        // A node that was draining at the time of healing has now left, but the creation of a partition may
+        // need it to reach `expected_nodes`.
         for place in (0..cluster.len()).filter(|_| all) {
             if !cluster.is_running(place) {
                 cluster.apply(Step::Start(place as Place))?;
@@ -94,7 +97,7 @@ fn until_whole(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> 
     Ok(cluster.now() - since)
 }
 
-/// Everything works from everywhere.
+/// Checks that a put, a delete and reads in every mode succeed from every open node.
 fn probe(cluster: &mut Cluster, random: &mut Random) -> Result<(), Violation> {
     cluster.forget_tokens();
     if !cluster.may_write() {
@@ -119,7 +122,7 @@ fn probe(cluster: &mut Cluster, random: &mut Random) -> Result<(), Violation> {
             let fine =
                 cluster.oracle().count() == before + 1 && cluster.oracle().op(before).fate == Fate::Done;
             if !fine {
-                return Err(Violation::new("service", format!("{step} does not work in a cluster at rest")));
+                return Err(Violation::new("service", format!("{step} fails in a cluster at rest")));
             }
         }
     }
@@ -134,8 +137,8 @@ mod tests {
     use crate::cache::CacheConfig;
     use crate::testing::cache::{Options, setup};
 
-    /// The owners stand as before, and what the fault does to them comes later: it must not begin after the cluster was
-    /// taken for whole, for then there is too little time for it.
+    /// Right after a fault the owners look unchanged. If convergence took that for rest, the fault's
+    /// consequences would begin later and have too little time to finish.
     #[test]
     fn a_cluster_is_not_whole_before_it_has_heard_of_the_last_fault() {
         let options = Options { nodes: Some(3), ..Options::of_seed(1).kind(Kind::Split) };
@@ -147,7 +150,7 @@ mod tests {
         until_whole(&mut cluster, false).unwrap();
 
         cluster.apply(Step::Blip(0, 1, 300)).unwrap();
-        assert!(cluster.is_whole(), "nobody has done anything yet");
+        assert!(cluster.is_whole(), "no node has reacted yet");
         assert!(until_whole(&mut cluster, false).unwrap() > Duration::ZERO);
     }
 }

@@ -1,6 +1,8 @@
-//! A schedule by hand for the rule whose breaking no run at random shows: an owner that has promised a later epoch confirms
-//! nothing of an older one. Only an old primary that lives on, on the other side of a link that broke, asks for it; and the
-//! merge after a split takes its writes in or reports them.
+//! A scripted test of epoch fencing: an owner that has promised a later epoch must not acknowledge a write of
+//! an earlier one.
+//!
+//! Random runs do not expose a violation of this rule. It needs an old primary that survives behind a broken
+//! link, and the merge after the split then adopts or reports that primary's writes, which hides the fault.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use crate::testing::oracle::Violation;
 use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// Three nodes; what they send waits until it is carried.
+/// Three nodes whose messages stay queued until the script delivers them.
 struct Trio {
     config: Arc<CacheConfig>,
     nodes: BTreeMap<Peer, CacheNode>,
@@ -87,7 +89,7 @@ impl Trio {
         }
     }
 
-    /// All that is on its way from one node to another, and nothing that this leads to.
+    /// Delivers the messages now queued from one node to another, but none that these cause.
     fn carry(&mut self, from: &Peer, to: &Peer) {
         let queues = self.queues.iter_mut().filter(|((a, b, _), _)| (a, b) == (from, to));
         let messages: Vec<CacheMessage> = queues.flat_map(|(_, queue)| queue.drain(..)).collect();
@@ -96,7 +98,7 @@ impl Trio {
         }
     }
 
-    /// Everything is carried, and time goes by, until the partition has its three owners and nothing is under way.
+    /// Delivers all messages and runs timers until every node is ready and no message is queued.
     fn settle(&mut self) -> Result<(), Violation> {
         for _ in 0..10_000 {
             let busy = self.queues.iter().find(|(_, queue)| !queue.is_empty()).map(|(key, _)| key.clone());
@@ -113,15 +115,18 @@ impl Trio {
             self.now = self.now.max(at);
             self.with(&me, CacheNode::handle_timeout);
         }
-        Err(amiss("three nodes without faults do not come to rest"))
+        Err(amiss("three nodes without faults never become ready"))
     }
 }
 
-/// The old primary and the next one do not see each other, and the third owner sees both. It promises the next one its
-/// epoch, and says how far its copy is; then the old primary sends it a write.
+/// Checks that an owner rejects a write from an old primary after promising a later epoch.
+///
+/// The old primary and its successor are disconnected, and the third owner is connected to both. The third
+/// owner promises the successor's epoch and reports its log position. Then the old primary sends it a write.
 ///
 /// # Errors
-/// The write is confirmed: the next primary goes on by an answer that does not tell of it.
+/// Returns `"fencing"` if the write is acknowledged, because the successor takes over from a position that
+/// lacks it. Returns `"schedule"` if the script does not reach the intended state.
 pub fn written_behind_a_promise(rules: Rules) -> Result<(), Violation> {
     let (mut trio, partition) = (Trio::new(rules)?, PartitionId::new(0));
     let owners = trio.nodes.values().next().map(|node| node.status(partition).owners).unwrap_or_default();
@@ -135,10 +140,10 @@ pub fn written_behind_a_promise(rules: Rules) -> Result<(), Violation> {
     trio.carry(old, third);
     trio.carry(third, old);
     if trio.confirmed.contains(&1) {
-        let what = format!("{third} has confirmed a write of {old} behind its promise to {next}");
+        let what = format!("{third} acknowledged a write of {old} after its promise to {next}");
         return Err(Violation::new("fencing", what));
     }
-    // it goes on by what the third has told it, which was before the write
+    // The successor takes over from the position that the third owner reported before the write.
     for _ in 0..4 {
         trio.carry(third, next);
         trio.carry(next, third);

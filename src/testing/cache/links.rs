@@ -1,5 +1,6 @@
-//! The network: one link a pair, opened and closed at one end first, three lanes a direction, each in order and
-//! with a delay.
+//! The network between simulated cache nodes: one link per pair, with three FIFO lanes per direction.
+//!
+//! Each frame has an arrival time, and no frame overtakes another on its lane.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use bytes::Bytes;
 
 use crate::testing::kit::{End, Mesh};
 
-/// What is on its way: which shard it is for, and the encoded message.
+/// An encoded message in flight, with the shard that it is addressed to.
 #[derive(Clone, Debug)]
 pub(super) struct Frame {
     pub(super) shard: usize,
@@ -19,25 +20,25 @@ pub(super) struct Frame {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     pub(super) frames: VecDeque<Frame>,
-    /// When the last frame arrives.
+    /// The arrival time of the last frame, which later frames must not precede.
     pub(super) last: Duration,
-    /// How many frames were ever sent here.
+    /// The number of frames ever sent on this lane. It seeds the delay of each frame.
     pub(super) sent: u64,
 }
 
-/// Both directions between two places, from the side of the lower one (0) and the higher one (1).
+/// Both directions between two places. Each array is indexed by side: 0 is the lower place.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Link {
-    /// Counts the sessions of this pair.
+    /// The number of the current session.
     pub(super) session: u32,
     pub(super) ends: [End; 2],
-    /// It may not come back before it is healed.
+    /// The link must not reconnect until it is healed.
     pub(super) cut: bool,
-    /// The lives at both ends of this session.
+    /// The incarnations at the two ends of this session.
     pub(super) lives: [u64; 2],
-    /// Nothing is delivered from this end.
+    /// No frame from this end is delivered.
     pub(super) blocked: [bool; 2],
-    /// What this end sends takes so much more.
+    /// Extra delay for the frames from this end.
     pub(super) slow: [Duration; 2],
     pub(super) lanes: [[Queue; 3]; 2],
 }
@@ -59,7 +60,7 @@ impl Link {
         self.clear(1);
     }
 
-    /// What `side` has sent and has not arrived is lost.
+    /// Drops the frames in flight from `side`.
     pub(super) fn clear(&mut self, side: usize) {
         self.lanes[side].iter_mut().for_each(|queue| {
             queue.frames.clear();

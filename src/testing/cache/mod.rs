@@ -1,21 +1,27 @@
-//! Cache nodes in one thread and in virtual time: the shipped nodes, a faulty network and an oracle.
+//! Deterministic simulation of the cache: the production cache nodes on one thread in virtual time, with a
+//! faulty network and an oracle.
 //!
-//! [`run`] draws a schedule from a seed: first faults, with what is promised checked at every answer, then an end to
-//! all faults, after which every partition has to have its full number of equal copies. There are three kinds of runs,
-//! because what is promised depends on the faults ([`Kind`]).
+//! [`run`] draws a schedule from a seed and runs it in two phases. The first injects faults and checks the
+//! guarantees at every response. The second ends all faults and requires every partition to regain its full
+//! number of equal replicas. The guarantees depend on the faults, so there are three [`Kind`]s of run.
 //!
-//! | what holds | in which runs |
+//! | guarantee | runs |
 //! |---|---|
-//! | no acknowledged `Sync` write is lost, no deleted record comes back; reads at the primary and by quorum that begin after the acknowledgement see it or later; `Async` writes as long as nobody has crashed | without splits, at most floor(replicas / 2) crashes until all copies are whole again |
-//! | one serving primary a partition; whoever begins to serve has all that was acknowledged; a delete counts what went | without splits |
-//! | an acknowledged write that is gone was overwritten or reported | splits without crashes |
-//! | an epoch has one primary, a version names one write, an epoch has one base | all |
-//! | a copy that counts as whole has everything that its history tells of, and what is absent was deleted | all |
-//! | an acknowledged `Sync` write has a majority and `min_copies`, among more than half of `expected_nodes` | all |
-//! | a session sees its own writes or is told that they are lost | all |
-//! | an operation is answered once, by its deadline; what was answered "nothing has changed" is seen nowhere | all |
-//! | what was forwarded is not forwarded again, nothing runs in circles, queues are bounded | all |
-//! | in the end all copies are equal, each partition has its full number on the nodes of the ring, nobody else keeps any, every operation works from every node, tombstones are gone | all |
+//! | No acknowledged `Sync` write is lost, and no deleted record reappears. | `Whole` |
+//! | No acknowledged `Async` write is lost unless a node crashes after it began. | `Whole` |
+//! | A later primary read sees such a write or a newer one; a quorum read does for `Sync`. | `Whole` |
+//! | A partition has at most one serving primary, which starts with all such writes. | `Whole` |
+//! | A delete reports the number of records that it removed. | `Whole` |
+//! | An acknowledged write that is gone was overwritten or reported as lost. | `Split` |
+//! | An epoch has one primary and one base, and a version identifies one write. | all |
+//! | An active replica has every write in its history, unless that was overwritten or deleted. | all |
+//! | An acknowledged `Sync` write is on a majority of owners and on `min_copies` replicas. | all |
+//! | Such a write is acknowledged only in a view of more than half of `expected_nodes`. | all |
+//! | A session reads its own writes or learns that they are lost. | all |
+//! | An operation gets one response by its deadline, and a refused write is never visible. | all |
+//! | A forwarded operation is not forwarded again, nothing loops, and queues are bounded. | all |
+//! | In the end exactly the ring's owners have replicas, and these are equal. | all |
+//! | In the end operations succeed from every node, and tombstones expire. | all |
 //!
 //! ```
 //! use muster_router::testing::cache::{Options, run};
@@ -52,51 +58,52 @@ use schedule::{Scheduler, Temper};
 /// The most replays that shrinking one failure may take.
 const SHRINK_ATTEMPTS: usize = 3_000;
 
-/// What a run is made of. Everything that is not given is drawn from the seed.
+/// The parameters of a run. All others are drawn from the seed.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seed: one seed, one run.
+    /// The seed. Equal options give equal runs.
     pub seed: u64,
-    /// How many places the cluster has; drawn from 2 to 6 if not given.
+    /// The number of places, clamped to 1 to 8. `None` draws it from 2 to 6. One seed in 16 uses 4 or 5
+    /// replicas and raises the number to match.
     pub nodes: Option<usize>,
-    /// Which faults it has; drawn if not given.
+    /// The faults of the run. `None` draws the kind.
     pub kind: Option<Kind>,
-    /// How many steps the phase with faults has.
+    /// The number of steps in the fault phase.
     pub steps: usize,
-    /// The rules in force.
+    /// The protocol rules, of which a mutation test breaks one.
     pub rules: Rules,
-    /// Whether a failing schedule is made short, which takes a while.
+    /// Whether to shrink a failing schedule, which takes up to 3,000 replays.
     pub shorten: bool,
 }
 
 impl Options {
-    /// The run of a seed.
+    /// Returns the defaults for `seed`: 1,000 steps, all rules intact and shrinking on.
     pub fn of_seed(seed: u64) -> Self {
         Self { seed, nodes: None, kind: None, steps: 1_000, rules: Rules::all(), shorten: true }
     }
 
-    /// With so many steps in the phase with faults.
+    /// Sets the number of steps in the fault phase.
     #[must_use]
     pub fn steps(mut self, steps: usize) -> Self {
         self.steps = steps;
         self
     }
 
-    /// With these faults.
+    /// Sets the faults of the run.
     #[must_use]
     pub fn kind(mut self, kind: Kind) -> Self {
         self.kind = Some(kind);
         self
     }
 
-    /// With a failing schedule as it is.
+    /// Turns off the shrinking of a failing schedule.
     #[must_use]
     pub fn unshortened(mut self) -> Self {
         self.shorten = false;
         self
     }
 
-    /// Under these rules.
+    /// Sets the protocol rules.
     #[must_use]
     pub fn rules(mut self, rules: Rules) -> Self {
         self.rules = rules;
@@ -104,44 +111,45 @@ impl Options {
     }
 }
 
-/// What a run came to.
+/// The statistics of a run without a violation.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Which faults it had.
+    /// The faults of the run.
     pub kind: Kind,
-    /// Inputs that nodes took.
+    /// The number of inputs that the nodes handled.
     pub steps: u64,
-    /// What the oracle saw.
+    /// The oracle's counters.
     pub tally: Tally,
-    /// From the end of the faults until every partition had its full number of active owners.
+    /// The virtual time from the end of the faults until every partition had its full number of active
+    /// owners.
     pub heal_to_whole: Duration,
-    /// A hash over all that happened.
+    /// A hash of every delivered message, with its arrival time, and of every response.
     pub trace: u64,
 }
 
-/// A promise was broken: which, in which run, and the shortest schedule that was found to break it.
+/// A violated guarantee, with the run that violated it and the shortest failing schedule found.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The run.
+    /// The options of the run.
     pub options: Options,
-    /// What was broken.
+    /// The violation in the original run.
     pub violation: Violation,
-    /// Inputs that nodes had taken until then.
+    /// The number of inputs that the nodes had handled before the violation.
     pub steps: u64,
-    /// What the cluster began with, in words.
+    /// A description of the initial conditions.
     pub setup: String,
-    /// The shortened schedule; the faults end after it and the cluster is to converge.
+    /// The fault phase of the failing schedule, shrunk if [`Options::shorten`] is set.
     pub schedule: Vec<Step>,
-    /// What the shortened schedule breaks.
+    /// The violation that `schedule` causes.
     pub shortened: Violation,
-    /// What happened in it, message by message.
+    /// Every step, message and response of `schedule`. Empty if shrinking is off.
     pub log: Vec<String>,
-    /// How the nodes stood when it was broken.
+    /// The state of the nodes at that violation. Empty if shrinking is off.
     pub stand: String,
 }
 
 impl Failure {
-    /// The line that replays it.
+    /// Returns the shell command that replays the run in this repository.
     pub fn replay(&self) -> String {
         kit::replay_command("cache", self.options.seed, self.options.nodes, self.options.steps)
     }
@@ -164,8 +172,8 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
     let most = [3, 4, 6][random.below(3)];
     let places = options.nodes.unwrap_or(random.between(2, most)).clamp(1, 8);
     let few = [1, 2, 2, 2, 3, 3, 3][random.below(7)];
-    // some have more copies, where half of them is no majority and a quorum is not the same; no number is drawn for it,
-    // so that other seeds stay what they are
+    // Some runs have 4 or 5 replicas, where a majority and a read quorum can differ in size. Drawing a number
+    // for this would change every known seed.
     let many = options.seed % 16 == 11;
     let replicas = if many { 4 + (options.seed / 16 % 2) as usize } else { few };
     let places = if many { places.max(replicas) } else { places };
@@ -203,10 +211,10 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
     }
 }
 
-/// Runs one seed: faults first, then convergence.
+/// Runs one seed: the fault phase, then convergence.
 ///
 /// # Errors
-/// The promise that was broken, with a schedule made short.
+/// Returns the first violation. A panic in a node counts as one.
 pub fn run(options: &Options) -> Result<Report, Box<Failure>> {
     let mut random = Random::new(options.seed);
     let setup = setup(options, &mut random);

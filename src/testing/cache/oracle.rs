@@ -1,9 +1,11 @@
-//! What a cache promises, whoever carries it out: a checker that is told which operations began and how they were
-//! answered, which nodes died, what was reported as lost, and what copies hold; and that knows nothing of how copies
-//! are kept alike.
+//! A checker for the guarantees of the cache. The cluster reports operations, responses, crashes, reported
+//! losses and the contents of replicas. The oracle knows nothing of how replication works.
 //!
-//! Order is that of the steps of the run: a write is *before* another if it was answered before the other began. Every
-//! record that is put is a record of its own (its number), so that each one seen tells which write it comes from.
+//! It orders operations in real time: a write is *before* an operation if it ended before that operation
+//! began. Every record that is put has a unique number, so a record that is read identifies its write.
+//!
+//! A write is *safe* if no fault that the run allows can lose it. Reads must reflect safe writes. Any other
+//! acknowledged write may be lost, but in a `Split` run only with a report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,28 +19,28 @@ mod counts;
 #[cfg(test)]
 mod tests;
 
-/// How many classes records have; a delete by pattern deletes one.
+/// The number of record classes. A delete by pattern removes one class.
 pub(super) const CLASSES: i64 = 3;
 
-/// Which faults a run has, and so what may be lost.
+/// The faults of a run, which determine the writes that may be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// No split; at most floor(replicas / 2) crashes until all copies are whole again: no acknowledged `Sync` write is
-    /// lost, and none at all as long as nobody crashes.
+    /// No network split, and at most floor(replicas / 2) crashes until full replication is restored. No
+    /// acknowledged `Sync` write is lost, and no `Async` write unless a node crashes.
     Whole,
-    /// Splits and no crash: what is lost is reported.
+    /// Network splits but no crashes. Every lost write is reported.
     Split,
-    /// Everything.
+    /// Splits and crashes without limit. Acknowledged writes may be lost without a report.
     Wild,
 }
 
-/// What an operation does or asks.
+/// The content of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum What {
-    /// Key and number of each record.
+    /// The key and number of each record.
     Put(Vec<(i64, i64)>),
     DeleteKeys(Vec<i64>),
-    /// The class.
+    /// Deletes the records of this class.
     DeleteMatch(i64),
     DeleteAll,
     Get(i64),
@@ -51,17 +53,16 @@ impl What {
     }
 }
 
-/// What came of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Open,
     Done,
-    /// The answer said that nothing has changed and nothing will.
+    /// The operation failed and is guaranteed to have no effect.
     Never,
     Unknown,
 }
 
-/// One operation.
 #[derive(Clone, Debug)]
 pub(super) struct Op {
     pub(super) place: usize,
@@ -70,13 +71,13 @@ pub(super) struct Op {
     pub(super) what: What,
     pub(super) write_mode: WriteMode,
     pub(super) read_mode: ReadMode,
-    /// What a read of a session has to have reached.
+    /// For read-your-writes: the version that the replica must have reached.
     pub(super) token: Option<Version>,
     pub(super) fate: Fate,
     pub(super) version: Option<Version>,
     begun: u64,
     ended: Option<u64>,
-    /// From when on it is certain that nothing more comes of it, if its answer did not say which write it was.
+    /// For a write whose response named no version: the time from which it can have no further effect.
     settled: Option<u64>,
 }
 
@@ -102,45 +103,45 @@ impl Op {
 #[derive(Clone, Debug, Default)]
 struct Session {
     busy: bool,
-    /// By partition: the version of the last write, and the writes since the token began.
+    /// By partition: the highest version that the session wrote, and its writes since the token was created.
     tokens: BTreeMap<u32, (Version, Vec<usize>)>,
 }
 
-/// What was counted.
+/// The oracle's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Operations that began.
     pub operations: u64,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// Of these, with `Sync`.
+    /// Those acknowledged writes that were `Sync`.
     pub acknowledged_sync: u64,
-    /// Reads that were answered.
+    /// Reads that succeeded.
     pub reads: u64,
-    /// Operations that failed and said that nothing has changed.
+    /// Failed reads, and failed writes that were guaranteed to have no effect.
     pub refused: u64,
     /// Operations whose outcome their caller does not know.
     pub unknown: u64,
-    /// Nodes that died, and caches that were closed.
+    /// Crashes of nodes with an open cache, and closes of a cache.
     pub crashes: u64,
-    /// Links that broke between living nodes.
+    /// Links that were cut or blocked while up.
     pub cuts: u64,
     /// Writes that lost in a merge and were reported.
     pub conflicts: u64,
-    /// Acknowledged writes that the faults of the run were allowed to take: more crashes than promised, or a split.
+    /// Acknowledged writes, counted per key, that are gone without a report in a run that allows that.
     pub excused: u64,
-    /// Acknowledged writes that are missing and should not be.
+    /// Acknowledged writes that are missing in violation of a guarantee.
     pub lost: u64,
-    /// Deleted records that are back.
+    /// Deleted records that reappeared.
     pub resurrected: u64,
-    /// `WriteLost` answers to sessions.
+    /// `WriteLost` responses to sessions.
     pub write_lost: u64,
-    /// How many times a copy was compared with the writes that its history tells of.
+    /// The number of times that a replica was checked against its history.
     pub copies_judged: u64,
 }
 
 impl Tally {
-    /// Adds another run's.
+    /// Adds the counters of another run.
     pub fn add(&mut self, other: &Tally) {
         self.operations += other.operations;
         self.acknowledged += other.acknowledged;
@@ -161,13 +162,13 @@ impl Tally {
 
 pub(super) use counts::Demand;
 
-/// One opening of a cache on one node: place, life, how often it was opened in it.
+/// Identifies one opening of a cache: the place, the incarnation, and the count of openings in it.
 pub(super) type Opening = (usize, u64, u32);
 
-/// Each epoch with the last write before it.
+/// A lineage: each epoch with its base, the last write before it.
 type History = Vec<(Epoch, Option<Version>)>;
 
-/// The checker.
+/// The checker. Its clock is logical and advances with the events reported to it.
 #[derive(Clone, Debug)]
 pub(super) struct Oracle {
     kind: Kind,
@@ -175,47 +176,47 @@ pub(super) struct Oracle {
     ops: Vec<Op>,
     /// Writes by partition.
     writes: Vec<Vec<usize>>,
-    /// By number of the record: which write put it, and its key.
+    /// By record number: the write that put the record, and its key.
     records: Vec<(usize, i64)>,
     seen: BTreeSet<i64>,
     sessions: Vec<Session>,
     clock: u64,
-    /// When a node last died.
+    /// The time of the last crash.
     last_crash: u64,
     losers: Vec<Vec<Loser>>,
-    /// By partition: copies that were discarded, with a report.
+    /// By partition: the replicas that were reported as discarded.
     discarded: BTreeMap<u32, Vec<Discarded>>,
-    /// The history of each epoch of each partition, as copies told it.
+    /// By partition and epoch: the longest lineage that a replica has shown for it.
     histories: BTreeMap<(u32, Epoch), History>,
-    /// Who served in an epoch.
+    /// By partition and epoch: the primary that served in it.
     serving: BTreeMap<(u32, Epoch), Opening>,
-    /// By partition, version, key and, in a bag, record: with which writes of other histories this statement came into
-    /// them.
+    /// For each merged entry, keyed by partition, version, key and (in a bag) record number: the writes that
+    /// brought it into other histories.
     merged: BTreeMap<(u32, Version, Term, Option<i64>), Vec<Version>>,
-    /// Which acknowledged write has this version.
+    /// By partition and version: the acknowledged write.
     versions: BTreeMap<(u32, Version), usize>,
-    /// How far a peer's whole copy was in an epoch, as its primary has heard from it.
+    /// By partition, epoch and owner: the highest sequence number that the primary has seen acknowledged.
     acked: BTreeMap<(u32, Epoch), BTreeMap<Peer, u64>>,
-    /// Operations of unknown fate that may still be carried out.
+    /// Operations without a known version that may still take effect.
     unknown: Vec<usize>,
-    /// When an answer may last have been lost on its way.
+    /// The last time at which a response may have been lost in transit.
     last_break: u64,
     tally: Tally,
 }
 
-/// What a write tells of: a key, and in a bag which record of it, if it is a put.
+/// The subject of a write: a key and, for a put into a bag, the record number.
 #[derive(Clone, Copy, Debug)]
 struct About {
     key: i64,
     number: Option<i64>,
 }
 
-/// A copy that was discarded.
+/// A replica that was discarded.
 #[derive(Clone, Debug)]
 struct Discarded {
-    /// Its epochs and its last write, if it was still there to be looked at.
+    /// Its lineage and last version, if the replica could still be inspected.
     side: Option<(History, Option<Version>)>,
-    /// Up to where it had forgotten its deletes.
+    /// The version through which it had purged its tombstones.
     forgotten: Option<Version>,
     at: u64,
 }
@@ -224,12 +225,11 @@ fn broken(promise: &'static str, what: String) -> Result<(), Violation> {
     Err(Violation::new(promise, what))
 }
 
-/// The class of a record.
 pub(super) fn class_of(number: i64) -> i64 {
     number % CLASSES
 }
 
-// What happens.
+// Events and the checks of responses.
 impl Oracle {
     pub(super) fn new(kind: Kind, is_set: bool, partitions: u32, sessions: usize) -> Self {
         Self {
@@ -267,17 +267,17 @@ impl Oracle {
         self.sessions[session].busy
     }
 
-    /// The version that this session has to see in a partition.
+    /// Returns the version that this session must see in a partition.
     pub(super) fn token(&self, session: usize, partition: u32) -> Option<Version> {
         self.sessions[session].tokens.get(&partition).map(|(version, _)| version.clone())
     }
 
-    /// The number of the next record.
+    /// Returns the number for the next record that is put.
     pub(super) fn next_record(&self) -> i64 {
         self.records.len() as i64
     }
 
-    /// An operation begins.
+    /// Records the start of an operation and returns its index.
     pub(super) fn begin(&mut self, mut op: Op) -> usize {
         self.clock += 1;
         self.tally.operations += 1;
@@ -294,7 +294,7 @@ impl Oracle {
         id
     }
 
-    /// Nobody will be told how an operation ended.
+    /// Records that an operation will get no response, because it was cancelled or its node stopped.
     pub(super) fn abandon(&mut self, op: usize) {
         self.tally.unknown += 1;
         self.ops[op].fate = Fate::Unknown;
@@ -302,8 +302,8 @@ impl Oracle {
         self.unknown.push(op);
     }
 
-    /// Every partition is whole, and nothing is on its way: what nobody knows the outcome of has happened or never
-    /// will. It excuses nothing that comes after.
+    /// Records that the cluster is at rest. Every operation of unknown outcome has now taken effect or never
+    /// will, so it cannot explain the loss of a later write.
     pub(super) fn settle(&mut self) {
         self.clock += 1;
         for id in self.unknown.drain(..) {
@@ -313,13 +313,13 @@ impl Oracle {
         }
     }
 
-    /// A link broke, or a node left: answers may be lost, and operations carried out once more.
+    /// Records that a link broke or a node stopped. A response may be lost, and its operation executed again.
     pub(super) fn broke(&mut self) {
         self.clock += 1;
         self.last_break = self.clock;
     }
 
-    /// A node died, or closed its cache.
+    /// Records that a node crashed or closed its cache.
     pub(super) fn crash(&mut self) {
         self.clock += 1;
         self.last_crash = self.clock;
@@ -330,10 +330,10 @@ impl Oracle {
         self.tally.cuts += 1;
     }
 
-    /// A write lost in a merge, and it was reported.
+    /// Records and checks the report of a write that lost in a merge.
     pub(super) fn conflict(&mut self, partition: u32, loser: Loser) -> Result<(), Violation> {
         self.tally.conflicts += 1;
-        // unless a whole copy was discarded
+        // The higher version must win, unless the loser's whole replica was discarded.
         if loser.by <= loser.version && !self.was_discarded(partition, &loser.version) {
             return broken("conflict", format!("partition {partition}: the lower version won: {loser:?}"));
         }
@@ -346,7 +346,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A copy was discarded, and it was reported. The copy, as far as it can be looked at.
+    /// Records the report of a discarded replica. `copy` is that replica, if it can still be inspected.
     pub(super) fn discard(&mut self, partition: u32, copy: Option<&Store>) {
         self.clock += 1;
         let side = copy.map(|store| (store.lineage().entries().to_vec(), store.applied().cloned()));
@@ -355,7 +355,7 @@ impl Oracle {
         self.discarded.entry(partition).or_default().push(discarded);
     }
 
-    /// Whether a copy that was discarded may have held this write.
+    /// True if a discarded replica may have held this write.
     fn was_discarded(&self, partition: u32, version: &Version) -> bool {
         let mut copies = self.discarded.get(&partition).into_iter().flatten();
         copies.any(|copy| self.has_gone_with(partition, copy, version, None))
@@ -373,7 +373,7 @@ impl Oracle {
         held(version) || self.merged_with(partition, version, about).any(held)
     }
 
-    /// A node serves a partition in this epoch.
+    /// Checks that a node serves in its own epoch, and that no other opening has served in it.
     pub(super) fn serves(
         &mut self,
         partition: u32,
@@ -382,7 +382,10 @@ impl Oracle {
         me: &Peer,
     ) -> Result<(), Violation> {
         if epoch.primary != *me {
-            return broken("epoch", format!("{me} serves partition {partition} in epoch {epoch} of another"));
+            return broken(
+                "epoch",
+                format!("{me} serves partition {partition} in another node's epoch {epoch}"),
+            );
         }
         let other = self.serving.entry((partition, epoch.clone())).or_insert(who);
         if *other != who {
@@ -392,7 +395,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// An operation was answered with a success.
+    /// Records and checks a successful response. For a read, `seen` holds the key and number of each record.
     pub(super) fn succeed(
         &mut self,
         id: usize,
@@ -413,7 +416,7 @@ impl Oracle {
         }
     }
 
-    /// An operation was answered with an error.
+    /// Records and checks an error response.
     pub(super) fn fail(&mut self, id: usize, error: &CacheError) -> Result<(), Violation> {
         self.clock += 1;
         let op = &mut self.ops[id];
@@ -433,7 +436,7 @@ impl Oracle {
                 self.unknown.push(id);
                 return Ok(());
             }
-            // it was done, and how often is not known
+            // The write took effect, possibly more than once.
             Applied::Yes => {
                 op.fate = Fate::Done;
                 op.ended = Some(self.clock);
@@ -466,13 +469,13 @@ impl Oracle {
         }
         let safe = own.iter().all(|op| self.is_safe(&self.ops[*op]));
         if safe {
-            let text = format!("{}: write {version} is said to be lost", tell(&self.ops[id]));
+            let text = format!("{}: write {version} is reported lost, but is safe", tell(&self.ops[id]));
             return broken("session", text);
         }
         Ok(())
     }
 
-    /// Whether no fault of the run may have taken this acknowledged write.
+    /// True if no fault of the run can have lost this acknowledged write.
     fn is_safe(&self, op: &Op) -> bool {
         self.kind == Kind::Whole && (op.write_mode == WriteMode::Sync || self.last_crash < op.begun)
     }
@@ -484,7 +487,7 @@ impl Oracle {
         let Some(version) = op.version.clone() else { return Ok(()) };
         let (partition, session) = (op.partition, op.session);
         if let Some(other) = self.versions.insert((partition, version.clone()), id) {
-            let text = format!("{} and {} have one version", tell(&self.ops[other]), tell(op));
+            let text = format!("{} and {} have the same version", tell(&self.ops[other]), tell(op));
             return broken("version", text);
         }
         let tokens = &mut self.sessions[session].tokens;
@@ -494,7 +497,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Whether `op` was over when `other` began: answered, or settled without anybody knowing how it ended.
+    /// True if `op` had ended when `other` began: it succeeded, or its unknown outcome was settled.
     fn before(&self, op: usize, other: &Op) -> bool {
         let op = &self.ops[op];
         let over = matches!(op.fate, Fate::Done | Fate::Unknown);
@@ -509,7 +512,7 @@ impl Oracle {
         About { key, number: number.map(|(_, number)| *number) }
     }
 
-    /// Whether this write deletes a record of this key and number.
+    /// True if this write deletes a record with this key and number. `None` stands for any number.
     fn deletes(&self, op: &Op, key: i64, number: Option<i64>) -> bool {
         match &op.what {
             What::DeleteKeys(keys) => keys.contains(&key),
@@ -519,9 +522,9 @@ impl Oracle {
         }
     }
 
-    /// Whether any delete that was not over when `write` began may have deleted what it put.
+    /// True if a delete that had not ended when `write` began may have removed its record.
     fn may_be_deleted(&self, write: &Op, key: i64, number: i64) -> bool {
-        // in a set a later record of the key may have been deleted, of any class
+        // In a set, a later record of any class may have replaced this one and then been deleted.
         let number = (!self.is_set).then_some(number);
         self.writes[write.partition as usize].iter().any(|id| {
             let op = &self.ops[*id];
@@ -529,7 +532,8 @@ impl Oracle {
         })
     }
 
-    /// What is wrong if somebody who has to know of `write` sees just these records of a key.
+    /// Returns the violation, if any, when a read that must reflect `write` sees exactly these records of a
+    /// key.
     fn contradicts(&self, write: &Op, key: i64, seen: &[i64]) -> Option<(&'static str, String)> {
         let too_old = |number: &&i64| {
             let (writer, _) = self.records[**number as usize];
@@ -548,11 +552,11 @@ impl Oracle {
                     }
                 }
                 let deleted = self.may_be_deleted(write, key, number);
-                (!deleted).then(|| ("lost", format!("{key}/{number} is not there, of {seen:?}")))
+                (!deleted).then(|| ("lost", format!("{key}/{number} is missing from {seen:?}")))
             }
             What::DeleteKeys(_) | What::DeleteMatch(_) | What::DeleteAll => {
                 let back = seen.iter().find(|n| self.deletes(write, key, Some(**n)) && too_old(n))?;
-                Some(("resurrected", format!("{key}/{back} is back")))
+                Some(("resurrected", format!("deleted {key}/{back} reappeared")))
             }
             What::Get(_) | What::ReadAll => None,
         }
@@ -581,7 +585,7 @@ impl Oracle {
             self.judge(&op, write, &by_key)?;
             let write = &self.ops[write];
             if op.version < write.version && op.version.is_some() && write.write_mode == WriteMode::Sync {
-                let text = format!("{} answered from before {}", tell(&op), tell(write));
+                let text = format!("{} returned a version older than {}", tell(&op), tell(write));
                 return broken("stale read", text);
             }
         }
@@ -593,14 +597,14 @@ impl Oracle {
             let of_key = seen.get(&key).map_or(&[][..], Vec::as_slice);
             if let Some((promise, what)) = self.contradicts(&self.ops[write], key, of_key) {
                 *if promise == "lost" { &mut self.tally.lost } else { &mut self.tally.resurrected } += 1;
-                let text = format!("{} does not know of {}: {what}", tell(op), tell(&self.ops[write]));
+                let text = format!("{} does not reflect {}: {what}", tell(op), tell(&self.ops[write]));
                 return broken(promise, text);
             }
         }
         Ok(())
     }
 
-    /// Which keys of a write a read tells of.
+    /// Returns the keys of a write that the read `op` covers.
     fn keys_of(&self, op: &Op, write: usize) -> Vec<i64> {
         let asked = |key: &i64| match op.what {
             What::Get(one) => one == *key,
@@ -617,23 +621,24 @@ impl Oracle {
         keys.into_iter().filter(asked).collect()
     }
 
+    /// Checks that a record that was read was put under this key by a write that was not refused.
     fn is_real(&self, id: usize, key: i64, number: i64) -> Result<(), Violation> {
         let op = &self.ops[id];
         let Some((writer, put)) = usize::try_from(number).ok().and_then(|n| self.records.get(n)) else {
-            return broken("invented", format!("{}: nobody put record {key}/{number}", tell(op)));
+            return broken("invented", format!("{}: record {key}/{number} was never put", tell(op)));
         };
         let writer = &self.ops[*writer];
         if *put != key || writer.partition != op.partition {
             return broken("invented", format!("{}: record {number} is under key {key}", tell(op)));
         }
         if writer.fate == Fate::Never {
-            let text = format!("{} sees {key}/{number} of {}, which never was", tell(op), tell(writer));
+            let text = format!("{} sees {key}/{number} of {}, which was refused", tell(op), tell(writer));
             return broken("visible", text);
         }
         Ok(())
     }
 
-    /// Whether this read has to know of this write.
+    /// True if this read must reflect this write.
     fn obliges(&self, write: &Op, read: &Op) -> bool {
         let over = write.fate == Fate::Done && write.ended.is_some_and(|ended| ended < read.begun);
         let mode = match read.read_mode {
@@ -644,13 +649,14 @@ impl Oracle {
         over && mode && self.is_safe(write)
     }
 
-    /// A session sees what it wrote, or what came after it.
+    /// Checks read-your-writes: a session sees each of its own writes, or a later one.
     fn judge_session(&self, op: &Op, seen: &BTreeMap<i64, Vec<i64>>) -> Result<(), Violation> {
         if op.token.is_none() {
             return Ok(());
         }
         let Some((token, own)) = self.sessions[op.session].tokens.get(&op.partition) else { return Ok(()) };
-        // a token is one version: of a session that wrote on both sides of a split it tells one side
+        // A token is a single version, so for a session that wrote on both sides of a split it covers one
+        // side.
         let told = |id: &&usize| {
             let version = self.ops[**id].version.as_ref();
             version.is_some_and(|version| self.holds(op.partition, token, version))
@@ -661,7 +667,7 @@ impl Oracle {
                 let Some((_, what)) = self.contradicts(&self.ops[*id], key, of_key) else { continue };
                 if !self.is_excused(&self.ops[*id], key, of_key) {
                     let text =
-                        format!("{} does not know of its own {}: {what}", tell(op), tell(&self.ops[*id]));
+                        format!("{} does not reflect its own {}: {what}", tell(op), tell(&self.ops[*id]));
                     return broken("session", text);
                 }
             }
@@ -669,24 +675,25 @@ impl Oracle {
         Ok(())
     }
 
-    /// Whether this own write was beaten by one of another side, which was reported; or may have been.
+    /// True if a session's write may have lost to another side of a split: a newer record is visible, the
+    /// loss was reported, or a discarded replica held the write.
     fn is_excused(&self, write: &Op, key: i64, seen: &[i64]) -> bool {
         if self.kind == Kind::Whole {
             return false;
         }
         let Some(version) = &write.version else { return true };
-        // of a batch each record has a version of its own
+        // Each record of a batch has its own version.
         let own = versions_of(write).find(|(of, _)| *of == key).map(|(_, version)| version);
         let version = own.as_ref().unwrap_or(version);
         let newer = seen.iter().any(|number| {
             let writer = &self.ops[self.records[*number as usize].0];
             let Some(theirs) = &writer.version else { return true };
-            // a delete by pattern takes what its side knows
+            // A delete by pattern removes only the records that its side of the split has.
             let unknown = matches!(write.what, What::DeleteMatch(_))
                 && !self.knows(write.partition, version, theirs, self.about(writer, key));
             theirs > version || unknown
         });
-        // a copy that was discarded takes what it held then, and nothing that came after
+        // A discarded replica excuses the writes that it held, and no later one.
         let mut copies = self.discarded.get(&write.partition).into_iter().flatten();
         let about = self.about(write, key);
         newer
@@ -699,7 +706,7 @@ impl Oracle {
     fn is_reported(&self, write: &Op, key: i64, version: &Version) -> bool {
         let (partition, about, term) = (write.partition, self.about(write, key), Term::from(key));
         self.losers[partition as usize].iter().any(|loser| {
-            // of a bag each record is reported by itself
+            // In a bag, each record is reported separately.
             let concerns = self.is_set || loser.record.is_none() || loser.version == *version;
             concerns
                 && loser.key.as_ref().is_none_or(|lost| *lost == term)
@@ -709,23 +716,23 @@ impl Oracle {
 }
 
 impl Oracle {
-    /// Sessions begin anew, as those of users who come later.
+    /// Clears all tokens, as if new users took over the sessions.
     pub(super) fn forget_tokens(&mut self) {
         self.sessions.iter_mut().for_each(|session| session.tokens.clear());
     }
 
-    /// How many operations have begun.
+    /// Returns the number of operations that have begun.
     pub(super) fn count(&self) -> usize {
         self.ops.len()
     }
 
-    /// Operations that nobody has answered.
+    /// Describes the operations that have had no response.
     pub(super) fn open(&self) -> Vec<String> {
         self.ops.iter().filter(|op| op.fate == Fate::Open).map(tell).collect()
     }
 }
 
-/// Whether a history with this end contains a version.
+/// True if a history that ends at `end` contains `version`.
 fn within(history: &[(Epoch, Option<Version>)], end: Option<&Version>, version: &Version) -> bool {
     let Some(index) = history.iter().position(|(epoch, _)| *epoch == version.epoch) else { return false };
     let end = match history.get(index + 1) {
@@ -735,20 +742,20 @@ fn within(history: &[(Epoch, Option<Version>)], end: Option<&Version>, version: 
     end >= Some(version)
 }
 
-/// The same of a copy, whose history may be cut off at its beginning: what is older than it and up to its first base
-/// counts as held.
+/// Like [`within`], for a lineage whose oldest epochs may have been pruned: a version from before its first
+/// epoch counts as contained if it is at most that epoch's base.
 fn reaches(history: &[(Epoch, Option<Version>)], end: Option<&Version>, version: &Version) -> bool {
     let first = history.first();
     let old = first.is_some_and(|(epoch, base)| version.epoch < *epoch && base.as_ref() >= Some(version));
     old || within(history, end, version)
 }
 
-/// The keys that an acknowledged write has decided, each with the version of its own. (A delete by pattern does not
-/// tell its keys.)
+/// Returns the keys of an acknowledged write, each with its own version. A delete by pattern and a delete of
+/// everything name no keys.
 fn versions_of(op: &Op) -> impl Iterator<Item = (i64, Version)> {
     let version = op.version.clone().filter(|_| op.fate == Fate::Done);
     let keys: Vec<(i64, u64)> = match &op.what {
-        // a batch is one write for each record, and the answer names the last
+        // A batch is one write per record, and the response carries the last version.
         What::Put(records) => {
             let last = records.len() as u64 - 1;
             records.iter().enumerate().map(|(index, (key, _))| (*key, last - index as u64)).collect()
@@ -763,7 +770,7 @@ fn versions_of(op: &Op) -> impl Iterator<Item = (i64, Version)> {
     keys.into_iter().filter_map(at)
 }
 
-/// An operation, in words.
+/// Describes an operation for a failure report.
 pub(super) fn tell(op: &Op) -> String {
     let mode = match op.what.is_write() {
         true => op.write_mode.to_string(),

@@ -1,4 +1,7 @@
-//! Draws the next step of a run from its seed.
+//! Draws the steps of the fault phase: operations, waits and faults.
+//!
+//! Each run draws its own mix of steps (swarm testing). Every draw, and the order of the draws, is part of a
+//! seed's meaning: changing one invalidates the seeds that the mutation tests keep.
 
 use super::cluster::Cluster;
 use super::oracle::Kind;
@@ -6,7 +9,7 @@ use super::step::{Place, ReadKind, Step, WriteKind};
 use crate::cache::{ReadMode, WriteMode};
 use crate::testing::sim::Random;
 
-/// How a run is: chances in a thousand steps, and sizes.
+/// The mix of steps in a run. `node`, `link`, `write` and `read` are chances per 1,000 draws.
 #[derive(Clone, Debug)]
 pub(super) struct Temper {
     node: usize,
@@ -15,13 +18,13 @@ pub(super) struct Temper {
     read: usize,
     /// The longest single wait, in milliseconds.
     wait: usize,
-    /// How many writes in ten are `Async`.
+    /// The number of writes per 10 that are `Async`.
     loose: usize,
-    /// How many writes in a hundred delete many.
+    /// The number of writes per 100 that delete by pattern or clear a partition.
     broad: usize,
-    /// Everything is mended from time to time.
+    /// Injects a few faults at a time and repairs the cluster in between.
     bursts: bool,
-    /// Nobody waits between the steps of a burst for longer than this, in milliseconds.
+    /// The longest single wait during a burst, in milliseconds.
     rush: usize,
 }
 
@@ -44,19 +47,19 @@ impl Temper {
 
 #[derive(Clone, Copy, Debug)]
 enum Mood {
-    /// Everything is mended, for at most so many more steps.
+    /// Repairs the cluster for at most this many further steps.
     Mend(usize),
-    /// So many faults within so many steps.
+    /// Injects at most `faults` further faults within `steps` steps.
     Burst { faults: usize, steps: usize },
 }
 
-/// The scheduler: a seed and a temper.
+/// Draws one step at a time from the current state of the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Scheduler {
     random: Random,
     temper: Temper,
     mood: Mood,
-    /// Where each session is.
+    /// By session: the place that it currently uses.
     homes: Vec<usize>,
 }
 
@@ -65,7 +68,7 @@ impl Scheduler {
         Self { random, temper, mood: Mood::Mend(0), homes: vec![0; 256] }
     }
 
-    /// The next step of the phase with faults.
+    /// Draws the next step of the fault phase.
     pub(super) fn next(&mut self, cluster: &Cluster) -> Step {
         if !self.temper.bursts {
             return self.storm(cluster);
@@ -113,6 +116,7 @@ impl Scheduler {
         self.work(cluster, self.temper.wait)
     }
 
+    /// Draws a step of a run without bursts, in which a fault can occur at any time.
     fn storm(&mut self, cluster: &Cluster) -> Step {
         let roll = self.random.below(1000);
         let Temper { node, link, .. } = self.temper;
@@ -143,7 +147,7 @@ impl Scheduler {
         self.random.below(cluster.len())
     }
 
-    /// A session, and the node that it is on now: it moves from time to time.
+    /// Picks a session and its node. A session sometimes moves to another node.
     fn session(&mut self, cluster: &Cluster) -> (Place, u8) {
         let session = self.random.below(cluster.setup().sessions.into());
         if self.random.one_in(4) || !cluster.is_open(self.homes[session] % cluster.len()) {

@@ -1,72 +1,73 @@
-//! The steps of a schedule: each stands for itself, and one that cannot be done does nothing. So any part of a
-//! schedule is a schedule, which is how a failing one is made short.
+//! The steps of a schedule. A step that is not enabled is a no-op, so every subsequence of a schedule is a
+//! schedule too. Shrinking relies on this.
 
 use std::fmt;
 
 use crate::cache::{ReadMode, WriteMode};
 
-/// A place in the cluster: the node `n<place>`, whichever life it is in.
+/// A position in the cluster: the node `n<place>` in any of its incarnations.
 pub type Place = u8;
 
-/// What a write does. Keys and partitions are numbers modulo how many there are.
+/// A write operation. Keys and classes are taken modulo their number in the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteKind {
-    /// Puts one record of this key.
+    /// Puts one record under this key.
     Put(u8),
-    /// Puts so many records of different keys of the partition of this key.
+    /// Puts up to this many records, under distinct keys in the partition of the given key.
     Batch(u8, u8),
     /// Deletes this key.
     Delete(u8),
     /// Deletes the records of a class from the partition of this key.
     DeleteMatch(u8, u8),
-    /// Deletes all of the partition of this key.
+    /// Deletes all records in the partition of this key.
     DeleteAll(u8),
 }
 
-/// What a read asks.
+/// A read operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadKind {
-    /// The records of this key.
+    /// Reads the records of this key.
     Get(u8),
-    /// All records of the partition of this key.
+    /// Reads all records in the partition of this key.
     All(u8),
 }
 
-/// One thing that happens.
+/// One event of a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A node that is not running starts, under the same name in a later life, and opens the cache.
+    /// A stopped node starts with its next incarnation. It usually opens the cache at once.
     Start(Place),
-    /// A node dies with all it holds. A run without splits allows it only when enough copies are whole.
+    /// The node crashes and loses its replicas, if the run's [`Kind`](super::Kind) allows that now.
     Crash(Place),
-    /// A node hands over what it has, and leaves when that is done.
+    /// The node hands its partitions over, then leaves.
     Drain(Place),
-    /// A node closes the cache and stays in the cluster; to the data this is a crash.
+    /// The node closes the cache and stays in the cluster. It loses its replicas as in a crash.
     Close(Place),
-    /// It opens the cache; if it has closed it, it starts again in a later life.
+    /// The node opens the cache. If it has closed it before, it restarts with its next incarnation.
     Open(Place),
-    /// The link breaks: the first node is told now, the second so many milliseconds later. It does not come back
-    /// before it is healed.
+    /// The link breaks until it is healed. The first node notices at once, and the second within this many
+    /// milliseconds.
     Cut(Place, Place, u16),
-    /// The same, but the link comes back by itself.
+    /// The link breaks as with [`Step::Cut`], but reconnects by itself.
     Blip(Place, Place, u16),
-    /// Nothing from the first reaches the second; the transport gives the link up after a while.
+    /// Delivery from the first node to the second stops, and the transport drops the link 1.5 s later.
     Block(Place, Place),
-    /// Everything between the two is as it should be, again.
+    /// Ends all faults between the two nodes.
     Heal(Place, Place),
-    /// All links between the places in the mask and the others are cut.
+    /// Cuts all links between the places in the bit mask and the others.
     Split(u8),
-    /// All links are as they should be.
+    /// Ends the faults of all links.
     HealAll,
-    /// What the first sends to the second takes so many milliseconds more.
+    /// Frames from the first node to the second take this many milliseconds longer.
     Slow(Place, Place, u16),
-    /// Time goes by, in milliseconds.
+    /// Time advances by this many milliseconds.
     Time(u16),
-    /// A write of a session, if the session has nothing under way.
+    /// A session begins a write on this node, unless it has an operation in progress.
     Write(Place, u8, WriteKind, WriteMode),
-    /// A read of a session, if the session has nothing under way. The flag: it must see the session's own writes.
+    /// A session begins a read on this node, unless it has an operation in progress. The flag requests
+    /// read-your-writes.
     Read(Place, u8, ReadKind, ReadMode, bool),
-    /// Whoever waits for an operation of this node goes away.
+    /// The caller of the oldest pending operation on this node cancels it.
     Cancel(Place),
 }
 
@@ -78,14 +79,14 @@ impl fmt::Display for Step {
             Step::Drain(n) => write!(f, "drain n{n}"),
             Step::Close(n) => write!(f, "close the cache on n{n}"),
             Step::Open(n) => write!(f, "open the cache on n{n}"),
-            Step::Cut(a, b, gap) => write!(f, "cut n{a} - n{b}, n{b} is told {gap} ms later"),
-            Step::Blip(a, b, gap) => write!(f, "break n{a} - n{b} for a moment, n{b} is told {gap} ms later"),
+            Step::Cut(a, b, gap) => write!(f, "cut n{a} - n{b}, n{b} notices within {gap} ms"),
+            Step::Blip(a, b, gap) => write!(f, "blip n{a} - n{b}, n{b} notices within {gap} ms"),
             Step::Block(a, b) => write!(f, "block n{a} -> n{b}"),
             Step::Heal(a, b) => write!(f, "heal n{a} - n{b}"),
             Step::Split(mask) => write!(f, "split {mask:06b}"),
             Step::HealAll => write!(f, "heal all"),
             Step::Slow(a, b, ms) => write!(f, "slow n{a} -> n{b} by {ms} ms"),
-            Step::Time(ms) => write!(f, "{ms} ms go by"),
+            Step::Time(ms) => write!(f, "wait {ms} ms"),
             Step::Write(n, s, kind, mode) => write!(f, "n{n} session {s}: {kind:?} {mode}"),
             Step::Read(n, s, kind, mode, own) => {
                 write!(f, "n{n} session {s}: {kind:?} {mode}{}", if own { " own writes" } else { "" })

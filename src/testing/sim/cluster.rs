@@ -1,4 +1,7 @@
-//! A cluster of nodes, its network and its oracle, moved one step at a time.
+//! A cluster of nodes with its network and its oracle, advanced one step at a time.
+//!
+//! This file holds the state and the getters; the submodules hold the steps and the checks. Time advances
+//! only when a step asks for it, and the cluster draws no random numbers, so equal steps give equal runs.
 
 mod checks;
 mod drive;
@@ -25,7 +28,8 @@ use crate::transport::{self, Lane};
 use crate::types::{Group, Incarnation, MemberId, NodeId, Peer};
 use crate::view::ViewHash;
 
-/// How long a frame may be under way before a transport gives the link up.
+/// The longest time that a frame may be in flight. A real transport would drop the link after it, so the
+/// clock does not advance further until the frame is delivered or lost.
 pub(super) const MAX_UNDER_WAY: Time = Time::from_millis(4000);
 
 /// A join that waits for its router.
@@ -37,7 +41,7 @@ struct Waiting {
     since: Time,
 }
 
-/// One place: a name, and the node that lives there now.
+/// One place: a node name, and the incarnation that runs under it.
 #[derive(Clone, Debug)]
 pub(super) struct Spot {
     id: NodeId,
@@ -52,9 +56,10 @@ pub(super) struct Spot {
     drained: bool,
 }
 
-/// Nodes that have the settings of one cluster, in a network of the caller's whims.
+/// Simulated nodes in a network that the caller controls.
 ///
-/// Every step returns the first promise that it broke. Time stands still except in [`Step::Time`].
+/// Every step returns the first violation that it caused. Time advances only on request, as with
+/// [`Step::Time`].
 #[derive(Clone, Debug)]
 pub struct Cluster {
     settings: Settings,
@@ -70,25 +75,27 @@ pub struct Cluster {
     next_ticket: u64,
     steps: u64,
     trace: u64,
+    /// True if `calm` must be recomputed.
     pub(super) stale: bool,
+    /// True while all nodes are `Ready` in one view and no link is disturbed.
     calm: bool,
-    /// Frames that a data lane holds.
+    /// The capacity of a data lane, in frames.
     room: usize,
     /// Broadcasts whose receipt is awaited.
     receipts: BTreeMap<Ticket, CastId>,
     /// Broadcasts that were refused because a queue was full.
     refused: u64,
-    /// At which step any node's view last changed.
+    /// The value of `steps` when a node's view last changed.
     view_changed: u64,
-    /// At which step a node last had to do with a group: a join or a leave.
+    /// The value of `steps` at the last join or leave, by group and incarnation.
     touched: BTreeMap<(usize, Life), u64>,
-    /// The longest that a join waited for its answer.
+    /// The longest time that a join waited for its result.
     longest_join: Time,
 }
 
-// Making one.
+// Construction.
 impl Cluster {
-    /// `nodes` places `n0`, `n1`, … with nobody running, and the groups `g0`, `g1`, ….
+    /// Creates `nodes` places `n0`, `n1`, … with no node running, and `groups` groups `g0`, `g1`, ….
     pub fn new(nodes: usize, groups: usize, settings: Settings) -> Self {
         let names: Vec<String> = (0..nodes).map(|place| format!("n{place}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -99,7 +106,7 @@ impl Cluster {
         cluster
     }
 
-    /// Places with these names; a name that no node may have is left out.
+    /// Creates places with these names. An invalid node name is skipped.
     pub fn named(names: &[&str], settings: Settings) -> Self {
         let ids: Vec<NodeId> = names.iter().filter_map(|name| NodeId::new(name).ok()).collect();
         let index = ids.iter().cloned().enumerate().map(|(place, id)| (id, place)).collect();
@@ -144,7 +151,7 @@ impl Cluster {
         self.linked = Some(Box::new(Linked::new(self.spots.len(), config, rules, width)));
     }
 
-    /// The number of a group; it gets one when it is first named.
+    /// Returns the index of a group, and assigns the next one if the name is new.
     pub fn group(&mut self, name: &str) -> usize {
         let group = Group::from(name);
         if let Some(index) = self.group_index.get(&group) {
@@ -158,114 +165,114 @@ impl Cluster {
 
 // Getters.
 impl Cluster {
-    /// How many places there are.
+    /// Returns the number of places, running or not.
     pub fn len(&self) -> usize {
         self.spots.len()
     }
 
-    /// Whether there is no place.
+    /// Returns true if the cluster has no places.
     pub fn is_empty(&self) -> bool {
         self.spots.is_empty()
     }
 
-    /// How many groups have been named.
+    /// Returns the number of groups that have an index.
     pub fn groups(&self) -> usize {
         self.groups.len()
     }
 
-    /// The name of a group.
+    /// Returns the name of a group. Panics if the index is out of range.
     pub fn group_name(&self, group: usize) -> &Group {
         &self.groups[group]
     }
 
-    /// The node that runs at this place.
+    /// Returns the node at this place, if one is running.
     pub fn node(&self, place: usize) -> Option<&Node<u64>> {
         self.spots.get(place).and_then(|spot| spot.node.as_ref())
     }
 
-    /// Who lives at this place, or lived there last.
+    /// Returns the identity of the current or most recent incarnation at this place.
     pub fn peer(&self, place: usize) -> Peer {
         let spot = &self.spots[place];
         Peer::new(spot.id.clone(), Incarnation::new(spot.life).unwrap_or(Incarnation::MIN))
     }
 
-    /// This life of a place.
+    /// Returns the identity of the given incarnation at this place.
     pub(super) fn peer_of(&self, place: usize, life: u64) -> Peer {
         Peer::new(self.spots[place].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN))
     }
 
-    /// The places where a node runs.
+    /// Iterates over the places at which a node is running.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         (0..self.spots.len()).filter(|place| self.spots[*place].node.is_some())
     }
 
-    /// The life at this place.
+    /// Returns the oracle's name for the current or most recent incarnation at this place.
     pub fn life(&self, place: usize) -> Life {
         Life { place, life: self.spots[place].life }
     }
 
-    /// The time since the beginning.
+    /// Returns the virtual time since the cluster was created.
     pub fn now(&self) -> Time {
         self.now
     }
 
-    /// The settings of every node.
+    /// Returns the settings that [`Cluster::start`] gives to a node.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Inputs that nodes have taken so far.
+    /// Returns the number of inputs that the nodes have handled.
     pub fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// A hash over all that has happened: equal traces, equal runs.
+    /// Returns a hash of every applied [`Step`] and every delivered frame head, for comparing runs.
     pub fn trace(&self) -> u64 {
         self.trace
     }
 
-    /// Who knows what must hold.
+    /// Returns the oracle, which knows the true membership.
     pub fn oracle(&self) -> &Oracle {
         &self.oracle
     }
 
-    /// What the oracle has seen.
+    /// Returns the oracle's counters.
     pub fn tally(&self) -> Tally {
         self.oracle.tally()
     }
 
-    /// Lets a data lane hold so many frames.
+    /// Sets the capacity of every data lane, in frames. It is unlimited at first.
     pub fn set_room(&mut self, frames: usize) {
         self.room = frames;
     }
 
-    /// Broadcasts that were refused because a queue was full.
+    /// Returns the number of broadcasts that were refused because a queue was full.
     pub fn refused(&self) -> u64 {
         self.refused
     }
 
-    /// Broadcasts whose receipt is still awaited.
+    /// Returns the number of broadcasts whose receipt is outstanding.
     pub fn awaited_receipts(&self) -> usize {
         self.receipts.len()
     }
 
-    /// How many joins wait.
+    /// Returns the number of pending joins on all nodes.
     pub fn waiting_joins(&self) -> usize {
         self.spots.iter().map(|spot| spot.waiting.len()).sum()
     }
 
-    /// The longest that any join has waited for its answer.
+    /// Returns the longest time that a join has waited for its result.
     pub fn longest_join(&self) -> Time {
         self.longest_join
     }
 
-    /// What is on its way on a lane, the next to arrive first; messages only.
+    /// Returns the messages in flight on a control or bulk lane, in order of arrival.
     pub fn on_the_way(&self, from: usize, to: usize, lane: Lane) -> Vec<Message> {
         let (link, side) = self.net.link(from, to);
         link.lanes[side][lane.index()].iter().filter_map(|f| postcard::from_bytes(&f.head).ok()).collect()
     }
 
-    /// The data frames on their way, the next to arrive first.
+    /// Returns the data messages in flight, in order of arrival.
     pub fn data_on_the_way(&self, from: usize, to: usize) -> Vec<DataMessage> {
         let (link, side) = self.net.link(from, to);
         link.lanes[side][Lane::Data.index()]
@@ -274,12 +281,12 @@ impl Cluster {
             .collect()
     }
 
-    /// Whether both ends of the link have been told of it and neither of its end.
+    /// Returns true if both ends currently see the same session as up.
     pub fn connected(&self, a: usize, b: usize) -> bool {
         a != b && self.net.link(a, b).0.connected() && self.stands(a, b)
     }
 
-    /// Whether every running node is `Ready` with the same view, which is all of them.
+    /// Returns true if all running nodes are `Ready` and have the same view hash.
     pub fn is_ready(&self) -> bool {
         let mut hash: Option<ViewHash> = None;
         self.running().all(|place| {
@@ -308,7 +315,7 @@ impl Cluster {
         self.spots[place].drained
     }
 
-    /// Whether this node is not where it was in the beginning of its life: its groups' truth.
+    /// True if `a` currently sees `b` as up.
     fn up(&self, a: usize, b: usize) -> bool {
         let (link, side) = self.net.link(a, b);
         link.ends[side] == End::Up

@@ -1,4 +1,5 @@
-//! The end of all faults: what must be true some time after it.
+//! The second phase of a run: ends all faults, then checks convergence (P5), liveness (P6) and precision
+//! (P4). Finally all members leave, and the nodes must release their state (P7).
 
 use super::cluster::Cluster;
 use super::random::Random;
@@ -7,13 +8,13 @@ use super::step::{CastKind, Place, Step};
 use crate::node::Time;
 use crate::testing::oracle::Violation;
 
-/// Ends the faults and requires what must follow. Says how long it took until every node was `Ready`.
+/// Runs the second phase. Returns the time from healing until every node was `Ready`.
 pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violation> {
     let mut random = Random::new(seed ^ 0x6865_616c);
     let temper = Temper::draw(&mut random, cluster.groups());
     let mut scheduler = Scheduler::new(random, Temper { lag: 0, ..temper });
     for place in 0..cluster.len() {
-        // most of the dead come back
+        // Restart three quarters of the crashed nodes.
         if cluster.node(place).is_none() && !scheduler.random.one_in(4) {
             cluster.apply(Step::Start(place as Place))?;
         }
@@ -33,7 +34,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
     }
     let took = cluster.now() - healed;
 
-    // cooldowns, retractions, tombstones, sweeps and two digests
+    // Allow time for cooldowns, retractions, tombstones, sweeps and two digests to every peer.
     let settings = cluster.settings();
     let turns = cluster.len().saturating_sub(1).div_ceil(settings.beat_peers).max(1) as u32;
     let slack = (2 + 2 * turns) * beat + 2 * settings.tick();
@@ -42,10 +43,16 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
     let graves = settings.tombstone_ttl + 2 * settings.sweep_interval + slack;
     go_on(cluster, &mut scheduler, tables.max(joins))?;
     if cluster.waiting_joins() > 0 {
-        return Err(Violation::new("P6", format!("{} joins wait for ever", cluster.waiting_joins())));
+        return Err(Violation::new(
+            "P6",
+            format!("{} joins are still pending after their timeout", cluster.waiting_joins()),
+        ));
     }
     if !cluster.is_ready() {
-        return Err(Violation::new("P5", format!("Ready, but not for long\n{}", cluster.describe())));
+        return Err(Violation::new(
+            "P5",
+            format!("became Ready but did not stay Ready\n{}", cluster.describe()),
+        ));
     }
     cluster.judge()?;
     cluster.check_tables()?;
@@ -62,7 +69,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
     Ok(took)
 }
 
-/// Broadcasts in a healed cluster: each payload goes where it is needed, once.
+/// Checks that a broadcast in the healed cluster goes once to each node that needs it, and to no other.
 fn precision(cluster: &mut Cluster, scheduler: &mut Scheduler) -> Result<(), Violation> {
     cluster.set_room(usize::MAX);
     let places: Vec<usize> = cluster.running().collect();
@@ -80,7 +87,8 @@ fn precision(cluster: &mut Cluster, scheduler: &mut Scheduler) -> Result<(), Vio
     cluster.judge()
 }
 
-/// Lets time go by with everything that is due in random order, until nothing moves and the time is over.
+/// Advances time and applies the enabled steps in random order, until `time` has passed and the cluster is
+/// idle. A `time` of at most 1 ms does not wait for the cluster to be idle.
 fn go_on(cluster: &mut Cluster, scheduler: &mut Scheduler, time: Time) -> Result<(), Violation> {
     let tick = cluster.settings().tick();
     let end = cluster.now() + time;
@@ -106,7 +114,7 @@ fn go_on(cluster: &mut Cluster, scheduler: &mut Scheduler, time: Time) -> Result
         }
         rounds += 1;
         if rounds > 200_000 {
-            return Err(Violation::new("P6", "the cluster does not come to rest"));
+            return Err(Violation::new("P6", "the cluster never becomes idle"));
         }
     }
 }

@@ -1,10 +1,11 @@
-//! A cluster whose nodes have their link layers: below those there are only raw connections ([`super::pipes`]).
+//! Runs the production link layer ([`Links`]) under each node, above the raw connections of [`super::pipes`].
 //!
-//! What the nodes are told comes out of [`Links`], and what they send goes into it. The network of the plain cluster
-//! ([`super::network`]) moves nothing here: it is the contract. It writes down what the link layers took and
-//! reported, and every report and every frame is held against it: a peer is up before its first frame, none comes
-//! after it is down, the frames of a lane come in order and each once, those of a session come in no other, and
-//! when one end has given a session up, the other one does before either begins the next.
+//! In this mode [`super::network`] carries no frames. It is the reference model of the transport contract: it
+//! records the frames that the link layers accept, and every report and delivery is checked against it.
+//!
+//! * A peer is reported up before its first frame, and no frame follows the report that it is down.
+//! * The frames of a lane arrive in order, exactly once, and only in the session in which they were sent.
+//! * Both ends see a session end before either sees the next one begin.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,17 +20,17 @@ use crate::transport::link::{DownReason, Effect, LinkConfig, LinkRules, LinkStat
 use crate::transport::{Frame, Lane, SendError, Terms};
 use crate::types::Peer;
 
-/// How late a link layer may look at its timers.
+/// The longest that a link layer's timer may be overdue.
 const LAG: Time = Time::from_millis(100);
-/// A frame that is under way for so long is given up with its link, whatever moves.
+/// A frame in flight for this long makes its sender disconnect, even if the connection makes progress.
 const GIVEN_UP: Time = Time::from_millis(7000);
-/// How many connections a pair may have at once.
+/// The most connections that one end may have with a peer and still dial.
 const MOST: usize = 4;
-/// How long a place waits before it dials again, and at most.
+/// The base and the maximum of the exponential backoff between dials.
 const REDIAL: Time = Time::from_millis(5);
 const REDIAL_MAX: Time = Time::from_millis(80);
 
-/// What the link layers of a run came to.
+/// The counters of the link layers and raw connections in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkTally {
     /// Connections that were opened.
@@ -38,20 +39,20 @@ pub struct LinkTally {
     pub broken: u64,
     /// Packets that were lost.
     pub lost: u64,
-    /// Sessions that both ends were told of.
+    /// Sessions that were reported up at both ends.
     pub sessions: u64,
-    /// Of those, sessions in place of an earlier one between the same two lives.
+    /// Those sessions that replaced an earlier one between the same two incarnations.
     pub replaced: u64,
-    /// How often an end went on with its session on a new connection.
+    /// The number of times that an end resumed its session on a new connection.
     pub resumed: u64,
-    /// Frames that came out of a link layer.
+    /// Frames that a link layer delivered to its node.
     pub frames: u64,
-    /// Frames that came on a connection again and were dropped.
+    /// Frames that a link layer dropped as duplicates.
     pub duplicates: u64,
 }
 
 impl LinkTally {
-    /// Adds another one's numbers.
+    /// Adds the counters of another run.
     pub fn add(&mut self, other: &LinkTally) {
         self.opened += other.opened;
         self.broken += other.broken;
@@ -64,31 +65,31 @@ impl LinkTally {
     }
 }
 
-/// A session: the lives at both ends, the lower place first, and the number that the link layers gave it.
+/// Identifies a session: the incarnations at both ends, lower place first, and the link layers' session id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Key {
     lives: [u64; 2],
     id: u64,
 }
 
-/// The link layers of a cluster and what is below them.
+/// The link layers of a cluster and the raw connections below them.
 #[derive(Clone, Debug)]
 pub(super) struct Linked {
     config: LinkConfig,
     rules: LinkRules,
     links: Vec<Option<Links>>,
     pub(super) pipes: Pipes,
-    /// Places whose node has not been told yet of all that its link layer decided.
+    /// By place: the link layer may have effects that it has not yet reported to its node.
     pending: Vec<bool>,
-    /// Connections that wait for room to write.
+    /// By place: the connections that wait for capacity to write.
     blocked: Vec<BTreeSet<RawId>>,
-    /// What a sender holds because its queue is full: by sender and receiver.
+    /// By sender and receiver: for each lane, a frame that the link layer did not accept, to be retried.
     stash: BTreeMap<(usize, usize), [Option<Frame>; 3]>,
-    /// The session that the first place was last told of the second.
+    /// By observer and peer: the session that was last reported up.
     told: BTreeMap<(usize, usize), Key>,
-    /// How often the first place has dialled the second in vain, and when it may again.
+    /// By dialler and peer: the connections lost since the last session began, and the earliest next dial.
     redial: BTreeMap<(usize, usize), (u32, Time)>,
-    /// A promise that was broken while a node acted.
+    /// A contract violation found during a node's input. The next flush returns it.
     pub(super) broken: Option<Violation>,
     tally: LinkTally,
 }
@@ -138,13 +139,15 @@ impl Linked {
         self.tally.duplicates += links.stats().duplicates;
     }
 
-    /// Whether this place may dial that one now: it has no connection with it, and has waited long enough.
+    /// True if both nodes run, no cut separates them, `a` has no connection with `b`, and its backoff has
+    /// passed.
     pub(super) fn may_dial(&self, a: usize, b: usize, now: Time) -> bool {
         let both = self.links[a].is_some() && self.links[b].is_some();
         let waits = self.redial.get(&(a, b)).is_some_and(|(_, at)| *at > now);
         a != b && both && !waits && !self.pipes.is_cut(a, b) && self.pipes.held_by(a, b) == 0
     }
 
+    /// Records that `at` has lost a connection, and backs off its next dial.
     fn lost(&mut self, at: usize, raw: RawId, now: Time) {
         let (attempts, again) = self.redial.entry((at, Pipes::other_end(raw, at))).or_default();
         *again = now
@@ -153,7 +156,7 @@ impl Linked {
         self.blocked[at].remove(&raw);
     }
 
-    /// Whether this place's link layer has still the session that its node was last told of.
+    /// True if the link layer of `at` still has the session that it last reported up.
     fn stands(&self, at: usize, of: usize, peer: &Peer) -> bool {
         let id = self.links[at].as_ref().and_then(|links| links.session_id(peer));
         id.is_some() && id == self.told.get(&(at, of)).map(|key| key.id)
@@ -163,7 +166,7 @@ impl Linked {
         self.pending[place]
     }
 
-    /// Whether a node has to be told something, or something to send waits for room.
+    /// True if a link layer has unreported effects, or a frame waits for capacity.
     pub(super) fn is_any_pending(&self) -> bool {
         self.pending.contains(&true) || !self.stash.is_empty()
     }
@@ -300,7 +303,7 @@ impl Cluster {
             linked.pipes.cut(a, b, true);
         }
         for nth in 0..MOST {
-            // who is told loses it, and the next one is the first
+            // An end that notices a break forgets the connection, so the next one moves to index 0.
             self.break_link(a, b, if seen == Seen::Nobody { nth } else { 0 }, 0, seen)?;
         }
         for _ in 0..if seen == Seen::Both { MOST } else { 0 } {
@@ -328,7 +331,7 @@ impl Cluster {
         self.die(place, false)
     }
 
-    /// An input of the link layer, after all that came of the one before.
+    /// Gives an input to the link layer, after reporting all effects of the previous one.
     fn link_input(&mut self, place: usize, act: impl FnOnce(&mut Links, Time)) -> Checked {
         self.carry_out(place)?;
         let now = self.now;
@@ -341,7 +344,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether no link layer has given a session up whose end its node has yet to be told of.
+    /// True unless a link layer has ended a session that both nodes still see as up.
     pub(super) fn is_decided(&self) -> bool {
         self.linked.is_none() || self.net().pairs().all(|(a, b)| self.is_decided_between(a, b))
     }
@@ -350,13 +353,13 @@ impl Cluster {
         !self.net().link(a, b).0.connected() || self.stands(a, b)
     }
 
-    /// Tells the node all that its link layer has decided, and then writes.
+    /// Reports all effects of the link layer to its node, then flushes.
     pub(super) fn carry_out(&mut self, place: usize) -> Checked {
         while self.report(place)? {}
         Ok(())
     }
 
-    /// Tells the node the next thing; whether there was any.
+    /// Reports the next effect, or flushes if there is none. Returns true if there was one.
     fn report(&mut self, place: usize) -> Result<bool, Violation> {
         let Some(linked) = self.linked.as_mut().filter(|linked| linked.pending[place]) else {
             return Ok(false);
@@ -369,7 +372,7 @@ impl Cluster {
         self.effect(place, effect).map(|()| true)
     }
 
-    /// Writes what the link layer has, once its node knows all that it decided.
+    /// Writes the link layer's packets to its connections, unless it has unreported effects.
     pub(super) fn flush(&mut self, place: usize) -> Checked {
         let now = self.now;
         let Some(linked) = self.linked.as_mut().filter(|linked| !linked.pending[place]) else {
@@ -386,8 +389,7 @@ impl Cluster {
                     Output::Packet(packet) => {
                         let ours = linked.told.get(&(place, other));
                         if packet.lane().is_some() && ours != linked.told.get(&(other, place)) {
-                            let what =
-                                format!("n{place} writes a frame before n{other} was told of the session");
+                            let what = format!("n{place} wrote a frame before n{other} saw the session up");
                             linked.broken.get_or_insert_with(|| contract(what));
                         }
                         linked.pipes.write(raw, place, packet);
@@ -412,7 +414,8 @@ impl Cluster {
         linked.broken.take().map_or(Ok(()), Err)
     }
 
-    /// Time goes by; less than asked for if a timer would be late, or a frame that moves be under way for too long.
+    /// Advances time, but not so far that a link timer is too late or a frame on a working connection stays
+    /// in flight for too long. Disconnects links on which a frame has expired.
     pub(super) fn pass_linked(&mut self, time: Time) -> Checked {
         for place in 0..self.len() {
             self.carry_out(place)?;
@@ -434,7 +437,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Since when the oldest frame is under way in the directions that count.
+    /// Returns the send time of the oldest frame in flight, among the directions that `counts` accepts.
     fn oldest(&self, counts: impl Fn(usize, usize) -> bool) -> Option<Time> {
         let both = |(a, b)| [(a, b), (b, a)];
         let fronts = self.net().pairs().flat_map(both).filter_map(|(from, to)| {
@@ -446,7 +449,7 @@ impl Cluster {
         fronts.min()
     }
 
-    /// Whether one connection carries the session at both ends and moves.
+    /// True if both ends carry the session on the same connection, and it delivers in this direction.
     fn flows(&self, from: usize, to: usize) -> bool {
         let Some(linked) = &self.linked else { return false };
         let carrier = |at: usize, of: usize| linked.links[at].as_ref()?.connection(&self.peer(of).node);
@@ -454,7 +457,7 @@ impl Cluster {
         raw.is_some_and(|raw| linked.pipes.flows(raw, from, to))
     }
 
-    /// Whether both link layers have still the session that both nodes were told of.
+    /// True if both link layers still have the session that they reported up, or if there are no link layers.
     pub(super) fn stands(&self, a: usize, b: usize) -> bool {
         let Some(linked) = &self.linked else { return true };
         let (link, side) = self.net().link(a, b);
@@ -463,62 +466,62 @@ impl Cluster {
     }
 }
 
-// What the link layers report.
+// Reports from the link layers, each checked against the contract.
 impl Cluster {
     fn effect(&mut self, place: usize, effect: Effect) -> Checked {
         match effect {
             Effect::Up(peer) => self.link_up(place, peer),
             Effect::Down(peer, DownReason::Broken) => {
-                Err(contract(format!("n{place} takes what {peer} says for impossible")))
+                Err(contract(format!("n{place} reports a protocol violation by {peer}")))
             }
             Effect::Down(peer, _) => self.link_down(place, &peer),
             Effect::Suspect(peer) => self.link_suspect(place, &peer, true),
             Effect::Resumed(peer) => self.link_suspect(place, &peer, false),
             Effect::Frame(peer, frame) => self.link_frame(place, &peer, frame),
             Effect::Room(peer) => self.link_room(place, &peer),
-            // a late word of an earlier life is refused
+            // Expected when a late handshake of an earlier incarnation arrives.
             Effect::Refused { .. } => Ok(()),
             Effect::Superseded { live } => {
-                Err(contract(format!("{} is told that {live} holds its name", self.peer(place))))
+                Err(contract(format!("{} is reported superseded by {live}", self.peer(place))))
             }
-            Effect::Reborn => Err(contract(format!("{} takes another incarnation", self.peer(place)))),
+            Effect::Reborn => Err(contract(format!("{} changed its incarnation", self.peer(place)))),
         }
     }
 
-    /// The place of this peer, if it may be reported to `place` as one that is up.
+    /// Returns the place of `peer`, after checking that `place` currently sees it as up.
     fn reported(&self, place: usize, peer: &Peer, what: &str) -> Result<usize, Violation> {
         let of = self.place_of(peer).filter(|of| *of != place);
-        let of = of.ok_or_else(|| contract(format!("n{place} is told of {peer}, {what}: there is none")))?;
+        let of = of.ok_or_else(|| contract(format!("n{place}: {what} reported for unknown {peer}")))?;
         let (link, side) = self.net().link(place, of);
         match link.is_up(side, peer.incarnation.get()) {
             true => Ok(of),
-            false => Err(contract(format!("n{place} is told of {peer}, {what}, while it is not up"))),
+            false => Err(contract(format!("n{place}: {what} reported for {peer}, which is not up"))),
         }
     }
 
     fn link_up(&mut self, place: usize, peer: Peer) -> Checked {
         let of = self.place_of(&peer).filter(|of| *of != place);
-        let of = of.ok_or_else(|| contract(format!("n{place} is told that {peer} is up: there is none")))?;
+        let of = of.ok_or_else(|| contract(format!("n{place}: unknown {peer} reported up")))?;
         let mut lives = [self.life(place).life, peer.incarnation.get()];
         if place > of {
             lives.reverse();
         }
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let id = linked.at(place).and_then(|links| links.session_id(&peer));
-        let id = id.ok_or_else(|| contract(format!("n{place} is told of {peer} without a session")))?;
+        let id = id.ok_or_else(|| contract(format!("n{place}: {peer} reported up without a session")))?;
         let key = Key { lives, id };
         let before = linked.told.insert((place, of), key);
         let theirs = linked.told.get(&(of, place)).copied();
         linked.redial.remove(&(place, of));
         if before == Some(key) {
-            return Err(contract(format!("n{place} is told of a session with {peer} again")));
+            return Err(contract(format!("n{place}: a session with {peer} reported up again")));
         }
         let (link, side) = self.net.link_mut(place, of);
         if link.ends[side] == End::Up {
-            return Err(contract(format!("n{place} is told that {peer} is up, which is up")));
+            return Err(contract(format!("n{place}: {peer} reported up while already up")));
         }
         if link.ends[1 - side] == End::Up && theirs != Some(key) {
-            let what = format!("n{place} is told that {peer} is up, which has not given the last session up");
+            let what = format!("n{place}: {peer} reported up before it ended the previous session");
             return Err(contract(what));
         }
         if link.closed() {
@@ -542,11 +545,12 @@ impl Cluster {
         let now = self.now;
         if let Some(linked) = self.linked.as_mut() {
             linked.stash.remove(&(place, of));
-            // the next session may be there already, but whoever sends now means the one that is over
+            // The next session may already exist, but a send at this point addresses the one that has ended,
+            // so the link layer must refuse it.
             let late = Frame::new(Lane::Data, "late", "");
             if linked.at(place).is_some_and(|links| links.try_send(peer, late, now).is_ok()) {
                 return Err(contract(format!(
-                    "n{place}'s link takes a frame to {peer}, which is being reported down"
+                    "n{place}'s link accepted a frame for {peer}, which is being reported down"
                 )));
             }
         }
@@ -558,7 +562,7 @@ impl Cluster {
         let of = self.reported(place, peer, if suspect { "suspect" } else { "resumed" })?;
         let (link, side) = self.net.link_mut(place, of);
         if std::mem::replace(&mut link.suspect[side], suspect) == suspect {
-            return Err(contract(format!("n{place} is told twice: {peer} suspect {suspect}")));
+            return Err(contract(format!("n{place}: {peer} reported twice as suspect={suspect}")));
         }
         self.stale = true;
         let now = self.now;
@@ -569,7 +573,7 @@ impl Cluster {
     }
 
     fn link_room(&mut self, place: usize, peer: &Peer) -> Checked {
-        let of = self.reported(place, peer, "room")?;
+        let of = self.reported(place, peer, "capacity")?;
         let (link, side) = self.net.link_mut(place, of);
         link.room[side] |= std::mem::take(&mut link.full[side]);
         link.wake[side] = true;
@@ -577,21 +581,22 @@ impl Cluster {
         Ok(())
     }
 
-    /// A frame came out: it must be the next one that went in at the other end, in this very session.
+    /// Checks that a delivered frame is the oldest one that the peer sent on this lane in this session, then
+    /// gives it to the node.
     fn link_frame(&mut self, place: usize, peer: &Peer, frame: Frame) -> Checked {
         let of = self.reported(place, peer, "a frame")?;
         let lane = frame.lane;
         let (link, side) = self.net.link_mut(place, of);
         if !link.open {
             return Err(contract(format!(
-                "n{place} gets a frame of {peer}, which was not told of the session"
+                "n{place} received a frame from {peer}, which has not seen the session up"
             )));
         }
         let next = link.lanes[1 - side][lane.index()].pop_front();
         let same = next.as_ref().is_some_and(|next| next.head == frame.head && next.body == frame.body);
         if !same {
-            let what = if next.is_some() { "another one was next" } else { "none is under way" };
-            return Err(contract(format!("n{place} gets a frame of {peer} on {lane:?}, but {what}")));
+            let what = if next.is_some() { "another one was next" } else { "none is in flight" };
+            return Err(contract(format!("n{place} received a frame from {peer} on {lane:?}, but {what}")));
         }
         if let Some(linked) = self.linked.as_mut() {
             linked.tally.frames += 1;
@@ -599,7 +604,7 @@ impl Cluster {
         self.hand_over(of, place, peer, frame)
     }
 
-    /// The node's sender takes what it has for a peer, as long as there is room.
+    /// Moves the node's pending messages for a peer into the link layer, until that refuses one on each lane.
     pub(super) fn send_linked(&mut self, from: usize, to: usize) -> Checked {
         let (link, side) = self.net.link_mut(from, to);
         link.wake[side] = false;
@@ -647,9 +652,9 @@ impl Cluster {
     }
 }
 
-// Whole-cluster moves.
+// Compound steps.
 impl Cluster {
-    /// As [`Cluster::run`]: one round in a fixed order.
+    /// Runs one round of [`Cluster::run`] in a fixed order. Returns true if any step was enabled.
     pub(super) fn run_once_linked(&mut self) -> Result<bool, Violation> {
         let mut moved = false;
         let mut step = |cluster: &mut Self, step: Step| {
@@ -688,7 +693,8 @@ impl Cluster {
         Ok(moved)
     }
 
-    /// The network is whole again: every pair of nodes must be linked before the link layers' times are over.
+    /// Repairs the raw network. All running nodes must then connect within twice the sum of the ping,
+    /// reconnect and handshake timeouts.
     pub(super) fn heal_linked(&mut self) -> Checked {
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         linked.pipes.heal();
@@ -702,8 +708,7 @@ impl Cluster {
                 break;
             }
             if self.now > limit {
-                let what =
-                    format!("nothing is broken for {limit:?}, and not all are linked\n{}", self.describe());
+                let what = format!("the healed mesh is still incomplete at {limit:?}\n{}", self.describe());
                 return Err(Violation::new("links", what));
             }
             self.apply(Step::Time(5))?;
@@ -711,7 +716,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether every pair of running nodes is linked, and nobody is taken for alive who is not.
+    /// True if all running nodes are connected, no link is disturbed, and no crashed node is still seen as
+    /// up.
     pub(super) fn is_meshed(&self) -> bool {
         let pair = |(a, b)| match self.node(a).is_some() && self.node(b).is_some() {
             true => self.connected(a, b),
@@ -724,7 +730,7 @@ impl Cluster {
         self.names.get(&peer.node).copied()
     }
 
-    /// What the link layers came to; nothing where there are none.
+    /// Returns the counters of the link layers, or zeros in a cluster without them.
     pub fn link_tally(&self) -> LinkTally {
         self.linked.as_ref().map(|linked| linked.tally()).unwrap_or_default()
     }

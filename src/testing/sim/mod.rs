@@ -1,8 +1,12 @@
-//! A cluster in one thread and in virtual time: the shipped nodes, a faulty network and an oracle.
+//! Deterministic simulation of the routing protocol: the production [`Node`](crate::node::Node)s on one
+//! thread in virtual time, with a faulty network and an [oracle](super::oracle).
 //!
-//! Two ways to use it. [`run`] draws a schedule from a seed: first faults, with safety checked at every step,
-//! then an end to all faults, after which the cluster has to converge. [`Cluster`] is moved by hand: a test
-//! decides which frame arrives next and which is held back.
+//! [`run`] draws a schedule from a seed and runs it in two phases. The first injects faults and checks safety
+//! at every step. The second ends all faults and requires the cluster to converge. A seed gives the same run
+//! on every platform, and a failing schedule is shrunk.
+//!
+//! A scripted test drives a [`Cluster`] directly, and decides which frame arrives next and which is held
+//! back.
 //!
 //! ```
 //! use muster_router::testing::sim::{Options, run};
@@ -39,58 +43,58 @@ use schedule::{Scheduler, Temper};
 /// The most replays that shrinking one failure may take.
 const SHRINK_ATTEMPTS: usize = 5_000;
 
-/// What a run is made of. Everything that is not given is drawn from the seed.
+/// The parameters of a run. All others are drawn from the seed.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seed: one seed, one run.
+    /// The seed. Equal options give equal runs.
     pub seed: u64,
-    /// How many places the cluster has; drawn from 3 to 7 if not given.
+    /// The number of places in the cluster. `None` draws it from 3 to 7.
     pub nodes: Option<usize>,
-    /// How many steps the phase with faults has.
+    /// The number of steps in the fault phase.
     pub steps: usize,
-    /// The rules in force.
+    /// The protocol rules, of which a mutation test breaks one.
     pub rules: Rules,
-    /// Whether a failing schedule is made short, which takes a while.
+    /// Whether to shrink a failing schedule, which takes up to 5,000 replays.
     pub shorten: bool,
-    /// Whether the nodes have their link layers, above raw connections that fail; and the rules in force there.
+    /// If set, each node runs a link layer with these rules, above raw connections that can fail.
     pub links: Option<LinkRules>,
 }
 
 impl Options {
-    /// The run of a seed.
+    /// Returns the defaults for `seed`: 6,000 steps, all rules intact, shrinking on and no link layers.
     pub fn of_seed(seed: u64) -> Self {
         Self { seed, nodes: None, steps: 6_000, rules: Rules::all(), shorten: true, links: None }
     }
 
-    /// With so many places.
+    /// Sets the number of places.
     #[must_use]
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = Some(nodes);
         self
     }
 
-    /// With so many steps in the phase with faults.
+    /// Sets the number of steps in the fault phase.
     #[must_use]
     pub fn steps(mut self, steps: usize) -> Self {
         self.steps = steps;
         self
     }
 
-    /// With a failing schedule as it is.
+    /// Turns off the shrinking of a failing schedule.
     #[must_use]
     pub fn unshortened(mut self) -> Self {
         self.shorten = false;
         self
     }
 
-    /// With the nodes' link layers above raw connections that fail, under these rules of theirs.
+    /// Gives each node a link layer with these rules, above raw connections that can fail.
     #[must_use]
     pub fn links(mut self, rules: LinkRules) -> Self {
         self.links = Some(rules);
         self
     }
 
-    /// Under these rules.
+    /// Sets the protocol rules.
     #[must_use]
     pub fn rules(mut self, rules: Rules) -> Self {
         self.rules = rules;
@@ -98,46 +102,46 @@ impl Options {
     }
 }
 
-/// What a run came to.
+/// The statistics of a run without a violation.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Inputs that nodes took.
+    /// The number of inputs that the nodes handled.
     pub steps: u64,
-    /// What the oracle saw.
+    /// The oracle's counters.
     pub tally: Tally,
-    /// From the end of the faults until every node was `Ready`.
+    /// The virtual time from the end of the faults until every node was `Ready`.
     pub heal_to_ready: Time,
-    /// The same in heartbeats.
+    /// `heal_to_ready` in heartbeat intervals.
     pub heal_beats: f64,
-    /// The longest that any join waited.
+    /// The longest time that a join waited for its result.
     pub longest_join: Time,
-    /// A hash over all that happened.
+    /// A hash of every step and every delivered frame head.
     pub trace: u64,
-    /// What the link layers came to, if the nodes had them.
+    /// The counters of the link layers, or zeros in a run without them.
     pub links: LinkTally,
 }
 
-/// A promise was broken: which, in which run, and the shortest schedule that was found to break it.
+/// A violated guarantee, with the run that violated it and the shortest failing schedule found.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The run.
+    /// The options of the run.
     pub options: Options,
-    /// What was broken.
+    /// The violation in the original run.
     pub violation: Violation,
-    /// How many places the cluster has.
+    /// The number of places in the cluster.
     pub nodes: usize,
-    /// Inputs that nodes had taken until then.
+    /// The number of inputs that the nodes had handled before the violation.
     pub steps: u64,
-    /// The shortened schedule; the faults end after it and the cluster is to converge.
+    /// The fault phase of the failing schedule, shrunk if [`Options::shorten`] is set.
     pub schedule: Vec<Step>,
-    /// What the shortened schedule breaks.
+    /// The violation that `schedule` causes.
     pub shortened: Violation,
-    /// How the nodes stood when it was broken.
+    /// The state of the nodes at that violation. Empty if shrinking is off.
     pub stand: String,
 }
 
 impl Failure {
-    /// The line that replays it.
+    /// Returns the shell command that replays the run in this repository.
     pub fn replay(&self) -> String {
         let Options { seed, nodes, steps, links, .. } = self.options;
         let links = if links.is_some() { "SIM_LINKS=1 " } else { "" };
@@ -156,18 +160,18 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// The frame of a run: what it begins with.
+/// The initial conditions of a run, drawn from its seed.
 #[derive(Clone, Debug)]
 struct Setup {
     nodes: usize,
     groups: usize,
     settings: Settings,
-    /// How many nodes begin connected and `Ready`.
+    /// The number of nodes that begin connected and `Ready`.
     ready: usize,
     temper: Temper,
-    /// How many frames a data lane holds.
+    /// The capacity of a data lane, in frames.
     room: usize,
-    /// The link layers, and how many frames a connection holds.
+    /// The configuration and rules of the link layers, and the capacity of a raw connection in frames.
     links: Option<(LinkConfig, LinkRules, usize)>,
 }
 
@@ -176,7 +180,7 @@ impl Setup {
         let most = [3, 4, 7][random.below(3)];
         let nodes = options.nodes.unwrap_or(random.between(3, most)).max(1);
         let few = [2, 4, 12, 40, 150][random.below(5)];
-        // a tenth of the runs has many, told by the seed so that the others stay what they were
+        // A tenth of the runs have many groups. Drawing a number for this would change every known seed.
         let groups = if options.seed % 10 == 7 { 600 } else { few };
         let mut settings = settings(random);
         settings.rules = options.rules;
@@ -202,7 +206,7 @@ impl Setup {
     }
 }
 
-/// Short times and small steps, so that much happens within few steps.
+/// Draws short timeouts and small work budgets, so that a few steps reach many protocol states.
 fn settings(random: &mut Random) -> Settings {
     let ms = Time::from_millis;
     let mut settings = Settings::from(&Config::default());
@@ -221,14 +225,14 @@ fn settings(random: &mut Random) -> Settings {
     settings.dedupe_window = [8, 64, 1 << 20][random.below(3)];
     settings.max_unacknowledged = [16, 100, 1 << 20][random.below(3)];
     settings.hash_seed = random.next();
-    // not drawn of its own, so that older seeds stay the runs that they were
+    // Derived from `hash_seed`, because a further draw would change every known seed.
     settings.beat_peers = [64, 2, 1][(settings.hash_seed % 3) as usize];
     settings.run_from = if (settings.hash_seed >> 8).is_multiple_of(4) { 0 } else { settings.run_from };
     settings.hot_from = [0, 1, settings.hot_from, usize::MAX][(settings.hash_seed >> 16) as usize % 4];
     settings
 }
 
-/// The times of links, as short as those of the nodes; how many frames a connection holds.
+/// Draws link timeouts as short as those of the nodes, and the capacity of a raw connection in frames.
 fn link_config(random: &mut Random, room: usize) -> (LinkConfig, usize) {
     let ms = Time::from_millis;
     let config = LinkConfig {
@@ -246,10 +250,10 @@ fn link_config(random: &mut Random, room: usize) -> (LinkConfig, usize) {
     (config, [1, 8, usize::MAX, usize::MAX][random.below(4)])
 }
 
-/// Runs one seed: faults first, then convergence.
+/// Runs one seed: the fault phase, then convergence.
 ///
 /// # Errors
-/// The promise that was broken, with a schedule made short.
+/// Returns the first violation. A panic in a node counts as one.
 pub fn run(options: &Options) -> Result<Report, Box<Failure>> {
     let mut random = Random::new(options.seed);
     let setup = Setup::draw(options, &mut random);

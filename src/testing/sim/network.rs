@@ -1,7 +1,9 @@
-//! The network between simulated nodes: one link a pair, three lanes a direction, no clock of its own.
+//! The network between simulated nodes: one link per pair, with three FIFO lanes per direction. It has no
+//! clock and no delays; the schedule decides when a frame arrives.
 //!
-//! A link is opened at one end first and closed at one end first, as real ones are. Frames flow when both
-//! ends have been told; frames of a closed session reach nobody, or the other end until it is told as well.
+//! A session is reported up at one end first, and down at one end first. Frames are delivered only after both
+//! ends have seen it up. When one end closes, the frames addressed to it are lost. The frames that it sent
+//! are either lost too, or delivered until the other end closes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +17,7 @@ use crate::transport::link::Links;
 use crate::transport::{self, Lane, SendError};
 use crate::types::{NodeId, Peer};
 
-/// What is on its way.
+/// A frame in flight.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Frame {
     pub(super) sent: Time,
@@ -23,30 +25,30 @@ pub(super) struct Frame {
     pub(super) body: Bytes,
 }
 
-/// Both directions between two places, from the side of the lower one (0) and the higher one (1).
+/// Both directions between two places. Each array is indexed by side: 0 is the lower place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Link {
-    /// Counts the sessions of this pair; of two times with the same number and both ends up, nothing was
-    /// lost in between.
+    /// The number of the current session. If it is equal at two moments at which both ends are up, no frame
+    /// was lost in between.
     pub(super) session: u32,
     pub(super) ends: [End; 2],
     /// Both ends have been up at the same time in this session.
     pub(super) open: bool,
-    /// The lives at both ends of this session.
+    /// The incarnations at the two ends of this session.
     pub(super) lives: [u64; 2],
-    /// An end that has yet to be told that this earlier life of the other is down.
+    /// An earlier incarnation of the peer that has yet to be reported down to this end.
     pub(super) old: [Option<u64>; 2],
-    /// Which end takes the other for suspect.
+    /// This end suspects the peer.
     pub(super) suspect: [bool; 2],
-    /// Nothing is delivered from this end.
+    /// No frame from this end is delivered.
     pub(super) blocked: [bool; 2],
-    /// Lanes that the hand of a test holds back, from this end.
+    /// The lanes from this end that a scripted test holds back.
     pub(super) held: [[bool; 3]; 2],
-    /// This end's sender has been woken.
+    /// This end has control or bulk messages to transmit.
     pub(super) wake: [bool; 2],
-    /// This end was told that the data lane is full, and it is no longer.
+    /// The data lane has capacity again, and this end has yet to be notified.
     pub(super) room: [bool; 2],
-    /// This end was told that the data lane is full.
+    /// A send on this end's data lane returned `Busy`.
     pub(super) full: [bool; 2],
     pub(super) lanes: [[VecDeque<Frame>; 3]; 2],
 }
@@ -56,12 +58,12 @@ impl Link {
         !self.ends.contains(&End::Up)
     }
 
-    /// Whether the end `side` has been told that this life of the other is up, and not that it is down.
+    /// True if the end `side` currently sees this incarnation of its peer as up.
     pub(super) fn is_up(&self, side: usize, life: u64) -> bool {
         self.ends[side] == End::Up && self.lives[1 - side] == life
     }
 
-    /// Both ends have been told of this session and neither of its end.
+    /// True if both ends currently see this session as up.
     pub(super) fn connected(&self) -> bool {
         self.open && self.ends == [End::Up; 2]
     }
@@ -84,7 +86,8 @@ impl Link {
         self.lives = lives;
     }
 
-    /// The end `side` is over; what was on its way to it is gone.
+    /// Closes the end `side` and drops the frames addressed to it. With `lose`, also drops the frames that it
+    /// sent.
     pub(super) fn end(&mut self, side: usize, lose: bool) {
         self.ends[side] = End::Gone;
         self.suspect[side] = false;
@@ -103,7 +106,7 @@ impl Link {
         }
     }
 
-    /// Whether the next frame of this lane may be delivered now.
+    /// True if this lane has a frame that may be delivered now.
     pub(super) fn may_deliver(&self, from_side: usize, lane: Lane) -> bool {
         self.open
             && self.ends[1 - from_side] == End::Up
@@ -116,23 +119,22 @@ impl Link {
 pub(super) type Network = Mesh<Link>;
 
 impl Network {
-    /// When the oldest frame under way was sent.
+    /// Returns the send time of the oldest frame in flight.
     pub(super) fn oldest(&self) -> Option<Time> {
         let fronts = self.iter().flat_map(|link| link.lanes.iter().flatten());
         fronts.filter_map(|lane| lane.front()).map(|frame| frame.sent).min()
     }
 
-    /// How many frames are under way.
     pub(super) fn in_flight(&self) -> usize {
         self.iter().flat_map(|link| link.lanes.iter().flatten()).map(VecDeque::len).sum()
     }
 
-    /// Whether any sender was woken.
+    /// True if any end has control or bulk messages to transmit.
     pub(super) fn woken(&self) -> bool {
         self.iter().any(|link| link.wake != [false; 2])
     }
 
-    /// Whether any link is opening, closing, suspect, blocked or full.
+    /// True if any link is opening, closing, suspect, blocked or under back-pressure.
     pub(super) fn disturbed(&self) -> bool {
         self.iter().any(|l| {
             l.suspect != [false; 2]
@@ -145,20 +147,21 @@ impl Network {
     }
 }
 
-/// One node's way out for the data lane.
+/// The [`Wire`] through which one node sends data frames during one input.
 pub(super) struct Out<'a> {
     pub(super) net: &'a mut Network,
     pub(super) names: &'a BTreeMap<NodeId, usize>,
     pub(super) from: usize,
-    /// How many frames a lane holds.
+    /// The capacity of a data lane, in frames.
     pub(super) room: usize,
     pub(super) now: Time,
-    /// What was sent: the broadcast's origin and number, and where to.
+    /// The origin, sequence number and destination place of each broadcast payload sent.
     pub(super) sent: Vec<(Peer, u64, usize)>,
     pub(super) busy: bool,
-    /// The node's link layer, where there is one: then the lanes here only say what it has taken.
+    /// The node's link layer, if it has one. The lanes of `net` then only record the frames that it accepted.
     pub(super) links: Option<&'a mut Links>,
-    /// It took a frame to this place, whose node this one had not been told of.
+    /// Set if the link layer accepted a frame for this place before reporting its node up, which violates the
+    /// transport contract.
     pub(super) untold: Option<usize>,
 }
 

@@ -1,31 +1,34 @@
-//! Raw connections between places: what lies below the link layers. Packets arrive whole and in order until the
-//! connection breaks; then an end of what was on its way is lost, and each end finds out for itself, or never.
+//! The raw connections below the link layers, modelled on TCP.
+//!
+//! Packets arrive whole and in order until a connection breaks. Then a suffix of the packets in flight is
+//! lost, and each end notices separately or never. A schedule can also drop or duplicate a single packet,
+//! which marks the connection as inexact.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::transport::link::{Packet, RawId};
 
-/// What comes out of a connection at its far end.
+/// An event at the receiving end of a connection.
 #[derive(Clone, Debug)]
 pub(super) enum Item {
-    /// Somebody has dialled.
+    /// The other end has dialled.
     Opened,
     Packet(Packet),
-    /// It is over.
+    /// The connection has closed.
     Closed,
 }
 
-/// One connection, from the side of who dialled (0) and who was dialled (1).
+/// One connection. Each array is indexed by side: 0 is the dialler and 1 the acceptor.
 #[derive(Clone, Debug)]
 struct Connection {
     ends: [usize; 2],
-    /// This end's link layer has it.
+    /// This end's link layer has the connection open.
     held: [bool; 2],
-    /// This end will never have it again.
+    /// This end has closed the connection, or will never learn of it.
     gone: [bool; 2],
-    /// Nothing gets through any more, and nobody is told.
+    /// The connection silently delivers nothing.
     dead: bool,
-    /// A packet was lost or doubled in its middle, which is more than a connection may do.
+    /// A packet was dropped or duplicated in mid-stream, which TCP would not do.
     inexact: bool,
     ways: [VecDeque<Item>; 2],
 }
@@ -36,17 +39,17 @@ impl Connection {
     }
 }
 
-/// Where everything on its way is.
+/// All raw connections, with the faults that apply to them.
 #[derive(Clone, Debug)]
 pub(super) struct Pipes {
-    /// By pair, the lower place first, and in the order in which they were opened.
+    /// Keyed by pair (lower place first) and by opening order.
     connections: BTreeMap<((usize, usize), u64), Connection>,
     last: u64,
-    /// Directions in which nothing moves.
+    /// Stalled directions, as sender and receiver.
     held: BTreeSet<(usize, usize)>,
     /// Pairs that cannot connect, the lower place first.
     cut: BTreeSet<(usize, usize)>,
-    /// How many frames a direction of a connection holds.
+    /// The capacity of one direction of a connection, in packets that carry a frame.
     width: usize,
     pub(super) opened: u64,
     pub(super) broken: u64,
@@ -57,7 +60,7 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
     (a.min(b), a.max(b))
 }
 
-/// The pair is told by the number, so that no table of them is needed.
+/// Encodes the pair in the connection id, which saves a lookup table.
 fn raw_id(number: u64, (low, high): (usize, usize)) -> RawId {
     RawId(number << 16 | (low as u64) << 8 | high as u64)
 }
@@ -97,9 +100,9 @@ impl Pipes {
     }
 }
 
-// What a schedule can see.
+// Getters.
 impl Pipes {
-    /// How many connections of this pair have something for `to` that may arrive now.
+    /// Returns the number of connections that can deliver an item from `from` to `to` now.
     pub(super) fn ready(&self, from: usize, to: usize) -> usize {
         self.carryable(from, to).count()
     }
@@ -113,7 +116,7 @@ impl Pipes {
             .map(|(raw, _)| raw)
     }
 
-    /// How many connections of this pair the end `at` has.
+    /// Returns the number of connections with `of` that `at` has open.
     pub(super) fn held_by(&self, at: usize, of: usize) -> usize {
         self.between(at, of).filter(|(_, connection)| connection.held[connection.side(at)]).count()
     }
@@ -126,18 +129,18 @@ impl Pipes {
         self.cut.contains(&pair(a, b))
     }
 
-    /// Whether what is written on this connection arrives.
+    /// True if the connection is open at both ends and delivers in this direction.
     pub(super) fn flows(&self, raw: RawId, from: usize, to: usize) -> bool {
         let alive = |connection: &Connection| !connection.dead && connection.held == [true; 2];
         !self.is_held(from, to) && self.connections.get(&key_of(raw)).is_some_and(alive)
     }
 
-    /// Whether it has delivered everything whole and in order.
+    /// True if the connection exists and has neither dropped nor duplicated a packet.
     pub(super) fn is_exact(&self, raw: RawId) -> bool {
         self.connections.get(&key_of(raw)).is_some_and(|connection| !connection.inexact)
     }
 
-    /// Whether a frame more fits into this direction.
+    /// True if this direction has capacity for another frame.
     pub(super) fn has_room(&self, raw: RawId, from: usize) -> bool {
         let Some(connection) = self.connections.get(&key_of(raw)) else { return true };
         let frame = |item: &&Item| matches!(item, Item::Packet(packet) if packet.lane().is_some());
@@ -145,16 +148,15 @@ impl Pipes {
             || connection.ways[connection.side(from)].iter().filter(frame).count() < self.width
     }
 
-    /// Who is at the other end.
     pub(super) fn other_end(raw: RawId, place: usize) -> usize {
         let (low, high) = key_of(raw).0;
         if low == place { high } else { low }
     }
 }
 
-// What happens to them.
+// Events.
 impl Pipes {
-    /// `a` has a connection with `b`, which will learn of it.
+    /// Opens a connection at `a`, and queues its opening for `b`. Returns `None` if the pair is cut.
     pub(super) fn dial(&mut self, a: usize, b: usize) -> Option<RawId> {
         if self.is_cut(a, b) {
             return None;
@@ -173,11 +175,11 @@ impl Pipes {
         Some(raw_id(self.last, pair(a, b)))
     }
 
-    /// The end `from` has written this.
+    /// Queues a packet from `from`, or counts it as lost.
     pub(super) fn write(&mut self, raw: RawId, from: usize, packet: Packet) {
         let Some(connection) = self.get_mut(raw) else { return };
         let side = connection.side(from);
-        // its own end may be over already, though the link layer is told of it next
+        // The writer's own end may be closed before its link layer learns of that.
         if connection.dead || !connection.held[side] || connection.gone[1 - side] {
             self.lost += 1;
         } else {
@@ -185,7 +187,7 @@ impl Pipes {
         }
     }
 
-    /// The end `at` has closed it, after what it wrote.
+    /// Closes the end `at`. The other end sees the close after the packets already written.
     pub(super) fn close(&mut self, raw: RawId, at: usize) {
         let Some(connection) = self.get_mut(raw) else { return };
         let side = connection.side(at);
@@ -197,8 +199,8 @@ impl Pipes {
         self.forget_if_over(raw);
     }
 
-    /// The next thing that arrives on the `nth` connection that has anything; `None` if nothing does, or nobody is
-    /// there.
+    /// Takes the next item from the `nth` connection that has one. Returns `None` if none has, and no item if
+    /// the receiving end is not open.
     pub(super) fn carry(&mut self, from: usize, to: usize, nth: usize) -> Option<(RawId, Option<Item>)> {
         let count = self.ready(from, to);
         let raw = self.carryable(from, to).nth(nth % count.max(1))?;
@@ -229,8 +231,9 @@ impl Pipes {
         self.between(at, of).filter(held).nth(nth % count.max(1)).map(|(raw, _)| raw)
     }
 
-    /// The `nth` connection that `at` has with `of` breaks. `at` is told now if `seen`; of what it sent the first
-    /// `keep` still arrive and then the other end is told, or nothing does (`None`): the other end is never told.
+    /// Breaks the `nth` connection that `at` has with `of`. If `seen`, the end `at` closes at once. With
+    /// `Some(keep)`, the first `keep` items from `at` still arrive, followed by the close. With `None`,
+    /// nothing arrives and `of` is never notified.
     pub(super) fn break_nth(
         &mut self,
         at: usize,
@@ -260,7 +263,7 @@ impl Pipes {
         if seen {
             (connection.held[side], connection.gone[side]) = (false, true);
         }
-        // who was dialled and never heard of it will not
+        // An acceptor that has not seen the opening never will.
         if connection.dead && !connection.held[1 - side] {
             connection.gone[1 - side] = true;
         }
@@ -268,7 +271,7 @@ impl Pipes {
         self.forget_if_over(raw);
     }
 
-    /// The next packet from one to the other is lost, or will arrive twice; what follows it arrives.
+    /// Drops (`lost`) or duplicates the next packet from `from` to `to`. Later packets arrive normally.
     pub(super) fn drop_or_repeat(&mut self, from: usize, to: usize, nth: usize, lost: bool) {
         let count = self.ready(from, to);
         let Some(raw) = self.carryable(from, to).nth(nth % count.max(1)) else { return };
@@ -298,8 +301,8 @@ impl Pipes {
         };
     }
 
-    /// Nobody is at this place any more. What it wrote still arrives, and then the others are told; or, if it
-    /// vanished, they are not.
+    /// Breaks all connections of a node that has ended. Its packets still arrive, followed by the close. If
+    /// it `vanished`, neither does.
     pub(super) fn leave(&mut self, place: usize, vanished: bool) {
         let here = |(raw, connection): (&((usize, usize), u64), &Connection)| {
             let side = connection.side(place);
@@ -312,7 +315,7 @@ impl Pipes {
         }
     }
 
-    /// The network is whole again: nothing stands, and who holds a connection that is dead is told so.
+    /// Ends all stalls and cuts, and queues a close for every end that still has a dead connection open.
     pub(super) fn heal(&mut self) {
         self.held.clear();
         self.cut.clear();

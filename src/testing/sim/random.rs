@@ -1,35 +1,36 @@
-//! Random numbers from one seed, the same on every platform and in every release.
+//! The simulators' random generator. Its sequence is the same on every platform and in every release, because
+//! tests keep the seeds that found a bug.
 
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-/// A small generator (xoshiro256++), seeded by splitmix64.
+/// A xoshiro256++ generator, seeded through SplitMix64. It is not cryptographically secure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Random(Xoshiro256PlusPlus);
 
 impl Random {
-    /// Of this seed; equal seeds give equal numbers.
+    /// Creates a generator. Equal seeds give equal sequences.
     pub fn new(seed: u64) -> Self {
         Self(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
-    /// Any 64 bits.
-    #[allow(clippy::should_implement_trait, reason = "it never ends, and callers want no Option")]
+    /// Returns the next 64 random bits.
+    #[allow(clippy::should_implement_trait, reason = "the sequence is endless, so an Option is noise")]
     pub fn next(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// A number below `bound`; 0 for 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
         ((u128::from(self.next()) * bound as u128) >> 64) as usize
     }
 
-    /// A number of a range, both ends included.
+    /// Returns a number in `low..=high`, or `low` if that range is empty.
     pub fn between(&mut self, low: usize, high: usize) -> usize {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability `1 / n`, and always if `n` is 0.
     pub fn one_in(&mut self, n: usize) -> bool {
         self.below(n) == 0
     }
@@ -45,7 +46,7 @@ mod tests {
         let first: Vec<u64> = (0..3).map(|_| random.next()).collect();
         let mut again = Random::new(1);
         assert_eq!(first, (0..3).map(|_| again.next()).collect::<Vec<_>>());
-        assert_eq!(first[0], 14_971_601_782_005_023_387, "pinned: a seed found must stay a seed");
+        assert_eq!(first[0], 14_971_601_782_005_023_387, "known seeds depend on this sequence");
     }
 
     #[test]

@@ -1,4 +1,7 @@
-//! Draws the next step of a schedule: mostly frames and work, sometimes a fault.
+//! Draws the steps of the fault phase: mostly deliveries and background work, and sometimes a fault.
+//!
+//! Each run draws its own mix of steps (swarm testing). Every draw, and the order of the draws, is part of a
+//! seed's meaning: changing one invalidates the seeds that the mutation tests keep.
 
 use super::cluster::Cluster;
 use super::random::Random;
@@ -6,30 +9,30 @@ use super::step::{CastKind, Place, Step};
 use crate::testing::kit::End;
 use crate::transport::Lane;
 
-/// How a run is to be: drawn from its seed.
+/// The mix of steps and the fault rates of a run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub(super) struct Temper {
-    /// One in so many looks at a healthy link ends in a fault.
+    /// A healthy link that is picked fails with probability `1 / link_fault`.
     pub(super) link_fault: usize,
-    /// One in so many looks at a running node ends in a crash.
+    /// A running node that is picked crashes with probability `1 / crash`.
     pub(super) crash: usize,
-    /// One in so many looks at a running node ends in a drain.
+    /// A picked node that does not crash drains with probability `1 / drain`.
     pub(super) drain: usize,
-    /// Of 1000 steps, how many are joins, leaves, broadcasts, looks at links and looks at nodes.
+    /// Per 1,000 steps: joins, leaves, broadcasts, picks of a link and picks of a node.
     pub(super) join: usize,
     pub(super) leave: usize,
     pub(super) cast: usize,
     pub(super) link: usize,
     pub(super) node: usize,
-    /// Of 1000 steps, how many let time go by, and how many milliseconds at most.
+    /// The steps per 1,000 that advance time, and their largest advance in milliseconds.
     pub(super) time: usize,
     pub(super) time_step: usize,
-    /// Whether frames of random links are delivered, or some links are left behind.
+    /// In a run without bursts: the chance, in eighths, that a redraw of the lagging direction picks one.
     pub(super) lag: usize,
-    /// How many groups are used.
+    /// The number of groups in use.
     pub(super) groups: usize,
-    /// Few faults at a time, each time from a cluster that is whole again: that is how most faults of
-    /// protocols show, while a storm hides them.
+    /// Injects a few faults at a time and repairs the cluster in between. Most protocol bugs show this way,
+    /// while continuous faults hide them.
     pub(super) bursts: bool,
 }
 
@@ -54,26 +57,26 @@ impl Temper {
     }
 }
 
-/// The scheduler: a seed and a temper.
+/// Draws one step at a time from the current state of the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Scheduler {
     pub(super) random: Random,
     pub(super) temper: Temper,
-    /// Directions that are left behind for a while.
+    /// Directions in which no frame is delivered for a while.
     pub(super) lagging: Vec<(usize, usize)>,
-    /// The pair that most faults of a burst are about.
+    /// The pair of places that half of a burst's faults are aimed at.
     pub(super) focus: (usize, usize),
-    /// Whether the dead come back while the cluster is mended.
+    /// Whether crashed nodes restart during the current repair phase.
     revive: bool,
     mood: Mood,
 }
 
-/// Where a run in bursts stands.
+/// The phase of a run with bursts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mood {
-    /// Everything is mended, for at most so many more steps.
+    /// Repairs the cluster for at most this many further steps.
     Mend(usize),
-    /// So many faults may still happen, within so many steps.
+    /// Injects at most `faults` further faults within `steps` steps.
     Burst { faults: usize, steps: usize },
 }
 
@@ -82,7 +85,7 @@ impl Scheduler {
         Self { random, temper, lagging: Vec::new(), focus: (0, 1), revive: true, mood: Mood::Mend(0) }
     }
 
-    /// The next step of the phase with faults.
+    /// Draws the next step of the fault phase.
     pub(super) fn next(&mut self, cluster: &Cluster) -> Step {
         if !self.temper.bursts {
             return self.storm(cluster);
@@ -151,7 +154,7 @@ impl Scheduler {
         }
     }
 
-    /// Tells the other end of a link what the first one knows.
+    /// Picks a step that brings one end of a link up to date with the other.
     fn half_told(&mut self, cluster: &Cluster) -> Option<Step> {
         if cluster.linked.is_some() {
             return self.wire(cluster);
@@ -176,7 +179,7 @@ impl Scheduler {
         })
     }
 
-    /// The next thing that is broken is mended; dead nodes mostly come back.
+    /// In one of four calls, picks a step that repairs the first fault found.
     fn mend(&mut self, cluster: &Cluster) -> Option<Step> {
         if !self.random.one_in(4) {
             return None;
@@ -215,6 +218,7 @@ impl Scheduler {
         })
     }
 
+    /// Draws a step of a run without bursts, in which a fault can occur at any time.
     fn storm(&mut self, cluster: &Cluster) -> Step {
         let temper = self.temper.clone();
         let mut roll = self.random.below(1000);
@@ -362,7 +366,7 @@ impl Scheduler {
         None
     }
 
-    /// A frame, a sender or a bit of work; `None` if nothing is due.
+    /// Picks a delivery, a transmission or a work step. Returns `None` if none is enabled.
     pub(super) fn movement(&mut self, cluster: &Cluster) -> Option<Step> {
         let nodes = cluster.len();
         if self.random.one_in(6) {

@@ -1,179 +1,180 @@
-//! The steps of a schedule: each stands for itself, and one that cannot be done does nothing. So any part of
-//! a schedule is a schedule, which is how a failing one is made short.
+//! The steps of a schedule. A step that is not enabled is a no-op, so every subsequence of a schedule is a
+//! schedule too. Shrinking relies on this.
 
 use std::fmt;
 
 use crate::transport::Lane;
 
-/// A place in the cluster: the node `n<place>`, whichever life it is in.
+/// A position in the cluster: the node `n<place>` in any of its incarnations.
 pub type Place = u8;
 
-/// How a broadcast is sent.
+/// The audience and delivery guarantee of a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CastKind {
     /// To every member.
     All,
-    /// To every member but the first one on the origin.
+    /// To every member except the first one on the origin.
     ExceptOwn,
-    /// To every member but one that lives elsewhere, if there is one.
+    /// To every member except one on another node, if there is such a member.
     ExceptOther,
-    /// Once, without acknowledgement.
+    /// To every member, without acknowledgement or retransmission.
     AtMostOnce,
-    /// To the members on one other node, if there is one that holds the group.
+    /// To the members on one other node, or to every member if no other node has any.
     OneNode,
 }
 
-/// One thing that happens.
+/// One event of a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Step {
-    /// A node that is not running starts, under the same name in a later life.
+    /// A stopped node starts with its next incarnation.
     Start(Place),
-    /// Discovery has found all that there is to find.
+    /// The node's discovery settles.
     Settle(Place),
-    /// A node dies.
+    /// The node crashes.
     Crash(Place),
-    /// A node drains.
+    /// The node begins to drain.
     Drain(Place),
-    /// The first node is told that the second is up; a session begins if there is none.
+    /// The second node is reported up to the first. This begins a session if there is none.
     Up(Place, Place),
-    /// The first node is told that the second is down.
+    /// One node is reported down to another.
     Down {
-        /// Who is told.
+        /// The node that receives the report.
         at: Place,
-        /// Who is down.
+        /// The node that is reported down.
         of: Place,
-        /// Whether what the first one had sent is lost, too (or arrives until the second is told).
+        /// Whether the frames in flight from `at` are lost. Otherwise they arrive until `of` closes its end.
         lose: bool,
     },
-    /// The first node's link to the second makes no progress.
+    /// One node is reported suspect to another.
     Suspect {
-        /// Who is told.
+        /// The node that receives the report.
         at: Place,
-        /// Who is suspect.
+        /// The suspect node.
         of: Place,
-        /// Whether the link stands still in fact.
+        /// Whether the link really stops delivering, in both directions.
         blocked: bool,
     },
-    /// The link is back, and nothing was lost.
+    /// A suspect link resumes without having lost a frame.
     Resume {
-        /// Who is told.
+        /// The node that receives the report.
         at: Place,
-        /// Who is back.
+        /// The node that is no longer suspect.
         of: Place,
     },
-    /// Nothing from the first reaches the second.
+    /// Delivery from the first node to the second stops.
     Block(Place, Place),
-    /// It does again.
+    /// Delivery from the first node to the second resumes.
     Unblock(Place, Place),
-    /// The first node's sender takes what it has for the second.
+    /// The first node transmits its pending control and bulk messages to the second.
     Send(Place, Place),
-    /// The next frame of a lane from the first to the second arrives.
+    /// The next frame on a lane from the first node to the second arrives.
     Deliver(Place, Place, Lane),
-    /// The first node is told that its queue to the second has room again.
+    /// The first node is notified that its data lane to the second has capacity again.
     Room(Place, Place),
-    /// A bounded step of background work.
+    /// The node does a bounded amount of background work.
     Work(Place),
-    /// A node looks at its timers.
+    /// The node handles its expired timers.
     Timeout(Place),
-    /// Nothing: but if nothing is on its way and all nodes are connected, then all are `Ready` and every table
-    /// is exact.
+    /// Runs [`Cluster::check_quiet`](super::Cluster::check_quiet) and changes nothing.
     Quiet,
-    /// Time goes by, in milliseconds; less if a frame would be under way for longer than a link allows.
+    /// Time advances by this many milliseconds, or less if a frame would exceed the longest time in flight.
     Time(u32),
-    /// A member joins the group.
+    /// A new member joins the group on this node.
     Join(Place, u16),
-    /// One of the members on this node leaves the group: the first number modulo how many there are.
+    /// A member of the group on this node leaves. The last field selects it, modulo the number of such
+    /// members.
     Leave(Place, u16, u8),
-    /// One of the joins that wait on this node is given up.
+    /// A pending join on this node is cancelled. The last field selects it, modulo the number of pending
+    /// joins.
     Cancel(Place, u8),
-    /// A broadcast begins.
+    /// The node begins a broadcast to the group.
     Cast(Place, u16, CastKind),
-    /// Something below the nodes; only where they have link layers.
+    /// An event below the link layers. A no-op in a cluster without them.
     Link(LinkStep),
 }
 
-/// One thing that happens on the raw connections below the nodes' link layers.
+/// One event on the raw connections below the link layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LinkStep {
     /// The first place dials the second.
     Dial(Place, Place),
-    /// The next thing on one of their connections arrives.
+    /// The next item on one connection arrives: its opening, a packet or its close.
     Carry {
-        /// Who sent it.
+        /// The sender.
         from: Place,
-        /// Whom it reaches.
+        /// The receiver.
         to: Place,
-        /// On which of the connections that have something.
+        /// Selects among the connections that have an item to deliver.
         nth: u8,
-        /// The node hears of what follows from it later, in steps of their own.
+        /// Defers the resulting reports to the node to later steps.
         later: bool,
     },
-    /// The node hears of the next thing that its link layer has decided.
+    /// The link layer reports its next effect to its node.
     Report(Place),
-    /// The link layer looks at its timers.
+    /// The link layer handles its expired timers.
     Tick(Place),
     /// A connection breaks.
     Break {
-        /// Who notices it first.
+        /// The end that notices first.
         at: Place,
-        /// Who is at the other end.
+        /// The other end.
         of: Place,
-        /// Which of the connections that the first one has.
+        /// Selects among the connections that `at` has with `of`.
         nth: u8,
-        /// How many of the things that it had sent still arrive.
+        /// The number of items in flight from `at` that still arrive. Applies only with [`Seen::Both`].
         keep: u8,
-        /// Who notices it at all.
+        /// The ends that notice the break.
         seen: Seen,
     },
-    /// The next packet is lost, though its connection goes on.
+    /// The next packet is lost, but its connection stays open.
     Drop {
-        /// Who sent it.
+        /// The sender.
         from: Place,
-        /// Whom it does not reach.
+        /// The receiver.
         to: Place,
-        /// On which of the connections that have something.
+        /// Selects among the connections that have an item to deliver.
         nth: u8,
     },
     /// The next packet will arrive twice.
     Repeat {
-        /// Who sent it.
+        /// The sender.
         from: Place,
-        /// Whom it reaches.
+        /// The receiver.
         to: Place,
-        /// On which of the connections that have something.
+        /// Selects among the connections that have an item to deliver.
         nth: u8,
     },
-    /// Nothing moves from the first to the second.
+    /// All connections stall in the direction from the first place to the second.
     Hold(Place, Place),
-    /// It moves again.
+    /// Ends a [`LinkStep::Hold`].
     Release(Place, Place),
-    /// All connections of two places break, and none is made.
+    /// All connections between two places break, and dialling fails until [`LinkStep::Mend`].
     Cut {
-        /// Who notices it first.
+        /// The end that notices first.
         at: Place,
-        /// Who is at the other end.
+        /// The other end.
         of: Place,
-        /// Who notices it at all.
+        /// The ends that notice the breaks.
         seen: Seen,
     },
-    /// They can connect again.
+    /// Ends a [`LinkStep::Cut`].
     Mend(Place, Place),
-    /// The first one gives the second up.
+    /// The first place ends its session with the second.
     Disconnect(Place, Place),
-    /// A node leaves in an orderly way: it says goodbye.
+    /// The node shuts down in an orderly way and notifies its peers.
     Stop(Place),
-    /// A node dies, and nobody's connections break.
+    /// The node crashes, and its peers' connections stay open but silent.
     Vanish(Place),
 }
 
-/// Who notices that a connection is broken, other than by silence.
+/// The ends to which a broken connection is reported. Any other end needs a timeout to detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Seen {
-    /// One end now, the other one later.
+    /// One end at once and the other later.
     Both,
-    /// One end.
+    /// One end only, which leaves the connection half open.
     One,
-    /// Nobody.
+    /// Neither end.
     Nobody,
 }
 
@@ -182,23 +183,23 @@ impl fmt::Display for LinkStep {
         match *self {
             LinkStep::Dial(a, b) => write!(f, "n{a} dials n{b}"),
             LinkStep::Carry { from, to, nth, later } => {
-                let later = if later { ", what follows is told later" } else { "" };
+                let later = if later { ", reports deferred" } else { "" };
                 write!(f, "carry n{from} -> n{to} ({nth}){later}")
             }
-            LinkStep::Report(n) => write!(f, "n{n} is told"),
+            LinkStep::Report(n) => write!(f, "report to n{n}"),
             LinkStep::Tick(n) => write!(f, "link timers n{n}"),
             LinkStep::Break { at, of, nth, keep, seen } => {
                 write!(f, "n{at}'s connection ({nth}) with n{of} breaks, {keep} arrive, seen by {seen:?}")
             }
             LinkStep::Drop { from, to, nth } => write!(f, "lose one n{from} -> n{to} ({nth})"),
-            LinkStep::Repeat { from, to, nth } => write!(f, "double one n{from} -> n{to} ({nth})"),
+            LinkStep::Repeat { from, to, nth } => write!(f, "duplicate one n{from} -> n{to} ({nth})"),
             LinkStep::Hold(a, b) => write!(f, "hold n{a} -> n{b}"),
             LinkStep::Release(a, b) => write!(f, "release n{a} -> n{b}"),
             LinkStep::Cut { at, of, seen } => write!(f, "cut n{at} n{of}, seen by {seen:?}"),
-            LinkStep::Mend(a, b) => write!(f, "mend n{a} n{b}"),
-            LinkStep::Disconnect(a, b) => write!(f, "n{a} gives n{b} up"),
+            LinkStep::Mend(a, b) => write!(f, "repair n{a} n{b}"),
+            LinkStep::Disconnect(a, b) => write!(f, "n{a} disconnects n{b}"),
             LinkStep::Stop(n) => write!(f, "stop n{n}"),
-            LinkStep::Vanish(n) => write!(f, "n{n} dies, no connection breaks"),
+            LinkStep::Vanish(n) => write!(f, "crash n{n} silently"),
         }
     }
 }
@@ -210,23 +211,23 @@ impl fmt::Display for Step {
             Step::Settle(n) => write!(f, "settle n{n}"),
             Step::Crash(n) => write!(f, "crash n{n}"),
             Step::Drain(n) => write!(f, "drain n{n}"),
-            Step::Up(a, b) => write!(f, "n{a} is told: n{b} up"),
+            Step::Up(a, b) => write!(f, "n{a} sees n{b} up"),
             Step::Down { at, of, lose } => {
-                write!(f, "n{at} is told: n{of} down{}", if lose { "" } else { " (what it sent arrives)" })
+                write!(f, "n{at} sees n{of} down{}", if lose { "" } else { " (its frames still arrive)" })
             }
             Step::Suspect { at, of, blocked } => {
-                write!(f, "n{at} is told: n{of} suspect{}", if blocked { " (link stands)" } else { "" })
+                write!(f, "n{at} sees n{of} suspect{}", if blocked { " (link stalls)" } else { "" })
             }
-            Step::Resume { at, of } => write!(f, "n{at} is told: n{of} resumed"),
+            Step::Resume { at, of } => write!(f, "n{at} sees n{of} resumed"),
             Step::Block(a, b) => write!(f, "block n{a} -> n{b}"),
             Step::Unblock(a, b) => write!(f, "unblock n{a} -> n{b}"),
             Step::Send(a, b) => write!(f, "send n{a} -> n{b}"),
             Step::Deliver(a, b, lane) => write!(f, "deliver n{a} -> n{b} {lane:?}"),
-            Step::Room(a, b) => write!(f, "room n{a} -> n{b}"),
+            Step::Room(a, b) => write!(f, "capacity n{a} -> n{b}"),
             Step::Work(n) => write!(f, "work n{n}"),
             Step::Timeout(n) => write!(f, "timers n{n}"),
-            Step::Quiet => write!(f, "look at the tables if all is quiet"),
-            Step::Time(ms) => write!(f, "{ms} ms go by"),
+            Step::Quiet => write!(f, "check the tables if idle"),
+            Step::Time(ms) => write!(f, "wait {ms} ms"),
             Step::Join(n, g) => write!(f, "join n{n} g{g}"),
             Step::Leave(n, g, which) => write!(f, "leave n{n} g{g} ({which})"),
             Step::Cancel(n, which) => write!(f, "cancel join n{n} ({which})"),

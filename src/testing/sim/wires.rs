@@ -1,4 +1,4 @@
-//! The part of the scheduler that is about raw connections: what moves on them, and how they fail.
+//! The part of the scheduler for runs with link layers: traffic and faults on raw connections.
 
 use super::cluster::Cluster;
 use super::links::Linked;
@@ -7,7 +7,7 @@ use super::step::{LinkStep, Place, Seen, Step};
 use crate::testing::kit::End;
 
 impl Scheduler {
-    /// Something that moves between two link layers, or between one and its node.
+    /// Picks an enabled step between two link layers, or between a link layer and its node.
     pub(super) fn wire(&mut self, cluster: &Cluster) -> Option<Step> {
         let linked = cluster.linked.as_ref()?;
         let nodes = cluster.len();
@@ -18,7 +18,7 @@ impl Scheduler {
             let (a, b) = (at / nodes, at % nodes);
             let (pa, pb) = (a as Place, b as Place);
             if a == b {
-                // others may act meanwhile
+                // Usually defer the report, so that other steps can come first.
                 if linked.is_pending(a) && self.random.one_in(4) {
                     return Some(Step::Link(LinkStep::Report(pa)));
                 }
@@ -55,7 +55,7 @@ impl Scheduler {
         Some(Step::Link(LinkStep::Report(pending as Place)))
     }
 
-    /// Something that goes wrong between two places, or is mended.
+    /// Picks a fault between two places, or the repair of one.
     pub(super) fn wire_fault(&mut self, linked: &Linked, a: usize, b: usize) -> Option<Step> {
         let (pa, pb) = (a as Place, b as Place);
         let nth = self.random.below(4) as u8;
@@ -87,7 +87,7 @@ impl Scheduler {
         Some(Step::Link(step))
     }
 
-    /// The end of a node.
+    /// Picks the way in which a node ends: an orderly shutdown, a silent disappearance or a crash.
     pub(super) fn end_of(&mut self, place: Place) -> Step {
         match self.random.below(4) {
             0 => Step::Link(LinkStep::Stop(place)),
@@ -96,14 +96,15 @@ impl Scheduler {
         }
     }
 
-    /// Often a node that has yet to be told what its link layer has decided: what it sends meanwhile is the hard case.
+    /// Half of the time, picks a node whose link layer has unreported effects. A send from such a node is the
+    /// hard case, because the node may address a session that has already ended.
     pub(super) fn untold(&mut self, cluster: &Cluster) -> Option<Place> {
         let linked = cluster.linked.as_ref()?;
         let pending = (0..cluster.len()).find(|place| linked.is_pending(*place))?;
         self.random.one_in(2).then_some(pending as Place)
     }
 
-    /// What stands between two places is taken away.
+    /// Picks a step that releases a stalled direction or repairs a cut.
     pub(super) fn mend_wire(cluster: &Cluster, linked: &Linked) -> Option<Step> {
         cluster.net().pairs().find_map(|(a, b)| {
             let (pa, pb) = (a as Place, b as Place);
@@ -117,7 +118,7 @@ impl Scheduler {
         })
     }
 
-    /// Time, if that is what is missing: somebody has to find out that a connection is silent.
+    /// Advances time while the mesh is incomplete, because only a timeout detects a silent connection.
     pub(super) fn wait(&mut self, cluster: &Cluster) -> Option<Step> {
         let waits = cluster.linked.is_some() && !cluster.is_meshed();
         waits.then(|| Step::Time(self.random.between(1, 60) as u32))

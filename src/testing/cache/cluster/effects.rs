@@ -1,9 +1,11 @@
-//! Inputs of nodes, and what they want done.
+//! Gives inputs to the nodes, carries out their effects, and passes responses and events to the oracle.
+//!
+//! A node's invariants are checked after every input, and its effects are drained before the next one.
 
 use super::*;
 
 impl Cluster {
-    /// An input for every shard of a node.
+    /// Gives an input to every shard of a node.
     pub(super) fn input(&mut self, place: usize, act: impl Fn(&mut CacheNode, Duration)) -> Checked {
         for shard in 0..self.spots[place].nodes.len() {
             self.input_of(place, shard, &act)?;
@@ -20,6 +22,8 @@ impl Cluster {
         self.message(place, shard, false, act)
     }
 
+    /// Gives an input to one shard. `forwarded` marks a forwarded operation, which must not be forwarded
+    /// again.
     pub(super) fn message(
         &mut self,
         place: usize,
@@ -37,14 +41,14 @@ impl Cluster {
         }
         spot.inputs = if spot.inputs.0 == self.now { (self.now, spot.inputs.1 + 1) } else { (self.now, 1) };
         if spot.inputs.1 > MAX_AT_ONCE {
-            return broken("loop", format!("n{place} has had {MAX_AT_ONCE} inputs at one moment"));
+            return broken("loop", format!("n{place} has had {MAX_AT_ONCE} inputs in one instant"));
         }
         loop {
             let effect = self.spots[place].nodes.get_mut(shard).and_then(CacheNode::poll_effect);
             let Some(effect) = effect else { break };
             let again = matches!(effect, CacheEffect::Send { message: CacheMessage::Forward { .. }, .. });
             if forwarded && again {
-                return broken("loop", format!("n{place} forwards what was forwarded to it: {effect:?}"));
+                return broken("loop", format!("n{place} forwards an operation a second time: {effect:?}"));
             }
             self.carry_out(place, shard, effect)?;
         }
@@ -69,10 +73,9 @@ impl Cluster {
             CacheEffect::Send { to, lane, message } => self.send(place, shard, &to, lane, &message),
             CacheEffect::Done { ticket, result } => match self.spots[place].waiting.remove(&ticket) {
                 Some((op, _)) => self.answered(op, result),
-                None => broken(
-                    "answers",
-                    format!("n{place} answers {ticket}, which nobody waits for: {result:?}"),
-                ),
+                None => {
+                    broken("answers", format!("n{place} answers {ticket}, which is not pending: {result:?}"))
+                }
             },
             CacheEffect::Event(event) => self.event(place, event),
             CacheEffect::Changed => self.changed(place, shard),
@@ -99,7 +102,7 @@ impl Cluster {
             return broken("answers", format!("#{op} is answered by {reply:?}"));
         }
         if let Some(version) = reply.version.as_ref().filter(|_| records.is_none()) {
-            // the history of an epoch may end with the side of a split that it was on
+            // Record the lineage now: a network split may later discard the side that holds this epoch.
             let partition = self.oracle.op(op).partition;
             let place = self.spots.iter().position(|spot| spot.id == version.epoch.primary.node);
             let node = place.and_then(|p| self.spots[p].nodes.get((partition % self.setup.shards) as usize));
@@ -121,7 +124,7 @@ impl Cluster {
         }
     }
 
-    /// What an acknowledged write has to have.
+    /// Returns the replication requirements for an acknowledged write.
     fn demand(&self, op: usize, version: Option<&Version>) -> Demand {
         let (place, partition) = (self.oracle.op(op).place, PartitionId::new(self.oracle.op(op).partition));
         let (min_copies, expected_nodes) = (self.setup.config.min_copies, self.setup.config.expected_nodes);
@@ -147,14 +150,14 @@ impl Cluster {
         }
     }
 
-    /// Who serves what is looked at whenever a node says that something has changed.
+    /// Checks which partitions a shard serves, after it has reported a change.
     pub(super) fn changed(&mut self, place: usize, shard: usize) -> Checked {
         let of = self.setup.shards;
         for partition in self.partitions().filter(|p| p.get() % of == shard as u32) {
             let Some(status) = self.status(place, partition) else { continue };
             let number = partition.get();
             if status.owners.contains(&self.peer(place)) {
-                // a cluster that has become smaller has fewer copies to lose, those included that it has lost already
+                // A smaller cluster tolerates fewer crashes, and those already spent still count.
                 self.budget = self.budget.min(status.wanted.len() / 2);
             }
             if status.primary.as_ref().is_some_and(|primary| *primary != self.peer(place)) {
@@ -167,7 +170,7 @@ impl Cluster {
             let Some(epoch) = &status.epoch else {
                 return broken("epoch", format!("n{place} serves partition {partition} in no epoch"));
             };
-            // a primary that goes on serves in another epoch then
+            // A primary that keeps serving may have moved to a new epoch.
             let before = self.spots[place].serves.insert(number, epoch.clone());
             if before.as_ref() == Some(epoch) {
                 continue;
@@ -191,13 +194,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// A partition of which nobody knew anything begins only among enough nodes.
+    /// Checks that a partition is created only by a node that has seen more than half of `expected_nodes`.
     fn check_birth(&self, place: usize, partition: u32, news: bool) -> Checked {
         let spot = &self.spots[place];
         let born = news && !spot.knows.contains(&partition) && !self.gave_up.contains(&partition);
         let (seen, expected) = (spot.most_seen, self.setup.config.expected_nodes.unwrap_or(0));
         if born && seen * 2 <= expected {
-            let text = format!("n{place}, which has seen {seen} of {expected}, begins partition {partition}");
+            let text = format!("n{place} creates partition {partition} with {seen} of {expected} nodes");
             return broken("expected nodes", text);
         }
         Ok(())
@@ -206,7 +209,9 @@ impl Cluster {
     pub(super) fn check_deadlines(&self) -> Checked {
         let late = self.spots.iter().flat_map(|spot| spot.waiting.values());
         match late.filter(|(_, deadline)| *deadline + ms(1) < self.now).map(|(op, _)| *op).next() {
-            Some(op) => broken("deadline", format!("{} is still open", tell(self.oracle.op(op)))),
+            Some(op) => {
+                broken("deadline", format!("{} is pending after its deadline", tell(self.oracle.op(op))))
+            }
             None => Ok(()),
         }
     }

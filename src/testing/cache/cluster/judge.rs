@@ -1,9 +1,9 @@
-//! What has to hold in a cluster at rest, and what copies hold.
+//! Checks of the replicas' contents, and of a cluster at rest.
 
 use super::*;
 
 impl Cluster {
-    /// All copies that count as whole are compared with what their history tells of.
+    /// Checks every active replica against the writes in its history.
     pub(in crate::testing::cache) fn judge_copies(&mut self) -> Checked {
         for partition in self.partitions() {
             for place in 0..self.spots.len() {
@@ -17,10 +17,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// In a cluster at rest: all copies are alike, nobody else holds anything, and nothing waits.
+    /// Checks a cluster at rest: the owners' replicas are equal, no other node has one, every node is ready
+    /// and no operation was forgotten.
     pub(in crate::testing::cache) fn judge_rest(&mut self) -> Checked {
         if !self.is_whole() {
-            return broken("convergence", format!("not whole any more: {}", self.unwhole()));
+            return broken("convergence", format!("no longer fully replicated: {}", self.unwhole()));
         }
         self.judge_copies()?;
         for partition in self.partitions() {
@@ -55,7 +56,7 @@ impl Cluster {
         }
     }
 
-    /// What was acknowledged is there, overwritten, or reported.
+    /// Checks that every acknowledged write is present, overwritten or reported as lost.
     pub(in crate::testing::cache) fn account(&mut self) -> Checked {
         for partition in self.partitions() {
             let Some(first) = self.wanted(partition).first().copied() else { continue };
@@ -67,7 +68,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Tombstones of all copies, and what all nodes keep beside records.
+    /// Returns the number of tombstones in all replicas, and the largest bookkeeping footprint of any shard.
     pub(in crate::testing::cache) fn leftovers(&self) -> (u64, usize) {
         let stores = (0..self.len()).flat_map(|place| {
             self.partitions()
@@ -78,7 +79,7 @@ impl Cluster {
         (stores.map(Store::tombstones).sum(), kept.unwrap_or(0))
     }
 
-    /// Whether there are as many nodes as the options ask for.
+    /// True if enough nodes take part to satisfy `min_copies` and `expected_nodes`.
     pub(in crate::testing::cache) fn may_write(&self) -> bool {
         let open = |place: &usize| self.is_open(*place) && !self.is_draining(*place);
         let config = &self.setup.config;
@@ -86,12 +87,12 @@ impl Cluster {
         there >= config.min_copies && there * 2 > expected
     }
 
-    /// Sessions begin anew.
+    /// Clears the read-your-writes tokens of all sessions.
     pub(in crate::testing::cache) fn forget_tokens(&mut self) {
         self.oracle.forget_tokens();
     }
 
-    /// Partitions that do not have their full number of owners.
+    /// Returns the partitions that lack their full set of active owners.
     pub(in crate::testing::cache) fn stuck(&self) -> Vec<PartitionId> {
         self.partitions().filter(|partition| self.missing(*partition).is_some()).collect()
     }

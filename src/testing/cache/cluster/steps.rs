@@ -1,4 +1,5 @@
-//! What the steps of a schedule do.
+//! Applies the steps of a schedule. A fault that the run's [`Kind`] does not allow is a no-op, so a shrunk
+//! schedule stays within the conditions of the guarantees.
 
 use super::*;
 
@@ -84,7 +85,7 @@ impl Cluster {
             let delay = 300 + self.draw(4, place, 0, life, 1500);
             self.later(delay, Event::Settle { at: place, life });
         }
-        // some open the cache later
+        // One start in eight leaves the cache closed, except during convergence.
         match self.draw(17, place, 0, life, 7) {
             0 if !self.healing => Ok(()),
             _ => self.open(place),
@@ -96,7 +97,7 @@ impl Cluster {
             return Ok(());
         }
         if self.spots[place].openings > 0 {
-            // a cache is opened once in a life
+            // An incarnation opens the cache only once.
             self.stop(place);
             return self.start(place);
         }
@@ -125,7 +126,7 @@ impl Cluster {
         self.tell_view(place)
     }
 
-    /// The peer at the other end of a link, in the life that it had when the link began.
+    /// Returns the peer of `at` with the incarnation that it had when their session began.
     pub(super) fn linked(&self, at: usize, of: usize) -> Peer {
         let (link, side) = self.links.link(at, of);
         let life = link.lives[1 - side];
@@ -143,7 +144,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether the promises of this run allow a copy to be lost now.
+    /// True if the run's kind allows this node to lose its replicas now. In a `Whole` run this spends one
+    /// crash of the budget.
     pub(super) fn may_lose(&mut self, place: usize) -> bool {
         match self.setup.kind {
             Kind::Wild => true,
@@ -151,7 +153,7 @@ impl Cluster {
             Kind::Whole if !self.is_open(place) => true,
             Kind::Whole => {
                 self.count_budget();
-                // who drains leaves fewer owners
+                // A draining node reduces the number of owners.
                 let owners = self.partitions().map(|partition| self.wanted(partition).len()).min();
                 let allowed = self.spent < self.budget && owners.unwrap_or(0) > 1;
                 self.spent += usize::from(allowed);
@@ -160,6 +162,7 @@ impl Cluster {
         }
     }
 
+    /// If the cluster is at rest, settles operations of unknown outcome and renews the crash budget.
     pub(super) fn count_budget(&mut self) {
         if self.links.in_flight() > 0 || !self.is_at_rest() {
             return;
@@ -171,13 +174,13 @@ impl Cluster {
         }
     }
 
-    /// Whether all copies are whole, and everybody has heard of all that has happened. Right after a fault the nodes may
-    /// still stand as before it, and find out later what it has done.
+    /// True if all links are up and empty and every partition is fully replicated. Replication alone is not
+    /// enough: right after a fault, the nodes may not have noticed it yet.
     pub(in crate::testing::cache) fn is_at_rest(&self) -> bool {
         self.links_are_up() && self.links_are_empty() && self.is_whole()
     }
 
-    /// Nobody takes what is on its way to a node that is gone.
+    /// Ignores links to stopped nodes, whose frames are never delivered.
     fn links_are_empty(&self) -> bool {
         let running = |(a, b): &(usize, usize)| self.spots[*a].running && self.spots[*b].running;
         self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.in_flight() == 0)
@@ -214,7 +217,7 @@ impl Cluster {
                 End::Gone => {}
             }
         }
-        // who has not seen everybody until now, may do so without this one
+        // A node that is still waiting to see all others may now settle without this one.
         for at in 0..self.len() {
             if !self.spots[at].running || self.spots[at].settled {
                 continue;
@@ -256,7 +259,7 @@ impl Cluster {
         }
     }
 
-    /// The link breaks; `a` is told now.
+    /// Breaks the link. `a` notices at once, and `b` within `gap` milliseconds.
     pub(super) fn cut(&mut self, a: usize, b: usize, gap: u16, for_long: bool) -> Checked {
         if self.setup.kind == Kind::Whole && for_long {
             return Ok(());
@@ -266,7 +269,7 @@ impl Cluster {
         let session = link.session;
         if link.ends[side] == End::Up {
             self.oracle.cut();
-            // in a run without splits nobody may take the other for gone
+            // In a `Whole` run, the break must be too short to remove a node from a view.
             let gap = if self.setup.kind == Kind::Whole { gap % 20 } else { gap };
             let lost = self.draw(7, a, b, session.into(), 1) == 0;
             if lost {
@@ -396,7 +399,7 @@ impl Cluster {
         let id = self.oracle.begin(op);
         self.note(|| format!("n{place} asks #{id} {operation:?}"));
         let shard = (partition.get() % self.setup.shards) as usize;
-        // what this node may answer at once is answered so
+        // Use the fast path if the node can answer from its own replica.
         if let Operation::Read(read) = &operation {
             let at_once = self.spots[place].nodes.get(shard);
             if let Some(result) = at_once.and_then(|node| node.try_read(partition, read, &options)) {
@@ -416,14 +419,14 @@ impl Cluster {
         self.input_of(place, shard, |node, _| node.cancel(ticket))
     }
 
-    /// The operator gives up what only dead nodes had.
+    /// Accepts, as an operator would, the loss of the data that only crashed nodes had.
     pub(in crate::testing::cache) fn accept_loss(&mut self, partition: PartitionId) -> Checked {
         let shard = (partition.get() % self.setup.shards) as usize;
         self.gave_up.insert(partition.get());
         for place in 0..self.len() {
             if self.is_open(place) {
                 self.input_of(place, shard, |node, now| {
-                    // who cannot decide it has said so, and somebody else may
+                    // A node that cannot decide this returns an error, and another node may succeed.
                     let _ = node.accept_loss(partition, now);
                 })?;
             }
@@ -431,7 +434,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Which session of their link two places are in.
+    /// Returns the number of the current session between two places.
     pub(super) fn session_of(&self, a: usize, b: usize) -> u64 {
         self.links.link(a, b).0.session.into()
     }

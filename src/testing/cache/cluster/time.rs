@@ -1,4 +1,6 @@
-//! Time, links and views.
+//! The event loop: timers, link sessions, view changes and the delivery of frames.
+//!
+//! A link event carries its session number and a node event its incarnation, so a stale event is a no-op.
 
 use super::*;
 
@@ -12,7 +14,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// The next thing that is due by `end`.
+    /// Handles the next event or timer that is due by `end`, and returns false if there is none. An event
+    /// precedes a timer of the same instant.
     pub(super) fn step(&mut self, end: Duration) -> Result<bool, Violation> {
         let (now, event) = (self.now, self.events.first_key_value().map(|(at, _)| *at));
         let timers = self.spots.iter().enumerate().flat_map(|(place, spot)| {
@@ -79,7 +82,8 @@ impl Cluster {
             Event::Leave { at, life } => {
                 let spot = &self.spots[at];
                 let drained = spot.draining && spot.nodes.iter().all(CacheNode::is_drained);
-                // with nobody to take what it has a node is drained as well: leaving then is a crash
+                // A node with no successor also reports that it is drained. Leaving with data is a crash,
+                // which only a `Wild` run allows.
                 let empty = self.partitions().all(|partition| self.store(at, partition).is_none());
                 let drained = drained && (empty || self.setup.kind == Kind::Wild);
                 if self.spots[at].life == life && drained {
@@ -99,7 +103,7 @@ impl Cluster {
             return Ok(());
         }
         if !link.closed() {
-            // an end that has not yet been told of the earlier life, is told first
+            // An end that still sees an earlier incarnation as up must first see it down.
             for (at, of, end) in [(a, b, link.ends[side]), (b, a, link.ends[1 - side])] {
                 let (link, side) = self.links.link(at, of);
                 if end == End::Up && link.lives[1 - side] != self.spots[of].life {
@@ -121,14 +125,14 @@ impl Cluster {
         let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Up;
         let peer = self.linked(at, of);
-        self.note(|| format!("n{at} is told: {peer} up"));
+        self.note(|| format!("n{at} sees {peer} up"));
         self.view_later(at, of, 1);
         self.input(at, |node, now| node.handle_peer_up(&peer, now))?;
         self.resume(of, at);
         Ok(())
     }
 
-    /// The link breaks before this end was told of it.
+    /// Ends a session that was cut before `at` saw it up.
     pub(super) fn never_up(&mut self, at: usize, of: usize) -> Checked {
         let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Gone;
@@ -158,13 +162,13 @@ impl Cluster {
             let delay = 2 + self.draw(13, at, of, self.session_of(at, of), most);
             self.later(delay, Event::Connect(at, of));
         }
-        self.note(|| format!("n{at} is told: {peer} down"));
+        self.note(|| format!("n{at} sees {peer} down"));
         self.oracle.broke();
         self.view_later(at, of, 0);
         self.input(at, |node, now| node.handle_peer_down(&peer, now))
     }
 
-    /// What was held up on its way goes on.
+    /// Reschedules the delivery of the frames that were held up in this direction.
     pub(super) fn resume(&mut self, from: usize, to: usize) {
         let (link, side) = self.links.link(from, to);
         let session = link.session;
@@ -179,19 +183,19 @@ impl Cluster {
     pub(super) fn view_later(&mut self, at: usize, of: usize, up: u64) {
         let life = self.spots[at].life;
         let session = self.session_of(at, of);
-        // in a run without splits a short break is over before anybody leaves a view
+        // In a `Whole` run, a brief break must end before it can change a view.
         let least = if self.setup.kind == Kind::Whole && up == 0 { 120 } else { 5 };
         let delay = least + self.draw(14 + up, at, of, session, self.setup.view_delay);
         self.later(delay, Event::View { at, life });
     }
 
-    /// A node commits a view of the peers that it is connected with.
+    /// Commits a view of the peers that this node sees as up.
     pub(super) fn take_view(&mut self, at: usize) -> Checked {
         let mut view = BTreeSet::from([self.peer(at)]);
         for other in (0..self.len()).filter(|other| *other != at) {
             let (link, side) = self.links.link(at, other);
             let peer = self.linked(at, other);
-            // in a run without splits a short break of a link changes no view
+            // In a `Whole` run, a running peer stays in the view during a brief break.
             let whole = self.setup.kind == Kind::Whole && self.spots[other].running;
             let lives = whole && self.peer(other) == peer && self.spots[at].view.contains(&peer);
             if link.ends[side] == End::Up || lives {
@@ -234,7 +238,8 @@ impl Cluster {
         if let CacheMessage::Replica { partition, message: ReplicaMessage::Position { header, .. }, .. } =
             &message
         {
-            // a copy that is merged tells here what made it, and maybe nowhere else
+            // This message may be the only place in which a replica that is about to be merged shows its
+            // lineage.
             self.oracle.history(partition.get(), header.lineage.entries())?;
         }
         if self.is_open(to) {
@@ -261,7 +266,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// How far a copy is, as its primary hears.
+    /// Records the position that an active replica has acknowledged to its primary.
     fn heard(&mut self, at: usize, from: &Peer, message: &CacheMessage) {
         let CacheMessage::Replica { partition, message, .. } = message else { return };
         let (epoch, end) = match message {
@@ -313,7 +318,7 @@ impl Cluster {
         let arrives = queue.last;
         self.at(arrives, Event::Deliver { from, to: target, lane: lane.index(), session });
         if self.links.in_flight() > MAX_IN_FLIGHT {
-            return broken("flood", format!("more than {MAX_IN_FLIGHT} messages are under way"));
+            return broken("flood", format!("more than {MAX_IN_FLIGHT} messages are in flight"));
         }
         Ok(())
     }

@@ -1,10 +1,13 @@
-//! What copies hold, and what it has to be.
+//! Checks the contents of replicas against the acknowledged writes.
+//!
+//! A write is in a replica's history if the replica's lineage contains its version, or if a merge after a
+//! network split brought it in. A replica must reflect every write in its history.
 
 use super::*;
 use crate::cache::Record;
 
 impl Oracle {
-    /// A copy tells the epochs that made it.
+    /// Records a replica's lineage, and checks that no epoch has two different bases.
     pub(in super::super) fn history(
         &mut self,
         partition: u32,
@@ -28,7 +31,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// A copy was offered what another side of a split had. What of it is there now has come into its history.
+    /// Records that a replica was offered the entries of another side of a split. Each entry that the replica
+    /// now reflects has entered its history.
     pub(in super::super) fn merges(&mut self, partition: u32, offered: &[Entry], store: &Store) {
         let Some(at) = store.applied() else { return };
         for entry in offered {
@@ -38,7 +42,7 @@ impl Oracle {
                 Entry::DeletedAll { .. } => None,
             };
             let there = match (key, entry) {
-                // the same record by a later write: nothing is lost by that
+                // The same record under a later version loses nothing.
                 (Some(key), Entry::Put { record, version }) => {
                     store.get(key).any(|(held, at)| held == record && at >= version)
                 }
@@ -52,7 +56,7 @@ impl Oracle {
                 }
                 (None, _) => store.floor() >= Some(entry.version()),
             };
-            // unless the copy was discarded, which reports it and takes nothing
+            // An entry of a discarded replica is reported as lost and not merged.
             let reported = self.losers[partition as usize]
                 .iter()
                 .any(|loser| loser.version == *entry.version() && loser.key.as_ref() == key);
@@ -72,8 +76,8 @@ impl Oracle {
         }
     }
 
-    /// A statement has come into a history with these writes. If it is a delete, so have those of its key that it had
-    /// made needless where it comes from.
+    /// Records that `writes` brought an entry into a history. A delete also brings in the earlier merged
+    /// entries of its key that it had superseded on its own side.
     fn came_with(
         &mut self,
         partition: u32,
@@ -95,7 +99,7 @@ impl Oracle {
         add(self.merged.entry((partition, version.clone(), key, number)).or_default());
     }
 
-    /// The writes with which a statement of another side, or one that replaced it there, came into a history.
+    /// Iterates over the writes that merged `version`, or an entry that superseded it, into another history.
     pub(super) fn merged_with<'a>(
         &'a self,
         partition: u32,
@@ -112,13 +116,14 @@ impl Oracle {
         of.flat_map(|(_, with)| with)
     }
 
-    /// Whether the history of a copy contains what a write says of a key: itself, or by a merge.
+    /// True if the replica's history contains this write to a key, directly or through a merge.
     fn contains(&self, partition: u32, store: &Store, version: &Version, about: About) -> bool {
         let within = |version: &Version| within(store.lineage().entries(), store.applied(), version);
         within(version) || self.merged_with(partition, version, Some(about)).any(within)
     }
 
-    /// Whether the history that made `later` contains what `version` says of a key, as far as it was told.
+    /// True if the history up to `later` is known to contain this write to a key, directly or through a
+    /// merge.
     pub(super) fn knows(&self, partition: u32, later: &Version, version: &Version, about: About) -> bool {
         self.holds(partition, later, version)
             || self
@@ -126,6 +131,7 @@ impl Oracle {
                 .any(|with| self.holds(partition, later, with))
     }
 
+    /// True if the history up to `later` is known to contain `version` directly.
     pub(super) fn holds(&self, partition: u32, later: &Version, version: &Version) -> bool {
         if later.epoch == version.epoch {
             return version.seq <= later.seq;
@@ -134,7 +140,8 @@ impl Oracle {
         history.is_some_and(|history| within(history, Some(later), version))
     }
 
-    /// A copy that counts as whole has everything that its history tells of, and nothing else.
+    /// Checks that an active replica reflects every acknowledged write in its history, and holds no record
+    /// that was never put or was refused.
     pub(in super::super) fn judge_copy(
         &mut self,
         partition: u32,
@@ -151,9 +158,9 @@ impl Oracle {
             let number = number_of(record);
             let op = usize::try_from(number).ok().and_then(|number| self.records.get(number));
             match op.map(|(op, _)| &self.ops[*op]) {
-                None => return wrong("invented", format!("has {record} at {version}, which nobody put")),
+                None => return wrong("invented", format!("has {record} at {version}, which was never put")),
                 Some(op) if op.fate == Fate::Never => {
-                    return wrong("visible", format!("has {record} of {}, which never was", tell(op)));
+                    return wrong("visible", format!("has {record} of {}, which was refused", tell(op)));
                 }
                 Some(_) => {}
             }
@@ -176,16 +183,16 @@ impl Oracle {
             };
             match &op.what {
                 What::DeleteAll if store.floor() < Some(version) => {
-                    return wrong("hole", format!("has not had {}", tell(op)));
+                    return wrong("hole", format!("does not reflect {}", tell(op)));
                 }
                 What::DeleteMatch(class) => {
-                    // what came from another side later was not known to it
+                    // The delete could not remove a record that was merged in from another side later.
                     let known = |at: &Version| at <= version && self.holds(partition, version, at);
                     let mut records = store.records();
                     let back =
                         records.find(|(record, at)| class_of(number_of(record)) == *class && known(at));
                     if let Some((record, at)) = back {
-                        return wrong("hole", format!("has had {} and holds {record} at {at}", tell(op)));
+                        return wrong("hole", format!("has applied {} but holds {record} at {at}", tell(op)));
                     }
                 }
                 _ => {}
@@ -194,7 +201,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// What is wrong with a key of a copy that has this write in its history.
+    /// Describes how a replica fails to reflect a write to a key that is in its history.
     fn wrong_of_key(&self, op: &Op, key: i64, version: &Version, store: &Store) -> Option<String> {
         let term = Term::from(key);
         if store.floor() >= Some(version) {
@@ -207,10 +214,11 @@ impl Oracle {
             _ => None,
         };
         if same.is_some_and(|same| Some(same) != put) {
-            return Some(format!("has another record by that very write: {key}/{same:?}"));
+            return Some(format!("has another record under that version: {key}/{same:?}"));
         }
-        // Nothing is there unless deletes have left a trace. Of what came by a merge it is not known whether this history
-        // has had it or has forgotten as much; a record that comes back is seen all the same.
+        // An absent key must have a tombstone or lie below the purge watermark. That cannot be required of a
+        // merged write, whose tombstone this history may have purged already. A record that reappears is
+        // detected in both cases.
         let own = within(store.lineage().entries(), store.applied(), version);
         let trace =
             !own || store.read(&term).version.max(store.purged_through().cloned()) >= Some(version.clone());
@@ -224,7 +232,7 @@ impl Oracle {
                     (true, _) => None,
                     (false, Some((stale, at))) => Some(format!("has {key}/{stale} at {at}")),
                     (false, None) if trace && self.is_deleted_since(op, key, number, version) => None,
-                    (false, None) => Some(format!("has nothing, and nobody has deleted {key}/{number}")),
+                    (false, None) => Some(format!("lacks {key}/{number}, which was not deleted")),
                 }
             }
             None => match live().find(|(_, at)| *at <= version) {
@@ -234,13 +242,14 @@ impl Oracle {
         }
     }
 
-    /// Whether a delete above this put may have taken what it put, or what has replaced it. (A delete of everything
-    /// leaves its floor, which is never forgotten.)
+    /// True if a later delete may have removed this record or one that replaced it. A delete of everything is
+    /// left out, because it leaves a low watermark that is never purged.
     fn is_deleted_since(&self, put: &Op, key: i64, number: i64, version: &Version) -> bool {
         self.writes[put.partition as usize].iter().any(|id| {
             let delete = &self.ops[*id];
             let above = match delete.version.as_ref().filter(|_| delete.fate == Fate::Done) {
-                // it may have been made twice, on both sides of a split: of the first time nobody knows the version
+                // The delete may have run on both sides of a split, and the version of its first execution is
+                // unknown.
                 Some(at) => at > version || (self.kind != Kind::Whole && !self.before(*id, put)),
                 None => delete.fate != Fate::Never && delete.settled.is_none_or(|at| at > put.begun),
             };
@@ -248,7 +257,8 @@ impl Oracle {
         })
     }
 
-    /// Whether a delete of keys or by pattern takes this record, or what may have replaced it: one of these puts.
+    /// True if a delete by key or pattern removes this record or, in a set, a possible replacement among the
+    /// puts that `of` accepts.
     fn takes(&self, delete: &Op, key: i64, number: i64, of: impl Fn(&Op) -> bool) -> bool {
         let replaced_by = |class: i64| {
             let mut writes = self.writes[delete.partition as usize].iter().map(|id| &self.ops[*id]);
@@ -265,8 +275,7 @@ impl Oracle {
         }
     }
 
-    /// A node begins to serve: in a run without splits it has all that was acknowledged and that no crash may have
-    /// taken.
+    /// Checks that a new primary has every safe write.
     pub(in super::super) fn begins(
         &mut self,
         partition: u32,
@@ -293,7 +302,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// In the end, when all copies are alike: what was acknowledged is there, overwritten, or reported.
+    /// Checks the converged replica at the end of a run: every acknowledged write is present, overwritten or
+    /// reported as lost. A `Whole` or `Wild` run excuses the loss of a write that is not safe.
     pub(in super::super) fn account(&mut self, partition: u32, store: &Store) -> Result<(), Violation> {
         let records = |key: i64| -> Vec<i64> {
             let key = Term::from(key);
@@ -306,7 +316,7 @@ impl Oracle {
                 let What::Put(put) = &op.what else { continue };
                 let there = put.iter().find(|(key, number)| records(*key).contains(number));
                 if let Some((key, number)) = there.filter(|_| op.fate == Fate::Never) {
-                    let text = format!("{key}/{number} of {} is there, which never was", tell(op));
+                    let text = format!("{key}/{number} of {} is present, which was refused", tell(op));
                     return broken("visible", text);
                 }
                 continue;
@@ -324,7 +334,7 @@ impl Oracle {
                 if self.kind == Kind::Split {
                     self.tally.lost += 1;
                     let has = store.read(&Term::from(key)).version;
-                    let text = format!("{} is gone, and nobody was told: {has:?} of key {key}", tell(op));
+                    let text = format!("{} was lost without a report: {has:?} of key {key}", tell(op));
                     return broken("unreported", text);
                 }
                 tally.excused += 1;
@@ -334,14 +344,14 @@ impl Oracle {
         Ok(())
     }
 
-    /// Whether an acknowledged write is in the history of the copy (then [`Oracle::judge_copy`] looks at it), won or
-    /// was overwritten, or was reported.
+    /// True if an acknowledged write is in the replica's history (where [`Oracle::judge_copy`] checks it),
+    /// won a merge, was overwritten, or was reported as lost.
     fn is_accounted(&self, op: &Op, key: i64, version: &Version, store: &Store, records: &[i64]) -> bool {
         let (partition, about) = (op.partition, self.about(op, key));
         if self.contains(partition, store, version, about) || self.is_reported(op, key, version) {
             return true;
         }
-        // what was deleted, and that forgotten, in a copy before it was discarded is not reported by itself
+        // A discarded replica cannot report a record whose tombstone it had already purged.
         let forgotten = self.discarded.get(&partition).into_iter().flatten();
         let mut forgotten = forgotten.filter_map(|copy| copy.forgotten.as_ref());
         let deleted = match &op.what {
@@ -365,7 +375,8 @@ impl Oracle {
         if let What::Put(put) = &op.what {
             let number = put.iter().find(|(put, _)| *put == key).map(|(_, number)| *number);
             let there = number.is_some_and(|number| records.contains(&number));
-            // deleted there, and that was forgotten; or of a bag, which tells of each record by itself
+            // The record was deleted and its tombstone purged, or it is in a bag, which tracks each record
+            // separately.
             let gone = |number: i64| self.is_deleted_since(op, key, number, version);
             if there || ((purged || !self.is_set) && number.is_some_and(gone)) {
                 return true;
@@ -375,16 +386,16 @@ impl Oracle {
         {
             return true;
         }
-        // overwritten on its own side by one that has to be accounted for as well
+        // It was overwritten on its own side by a write that must itself be accounted for.
         self.writes[partition as usize].iter().map(|id| &self.ops[*id]).any(|later| {
             let after = |later: &Version| later != version && self.knows(partition, later, version, about);
-            // in a bag a later record takes nothing away
+            // In a bag, a later put replaces nothing.
             let replaces = self.is_set || !matches!((&op.what, &later.what), (What::Put(_), What::Put(_)));
             let same_key = replaces && versions_of(later).any(|(other, at)| other == key && after(&at));
-            // a delete by pattern does not tell its keys, so that nobody asks what has become of it
+            // A delete by pattern names no keys, so its own outcome is not accounted for.
             let matched = || match &op.what {
                 What::Put(put) => {
-                    // one that came between them, as far as its version is known
+                    // A put between the two, or one whose version is unknown.
                     let between = |other: &Op| match (&other.version, &later.version) {
                         (Some(at), Some(by)) => at > version && self.knows(partition, by, at, about),
                         _ => true,
@@ -402,8 +413,8 @@ impl Oracle {
         })
     }
 
-    /// Whether a later delete of this key says what the one of `version` said: then nothing of it is lost, and in a
-    /// merge it does not count as a loser. (If the later one is lost in the next merge, that one is reported.)
+    /// True if a later delete of this key subsumes the one at `version`. The earlier one then loses nothing
+    /// and is not reported in a merge. If the later one loses the next merge, that one is reported.
     fn is_deleted_after(
         &self,
         delete: &Op,
@@ -427,8 +438,8 @@ impl Oracle {
     }
 }
 
-/// The later delete of the same key that a copy holds. It has said what `entry` says, whether or not anybody knows how
-/// it ended, and says it wherever that history goes on: also where the merge itself comes to nothing.
+/// Returns the version of a later delete of the same key that the replica holds. That delete subsumes `entry`
+/// wherever its history continues, even if its own outcome is unknown or the merge itself is later lost.
 fn said_already(store: &Store, entry: &Entry) -> Option<Version> {
     let Entry::DeletedKey { key, version } = entry else { return None };
     let held = store.chunk(None, usize::MAX).entries.into_iter().filter_map(|held| match held {

@@ -1,27 +1,28 @@
-//! How many copies a write has when it is answered, and how many records a delete says that it took.
+//! Checks two counts: the replicas that have a `Sync` write when it is acknowledged, and the records that a
+//! delete reports as removed.
 
 use super::*;
 
-/// What the primary was told to ask for.
+/// The replication requirements for an acknowledged write.
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Demand {
-    /// The options of the cache.
+    /// From the cache's configuration, like `expected_nodes`.
     pub(in super::super) min_copies: usize,
     pub(in super::super) expected_nodes: Option<usize>,
-    /// If the primary has answered its own caller, it is looked at in that very moment: how many owners there are, and
-    /// how many nodes are in its view.
+    /// The number of owners and the size of the primary's view at the moment of the response. Known only if
+    /// the primary answered a caller on its own node.
     pub(in super::super) here: Option<(usize, usize)>,
 }
 
 impl Oracle {
-    /// A primary has heard that this whole copy goes up to there.
+    /// Records that a primary has received an active replica's acknowledgement up to `end`.
     pub(in super::super) fn acked(&mut self, partition: u32, owner: &Peer, end: &Version) {
         let seqs = self.acked.entry((partition, end.epoch.clone())).or_default();
         let seq = seqs.entry(owner.clone()).or_default();
         *seq = end.seq.max(*seq);
     }
 
-    /// How many nodes are known to have had a write, its primary included.
+    /// Returns the number of nodes known to have had a write, including its primary.
     fn copies_of(&self, partition: u32, version: &Version) -> usize {
         let from = (partition, version.epoch.clone());
         let later = self.acked.range(from..).take_while(|((of, _), _)| *of == partition);
@@ -37,7 +38,7 @@ impl Oracle {
         owners.len()
     }
 
-    /// A `Sync` write was acknowledged: as many owners have it as were asked for, and as many nodes are there.
+    /// Checks that an acknowledged `Sync` write reached enough replicas, in a view with enough nodes.
     pub(in super::super) fn judge_copies_of(&mut self, id: usize, demand: Demand) -> Result<(), Violation> {
         let op = &self.ops[id];
         if op.write_mode != WriteMode::Sync || op.fate != Fate::Done || !op.what.is_write() {
@@ -49,34 +50,35 @@ impl Oracle {
         let majority = demand.here.map_or(0, |(owners, _)| owners / 2 + 1);
         let (got, need) = (self.copies_of(op.partition, version), majority.max(demand.min_copies));
         if got < need {
-            let text = format!("{} was answered with {got} copies, and {need} are asked for", tell(op));
+            let text = format!("{} was acknowledged with {got} replicas, expected {need}", tell(op));
             return broken("copies", text);
         }
         match (demand.here, demand.expected_nodes) {
             (Some((_, nodes)), Some(expected)) if nodes * 2 <= expected => {
-                let text = format!("{} was answered among {nodes} of {expected} expected nodes", tell(op));
+                let text = format!("{} was acknowledged with {nodes} of {expected} expected nodes", tell(op));
                 broken("expected nodes", text)
             }
             _ => Ok(()),
         }
     }
 
-    /// A delete says that so many records went: no more than were there, and all that were certainly there.
+    /// Checks the count that a delete returned: at least the records that were certainly present, and at most
+    /// those that may have been.
     pub(in super::super) fn removed(&mut self, id: usize, count: u64) -> Result<(), Violation> {
         let op = &self.ops[id];
-        // an answer that was lost has had it carried out once more, and the rest went then
+        // After a lost response the delete may have run twice, and the second run counts only the remainder.
         if self.kind != Kind::Whole || self.last_break > op.begun || self.last_crash > op.begun {
             return Ok(());
         }
         let (least, most) = self.removable(id);
         if count < least || count > most {
-            let text = format!("{} says that {count} records went, of {least} to {most}", tell(op));
+            let text = format!("{} removed {count} records, expected {least} to {most}", tell(op));
             return broken("count", text);
         }
         Ok(())
     }
 
-    /// How many records a delete has to find at least and at most.
+    /// Returns the least and the most records that a delete can have removed.
     fn removable(&self, id: usize) -> (u64, u64) {
         let delete = &self.ops[id];
         let writes = &self.writes[delete.partition as usize];
@@ -89,7 +91,7 @@ impl Oracle {
                 continue;
             }
             for (key, number) in records.iter().filter(|(key, n)| self.deletes(delete, *key, Some(*n))) {
-                // a set has one record of a key
+                // A set has one record per key.
                 let place = if self.is_set { (*key, 0) } else { (*key, *number) };
                 let others = || writes.iter().filter(|other| **other != id && **other != *put_id);
                 let gone = others().any(|other| {

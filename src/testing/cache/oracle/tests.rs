@@ -1,3 +1,5 @@
+//! Tests the cache oracle on scripted histories: it must report each violation and accept each legal outcome.
+
 use std::time::Duration;
 
 use super::*;
@@ -25,13 +27,13 @@ impl Bench {
         self.0.begin(op)
     }
 
-    /// A put of one record, begun: the operation and the record's number.
+    /// Begins a put of one record. Returns the operation and the record's number.
     fn put(&mut self, session: usize, key: i64, mode: WriteMode) -> (usize, i64) {
         let number = self.0.next_record();
         (self.begin(session, What::Put(vec![(key, number)]), mode), number)
     }
 
-    /// A put that was acknowledged.
+    /// Begins and acknowledges a put. Returns the record's number.
     fn kept(&mut self, key: i64, mode: WriteMode, at: Version) -> i64 {
         let (op, number) = self.put(0, key, mode);
         self.0.succeed(op, Some(at), None).unwrap();
@@ -60,7 +62,7 @@ fn an_acknowledged_write_that_is_not_seen_is_lost() {
     assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[new])), "kept");
     assert_eq!(promise(bench.read(ReadMode::Quorum, 1, &[old])), "lost");
     assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "lost");
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[old])), "kept", "nothing is promised of those");
+    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[old])), "kept", "a local read may be stale");
 }
 
 #[test]
@@ -80,7 +82,7 @@ fn what_was_deleted_does_not_come_back() {
     let mut bench = Bench::new(Kind::Whole);
     let number = bench.kept(1, WriteMode::Sync, version(1, "a", 1));
     let delete = bench.begin(0, What::DeleteKeys(vec![1]), WriteMode::Sync);
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "kept", "a delete is under way");
+    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "kept", "a delete is in progress");
     assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[number])), "kept");
     bench.0.succeed(delete, Some(version(1, "a", 2)), None).unwrap();
     assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "kept");
@@ -116,13 +118,13 @@ fn a_session_sees_its_own_writes() {
     let lost = CacheError::WriteLost { partition: PartitionId::new(0), version: version(1, "a", 2) };
     let op = bench.0.begin(Op::new(1, 0, 1, What::Get(1)));
     bench.0.fail(op, &lost).unwrap();
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[old])), "kept", "it was told");
+    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[old])), "kept", "the session received WriteLost");
 
     let mut bench = Bench::new(Kind::Whole);
     let (op, _) = bench.put(1, 1, WriteMode::Sync);
     bench.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
     let op = bench.0.begin(Op::new(1, 0, 1, What::Get(1)));
-    assert_eq!(promise(bench.0.fail(op, &lost)), "session", "no fault of the run may have taken it");
+    assert_eq!(promise(bench.0.fail(op, &lost)), "session", "the write is safe");
 }
 
 #[test]
@@ -132,7 +134,7 @@ fn epochs_and_versions_name_one_thing() {
     assert_eq!(promise(bench.0.serves(0, &a, (0, 1, 1), &a.primary)), "kept");
     assert_eq!(promise(bench.0.serves(0, &a, (0, 1, 1), &a.primary)), "kept");
     assert_eq!(promise(bench.0.serves(0, &a, (0, 1, 2), &a.primary)), "epoch", "opened again");
-    assert_eq!(promise(bench.0.serves(0, &b, (0, 1, 1), &a.primary)), "epoch", "of another");
+    assert_eq!(promise(bench.0.serves(0, &b, (0, 1, 1), &a.primary)), "epoch", "another node's epoch");
     bench.kept(1, WriteMode::Sync, version(1, "a", 1));
     let (op, _) = bench.put(0, 1, WriteMode::Sync);
     assert_eq!(promise(bench.0.succeed(op, Some(version(1, "a", 1)), None)), "version");
@@ -188,7 +190,7 @@ fn a_delete_that_both_sides_of_a_split_made_is_not_lost() {
     assert_eq!(promise(bench.0.account(0, &same)), "kept");
 }
 
-// caught by: a delete that the other side had made as well, asked for because nobody knew how that one had ended
+// Guards against a false alarm: the other side made the same delete, with an unknown outcome.
 #[test]
 fn a_delete_that_is_merged_into_a_later_one_goes_on_with_it() {
     let delete = |key: i64| Write::DeleteKeys(vec![key.into()]);
@@ -199,7 +201,7 @@ fn a_delete_that_is_merged_into_a_later_one_goes_on_with_it() {
         deleted(&mut bench, 1, a.clone());
         let other = bench.begin(2, What::DeleteKeys(vec![key]), WriteMode::Sync);
         bench.0.abandon(other);
-        // b takes it in, with other things, in an epoch that comes to nothing
+        // b merges it, with other writes, in an epoch that is later abandoned.
         let epochs = [(epoch(2, "b"), None), (epoch(3, "b"), Some(b.clone()))];
         let writes = [(delete(key), b.clone()), (Write::Nothing, version(3, "b", 2))];
         let mut copy = store(&epochs, &writes);
@@ -218,17 +220,18 @@ fn a_delete_that_is_merged_into_a_later_one_goes_on_with_it() {
     assert_eq!(with(2, &goes_on, false), "unreported", "b had deleted another key");
     let mut apart = store(&[(epoch(4, "c"), None)], &[(Write::Merge(said(&b)), c.clone())]);
     apart.purge(Duration::from_secs(9), Duration::ZERO, &c, 10);
-    assert_eq!(with(1, &apart, true), "kept", "the later one has come there");
-    assert_eq!(with(1, &apart, false), "unreported", "nobody has seen it come");
+    assert_eq!(with(1, &apart, true), "kept", "the later delete was merged");
+    assert_eq!(with(1, &apart, false), "unreported", "no merge was observed");
 }
 
-// caught by: a write that a delete by pattern took on its own side, asked for because a later delete of its key has won
+// Guards against a false alarm: a delete by pattern removed the write on its own side, and a later delete of
+// the key won the merge.
 #[test]
 fn what_a_delete_by_pattern_took_need_not_be_reported() {
     for (class, outcome) in [(0, "kept"), (1, "unreported")] {
         let mut bench = Bench::new(Kind::Split);
         bench.kept(1, WriteMode::Sync, version(1, "a", 1));
-        // of class 1, and on the other side
+        // A record of class 1, on the other side.
         bench.kept(1, WriteMode::Sync, version(2, "b", 0));
         let op = bench.begin(0, What::DeleteMatch(class), WriteMode::Sync);
         bench.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
@@ -244,7 +247,7 @@ fn what_a_delete_by_pattern_took_need_not_be_reported() {
 fn what_a_split_takes_is_reported() {
     let loser =
         |key: i64, at: Version, by: Version| Loser { key: Some(key.into()), record: None, version: at, by };
-    // b began from nothing, a lost
+    // b started empty, and a lost the merge.
     let other = store(&[(epoch(2, "b"), None)], &[(Write::Put(record(9, 0)), version(2, "b", 1))]);
     let lost = || {
         let mut bench = Bench::new(Kind::Split);
@@ -258,13 +261,13 @@ fn what_a_split_takes_is_reported() {
     assert_eq!(promise(bench.0.account(0, &other)), "kept");
     let mut bench = lost();
     bench.0.conflict(0, loser(1, version(1, "a", 7), version(2, "b", 1))).unwrap();
-    assert_eq!(promise(bench.0.account(0, &other)), "kept", "one that came after it was reported");
+    assert_eq!(promise(bench.0.account(0, &other)), "kept", "a later write was reported");
     let mut bench = lost();
     bench.0.conflict(0, loser(2, version(1, "a", 1), version(2, "b", 1))).unwrap();
     assert_eq!(promise(bench.0.account(0, &other)), "unreported", "another key");
 }
 
-/// A copy of one epoch, made by these writes.
+/// Builds a replica with one epoch from these writes.
 fn copy_of(writes: &[Write]) -> Store {
     let numbered = writes.iter().zip(1..).map(|(write, seq)| (write.clone(), version(1, "a", seq)));
     store(&[(epoch(1, "a"), None)], &numbered.collect::<Vec<_>>())
@@ -287,10 +290,10 @@ fn a_delete_of_unknown_fate_excuses_nothing_that_comes_after_a_time_of_rest() {
         bench.kept(1, WriteMode::Sync, version(1, "a", 2));
         promise(bench.read(ReadMode::Primary, 1, &[]))
     };
-    assert_eq!(lost(false), "kept", "it may still come");
+    assert_eq!(lost(false), "kept", "the delete may still take effect");
     assert_eq!(lost(true), "lost");
 
-    // a put of unknown fate that a delete came after is not seen again
+    // A settled put of unknown outcome must not reappear after a later delete.
     let mut bench = Bench::new(Kind::Whole);
     let (op, number) = bench.put(2, 1, WriteMode::Sync);
     bench.0.abandon(op);
@@ -318,7 +321,7 @@ fn an_absence_is_explained_by_a_delete_and_not_by_what_is_forgotten() {
         assert_eq!(with(3, is_set), "hole", "another key was deleted");
     }
 
-    // a delete that was settled before the put began has not taken it
+    // A delete that was settled before the put began cannot have removed it.
     let (writes, at) = ([Write::Nothing, Write::Nothing], version(1, "a", 1));
     for settled in [true, false] {
         let mut bench = Bench::new(Kind::Wild);
@@ -348,7 +351,7 @@ fn a_delete_that_was_made_on_both_sides_of_a_split_may_have_taken_what_was_put_m
             end(&mut bench);
             bench.kept(1, WriteMode::Sync, version(2, "b", 1));
         }
-        // its first try came to b, behind the put
+        // The delete's first attempt reached b after the put.
         let writes = [Write::Nothing, Write::DeleteKeys(vec![1.into()])];
         let numbered = writes.into_iter().zip(1..).map(|(write, seq)| (write, version(2, "b", seq)));
         let copy = store(&[(epoch(2, "b"), None)], &numbered.collect::<Vec<_>>());
@@ -395,11 +398,7 @@ fn who_begins_to_serve_has_all_that_was_acknowledged() {
     assert_eq!(promise(bench.0.begins(0, "n1", &empty)), "lost");
     assert_eq!(promise(bench.0.begins(0, "n1", &copy_of(&[Write::Put(record(1, number))]))), "kept");
     bench.0.crash();
-    assert_eq!(
-        promise(bench.0.begins(0, "n1", &empty)),
-        "kept",
-        "of an Async write nothing more is promised"
-    );
+    assert_eq!(promise(bench.0.begins(0, "n1", &empty)), "kept", "a crash may lose an Async write");
 }
 
 #[test]
@@ -416,7 +415,7 @@ fn an_acknowledged_sync_write_has_as_many_copies_as_were_asked_for() {
     };
     let (sync, two) = (WriteMode::Sync, Demand { min_copies: 2, expected_nodes: None, here: None });
     assert_eq!(written(sync, Some(5), two), "kept");
-    assert_eq!(written(sync, Some(4), two), "copies", "the other one had not had it");
+    assert_eq!(written(sync, Some(4), two), "copies", "the replica lacks the write");
     assert_eq!(written(sync, None, two), "copies");
     assert_eq!(written(WriteMode::Async, None, two), "kept");
     let majority = |owners| Demand { min_copies: 1, expected_nodes: None, here: Some((owners, 9)) };
@@ -445,10 +444,10 @@ fn a_delete_counts_what_goes() {
     };
     let all = |is_set, class| [0, 1, 2, 3, 4].map(|n| count(is_set, class, false, n) == "kept");
     assert_eq!(all(true, false), [false, true, false, false, false]);
-    assert_eq!(all(false, false), [false, false, true, true, false], "one is under way");
+    assert_eq!(all(false, false), [false, false, true, true, false], "one put is in progress");
     assert_eq!(all(true, true), [false, true, false, false, false], "one of the class was replaced");
     assert_eq!(all(false, true), [false, false, true, false, false]);
-    assert_eq!(count(true, false, true, 0), "kept", "it may have been carried out twice");
+    assert_eq!(count(true, false, true, 0), "kept", "the delete may have run twice");
 }
 
 #[test]
@@ -464,14 +463,18 @@ fn a_copy_that_was_discarded_excuses_only_what_it_held() {
     write(&mut bench, 1, version(1, "a", 1));
     assert_eq!(promise(bench.read(ReadMode::Local, 1, &[])), "session");
     bench.0.discard(0, Some(&discarded));
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[])), "kept", "it may have gone with the copy");
-    assert_eq!(promise(bench.0.account(0, &other)), "unreported", "and was not reported");
+    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[])), "kept", "the discarded replica held it");
+    assert_eq!(promise(bench.0.account(0, &other)), "unreported", "the loss was not reported");
     let lower =
         |at: Version| Loser { key: Some(1.into()), record: None, version: at, by: version(1, "0", 9) };
     assert_eq!(promise(bench.0.conflict(0, lower(version(1, "a", 1)))), "kept");
-    assert_eq!(promise(bench.0.conflict(0, lower(version(1, "a", 2)))), "conflict", "it did not hold that");
+    assert_eq!(
+        promise(bench.0.conflict(0, lower(version(1, "a", 2)))),
+        "conflict",
+        "the replica did not hold it"
+    );
     write(&mut bench, 2, version(2, "b", 2));
-    assert_eq!(promise(bench.read(ReadMode::Local, 2, &[])), "session", "the other side's own");
+    assert_eq!(promise(bench.read(ReadMode::Local, 2, &[])), "session", "a write of the surviving side");
 }
 
 #[test]
@@ -488,7 +491,7 @@ fn a_delete_of_another_side_leaves_no_trace_where_as_much_is_forgotten() {
         let mut bench = Bench(Oracle::new(Kind::Wild, true, 1, 8));
         let old = bench.kept(1, WriteMode::Sync, version(1, "0", 1));
         deleted(&mut bench, 1, version(1, "a", 1));
-        // b has forgotten its deletes: it cannot be told from its copy whether it has had this one
+        // b has purged its tombstones, so its replica does not show whether it has had this delete.
         bench.0.merges(0, &[Entry::DeletedKey { key: 1.into(), version: version(1, "a", 1) }], &of_b(true));
         let mut copy = of_b(false);
         if back {

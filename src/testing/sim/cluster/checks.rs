@@ -4,11 +4,11 @@
 use super::*;
 
 impl Cluster {
-    /// Compares every table with the truth: each claimed group has its row at its router, and there is no
-    /// other row.
+    /// Checks that the routing tables are exact: each held group has a row at its router, unless the holder
+    /// is the router, and there is no other row. Also checks each node's invariants and members.
     ///
     /// # Errors
-    /// P5, with the first difference.
+    /// Returns the first difference: P5 for a row, `"members"` or `"invariant"` otherwise.
     pub fn check_tables(&self) -> Checked {
         let mut truth = Vec::new();
         let mut seen = Vec::new();
@@ -21,7 +21,7 @@ impl Cluster {
                 let index = self.group_index.get(&group).copied().unwrap_or(usize::MAX);
                 let ours = self.oracle.members(index).iter().filter(|m| m.at == self.life(place)).count();
                 if ours != members {
-                    let what = format!("{me} has {members} members of {group}, the truth is {ours}");
+                    let what = format!("{me} has {members} members of {group}, expected {ours}");
                     return Err(Violation::new("members", what));
                 }
                 let router = published.router(group.as_bytes()).clone();
@@ -56,13 +56,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// If nothing is on its way and every pair of running nodes is connected: every node is `Ready`, every held
-    /// group has its row at its router, and a router has no row, younger than the view, of a group that its
-    /// source knows nothing of.
-    /// Unlike [`Cluster::check_tables`] this leaves no time for repairs.
+    /// Checks an idle, fully connected cluster of at least two nodes, and passes in any other state.
+    ///
+    /// Every node must be `Ready`, and every held group must have a row at its router. A row for a group that
+    /// its source does not know is allowed only if the source's last join or leave preceded the last view
+    /// change. Unlike [`Cluster::check_tables`], this holds before any timer has repaired a table.
     ///
     /// # Errors
-    /// P5, with the first difference.
+    /// Returns a P5 violation with the first difference.
     pub fn check_quiet(&self) -> Checked {
         let told = self.linked.as_ref().is_none_or(|linked| !linked.is_any_pending());
         let moving = !told || self.net.disturbed() || self.net.in_flight() > 0 || self.net.woken();
@@ -75,7 +76,7 @@ impl Cluster {
         if !self.is_ready() {
             return Err(Violation::new(
                 "P5",
-                format!("quiet and connected, but not Ready\n{}", self.describe()),
+                format!("idle and connected, but not Ready\n{}", self.describe()),
             ));
         }
         let mut rows = Vec::new();
@@ -96,10 +97,13 @@ impl Cluster {
         claims.sort();
         let row = |group: &Group, source: &Peer| rows.binary_search(&(group.clone(), source.clone())).is_ok();
         if let Some((group, source, _)) = claims.iter().find(|(g, s, needed)| *needed && !row(g, s)) {
-            return Err(Violation::new("P5", format!("quiet, but no row says that {source} holds {group}")));
+            return Err(Violation::new(
+                "P5",
+                format!("idle, but the row of {source} for {group} is missing"),
+            ));
         }
-        // a row that is older than the view may have been left behind when the group's router went there and
-        // back: that is the sweep's and the digests' to mend
+        // A row older than the view may be left over from a group that moved to another router and back. The
+        // sweep and the digests repair that.
         let known = |group: &Group, source: &Peer| {
             let place = self.names.get(&source.node).copied().unwrap_or(usize::MAX);
             let index = self.group_index.get(group).copied().unwrap_or(usize::MAX);
@@ -108,15 +112,15 @@ impl Cluster {
             touched <= self.view_changed || claims.iter().any(|(g, s, _)| g == group && s == source)
         };
         if let Some((group, source)) = rows.iter().find(|(g, s)| !known(g, s)) {
-            return Err(Violation::new("P5", format!("quiet, but a row says that {source} holds {group}")));
+            return Err(Violation::new("P5", format!("idle, but {source} has a stale row for {group}")));
         }
         Ok(())
     }
 
-    /// Nobody keeps a draining node waiting.
+    /// Checks that no draining node still waits for a peer.
     ///
     /// # Errors
-    /// P6.
+    /// Returns a P6 violation that names the peers.
     pub fn check_drained(&self) -> Checked {
         for place in self.running().filter(|place| self.spots[*place].drained) {
             let waits = self.node(place).map(Node::drain_waiting_for).unwrap_or_default();
@@ -127,20 +131,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// No broadcast is in flight anywhere, every receipt was given, and no node has seen the network break
-    /// its contract.
+    /// Checks that no broadcast is in flight, that every receipt has been issued, and that no node has
+    /// counted a violation of the transport contract.
     ///
     /// # Errors
-    /// P6 or "contract".
+    /// Returns a P6 or `"contract"` violation.
     pub fn check_settled(&self) -> Checked {
         if let Some((_, cast)) = self.receipts.iter().next() {
             let origin = self.oracle.origin(*cast);
-            return Err(Violation::new("P6", format!("a receipt of {origin:?} is never given")));
+            return Err(Violation::new("P6", format!("a receipt of {origin:?} is never issued")));
         }
         for place in self.running() {
             let Some(node) = self.node(place) else { continue };
             if node.in_flight() != (0, 0) {
-                let what = format!("{} has {:?} broadcasts in flight for ever", node.me(), node.in_flight());
+                let what = format!("{} still has {:?} broadcasts in flight", node.me(), node.in_flight());
                 return Err(Violation::new("P6", what));
             }
             if node.violations() > 0 {
@@ -151,22 +155,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// Nothing is left of groups that are gone.
+    /// Checks that the nodes keep no state for groups. Call it after all members have left and all tombstones
+    /// have expired.
     ///
     /// # Errors
-    /// P7, with what is left.
+    /// Returns a P7 violation that lists the remaining state.
     pub fn check_empty(&self) -> Checked {
         for place in self.running() {
             let Some(node) = self.node(place) else { continue };
             let counts = node.counts();
-            // of each connected origin the latest broadcasts are remembered
+            // A node keeps a deduplication window for each connected origin.
             let windows = self.spots.len() as u64 * self.settings.dedupe_window;
             if counts != crate::node::Counts::default()
                 || node.footprint() as u64 > windows
                 || self.net.in_flight() > 0
             {
                 let what = format!(
-                    "{} keeps {} entries for nothing: {counts:?} {:?} {:?}",
+                    "{} leaks {} entries: {counts:?} {:?} {:?}",
                     node.me(),
                     node.footprint(),
                     node.claims(),
@@ -178,14 +183,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// In a cluster where nothing is disturbed, a broadcast carries its payload once to the router and once to
-    /// each holder.
+    /// Checks that a broadcast in a calm cluster sent its payload once to the router, once to each holder,
+    /// and to no other node.
     ///
     /// # Errors
-    /// P4; "calm" if something is disturbed.
+    /// Returns a P4 violation, or `"calm"` if the cluster has not been calm since the broadcast began.
     pub fn check_precision(&self, cast: CastId, place: usize, group: usize) -> Checked {
         if !self.oracle.is_calm_since(cast) {
-            return Err(Violation::new("calm", "something is disturbed in a healed cluster"));
+            return Err(Violation::new("calm", "the healed cluster is not calm"));
         }
         let name = &self.groups[group];
         let Some(node) = self.node(place) else { return Ok(()) };
@@ -207,7 +212,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// How everything stands, for a failure's report.
+    /// Describes the status, view and connections of each running node, for a failure report.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for place in self.running() {

@@ -3,17 +3,18 @@
 use super::*;
 
 impl Cluster {
-    /// Carries out everything that is due, in a fixed order, until nothing moves; held lanes stay.
+    /// Applies all enabled steps in a fixed order until the cluster is idle. Held lanes stay held, and time
+    /// does not advance.
     ///
     /// # Errors
-    /// As [`Cluster::apply`]; P6 if it does not come to rest.
+    /// As [`Cluster::apply`], or P6 if the cluster never becomes idle.
     pub fn run(&mut self) -> Checked {
         for _ in 0..1_000_000 {
             if !self.run_once()? {
                 return Ok(());
             }
         }
-        Err(Violation::new("P6", "the cluster does not come to rest"))
+        Err(Violation::new("P6", "the cluster never becomes idle"))
     }
 
     fn run_once(&mut self) -> Result<bool, Violation> {
@@ -52,7 +53,7 @@ impl Cluster {
         Ok(moved)
     }
 
-    /// Time goes by in ticks; everything due is carried out after each.
+    /// Advances time tick by tick. After each tick, runs all timers and then [`Cluster::run`].
     ///
     /// # Errors
     /// As [`Cluster::run`].
@@ -73,7 +74,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Links two running nodes, the second one told first.
+    /// Connects two running nodes. `b` sees the session up first.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -85,7 +86,7 @@ impl Cluster {
         self.tell_up(a, b)
     }
 
-    /// Cuts a link: both ends are told, what was on its way is lost.
+    /// Cuts a link: both ends see it down, and the frames in flight are lost.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -94,7 +95,7 @@ impl Cluster {
         self.tell_down(b, a, true)
     }
 
-    /// A node dies and everybody finds out at once.
+    /// Crashes a node and reports it down to all others at once.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -106,7 +107,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts these places and links all that run.
+    /// Starts these places one by one, connects each to all running nodes and settles its discovery.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -125,7 +126,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends every fault: links are whole and nothing is blocked, held or suspect.
+    /// Ends every network fault: connects all running nodes, reports crashed ones down, settles discovery,
+    /// and leaves no link blocked, held or suspect.
     ///
     /// # Errors
     /// As [`Cluster::apply`].

@@ -25,7 +25,7 @@ impl Cluster {
         self.collect(from)
     }
 
-    /// The next frame of a lane arrives.
+    /// Delivers the next frame on a lane, if the link allows that now.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -48,7 +48,7 @@ impl Cluster {
         self.hand_over(from, to, &peer, transport::Frame { lane, head: frame.head, body: frame.body })
     }
 
-    /// A frame has arrived and is given to the node.
+    /// Decodes a frame that has arrived and gives it to the node.
     pub(in crate::testing::sim) fn hand_over(
         &mut self,
         from: usize,
@@ -68,7 +68,8 @@ impl Cluster {
         self.input(to, |node, wire| node.handle_message(peer, message, wire, now))
     }
 
-    /// A broadcast begins; `None` if nobody runs here or a queue is full.
+    /// Begins a broadcast. Returns `None` if no node is running here, the group is unknown or a queue is
+    /// full.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -129,7 +130,8 @@ impl Cluster {
         Ok(Some(cast))
     }
 
-    /// A caller that wires its own hops asks the router, and a hop takes no time: a decision must name everybody.
+    /// Checks P1 for a caller that asks the router for the targets and sends to them itself. The question
+    /// takes no time here, so the targets must include every connected node that has a member.
     fn ask(&self, place: usize, group: usize) -> Checked {
         let Some(node) = self.node(place) else { return Ok(()) };
         let name = self.groups[group].as_bytes();
@@ -154,7 +156,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a broadcast to the members of this node.
+    /// Delivers a broadcast to the members on this node. Returns true if the group has any here.
     fn deliver_here(
         &mut self,
         place: usize,
@@ -184,7 +186,8 @@ impl Cluster {
         body: Bytes,
     ) -> Checked {
         if let DataMessage::Route { cast, hash, .. } = &message {
-            // the origin floods when its router goes: what is lost then is not the decision's fault
+            // An origin that has lost its router floods, so a target missing from that router's decision is
+            // no violation.
             if self.up(from, to) {
                 let origin = Life { place: from, life: cast.id.origin.incarnation.get() };
                 for (seq, group) in cast.items() {
@@ -201,16 +204,19 @@ impl Cluster {
         let Some(delivery) = delivery else { return Ok(()) };
         let name = &delivery.cast.id.origin;
         let Some(place) = self.names.get(&name.node).copied() else {
-            return Err(Violation::new("unknown", format!("{delivery:?} came from nowhere")));
+            return Err(Violation::new("unknown", format!("{delivery:?} has an unknown origin")));
         };
         let origin = Life { place, life: name.incarnation.get() };
         for (seq, group, payload) in delivery.cast.payloads(&delivery.body) {
             let Some(index) = self.group_index.get(group).copied() else {
-                return Err(Violation::new("unknown", format!("{delivery:?} is for a group of nobody")));
+                return Err(Violation::new("unknown", format!("{delivery:?} is for an unknown group")));
             };
             let number = self.oracle.find(origin, seq).map_or(u64::MAX, |cast| cast.0 as u64);
             if *payload != number.to_le_bytes() {
-                return Err(Violation::new("payload", format!("{name}:{seq} came with another's payload")));
+                return Err(Violation::new(
+                    "payload",
+                    format!("{name}:{seq} arrived with the wrong payload"),
+                ));
             }
             let some = self.deliver_here(to, origin, seq, index)?;
             if let Some(node) = self.spots[to].node.as_ref().filter(|_| !some && delivery.targeted) {
@@ -223,14 +229,17 @@ impl Cluster {
         self.collect(to)
     }
 
-    /// The origin takes a broadcast for settled: everybody reachable must have it.
+    /// Checks a receipt: every member that has stayed reachable must have the broadcast.
     pub(super) fn settled(&mut self, place: usize, settled: &Settled) -> Checked {
         let Some(cast) = self.receipts.remove(&settled.ticket) else {
-            return Err(Violation::new("receipt", format!("n{place}: {settled:?} was awaited by nobody")));
+            return Err(Violation::new(
+                "receipt",
+                format!("n{place}: {settled:?} has no outstanding receipt"),
+            ));
         };
         let mut oracle = std::mem::take(&mut self.oracle);
         let outcome = oracle.settled(cast, |origin, at, session| {
-            // a suspect gets it when it resumes
+            // A suspect peer receives the broadcast when it resumes.
             self.kept_between(origin, at, session)
                 && (origin == at || {
                     let (link, side) = self.net.link(origin.place, at.place);
@@ -241,7 +250,7 @@ impl Cluster {
         outcome
     }
 
-    /// What the router decides must name everybody who must get the broadcast.
+    /// Checks that the router's targets include every member that must still receive the broadcast.
     fn check_decision(&self, router: usize, group: usize, hash: ViewHash, id: CastId) -> Checked {
         let Some(node) = self.node(router) else { return Ok(()) };
         let Ok(targets) = node.target_peers(self.groups[group].as_bytes(), hash) else { return Ok(()) };
@@ -265,6 +274,7 @@ impl Cluster {
         self.kept_between(origin, member.at, session)
     }
 
+    /// True if the origin is still running, and its `session` with `at` is still up.
     fn kept_between(&self, origin: Life, at: Life, session: u32) -> bool {
         if self.life(origin.place) != origin || self.node(origin.place).is_none() {
             return false;
@@ -275,10 +285,10 @@ impl Cluster {
         self.connected(origin.place, at.place) && self.net.link(origin.place, at.place).0.session == session
     }
 
-    /// Judges all broadcasts: nothing is on its way.
+    /// Checks the delivery of all unchecked broadcasts. Call it only when no frame is in flight.
     ///
     /// # Errors
-    /// P1.
+    /// Returns a P1 violation if a member missed a broadcast.
     pub fn judge(&mut self) -> Checked {
         let mut oracle = std::mem::take(&mut self.oracle);
         let outcome = oracle.judge(|origin, at, session| self.kept_between(origin, at, session));

@@ -3,7 +3,8 @@
 use super::*;
 
 impl Cluster {
-    /// A new member joins; its number, whether or not it is answered yet.
+    /// Begins the join of a new member. Returns its number even if the join is pending or refused, and `None`
+    /// if no node is running here.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -12,7 +13,8 @@ impl Cluster {
         self.join_as(place, group, number).map(|_| Some(number))
     }
 
-    /// The member of this number joins (again).
+    /// Begins a join of the member with this number, which may have joined before. Returns `None` if no node
+    /// is running here or the group is unknown.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -29,7 +31,7 @@ impl Cluster {
         let Some(node) = &self.spots[place].node else { return Ok(None) };
         self.steps += 1;
         let start = node.join(name, number, number, ticket, now);
-        // one that is refused tells no router anything
+        // A refused join sends nothing to a router.
         if matches!(start, JoinStart::Joined | JoinStart::Waiting) {
             self.touched.insert((group, life), self.steps);
         }
@@ -44,7 +46,7 @@ impl Cluster {
         Ok(Some(start))
     }
 
-    /// A message arrives outside the order of its lane: a late one, or one more time.
+    /// Delivers a message outside its lane, to model a late or duplicated one.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -53,7 +55,7 @@ impl Cluster {
         self.input(to, |node, wire| node.handle_message(from, message, wire, now))
     }
 
-    /// A member leaves.
+    /// Makes a member leave a group.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -88,7 +90,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Every member leaves, every waiting join is given up.
+    /// Makes every member leave and cancels every pending join.
     ///
     /// # Errors
     /// As [`Cluster::apply`].

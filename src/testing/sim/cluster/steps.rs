@@ -5,10 +5,10 @@
 use super::*;
 
 impl Cluster {
-    /// Does one step, or nothing if it cannot be done now.
+    /// Applies one step. A step that is not enabled is a no-op.
     ///
     /// # Errors
-    /// The first promise that it broke.
+    /// Returns the first violation that the step caused.
     pub fn apply(&mut self, step: Step) -> Checked {
         self.mix(&step);
         let at = usize::from;
@@ -39,7 +39,7 @@ impl Cluster {
     }
 
     fn mix(&mut self, step: &Step) {
-        // the step's text would do; its parts are cheaper
+        // Hashing the fields is cheaper than hashing the step's text.
         let parts = match *step {
             Step::Start(n) => [1, n, 0, 0],
             Step::Settle(n) => [2, n, 0, 0],
@@ -74,7 +74,7 @@ impl Cluster {
         self.trace = xxh3_64_with_seed(bytes, self.trace);
     }
 
-    /// A node starts here, in the next life, if none runs.
+    /// Starts the next incarnation at this place, unless a node is running there.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -82,7 +82,7 @@ impl Cluster {
         self.start_with(place, self.settings.clone())
     }
 
-    /// A node with settings of its own starts here, if none runs.
+    /// Starts a node like [`Cluster::start`], but with its own settings.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -101,7 +101,7 @@ impl Cluster {
         self.collect(place)
     }
 
-    /// The node's discovery has settled.
+    /// Reports to the node that its discovery has settled.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -112,7 +112,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The node dies. The others find out one by one; what it sent still arrives until then.
+    /// Crashes the node. Each peer must be told separately, and receives the frames in flight until then.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -120,7 +120,7 @@ impl Cluster {
         self.die(place, false)
     }
 
-    /// The same; if it `vanished`, its connections do not break either.
+    /// Crashes the node. If it `vanished`, its raw connections stay open but silent.
     pub(in crate::testing::sim) fn die(&mut self, place: usize, vanished: bool) -> Checked {
         if self.spots[place].node.take().is_none() {
             return Ok(());
@@ -149,7 +149,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The node begins to drain.
+    /// Makes the node begin to drain.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -159,7 +159,7 @@ impl Cluster {
         self.input(place, |node, _| node.drain(now))
     }
 
-    /// One end is told that the other is up. The first call of a pair opens a session.
+    /// Reports `of` up to `at`. The first such call for a pair begins a session.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -173,7 +173,7 @@ impl Cluster {
         if link.closed() {
             link.begin(lives);
         } else if reborn && link.ends[1 - side] == End::Up {
-            // the reborn one has met the other, who has not noticed yet that the earlier life is over
+            // `at` has restarted, and `of` still sees the earlier incarnation as up.
             link.old[1 - side] = Some(link.lives[side]);
             link.begin(lives);
         }
@@ -191,8 +191,8 @@ impl Cluster {
         self.input(at, |node, wire| node.handle_peer_up(peer, wire, now))
     }
 
-    /// One end is told that the other is down; `lose` what it had sent, or let it arrive until the other is
-    /// told as well.
+    /// Reports `of` down to `at`. With `lose`, the frames in flight from `at` are dropped; otherwise they
+    /// arrive until `of` closes its end.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -215,7 +215,7 @@ impl Cluster {
         self.input(at, |node, wire| node.handle_peer_down(&peer, wire, now))
     }
 
-    /// One end is told that the other is suspect; `blocked` if the link stands still in fact.
+    /// Reports `of` suspect to `at`. With `blocked`, the link really stops delivering in both directions.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -238,7 +238,7 @@ impl Cluster {
         self.input(at, |node, wire| node.handle_peer_suspect(&peer, wire, now))
     }
 
-    /// One end is told that a suspect is back.
+    /// Reports to `at` that `of` is no longer suspect.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -272,16 +272,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Holds a lane back from one to the other, or lets it go: for schedules by hand.
+    /// Holds back or releases one lane in one direction. Scripted tests use this to reorder lanes.
     pub fn hold(&mut self, from: usize, to: usize, lane: Lane, held: bool) {
         let (link, side) = self.net.link_mut(from, to);
         link.held[side][lane.index()] = held;
     }
 
-    /// Time goes by; less than asked for if a frame would be under way for longer than a link allows.
+    /// Advances time, but no further than a frame may stay in flight (4 s). Runs no timers.
     ///
     /// # Errors
-    /// As [`Cluster::apply`], where a link is given up.
+    /// As [`Cluster::apply`]. Only a cluster with link layers can fail here.
     pub fn pass(&mut self, time: Time) -> Checked {
         if self.linked.is_some() {
             return self.pass_linked(time);
@@ -292,7 +292,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The node looks at its timers.
+    /// Makes the node handle its expired timers.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -301,7 +301,7 @@ impl Cluster {
         self.input(place, |node, wire| node.handle_timeout(wire, now))
     }
 
-    /// One step of background work.
+    /// Makes the node send its deferred broadcasts and do one step of background work.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
@@ -317,7 +317,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives an input to the node and carries out what it asks for.
+    /// Gives an input to the node and carries out its effects.
     pub(in crate::testing::sim) fn input(
         &mut self,
         place: usize,
@@ -328,13 +328,13 @@ impl Cluster {
         self.collect(place)
     }
 
-    /// Gives an input to the node; what payload it sent.
+    /// Gives an input to the node, and returns the payloads that it sent as in `Out::sent`.
     pub(super) fn act(
         &mut self,
         place: usize,
         act: impl FnOnce(&Node<u64>, &mut Out<'_>),
     ) -> Vec<(Peer, u64, usize)> {
-        // a link that has just become suspect excuses what the node does about it
+        // Refresh first: a link that has just become suspect excuses the node's retransmissions.
         self.refresh_calm();
         let Some(node) = self.spots.get(place).and_then(|spot| spot.node.as_ref()) else {
             return Vec::new();
@@ -354,7 +354,7 @@ impl Cluster {
         act(node, &mut out);
         let Out { sent, busy, untold, .. } = out;
         if let (Some(to), Some(linked)) = (untold, self.linked.as_mut()) {
-            let what = format!("n{place}'s link takes a frame to n{to}, of which it has not been told");
+            let what = format!("n{place}'s link accepted a frame for n{to} before reporting it up");
             linked.broken.get_or_insert_with(|| Violation::new("contract", what));
         }
         if busy {
@@ -373,7 +373,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A sender is told that its queue has room again.
+    /// Notifies a sender that its data lane has capacity again.
     fn tell_room(&mut self, from: usize, to: usize) -> Checked {
         if from == to {
             return Ok(());
@@ -388,6 +388,7 @@ impl Cluster {
         self.input(from, |node, wire| node.handle_room(&peer, wire))
     }
 
+    /// Carries out the node's pending effects. Checks its invariants on every 512th input.
     pub(in crate::testing::sim) fn collect(&mut self, place: usize) -> Checked {
         let mut outcome = Ok(());
         let mut changed = false;
@@ -399,7 +400,7 @@ impl Cluster {
                         link.wake[side] = link.ends[side] == End::Up;
                     }
                 }
-                // what is held back is sent with the next bit of work, whenever that is
+                // Deferred broadcasts are sent with the next work step, whenever the schedule picks it.
                 Effect::Work | Effect::Release => self.spots[place].work = true,
                 Effect::Joined { ticket, result } => {
                     let answered = self.answered(place, ticket, result.is_ok());
@@ -446,7 +447,10 @@ impl Cluster {
         let now = self.now;
         let spot = &mut self.spots[place];
         let Some(at) = spot.waiting.iter().position(|waiting| waiting.ticket == ticket) else {
-            return Err(Violation::new("join", format!("{life}: {ticket:?} was answered but does not wait")));
+            return Err(Violation::new(
+                "join",
+                format!("{life}: {ticket:?} got a result but is not pending"),
+            ));
         };
         let waiting = spot.waiting.swap_remove(at);
         self.longest_join = self.longest_join.max(now.saturating_sub(waiting.since));
