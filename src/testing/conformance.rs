@@ -257,7 +257,7 @@ pub struct Log {
     /// The first eight violations of the transport contract.
     pub violations: Vec<String>,
     /// The peers for which a report is in progress.
-    inside: BTreeSet<Peer>,
+    reporting: BTreeSet<Peer>,
     latest: BTreeMap<NodeId, Incarnation>,
     ended: Option<Ended>,
 }
@@ -383,7 +383,7 @@ pub struct Recorder {
     changed: watch::Sender<u64>,
     clock: Arc<AtomicU64>,
     me: OnceLock<Peer>,
-    patience: Duration,
+    timeout: Duration,
     closed: Mutex<bool>,
     opened: Condvar,
     probe: OnceLock<Probe>,
@@ -401,7 +401,7 @@ impl Recorder {
             changed: watch::Sender::new(0),
             clock,
             me: OnceLock::new(),
-            patience,
+            timeout: patience,
             closed: Mutex::new(false),
             opened: Condvar::new(),
             probe: OnceLock::new(),
@@ -439,9 +439,9 @@ impl Recorder {
                 }
             }
         };
-        timeout(self.patience, wait).await.unwrap_or_else(|_| {
+        timeout(self.timeout, wait).await.unwrap_or_else(|_| {
             let seen = self.with(Log::summary);
-            Err(format!("{}: {what} did not happen within {:?}; seen: {seen}", self.name(), self.patience))
+            Err(format!("{}: {what} did not happen within {:?}; seen: {seen}", self.name(), self.timeout))
         })
     }
 
@@ -469,7 +469,7 @@ impl Recorder {
 
     /// Runs the probe, then yields the thread, to expose a transport that continues before the report
     /// returns.
-    fn look(&self, seen: &Seen) {
+    fn run_probe(&self, seen: &Seen) {
         let verdict = self.probe.get().map_or(Ok(()), |probe| probe(seen));
         if let Err(violation) = verdict {
             self.log.lock().violation(violation);
@@ -478,7 +478,7 @@ impl Recorder {
     }
 
     /// Records a report, and runs `during` while the report counts as in progress.
-    fn hear(&self, seen: Seen, during: impl FnOnce()) {
+    fn report(&self, seen: Seen, during: impl FnOnce()) {
         let peer = match &seen {
             Seen::Up(peer) | Seen::Suspect(peer) | Seen::Resumed(peer) | Seen::Down(peer) => {
                 Some(peer.clone())
@@ -499,7 +499,7 @@ impl Recorder {
                 log.violation(format!("reported from inside a send: {}", kind(&seen)));
             }
             if let Some(peer) = &peer {
-                if !log.inside.insert(peer.clone()) {
+                if !log.reporting.insert(peer.clone()) {
                     log.violation(format!("two reports of {peer} at the same time"));
                 }
             }
@@ -508,7 +508,7 @@ impl Recorder {
         }
         during();
         if let Some(peer) = &peer {
-            self.log.lock().inside.remove(peer);
+            self.log.lock().reporting.remove(peer);
         }
         self.changed.send_modify(|count| *count = count.wrapping_add(1));
     }
@@ -524,25 +524,25 @@ fn kind(seen: &Seen) -> String {
 impl Receiver for Recorder {
     fn peer_up(&self, peer: Peer) {
         let up = Seen::Up(peer);
-        self.hear(up.clone(), || self.look(&up));
+        self.report(up.clone(), || self.run_probe(&up));
     }
     fn peer_suspect(&self, peer: &Peer) {
-        self.hear(Seen::Suspect(peer.clone()), || {});
+        self.report(Seen::Suspect(peer.clone()), || {});
     }
     fn peer_resumed(&self, peer: &Peer) {
-        self.hear(Seen::Resumed(peer.clone()), || {});
+        self.report(Seen::Resumed(peer.clone()), || {});
     }
     fn peer_down(&self, peer: &Peer) {
         let down = Seen::Down(peer.clone());
-        self.hear(down.clone(), || self.look(&down));
+        self.report(down.clone(), || self.run_probe(&down));
     }
     fn discovery_settled(&self) {
-        self.hear(Seen::Settled, || {});
+        self.report(Seen::Settled, || {});
     }
     fn frame(&self, peer: &Peer, frame: Frame) {
-        self.hear(Seen::Frame(peer.clone(), frame), || {
+        self.report(Seen::Frame(peer.clone(), frame), || {
             let closed = self.closed.lock();
-            drop(self.opened.wait_timeout_while(closed, self.patience * 2, |closed| *closed));
+            drop(self.opened.wait_timeout_while(closed, self.timeout * 2, |closed| *closed));
         });
     }
 }
@@ -569,7 +569,7 @@ impl Node {
     /// Sends, waiting for capacity. A report from inside the send, or a timeout, is recorded as a violation.
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let mut sent = pin!(self.transport.send(to, frame));
-        let patience = self.recorder.patience;
+        let patience = self.recorder.timeout;
         let sent = poll_fn(|context| {
             let _sending = Sending::here();
             sent.as_mut().poll(context)
@@ -591,7 +591,7 @@ impl Node {
     }
 
     async fn shutdown(&self) -> Verdict {
-        timeout(self.recorder.patience, self.transport.shutdown())
+        timeout(self.recorder.timeout, self.transport.shutdown())
             .await
             .map_err(|_| format!("{}: shutdown did not return", self.me))?;
         self.recorder.end(Ended::Shutdown);
@@ -791,16 +791,16 @@ async fn join(task: JoinHandle<Verdict>) -> Verdict {
 }
 
 /// The lane and tag of each sender task in one direction of a load test.
-const FLOOD: [(Lane, u8); 4] = [(Lane::Control, 1), (Lane::Data, 2), (Lane::Data, 3), (Lane::Bulk, 4)];
+const LOAD: [(Lane, u8); 4] = [(Lane::Control, 1), (Lane::Data, 2), (Lane::Data, 3), (Lane::Bulk, 4)];
 
-fn spawn_flood(from: &Node, to: &Peer, count: u64) -> Vec<JoinHandle<Verdict>> {
-    FLOOD.iter().map(|(lane, tag)| spawn_numbered(from, to, *lane, *tag, count)).collect()
+fn spawn_load(from: &Node, to: &Peer, count: u64) -> Vec<JoinHandle<Verdict>> {
+    LOAD.iter().map(|(lane, tag)| spawn_numbered(from, to, *lane, *tag, count)).collect()
 }
 
-async fn flood_arrived(at: &Node, from: &Peer, count: u64) -> Verdict {
-    let total = FLOOD.len() * usize::try_from(count).unwrap_or(usize::MAX);
+async fn load_arrived(at: &Node, from: &Peer, count: u64) -> Verdict {
+    let total = LOAD.len() * usize::try_from(count).unwrap_or(usize::MAX);
     at.recorder.until(&format!("{total} frames of {from}"), |log| log.frames_from(from) >= total).await?;
-    for (lane, tag) in FLOOD {
+    for (lane, tag) in LOAD {
         in_order(at, from, lane, tag, count)?;
     }
     Ok(())
@@ -829,13 +829,13 @@ pub async fn order_per_lane(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
     let count = 1500;
-    let mut tasks = spawn_flood(&a, &b.me, count);
-    tasks.extend(spawn_flood(&b, &a.me, count));
+    let mut tasks = spawn_load(&a, &b.me, count);
+    tasks.extend(spawn_load(&b, &a.me, count));
     for task in tasks {
         join(task).await?;
     }
-    flood_arrived(&b, &a.me, count).await?;
-    flood_arrived(&a, &b.me, count).await?;
+    load_arrived(&b, &a.me, count).await?;
+    load_arrived(&a, &b.me, count).await?;
     nodes.finish().await
 }
 
@@ -868,10 +868,10 @@ pub async fn down_after_the_last_frame(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
     let count = 300;
-    for task in spawn_flood(&b, &a.me, count) {
+    for task in spawn_load(&b, &a.me, count) {
         join(task).await?;
     }
-    flood_arrived(&a, &b.me, count).await?;
+    load_arrived(&a, &b.me, count).await?;
     // The node shuts down right after these are accepted. Some may be lost, but none may arrive after the
     // report that it is down.
     for number in 0..100 {
@@ -983,7 +983,7 @@ pub async fn nothing_of_a_closed_session_in_the_next(harness: &dyn Harness) -> V
 pub async fn nothing_for_an_earlier_life_reaches_the_next(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
-    let flood = {
+    let load = {
         let (a, old) = (a.clone(), b.me.clone());
         tokio::spawn(async move {
             for number in 0_u64.. {
@@ -1001,16 +1001,16 @@ pub async fn nothing_for_an_earlier_life_reaches_the_next(harness: &dyn Harness)
     if nodes.crash(&b).await.is_err() {
         b.shutdown().await?;
     }
-    let reborn = nodes.start("b").await?;
-    linked(&a, &reborn).await?;
-    join(flood).await?;
-    exchange(&a, &reborn, 2).await?;
-    let strays = reborn.recorder.with(|log| numbers(log, &a.me, Lane::Data, 1));
+    let restarted = nodes.start("b").await?;
+    linked(&a, &restarted).await?;
+    join(load).await?;
+    exchange(&a, &restarted, 2).await?;
+    let strays = restarted.recorder.with(|log| numbers(log, &a.me, Lane::Data, 1));
     if !strays.is_empty() {
-        return Err(format!("{} got {} frames that were sent to {}", reborn.me, strays.len(), b.me));
+        return Err(format!("{} got {} frames that were sent to {}", restarted.me, strays.len(), b.me));
     }
-    if reborn.me.incarnation <= b.me.incarnation {
-        return Err(format!("{} restarted without a higher incarnation as {}", b.me, reborn.me));
+    if restarted.me.incarnation <= b.me.incarnation {
+        return Err(format!("{} restarted without a higher incarnation as {}", b.me, restarted.me));
     }
     nodes.finish().await
 }
@@ -1048,8 +1048,8 @@ pub async fn no_link_while_down_is_reported(harness: &dyn Harness) -> Verdict {
 }
 
 /// The most session replacements in one run of the rule below, and the time after which it begins no more.
-const REPLACED: u64 = 40;
-const REPLACING: Duration = Duration::from_secs(4);
+const MAX_REPLACEMENTS: u64 = 40;
+const MAX_REPLACING_TIME: Duration = Duration::from_secs(4);
 
 /// Checks that a frame sent between a session's `peer_up` and `peer_down` never arrives in another session,
 /// however quickly sessions replace each other.
@@ -1091,8 +1091,8 @@ pub async fn sessions_that_replace_one_another_share_no_frame(harness: &dyn Harn
     });
     let mut verdict = Ok(true);
     let began = Instant::now();
-    for round in 1..=REPLACED {
-        if began.elapsed() > REPLACING {
+    for round in 1..=MAX_REPLACEMENTS {
+        if began.elapsed() > MAX_REPLACING_TIME {
             break;
         }
         verdict = replace_session(harness, &a, &b, round).await;
@@ -1113,8 +1113,8 @@ pub async fn sessions_that_replace_one_another_share_no_frame(harness: &dyn Harn
 /// Makes `a` end the session and waits for the next one. Returns false if the harness cannot do that.
 async fn replace_session(harness: &dyn Harness, a: &Node, b: &Node, round: u64) -> Result<bool, String> {
     let downs = usize::try_from(round).unwrap_or(usize::MAX);
-    let heard = a.recorder.with(|log| log.frames_from(&b.me));
-    a.recorder.until("a frame of this session", |log| log.frames_from(&b.me) > heard).await?;
+    let received = a.recorder.with(|log| log.frames_from(&b.me));
+    a.recorder.until("a frame of this session", |log| log.frames_from(&b.me) > received).await?;
     if harness.cut_seen_by("a", "b").await.is_err() {
         return Ok(false);
     }
@@ -1191,7 +1191,7 @@ pub async fn large_and_empty_frames(harness: &dyn Harness) -> Verdict {
 }
 
 /// A transport that accepts this many 16 KiB frames (about 330 MB) without `Busy` counts as unbounded.
-const UNBOUNDED: u64 = 20_000;
+const UNBOUNDED_FRAMES: u64 = 20_000;
 
 /// Checks that a stalled receiver makes `try_send` return `Busy` with the frame, on that lane only, and that
 /// no frame is lost or reordered once the receiver continues.
@@ -1220,7 +1220,7 @@ pub async fn back_pressure(harness: &dyn Harness) -> Verdict {
             Err(SendError::Busy(back)) if back == frame(accepted) => break Ok(()),
             Err(other) => break Err(format!("a full queue returned {other:?} for frame {accepted}")),
         }
-        if accepted == UNBOUNDED {
+        if accepted == UNBOUNDED_FRAMES {
             break Err(format!("{accepted} frames of 16 KiB were accepted and none was taken"));
         }
         if accepted % 64 == 0 {
@@ -1287,14 +1287,14 @@ pub async fn earlier_incarnations(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
     b.shutdown().await?;
-    let reborn = nodes.start("b").await?;
-    linked(&a, &reborn).await?;
+    let restarted = nodes.start("b").await?;
+    linked(&a, &restarted).await?;
     let frame = numbered(Lane::Data, 1, 5);
     no_link(a.try_send(&b.me, frame.clone()), &frame, &b.me)?;
     no_link(a.send(&b.me, frame.clone()).await, &frame, &b.me)?;
-    exchange(&a, &reborn, 2).await?;
-    if reborn.recorder.with(|log| !numbers(log, &a.me, Lane::Data, 1).is_empty()) {
-        return Err(format!("{} got a frame that was sent to {}", reborn.me, b.me));
+    exchange(&a, &restarted, 2).await?;
+    if restarted.recorder.with(|log| !numbers(log, &a.me, Lane::Data, 1).is_empty()) {
+        return Err(format!("{} got a frame that was sent to {}", restarted.me, b.me));
     }
     nodes.finish().await
 }
@@ -1304,8 +1304,8 @@ pub async fn blip_loses_nothing(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
     let count = 1000;
-    let mut tasks = spawn_flood(&a, &b.me, count);
-    tasks.extend(spawn_flood(&b, &a.me, count));
+    let mut tasks = spawn_load(&a, &b.me, count);
+    tasks.extend(spawn_load(&b, &a.me, count));
     for wanted in [1, 700, 1900] {
         b.recorder.until(&format!("{wanted} frames"), |log| log.frames_from(&a.me) >= wanted).await?;
         if harness.blip("a", "b").await.is_err() {
@@ -1316,8 +1316,8 @@ pub async fn blip_loses_nothing(harness: &dyn Harness) -> Verdict {
     for task in tasks {
         join(task).await?;
     }
-    flood_arrived(&b, &a.me, count).await?;
-    flood_arrived(&a, &b.me, count).await?;
+    load_arrived(&b, &a.me, count).await?;
+    load_arrived(&a, &b.me, count).await?;
     for (at, from) in [(&a, &b), (&b, &a)] {
         if at.recorder.with(|log| log.downs_of(&from.me)) > 0 {
             return Err(format!("{} reported {} down for a blip", at.me, from.me));
@@ -1334,10 +1334,11 @@ pub async fn duplicate_identity(harness: &dyn Harness) -> Verdict {
         return Ok(());
     }
     let (a, b) = nodes.pair().await?;
-    let rival = harness.transport("a").await;
+    let duplicate = harness.transport("a").await;
     let recorder = Recorder::new(nodes.clock.clone(), harness.patience());
     let receiver: Arc<dyn Receiver> = recorder.clone();
-    let started = timeout(harness.patience(), rival.start(Inbound::new(Arc::downgrade(&receiver), terms())));
+    let started =
+        timeout(harness.patience(), duplicate.start(Inbound::new(Arc::downgrade(&receiver), terms())));
     match started.await {
         Ok(Err(_)) => {}
         Ok(Ok(peer)) => return Err(format!("{peer} started while {} was live", a.me)),
@@ -1354,7 +1355,7 @@ pub async fn duplicate_identity(harness: &dyn Harness) -> Verdict {
     })?;
     // The name is free again after its holder has shut down.
     a.shutdown().await?;
-    let next = nodes.start_on(rival, terms()).await?;
+    let next = nodes.start_on(duplicate, terms()).await?;
     linked(&next, &b).await?;
     exchange(&next, &b, 2).await?;
     nodes.finish().await
@@ -1503,26 +1504,26 @@ pub async fn other_terms_are_refused(harness: &dyn Harness) -> Verdict {
     ];
     let a = nodes.start("a").await?;
     for (number, other) in others.into_iter().enumerate() {
-        let stranger = harness.transport(&format!("x{number}")).await;
-        let stranger = nodes.start_on(stranger, other.clone()).await?;
-        let friend = harness.transport(&format!("y{number}")).await;
-        let friend = nodes.start_on(friend, other).await?;
-        linked(&stranger, &friend).await?;
-        exchange(&stranger, &friend, 1).await?;
+        let mismatched = harness.transport(&format!("x{number}")).await;
+        let mismatched = nodes.start_on(mismatched, other.clone()).await?;
+        let its_peer = harness.transport(&format!("y{number}")).await;
+        let its_peer = nodes.start_on(its_peer, other).await?;
+        linked(&mismatched, &its_peer).await?;
+        exchange(&mismatched, &its_peer, 1).await?;
         no_link(
-            a.try_send(&stranger.me, numbered(Lane::Data, 1, 0)),
+            a.try_send(&mismatched.me, numbered(Lane::Data, 1, 0)),
             &numbered(Lane::Data, 1, 0),
-            &stranger.me,
+            &mismatched.me,
         )?;
     }
     let b = nodes.start("b").await?;
     linked(&a, &b).await?;
     exchange(&a, &b, 1).await?;
     for (node, peer) in [(&a, &b), (&b, &a)] {
-        let strangers: Vec<Peer> =
+        let mismatched: Vec<Peer> =
             node.recorder.with(|log| log.ups.keys().filter(|up| **up != peer.me).cloned().collect());
-        if !strangers.is_empty() {
-            return Err(format!("{} was linked to {strangers:?}, whose terms differ", node.me));
+        if !mismatched.is_empty() {
+            return Err(format!("{} was linked to {mismatched:?}, whose terms differ", node.me));
         }
     }
     nodes.finish().await

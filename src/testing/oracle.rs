@@ -64,10 +64,10 @@ pub struct Joined {
 
 /// A member that must receive a broadcast, with the session that connected it to the origin at the start.
 #[derive(Clone, Copy, Debug)]
-struct Must {
+struct Required {
     member: Joined,
     session: u32,
-    got: bool,
+    received: bool,
 }
 
 /// Identifies a broadcast: its index in the order in which broadcasts began.
@@ -75,11 +75,11 @@ struct Must {
 pub struct CastId(pub usize);
 
 #[derive(Clone, Debug)]
-struct Cast {
+struct Broadcast {
     origin: Life,
     seq: u64,
     group: usize,
-    must: SmallVec<[Must; 4]>,
+    required: SmallVec<[Required; 4]>,
     /// Members that received it without being required to, such as those that joined later.
     others: SmallVec<[Joined; 2]>,
     /// The member that must not receive it.
@@ -158,7 +158,7 @@ impl Tally {
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
     members: Vec<Vec<Joined>>,
-    casts: Vec<Cast>,
+    broadcasts: Vec<Broadcast>,
     ids: BTreeMap<(Life, u64), usize>,
     open: Vec<usize>,
     /// The last sequence number delivered in this calm period, by origin, group, member and at-most-once
@@ -212,23 +212,23 @@ impl Oracle {
 
     /// Returns the member that must not receive the broadcast.
     pub fn except(&self, cast: CastId) -> Option<Joined> {
-        self.casts.get(cast.0).and_then(|cast| cast.except)
+        self.broadcasts.get(cast.0).and_then(|cast| cast.except)
     }
 
     /// Returns the origin of the broadcast.
     pub fn origin(&self, cast: CastId) -> Option<Life> {
-        self.casts.get(cast.0).map(|cast| cast.origin)
+        self.broadcasts.get(cast.0).map(|cast| cast.origin)
     }
 
     /// Iterates over the current members that must still receive the broadcast, each with the session that
     /// connected it to the origin at the start.
     pub fn waiting(&self, cast: CastId) -> impl Iterator<Item = (Joined, u32)> {
-        let cast = self.casts.get(cast.0);
+        let cast = self.broadcasts.get(cast.0);
         let group = cast.map_or(usize::MAX, |cast| cast.group);
         cast.into_iter()
-            .flat_map(|cast| cast.must.iter())
-            .filter(move |must| !must.got && self.members(group).contains(&must.member))
-            .map(|must| (must.member, must.session))
+            .flat_map(|cast| cast.required.iter())
+            .filter(move |required| !required.received && self.members(group).contains(&required.member))
+            .map(|required| (required.member, required.session))
     }
 
     /// Returns the number of broadcasts that [`Oracle::judge`] has yet to check.
@@ -238,7 +238,7 @@ impl Oracle {
 
     /// Returns true if the cluster has been calm ever since the broadcast began.
     pub fn is_calm_since(&self, cast: CastId) -> bool {
-        self.casts.get(cast.0).is_some_and(|cast| self.calm && cast.calm == Some(self.disturbed))
+        self.broadcasts.get(cast.0).is_some_and(|cast| self.calm && cast.calm == Some(self.disturbed))
     }
 }
 
@@ -279,22 +279,22 @@ impl Oracle {
     /// incarnation, or `None` if they are not connected. For the origin itself, any number will do.
     pub fn began(&mut self, new: NewCast, session: impl Fn(Life) -> Option<u32>) -> CastId {
         let NewCast { origin, seq, group, except, only, at_most_once } = new;
-        let mut must = SmallVec::new();
+        let mut required = SmallVec::new();
         for member in self.members(group) {
             if Some(*member) == except || only.is_some_and(|only| only != member.at) {
                 continue;
             }
             let session = session(member.at);
-            must.extend(session.map(|session| Must { member: *member, session, got: false }));
+            required.extend(session.map(|session| Required { member: *member, session, received: false }));
         }
         let calm = self.calm.then_some(self.disturbed);
-        let id = self.casts.len();
+        let id = self.broadcasts.len();
         self.tally.broadcasts += 1;
-        self.casts.push(Cast {
+        self.broadcasts.push(Broadcast {
             origin,
             seq,
             group,
-            must,
+            required,
             others: SmallVec::new(),
             except,
             only,
@@ -327,7 +327,7 @@ impl Oracle {
         };
         self.tally.seen += 1;
         let (calm, disturbed) = (self.calm, self.disturbed);
-        let cast = &mut self.casts[id];
+        let cast = &mut self.broadcasts[id];
         if cast.group != group {
             return Err(Violation::new(
                 "group",
@@ -343,8 +343,8 @@ impl Oracle {
                 format!("{member:?} got {origin}:{seq}, meant for {:?}", cast.only),
             ));
         }
-        let twice = match cast.must.iter_mut().find(|must| must.member == member) {
-            Some(must) => std::mem::replace(&mut must.got, true),
+        let twice = match cast.required.iter_mut().find(|required| required.member == member) {
+            Some(required) => std::mem::replace(&mut required.received, true),
             None => {
                 let known = cast.others.contains(&member);
                 cast.others.push(member);
@@ -389,7 +389,7 @@ impl Oracle {
     pub fn payload_sent(&mut self, origin: Life, seq: u64, from: usize, to: usize) -> Result<(), Violation> {
         let Some(id) = self.ids.get(&(origin, seq)).copied() else { return Ok(()) };
         let (calm, disturbed) = (self.calm, self.disturbed);
-        let cast = &mut self.casts[id];
+        let cast = &mut self.broadcasts[id];
         if !calm || cast.calm != Some(disturbed) {
             return Ok(());
         }
@@ -402,7 +402,7 @@ impl Oracle {
 
     /// Returns the receiver of each payload frame that was sent while the calm lasted.
     pub fn sent_to(&self, cast: CastId) -> Vec<usize> {
-        let cast = self.casts.get(cast.0);
+        let cast = self.broadcasts.get(cast.0);
         cast.into_iter().flat_map(|cast| cast.sent.iter().map(|(_, to)| *to)).collect()
     }
 
@@ -416,7 +416,7 @@ impl Oracle {
         cast: CastId,
         reachable: impl Fn(Life, Life, u32) -> bool,
     ) -> Result<(), Violation> {
-        let Some(cast) = self.casts.get(cast.0) else { return Ok(()) };
+        let Some(cast) = self.broadcasts.get(cast.0) else { return Ok(()) };
         match self.missing(cast, &reachable) {
             Some(missed) => Err(self.miss(cast, missed, "when it was settled")),
             None => Ok(()),
@@ -430,10 +430,10 @@ impl Oracle {
     /// Returns P1 if a member missed a broadcast without an excuse.
     pub fn judge(&mut self, kept: impl Fn(Life, Life, u32) -> bool) -> Result<(), Violation> {
         for id in std::mem::take(&mut self.open) {
-            let Some(cast) = self.casts.get(id) else { continue };
+            let Some(cast) = self.broadcasts.get(id) else { continue };
             self.tally.checked += 1;
-            self.tally.expected += cast.must.len() as u64;
-            self.tally.excused += cast.must.iter().filter(|must| !must.got).count() as u64;
+            self.tally.expected += cast.required.len() as u64;
+            self.tally.excused += cast.required.iter().filter(|required| !required.received).count() as u64;
             if cast.at_most_once && cast.calm != Some(self.disturbed) {
                 continue;
             }
@@ -446,16 +446,16 @@ impl Oracle {
         Ok(())
     }
 
-    fn missing(&self, cast: &Cast, kept: impl Fn(Life, Life, u32) -> bool) -> Option<Joined> {
-        let still = |must: &&Must| {
-            !must.got
-                && self.members(cast.group).contains(&must.member)
-                && kept(cast.origin, must.member.at, must.session)
+    fn missing(&self, cast: &Broadcast, kept: impl Fn(Life, Life, u32) -> bool) -> Option<Joined> {
+        let still = |required: &&Required| {
+            !required.received
+                && self.members(cast.group).contains(&required.member)
+                && kept(cast.origin, required.member.at, required.session)
         };
-        cast.must.iter().find(still).map(|must| must.member)
+        cast.required.iter().find(still).map(|required| required.member)
     }
 
-    fn miss(&self, cast: &Cast, missed: Joined, when: &str) -> Violation {
+    fn miss(&self, cast: &Broadcast, missed: Joined, when: &str) -> Violation {
         let what = format!(
             "member {} of group {} on {} missed {}:{} {when}",
             missed.number, cast.group, missed.at, cast.origin, cast.seq

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::links::{Frame, Links};
-use super::oracle::{Demand, Kind, Op, Oracle, Tally, What, class_of, tell};
+use super::oracle::{Kind, Op, OpKind, Oracle, Requirement, Tally, class_of, describe_op};
 use super::step::{Place, ReadKind, Step, WriteKind};
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, PartitionStatus, Shard, codec};
 use crate::cache::operation::{Operation, Options, Outcome, ReadOp, Reply, WriteOp};
@@ -35,11 +35,11 @@ use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
 
 /// The time after which the transport drops a blocked link.
-const SUSPICION: Duration = Duration::from_millis(1500);
+const BLOCKED_LINK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// More messages than this in flight count as a message storm.
 const MAX_IN_FLIGHT: usize = 20_000;
 /// More inputs than this at one node in one instant count as a livelock.
-const MAX_AT_ONCE: u32 = 20_000;
+const MAX_INPUTS_PER_INSTANT: u32 = 20_000;
 
 /// The initial conditions of a run.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ pub(super) struct Setup {
     pub(super) shards: u32,
     pub(super) config: Arc<CacheConfig>,
     /// The timeout of an operation, in milliseconds.
-    pub(super) patience: u64,
+    pub(super) timeout_ms: u64,
     /// The bytes of padding in each record.
     pub(super) padding: usize,
     /// The largest random delay of a frame, in milliseconds.
@@ -66,12 +66,12 @@ pub(super) struct Setup {
 
 /// One place: a node name, and the incarnation that runs under it.
 #[derive(Debug)]
-struct Spot {
+struct Slot {
     id: NodeId,
-    life: u64,
+    incarnation: u64,
     running: bool,
     /// The global time at which this node's clock read zero.
-    born: Duration,
+    clock_origin: Duration,
     /// One node per shard. Empty while the cache is closed.
     nodes: Vec<CacheNode>,
     openings: u32,
@@ -97,9 +97,9 @@ enum Event {
     Down { at: usize, of: usize, session: u32 },
     Suspect { from: usize, to: usize, session: u32 },
     Deliver { from: usize, to: usize, lane: usize, session: u32 },
-    View { at: usize, life: u64 },
-    Settle { at: usize, life: u64 },
-    Leave { at: usize, life: u64 },
+    View { at: usize, incarnation: u64 },
+    Settle { at: usize, incarnation: u64 },
+    Leave { at: usize, incarnation: u64 },
 }
 
 /// Cache nodes in a network that the schedule controls. Every step returns the first violation that it
@@ -107,7 +107,7 @@ enum Event {
 #[derive(Debug)]
 pub(super) struct Cluster {
     setup: Setup,
-    spots: Vec<Spot>,
+    slots: Vec<Slot>,
     links: Links,
     events: BTreeMap<(Duration, u64), Event>,
     oracle: Oracle,
@@ -121,7 +121,7 @@ pub(super) struct Cluster {
     /// The number of inputs that the nodes have handled.
     inputs: u64,
     /// The partitions for which the operator has accepted data loss.
-    gave_up: BTreeSet<u32>,
+    loss_accepted: BTreeSet<u32>,
     pub(super) healing: bool,
     log: Option<Vec<String>>,
 }
@@ -137,12 +137,12 @@ const fn ms(ms: u64) -> Duration {
 // Construction and getters.
 impl Cluster {
     pub(super) fn new(setup: Setup) -> Self {
-        let spot = |place: usize| {
-            NodeId::new(format!("n{place}")).ok().map(|id| Spot {
+        let slot = |place: usize| {
+            NodeId::new(format!("n{place}")).ok().map(|id| Slot {
                 id,
-                life: 0,
+                incarnation: 0,
                 running: false,
-                born: Duration::ZERO,
+                clock_origin: Duration::ZERO,
                 nodes: Vec::new(),
                 openings: 0,
                 draining: false,
@@ -159,7 +159,7 @@ impl Cluster {
         let oracle =
             Oracle::new(setup.kind, config.table.is_set(), config.partitions, usize::from(setup.sessions));
         Self {
-            spots: (0..setup.places).filter_map(spot).collect(),
+            slots: (0..setup.places).filter_map(slot).collect(),
             links: Links::closed(setup.places),
             events: BTreeMap::new(),
             oracle,
@@ -170,7 +170,7 @@ impl Cluster {
             budget: 0,
             spent: 0,
             inputs: 0,
-            gave_up: BTreeSet::new(),
+            loss_accepted: BTreeSet::new(),
             healing: false,
             log: None,
             setup,
@@ -226,19 +226,19 @@ impl Cluster {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.spots.len()
+        self.slots.len()
     }
 
     pub(super) fn is_running(&self, place: usize) -> bool {
-        self.spots[place].running
+        self.slots[place].running
     }
 
     pub(super) fn is_open(&self, place: usize) -> bool {
-        !self.spots[place].nodes.is_empty()
+        !self.slots[place].nodes.is_empty()
     }
 
     pub(super) fn is_draining(&self, place: usize) -> bool {
-        self.spots[place].draining
+        self.slots[place].draining
     }
 
     pub(super) fn is_cut(&self, a: usize, b: usize) -> bool {
@@ -247,16 +247,16 @@ impl Cluster {
     }
 
     pub(super) fn waiting(&self) -> usize {
-        self.spots.iter().map(|spot| spot.waiting.len()).sum()
+        self.slots.iter().map(|slot| slot.waiting.len()).sum()
     }
 
     fn peer(&self, place: usize) -> Peer {
-        let spot = &self.spots[place];
-        Peer::new(spot.id.clone(), Incarnation::new(spot.life).unwrap_or(Incarnation::MIN))
+        let slot = &self.slots[place];
+        Peer::new(slot.id.clone(), Incarnation::new(slot.incarnation).unwrap_or(Incarnation::MIN))
     }
 
     fn local(&self, place: usize) -> Duration {
-        self.now.saturating_sub(self.spots[place].born)
+        self.now.saturating_sub(self.slots[place].clock_origin)
     }
 
     fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
@@ -264,7 +264,7 @@ impl Cluster {
     }
 
     fn node(&self, place: usize, partition: PartitionId) -> Option<&CacheNode> {
-        self.spots[place].nodes.get((partition.get() % self.setup.shards) as usize)
+        self.slots[place].nodes.get((partition.get() % self.setup.shards) as usize)
     }
 
     pub(super) fn status(&self, place: usize, partition: PartitionId) -> Option<PartitionStatus> {
@@ -296,12 +296,12 @@ impl Cluster {
 
     /// Returns the places that the ring assigns to a partition, primary first.
     fn wanted(&self, partition: PartitionId) -> Vec<usize> {
-        let takes_part = |place: &usize| self.is_open(*place) && !self.spots[*place].draining;
+        let takes_part = |place: &usize| self.is_open(*place) && !self.slots[*place].draining;
         let places: Vec<usize> = (0..self.len()).filter(takes_part).collect();
-        let ring = Ring::of(places.iter().map(|p| self.spots[*p].id.clone()), RingConfig::default());
+        let ring = Ring::of(places.iter().map(|p| self.slots[*p].id.clone()), RingConfig::default());
         let key = partition.ring_key(&self.setup.config.name);
         let owners = ring.owners(key, self.setup.config.replicas);
-        let place = |id: &NodeId| self.spots.iter().position(|spot| spot.id == *id);
+        let place = |id: &NodeId| self.slots.iter().position(|slot| slot.id == *id);
         owners.into_iter().filter_map(place).collect()
     }
 
@@ -336,20 +336,20 @@ impl Cluster {
     fn views_agree(&self) -> bool {
         let running: BTreeSet<Peer> =
             (0..self.len()).filter(|p| self.is_running(*p)).map(|p| self.peer(p)).collect();
-        self.spots.iter().all(|spot| !spot.running || spot.view == running)
+        self.slots.iter().all(|slot| !slot.running || slot.view == running)
     }
 
     /// True if all views agree and every partition has its full set of active owners.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_fully_replicated(&self) -> bool {
         self.views_agree() && self.partitions().all(|partition| self.missing(partition).is_none())
     }
 
     /// Describes why the cluster is not at rest.
-    pub(super) fn unwhole(&self) -> String {
+    pub(super) fn describe_unrest(&self) -> String {
         let missing =
             self.partitions().find_map(|p| self.missing(p).map(|why| format!("partition {p}: {why}")));
         missing.unwrap_or_else(|| {
-            let views: Vec<_> = self.spots.iter().map(|s| &s.view).collect();
+            let views: Vec<_> = self.slots.iter().map(|s| &s.view).collect();
             format!("{} messages in flight, views: {views:?}", self.links.in_flight())
         })
     }
@@ -357,21 +357,25 @@ impl Cluster {
     /// Describes every node and replica, for a failure report.
     pub(super) fn describe(&self) -> String {
         let mut text = format!("at {:.4}, {} in flight\n", self.now.as_secs_f64(), self.links.in_flight());
-        for (place, spot) in self.spots.iter().enumerate() {
-            let state = match (spot.running, spot.nodes.is_empty(), spot.draining) {
+        for (place, slot) in self.slots.iter().enumerate() {
+            let state = match (slot.running, slot.nodes.is_empty(), slot.draining) {
                 (false, ..) => "dead",
                 (_, true, _) => "closed",
                 (.., true) => "draining",
                 _ => "open",
             };
-            let (view, settled) = (&spot.view, spot.settled);
-            text.push_str(&format!("n{place}#{} {state} settled {settled}, view {view:?}\n", spot.life));
+            let (view, settled) = (&slot.view, slot.settled);
+            text.push_str(&format!(
+                "n{place}#{} {state} settled {settled}, view {view:?}\n",
+                slot.incarnation
+            ));
             for partition in self.partitions() {
                 let Some(status) = self.status(place, partition) else { continue };
                 let store = self.store(place, partition);
                 let PartitionStatus { state, serving, epoch, owners, wanted, lag, .. } = &status;
                 text.push_str(&format!(
-                    "  partition {partition}: {state:?}{}, epoch {epoch:?}, owners {owners:?}, wanted {wanted:?}, lag {lag:?}, {:?}\n",
+                    "  partition {partition}: {state:?}{}, epoch {epoch:?}, owners {owners:?}, \
+                     wanted {wanted:?}, lag {lag:?}, {:?}\n",
                     if *serving { " SERVING" } else { "" },
                     store.map(|(store, active)| {
                         let tombstones = (store.tombstones(), store.purged_through());

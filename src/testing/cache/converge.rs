@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use super::cluster::Cluster;
-use super::oracle::{Fate, Kind};
+use super::oracle::{Kind, OpState};
 use super::step::{Place, ReadKind, Step, WriteKind};
 use crate::cache::{ReadMode, WriteMode};
 use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
 
 /// The time that a cluster without faults may take to come to rest.
-const PATIENCE: Duration = Duration::from_secs(40);
+const REST_TIMEOUT: Duration = Duration::from_secs(40);
 /// In a `Wild` run, the time after which the operator accepts the loss of data that only crashed nodes had.
-const LOSS: Duration = Duration::from_secs(10);
+const ACCEPT_LOSS_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs the second phase. Returns the time from healing until the cluster was first at rest.
 pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Violation> {
@@ -36,27 +36,27 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
             cluster.apply(Step::Start(place as Place))
         })?;
     }
-    let took = until_whole(cluster, all)?;
+    let took = until_at_rest(cluster, all)?;
 
     // Let merges finish and pending operations time out.
-    let patience = cluster.setup().patience;
-    cluster.apply(Step::Time(3000 + patience as u16))?;
-    if cluster.setup().kind == Kind::Wild && !cluster.is_whole() {
+    let timeout_ms = cluster.setup().timeout_ms;
+    cluster.apply(Step::Time(3000 + timeout_ms as u16))?;
+    if cluster.setup().kind == Kind::Wild && !cluster.is_fully_replicated() {
         // A node that started alone looked fully replicated. It has now met the others, and waits with them
         // for crashed owners that they know of.
-        until_whole(cluster, all)?;
-        cluster.apply(Step::Time(3000 + patience as u16))?;
+        until_at_rest(cluster, all)?;
+        cluster.apply(Step::Time(3000 + timeout_ms as u16))?;
     }
-    cluster.judge_rest()?;
+    cluster.check_at_rest()?;
     cluster.account()?;
     probe(cluster, &mut random)?;
-    cluster.judge_rest()?;
+    cluster.check_at_rest()?;
 
     // A tombstone expires once every owner has it and its time to live has passed.
     let ttl = cluster.setup().config.tombstone_ttl;
     if ttl < Duration::from_secs(30) {
         cluster.run_for(2 * ttl + Duration::from_secs(10))?;
-        cluster.judge_rest()?;
+        cluster.check_at_rest()?;
         let (tombstones, kept) = cluster.leftovers();
         // A cluster with too few nodes to write purges nothing.
         if tombstones > 0 && cluster.may_write() {
@@ -71,15 +71,15 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
 
 /// Advances time until the cluster is at rest, and returns how long that took. With `all`, restarts every
 /// node that stops.
-fn until_whole(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
+fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
     let since = cluster.now();
     while !cluster.is_at_rest() {
         let took = cluster.now() - since;
-        if took > PATIENCE {
-            let what = format!("{took:?} after the last fault: {}", cluster.unwhole());
+        if took > REST_TIMEOUT {
+            let what = format!("{took:?} after the last fault: {}", cluster.describe_unrest());
             return Err(Violation::new("convergence", what));
         }
-        if took > LOSS && cluster.setup().kind == Kind::Wild {
+        if took > ACCEPT_LOSS_AFTER && cluster.setup().kind == Kind::Wild {
             for partition in cluster.stuck() {
                 cluster.accept_loss(partition)?;
             }
@@ -120,7 +120,7 @@ fn probe(cluster: &mut Cluster, random: &mut Random) -> Result<(), Violation> {
             cluster.apply(step)?;
             cluster.apply(Step::Time(1000))?;
             let fine =
-                cluster.oracle().count() == before + 1 && cluster.oracle().op(before).fate == Fate::Done;
+                cluster.oracle().count() == before + 1 && cluster.oracle().op(before).state == OpState::Done;
             if !fine {
                 return Err(Violation::new("service", format!("{step} fails in a cluster at rest")));
             }
@@ -147,10 +147,10 @@ mod tests {
         setup.shards = 1;
         let mut cluster = Cluster::new(setup);
         cluster.boot().unwrap();
-        until_whole(&mut cluster, false).unwrap();
+        until_at_rest(&mut cluster, false).unwrap();
 
         cluster.apply(Step::Blip(0, 1, 300)).unwrap();
-        assert!(cluster.is_whole(), "no node has reacted yet");
-        assert!(until_whole(&mut cluster, false).unwrap() > Duration::ZERO);
+        assert!(cluster.is_fully_replicated(), "no node has reacted yet");
+        assert!(until_at_rest(&mut cluster, false).unwrap() > Duration::ZERO);
     }
 }

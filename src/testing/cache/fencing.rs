@@ -16,7 +16,7 @@ use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
 
 /// Three nodes whose messages stay queued until the script delivers them.
-struct Trio {
+struct ThreeNodes {
     config: Arc<CacheConfig>,
     nodes: BTreeMap<Peer, CacheNode>,
     queues: BTreeMap<(Peer, Peer, Lane), VecDeque<CacheMessage>>,
@@ -25,17 +25,17 @@ struct Trio {
     now: Duration,
 }
 
-fn amiss(what: impl Into<String>) -> Violation {
+fn script_error(what: impl Into<String>) -> Violation {
     Violation::new("schedule", what)
 }
 
-impl Trio {
+impl ThreeNodes {
     fn new(rules: Rules) -> Result<Self, Violation> {
         let config = CacheConfig::new("fencing").partitions(1).replicas(3).write_mode(WriteMode::Sync);
         let config = Arc::new(config);
         let mut peers = BTreeSet::new();
         for name in ["a", "b", "c"] {
-            let node = NodeId::new(name).map_err(|error| amiss(error.to_string()))?;
+            let node = NodeId::new(name).map_err(|error| script_error(error.to_string()))?;
             peers.insert(Peer::new(node, Incarnation::MIN));
         }
         let now = Duration::from_secs(1);
@@ -45,15 +45,15 @@ impl Trio {
         };
         let nodes = peers.iter().zip(1..).map(node).collect();
         let (queues, cut, confirmed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        let mut trio = Self { config, nodes, queues, cut, confirmed, now };
+        let mut cluster = Self { config, nodes, queues, cut, confirmed, now };
         for me in &peers {
             let others: Vec<_> = peers.iter().filter(|peer| *peer != me).collect();
-            trio.with(me, |node, now| others.iter().for_each(|peer| node.handle_peer_up(peer, now)));
+            cluster.with(me, |node, now| others.iter().for_each(|peer| node.handle_peer_up(peer, now)));
         }
         let all: Vec<_> = peers.iter().collect();
-        peers.iter().for_each(|me| trio.see(me, &all));
-        trio.settle()?;
-        Ok(trio)
+        peers.iter().for_each(|me| cluster.see(me, &all));
+        cluster.settle()?;
+        Ok(cluster)
     }
 
     fn with(&mut self, me: &Peer, act: impl FnOnce(&mut CacheNode, Duration)) {
@@ -115,7 +115,7 @@ impl Trio {
             self.now = self.now.max(at);
             self.with(&me, CacheNode::handle_timeout);
         }
-        Err(amiss("three nodes without faults never become ready"))
+        Err(script_error("three nodes without faults never become ready"))
     }
 }
 
@@ -128,29 +128,31 @@ impl Trio {
 /// Returns `"fencing"` if the write is acknowledged, because the successor takes over from a position that
 /// lacks it. Returns `"schedule"` if the script does not reach the intended state.
 pub fn written_behind_a_promise(rules: Rules) -> Result<(), Violation> {
-    let (mut trio, partition) = (Trio::new(rules)?, PartitionId::new(0));
-    let owners = trio.nodes.values().next().map(|node| node.status(partition).owners).unwrap_or_default();
-    let [old, next, third] = &owners[..] else { return Err(amiss(format!("not three owners: {owners:?}"))) };
-    trio.cut(old, next);
-    trio.see(next, &[next, third]);
-    trio.carry(next, third);
+    let (mut cluster, partition) = (ThreeNodes::new(rules)?, PartitionId::new(0));
+    let owners = cluster.nodes.values().next().map(|node| node.status(partition).owners).unwrap_or_default();
+    let [old, next, third] = &owners[..] else {
+        return Err(script_error(format!("not three owners: {owners:?}")));
+    };
+    cluster.cut(old, next);
+    cluster.see(next, &[next, third]);
+    cluster.carry(next, third);
     let write = WriteOp::Put(vec![Record::new(vec![Term::from(1), Term::from("late")])]);
-    let options = Options::of(&trio.config, trio.now);
-    trio.with(old, |node, now| node.operate(1, partition, Operation::Write(write), options, now));
-    trio.carry(old, third);
-    trio.carry(third, old);
-    if trio.confirmed.contains(&1) {
+    let options = Options::of(&cluster.config, cluster.now);
+    cluster.with(old, |node, now| node.operate(1, partition, Operation::Write(write), options, now));
+    cluster.carry(old, third);
+    cluster.carry(third, old);
+    if cluster.confirmed.contains(&1) {
         let what = format!("{third} acknowledged a write of {old} after its promise to {next}");
         return Err(Violation::new("fencing", what));
     }
     // The successor takes over from the position that the third owner reported before the write.
     for _ in 0..4 {
-        trio.carry(third, next);
-        trio.carry(next, third);
+        cluster.carry(third, next);
+        cluster.carry(next, third);
     }
-    let status = trio.nodes.get(next).map(|node| node.status(partition));
+    let status = cluster.nodes.get(next).map(|node| node.status(partition));
     match status.is_some_and(|status| status.serving && status.records == 0) {
         true => Ok(()),
-        false => Err(amiss("the next primary does not serve without the write")),
+        false => Err(script_error("the next primary does not serve without the write")),
     }
 }

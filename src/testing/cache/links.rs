@@ -35,7 +35,7 @@ pub(super) struct Link {
     /// The link must not reconnect until it is healed.
     pub(super) cut: bool,
     /// The incarnations at the two ends of this session.
-    pub(super) lives: [u64; 2],
+    pub(super) incarnations: [u64; 2],
     /// No frame from this end is delivered.
     pub(super) blocked: [bool; 2],
     /// Extra delay for the frames from this end.
@@ -52,9 +52,9 @@ impl Link {
         self.ends == [End::Up; 2]
     }
 
-    pub(super) fn begin(&mut self, lives: [u64; 2]) {
+    pub(super) fn begin(&mut self, incarnations: [u64; 2]) {
         self.session += 1;
-        self.lives = lives;
+        self.incarnations = incarnations;
         self.ends = [End::Waiting; 2];
         self.clear(0);
         self.clear(1);

@@ -53,7 +53,7 @@ pub use oracle::{Kind, Tally};
 pub use step::{Place, ReadKind, Step, WriteKind};
 
 use cluster::{Cluster, Setup};
-use schedule::{Scheduler, Temper};
+use schedule::{Profile, Scheduler};
 
 /// The most replays that shrinking one failure may take.
 const SHRINK_ATTEMPTS: usize = 3_000;
@@ -202,7 +202,7 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
         sessions: [2, 4, 10][random.below(3)],
         shards,
         config: Arc::new(config),
-        patience: [400, 1500, 4000][random.below(3)],
+        timeout_ms: [400, 1500, 4000][random.below(3)],
         padding,
         delay: [2, 10, 40][random.below(3)],
         view_delay: [10, 100, 500][random.below(3)],
@@ -259,7 +259,7 @@ impl Simulation for Cluster {
     /// Checks all replicas after every 20th step.
     fn apply_nth(&mut self, index: usize, step: Step) -> Checked {
         self.apply(step)?;
-        if index % 20 == 19 { self.judge_copies() } else { Ok(()) }
+        if index % 20 == 19 { self.check_replicas() } else { Ok(()) }
     }
 
     fn converge(&mut self, seed: u64) -> Result<Duration, Violation> {
@@ -281,8 +281,8 @@ fn attempt(
 ) -> Result<Report, Violation> {
     let mut cluster = Cluster::new(setup.clone());
     cluster.boot()?;
-    let temper = Temper::draw(random);
-    let mut scheduler = Scheduler::new(random.clone(), temper);
+    let profile = Profile::draw(random);
+    let mut scheduler = Scheduler::new(random.clone(), profile);
     for index in 0..options.steps {
         let step = scheduler.next(&cluster);
         schedule.push(step);

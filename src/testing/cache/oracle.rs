@@ -36,7 +36,7 @@ pub enum Kind {
 
 /// The content of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum OpKind {
     /// The key and number of each record.
     Put(Vec<(i64, i64)>),
     DeleteKeys(Vec<i64>),
@@ -47,19 +47,19 @@ pub(super) enum What {
     ReadAll,
 }
 
-impl What {
+impl OpKind {
     pub(super) fn is_write(&self) -> bool {
-        !matches!(self, What::Get(_) | What::ReadAll)
+        !matches!(self, OpKind::Get(_) | OpKind::ReadAll)
     }
 }
 
 /// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum OpState {
     Open,
     Done,
     /// The operation failed and is guaranteed to have no effect.
-    Never,
+    Refused,
     Unknown,
 }
 
@@ -68,12 +68,12 @@ pub(super) struct Op {
     pub(super) place: usize,
     pub(super) partition: u32,
     pub(super) session: usize,
-    pub(super) what: What,
+    pub(super) kind: OpKind,
     pub(super) write_mode: WriteMode,
     pub(super) read_mode: ReadMode,
     /// For read-your-writes: the version that the replica must have reached.
     pub(super) token: Option<Version>,
-    pub(super) fate: Fate,
+    pub(super) state: OpState,
     pub(super) version: Option<Version>,
     begun: u64,
     ended: Option<u64>,
@@ -82,16 +82,16 @@ pub(super) struct Op {
 }
 
 impl Op {
-    pub(super) fn new(place: usize, partition: u32, session: usize, what: What) -> Self {
+    pub(super) fn new(place: usize, partition: u32, session: usize, kind: OpKind) -> Self {
         Self {
             place,
             partition,
             session,
-            what,
+            kind,
             write_mode: WriteMode::Sync,
             read_mode: ReadMode::Primary,
             token: None,
-            fate: Fate::Open,
+            state: OpState::Open,
             version: None,
             begun: 0,
             ended: None,
@@ -160,7 +160,7 @@ impl Tally {
     }
 }
 
-pub(super) use counts::Demand;
+pub(super) use counts::Requirement;
 
 /// Identifies one opening of a cache: the place, the incarnation, and the count of openings in it.
 pub(super) type Opening = (usize, u64, u32);
@@ -206,7 +206,7 @@ pub(super) struct Oracle {
 
 /// The subject of a write: a key and, for a put into a bag, the record number.
 #[derive(Clone, Copy, Debug)]
-struct About {
+struct Subject {
     key: i64,
     number: Option<i64>,
 }
@@ -217,7 +217,7 @@ struct Discarded {
     /// Its lineage and last version, if the replica could still be inspected.
     side: Option<(History, Option<Version>)>,
     /// The version through which it had purged its tombstones.
-    forgotten: Option<Version>,
+    purged_through: Option<Version>,
     at: u64,
 }
 
@@ -283,10 +283,10 @@ impl Oracle {
         self.tally.operations += 1;
         op.begun = self.clock;
         let id = self.ops.len();
-        if let What::Put(records) = &op.what {
+        if let OpKind::Put(records) = &op.kind {
             self.records.extend(records.iter().map(|(key, _)| (id, *key)));
         }
-        if op.what.is_write() {
+        if op.kind.is_write() {
             self.writes[op.partition as usize].push(id);
         }
         self.sessions[op.session].busy = true;
@@ -297,7 +297,7 @@ impl Oracle {
     /// Records that an operation will get no response, because it was cancelled or its node stopped.
     pub(super) fn abandon(&mut self, op: usize) {
         self.tally.unknown += 1;
-        self.ops[op].fate = Fate::Unknown;
+        self.ops[op].state = OpState::Unknown;
         self.sessions[self.ops[op].session].busy = false;
         self.unknown.push(op);
     }
@@ -340,7 +340,7 @@ impl Oracle {
         let op = self.versions.get(&(partition, loser.version.clone())).map(|op| &self.ops[*op]);
         if let Some(op) = op.filter(|op| self.kind == Kind::Whole && op.write_mode == WriteMode::Sync) {
             self.tally.lost += 1;
-            return broken("lost", format!("{} lost in a merge: {loser:?}", tell(op)));
+            return broken("lost", format!("{} lost in a merge: {loser:?}", describe_op(op)));
         }
         self.losers[partition as usize].push(loser);
         Ok(())
@@ -350,27 +350,27 @@ impl Oracle {
     pub(super) fn discard(&mut self, partition: u32, copy: Option<&Store>) {
         self.clock += 1;
         let side = copy.map(|store| (store.lineage().entries().to_vec(), store.applied().cloned()));
-        let forgotten = copy.and_then(|store| store.purged_through().cloned());
-        let discarded = Discarded { side, forgotten, at: self.clock };
+        let purged_through = copy.and_then(|store| store.purged_through().cloned());
+        let discarded = Discarded { side, purged_through, at: self.clock };
         self.discarded.entry(partition).or_default().push(discarded);
     }
 
     /// True if a discarded replica may have held this write.
     fn was_discarded(&self, partition: u32, version: &Version) -> bool {
         let mut copies = self.discarded.get(&partition).into_iter().flatten();
-        copies.any(|copy| self.has_gone_with(partition, copy, version, None))
+        copies.any(|copy| self.was_held_by(partition, copy, version, None))
     }
 
-    fn has_gone_with(
+    fn was_held_by(
         &self,
         partition: u32,
         copy: &Discarded,
         version: &Version,
-        about: Option<About>,
+        subject: Option<Subject>,
     ) -> bool {
         let Some((history, end)) = &copy.side else { return true };
         let held = |version: &Version| reaches(history, end.as_ref(), version);
-        held(version) || self.merged_with(partition, version, about).any(held)
+        held(version) || self.merged_with(partition, version, subject).any(held)
     }
 
     /// Checks that a node serves in its own epoch, and that no other opening has served in it.
@@ -406,7 +406,7 @@ impl Oracle {
         let clock = self.clock;
         let op = &mut self.ops[id];
         op.ended = Some(clock);
-        op.fate = Fate::Done;
+        op.state = OpState::Done;
         op.version = version;
         let session = op.session;
         self.sessions[session].busy = false;
@@ -421,8 +421,8 @@ impl Oracle {
         self.clock += 1;
         let op = &mut self.ops[id];
         self.sessions[op.session].busy = false;
-        if !op.what.is_write() {
-            op.fate = Fate::Never;
+        if !op.kind.is_write() {
+            op.state = OpState::Refused;
             self.tally.refused += 1;
             return match error {
                 CacheError::WriteLost { version, .. } => self.write_lost(id, version),
@@ -431,14 +431,14 @@ impl Oracle {
         }
         match error.applied() {
             Applied::Unknown => {
-                op.fate = Fate::Unknown;
+                op.state = OpState::Unknown;
                 self.tally.unknown += 1;
                 self.unknown.push(id);
                 return Ok(());
             }
             // The write took effect, possibly more than once.
             Applied::Yes => {
-                op.fate = Fate::Done;
+                op.state = OpState::Done;
                 op.ended = Some(self.clock);
                 self.unknown.push(id);
                 self.tally.acknowledged += 1;
@@ -447,13 +447,16 @@ impl Oracle {
             }
             Applied::No => {}
         }
-        op.fate = Fate::Never;
+        op.state = OpState::Refused;
         self.tally.refused += 1;
-        let What::Put(records) = &self.ops[id].what else { return Ok(()) };
+        let OpKind::Put(records) = &self.ops[id].kind else { return Ok(()) };
         match records.iter().find(|(_, number)| self.seen.contains(number)) {
             Some((key, number)) => broken(
                 "visible",
-                format!("{} was answered {error}, and record {key}/{number} was seen", tell(&self.ops[id])),
+                format!(
+                    "{} was answered {error}, and record {key}/{number} was seen",
+                    describe_op(&self.ops[id])
+                ),
             ),
             None => Ok(()),
         }
@@ -469,7 +472,8 @@ impl Oracle {
         }
         let safe = own.iter().all(|op| self.is_safe(&self.ops[*op]));
         if safe {
-            let text = format!("{}: write {version} is reported lost, but is safe", tell(&self.ops[id]));
+            let text =
+                format!("{}: write {version} is reported lost, but is safe", describe_op(&self.ops[id]));
             return broken("session", text);
         }
         Ok(())
@@ -487,7 +491,8 @@ impl Oracle {
         let Some(version) = op.version.clone() else { return Ok(()) };
         let (partition, session) = (op.partition, op.session);
         if let Some(other) = self.versions.insert((partition, version.clone()), id) {
-            let text = format!("{} and {} have the same version", tell(&self.ops[other]), tell(op));
+            let text =
+                format!("{} and {} have the same version", describe_op(&self.ops[other]), describe_op(op));
             return broken("version", text);
         }
         let tokens = &mut self.sessions[session].tokens;
@@ -500,25 +505,25 @@ impl Oracle {
     /// True if `op` had ended when `other` began: it succeeded, or its unknown outcome was settled.
     fn before(&self, op: usize, other: &Op) -> bool {
         let op = &self.ops[op];
-        let over = matches!(op.fate, Fate::Done | Fate::Unknown);
+        let over = matches!(op.state, OpState::Done | OpState::Unknown);
         over && op.ended.is_some_and(|ended| ended < other.begun)
     }
 
-    fn about(&self, write: &Op, key: i64) -> About {
-        let number = match &write.what {
-            What::Put(records) if !self.is_set => records.iter().find(|(put, _)| *put == key),
+    fn subject(&self, write: &Op, key: i64) -> Subject {
+        let number = match &write.kind {
+            OpKind::Put(records) if !self.is_set => records.iter().find(|(put, _)| *put == key),
             _ => None,
         };
-        About { key, number: number.map(|(_, number)| *number) }
+        Subject { key, number: number.map(|(_, number)| *number) }
     }
 
     /// True if this write deletes a record with this key and number. `None` stands for any number.
     fn deletes(&self, op: &Op, key: i64, number: Option<i64>) -> bool {
-        match &op.what {
-            What::DeleteKeys(keys) => keys.contains(&key),
-            What::DeleteMatch(class) => number.is_none_or(|number| class_of(number) == *class),
-            What::DeleteAll => true,
-            What::Put(_) | What::Get(_) | What::ReadAll => false,
+        match &op.kind {
+            OpKind::DeleteKeys(keys) => keys.contains(&key),
+            OpKind::DeleteMatch(class) => number.is_none_or(|number| class_of(number) == *class),
+            OpKind::DeleteAll => true,
+            OpKind::Put(_) | OpKind::Get(_) | OpKind::ReadAll => false,
         }
     }
 
@@ -528,7 +533,7 @@ impl Oracle {
         let number = (!self.is_set).then_some(number);
         self.writes[write.partition as usize].iter().any(|id| {
             let op = &self.ops[*id];
-            op.fate != Fate::Never && self.deletes(op, key, number) && !self.before(*id, write)
+            op.state != OpState::Refused && self.deletes(op, key, number) && !self.before(*id, write)
         })
     }
 
@@ -539,8 +544,8 @@ impl Oracle {
             let (writer, _) = self.records[**number as usize];
             self.before(writer, write)
         };
-        match &write.what {
-            What::Put(records) => {
+        match &write.kind {
+            OpKind::Put(records) => {
                 let (_, number) = *records.iter().find(|(put, _)| *put == key)?;
                 if seen.contains(&number) {
                     return None;
@@ -554,11 +559,11 @@ impl Oracle {
                 let deleted = self.may_be_deleted(write, key, number);
                 (!deleted).then(|| ("lost", format!("{key}/{number} is missing from {seen:?}")))
             }
-            What::DeleteKeys(_) | What::DeleteMatch(_) | What::DeleteAll => {
+            OpKind::DeleteKeys(_) | OpKind::DeleteMatch(_) | OpKind::DeleteAll => {
                 let back = seen.iter().find(|n| self.deletes(write, key, Some(**n)) && too_old(n))?;
                 Some(("resurrected", format!("deleted {key}/{back} reappeared")))
             }
-            What::Get(_) | What::ReadAll => None,
+            OpKind::Get(_) | OpKind::ReadAll => None,
         }
     }
 
@@ -567,29 +572,33 @@ impl Oracle {
         let mut by_key: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
         for (key, number) in seen {
             self.seen.insert(*number);
-            self.is_real(id, *key, *number)?;
+            self.check_origin(id, *key, *number)?;
             by_key.entry(*key).or_default().push(*number);
         }
         let op = self.ops[id].clone();
         let twice = |numbers: &[i64]| numbers.iter().collect::<BTreeSet<_>>().len() < numbers.len();
         if let Some((key, numbers)) = by_key.iter().find(|(_, numbers)| twice(numbers)) {
-            return broken("twice", format!("{}: key {key} has {numbers:?}, each put once", tell(&op)));
+            return broken(
+                "twice",
+                format!("{}: key {key} has {numbers:?}, each put once", describe_op(&op)),
+            );
         }
         if let Some((key, numbers)) = by_key.iter().find(|(_, n)| self.is_set && n.len() > 1) {
-            return broken("set", format!("{}: key {key} has the records {numbers:?}", tell(&op)));
+            return broken("set", format!("{}: key {key} has the records {numbers:?}", describe_op(&op)));
         }
         let writes = &self.writes[op.partition as usize];
-        let known = writes.iter().filter(|id| self.obliges(&self.ops[**id], &op));
+        let known = writes.iter().filter(|id| self.must_reflect(&self.ops[**id], &op));
         let known: Vec<usize> = known.copied().collect();
         for write in known {
             self.judge(&op, write, &by_key)?;
             let write = &self.ops[write];
             if op.version < write.version && op.version.is_some() && write.write_mode == WriteMode::Sync {
-                let text = format!("{} returned a version older than {}", tell(&op), tell(write));
+                let text =
+                    format!("{} returned a version older than {}", describe_op(&op), describe_op(write));
                 return broken("stale read", text);
             }
         }
-        self.judge_session(&op, &by_key)
+        self.check_session(&op, &by_key)
     }
 
     fn judge(&mut self, op: &Op, write: usize, seen: &BTreeMap<i64, Vec<i64>>) -> Result<(), Violation> {
@@ -597,7 +606,8 @@ impl Oracle {
             let of_key = seen.get(&key).map_or(&[][..], Vec::as_slice);
             if let Some((promise, what)) = self.contradicts(&self.ops[write], key, of_key) {
                 *if promise == "lost" { &mut self.tally.lost } else { &mut self.tally.resurrected } += 1;
-                let text = format!("{} does not reflect {}: {what}", tell(op), tell(&self.ops[write]));
+                let text =
+                    format!("{} does not reflect {}: {what}", describe_op(op), describe_op(&self.ops[write]));
                 return broken(promise, text);
             }
         }
@@ -606,15 +616,15 @@ impl Oracle {
 
     /// Returns the keys of a write that the read `op` covers.
     fn keys_of(&self, op: &Op, write: usize) -> Vec<i64> {
-        let asked = |key: &i64| match op.what {
-            What::Get(one) => one == *key,
+        let asked = |key: &i64| match op.kind {
+            OpKind::Get(one) => one == *key,
             _ => true,
         };
-        let keys: Vec<i64> = match &self.ops[write].what {
-            What::Put(records) => records.iter().map(|(key, _)| *key).collect(),
-            What::DeleteKeys(keys) => keys.clone(),
-            _ => match op.what {
-                What::Get(one) => vec![one],
+        let keys: Vec<i64> = match &self.ops[write].kind {
+            OpKind::Put(records) => records.iter().map(|(key, _)| *key).collect(),
+            OpKind::DeleteKeys(keys) => keys.clone(),
+            _ => match op.kind {
+                OpKind::Get(one) => vec![one],
                 _ => self.records.iter().map(|(_, key)| *key).collect::<BTreeSet<_>>().into_iter().collect(),
             },
         };
@@ -622,25 +632,29 @@ impl Oracle {
     }
 
     /// Checks that a record that was read was put under this key by a write that was not refused.
-    fn is_real(&self, id: usize, key: i64, number: i64) -> Result<(), Violation> {
+    fn check_origin(&self, id: usize, key: i64, number: i64) -> Result<(), Violation> {
         let op = &self.ops[id];
         let Some((writer, put)) = usize::try_from(number).ok().and_then(|n| self.records.get(n)) else {
-            return broken("invented", format!("{}: record {key}/{number} was never put", tell(op)));
+            return broken("invented", format!("{}: record {key}/{number} was never put", describe_op(op)));
         };
         let writer = &self.ops[*writer];
         if *put != key || writer.partition != op.partition {
-            return broken("invented", format!("{}: record {number} is under key {key}", tell(op)));
+            return broken("invented", format!("{}: record {number} is under key {key}", describe_op(op)));
         }
-        if writer.fate == Fate::Never {
-            let text = format!("{} sees {key}/{number} of {}, which was refused", tell(op), tell(writer));
+        if writer.state == OpState::Refused {
+            let text = format!(
+                "{} sees {key}/{number} of {}, which was refused",
+                describe_op(op),
+                describe_op(writer)
+            );
             return broken("visible", text);
         }
         Ok(())
     }
 
     /// True if this read must reflect this write.
-    fn obliges(&self, write: &Op, read: &Op) -> bool {
-        let over = write.fate == Fate::Done && write.ended.is_some_and(|ended| ended < read.begun);
+    fn must_reflect(&self, write: &Op, read: &Op) -> bool {
+        let over = write.state == OpState::Done && write.ended.is_some_and(|ended| ended < read.begun);
         let mode = match read.read_mode {
             ReadMode::Primary => true,
             ReadMode::Quorum => write.write_mode == WriteMode::Sync,
@@ -650,7 +664,7 @@ impl Oracle {
     }
 
     /// Checks read-your-writes: a session sees each of its own writes, or a later one.
-    fn judge_session(&self, op: &Op, seen: &BTreeMap<i64, Vec<i64>>) -> Result<(), Violation> {
+    fn check_session(&self, op: &Op, seen: &BTreeMap<i64, Vec<i64>>) -> Result<(), Violation> {
         if op.token.is_none() {
             return Ok(());
         }
@@ -666,8 +680,11 @@ impl Oracle {
                 let of_key = seen.get(&key).map_or(&[][..], Vec::as_slice);
                 let Some((_, what)) = self.contradicts(&self.ops[*id], key, of_key) else { continue };
                 if !self.is_excused(&self.ops[*id], key, of_key) {
-                    let text =
-                        format!("{} does not reflect its own {}: {what}", tell(op), tell(&self.ops[*id]));
+                    let text = format!(
+                        "{} does not reflect its own {}: {what}",
+                        describe_op(op),
+                        describe_op(&self.ops[*id])
+                    );
                     return broken("session", text);
                 }
             }
@@ -689,28 +706,28 @@ impl Oracle {
             let writer = &self.ops[self.records[*number as usize].0];
             let Some(theirs) = &writer.version else { return true };
             // A delete by pattern removes only the records that its side of the split has.
-            let unknown = matches!(write.what, What::DeleteMatch(_))
-                && !self.knows(write.partition, version, theirs, self.about(writer, key));
+            let unknown = matches!(write.kind, OpKind::DeleteMatch(_))
+                && !self.knows(write.partition, version, theirs, self.subject(writer, key));
             theirs > version || unknown
         });
         // A discarded replica excuses the writes that it held, and no later one.
         let mut copies = self.discarded.get(&write.partition).into_iter().flatten();
-        let about = self.about(write, key);
+        let subject = self.subject(write, key);
         newer
             || self.is_reported(write, key, version)
             || copies.any(|copy| {
-                write.begun < copy.at && self.has_gone_with(write.partition, copy, version, Some(about))
+                write.begun < copy.at && self.was_held_by(write.partition, copy, version, Some(subject))
             })
     }
 
     fn is_reported(&self, write: &Op, key: i64, version: &Version) -> bool {
-        let (partition, about, term) = (write.partition, self.about(write, key), Term::from(key));
+        let (partition, subject, term) = (write.partition, self.subject(write, key), Term::from(key));
         self.losers[partition as usize].iter().any(|loser| {
             // In a bag, each record is reported separately.
             let concerns = self.is_set || loser.record.is_none() || loser.version == *version;
             concerns
                 && loser.key.as_ref().is_none_or(|lost| *lost == term)
-                && self.knows(partition, &loser.version, version, about)
+                && self.knows(partition, &loser.version, version, subject)
         })
     }
 }
@@ -728,7 +745,7 @@ impl Oracle {
 
     /// Describes the operations that have had no response.
     pub(super) fn open(&self) -> Vec<String> {
-        self.ops.iter().filter(|op| op.fate == Fate::Open).map(tell).collect()
+        self.ops.iter().filter(|op| op.state == OpState::Open).map(describe_op).collect()
     }
 }
 
@@ -753,15 +770,15 @@ fn reaches(history: &[(Epoch, Option<Version>)], end: Option<&Version>, version:
 /// Returns the keys of an acknowledged write, each with its own version. A delete by pattern and a delete of
 /// everything name no keys.
 fn versions_of(op: &Op) -> impl Iterator<Item = (i64, Version)> {
-    let version = op.version.clone().filter(|_| op.fate == Fate::Done);
-    let keys: Vec<(i64, u64)> = match &op.what {
+    let version = op.version.clone().filter(|_| op.state == OpState::Done);
+    let keys: Vec<(i64, u64)> = match &op.kind {
         // A batch is one write per record, and the response carries the last version.
-        What::Put(records) => {
+        OpKind::Put(records) => {
             let last = records.len() as u64 - 1;
             records.iter().enumerate().map(|(index, (key, _))| (*key, last - index as u64)).collect()
         }
-        What::DeleteKeys(keys) => keys.iter().map(|key| (*key, 0)).collect(),
-        What::DeleteMatch(_) | What::DeleteAll | What::Get(_) | What::ReadAll => Vec::new(),
+        OpKind::DeleteKeys(keys) => keys.iter().map(|key| (*key, 0)).collect(),
+        OpKind::DeleteMatch(_) | OpKind::DeleteAll | OpKind::Get(_) | OpKind::ReadAll => Vec::new(),
     };
     let at = move |(key, back): (i64, u64)| {
         let version = version.as_ref()?;
@@ -771,12 +788,12 @@ fn versions_of(op: &Op) -> impl Iterator<Item = (i64, Version)> {
 }
 
 /// Describes an operation for a failure report.
-pub(super) fn tell(op: &Op) -> String {
-    let mode = match op.what.is_write() {
+pub(super) fn describe_op(op: &Op) -> String {
+    let mode = match op.kind.is_write() {
         true => op.write_mode.to_string(),
         false => format!("{}{}", op.read_mode, if op.token.is_some() { " session" } else { "" }),
     };
     let version = op.version.as_ref().map(|version| format!(" = {version}")).unwrap_or_default();
-    let (what, partition, place, session) = (&op.what, op.partition, op.place, op.session);
-    format!("{what:?} ({mode}, partition {partition}, n{place}, session {session}, {:?}{version})", op.fate)
+    let (what, partition, place, session) = (&op.kind, op.partition, op.place, op.session);
+    format!("{what:?} ({mode}, partition {partition}, n{place}, session {session}, {:?}{version})", op.state)
 }

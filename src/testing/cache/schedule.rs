@@ -11,7 +11,7 @@ use crate::testing::sim::Random;
 
 /// The mix of steps in a run. `node`, `link`, `write` and `read` are chances per 1,000 draws.
 #[derive(Clone, Debug)]
-pub(super) struct Temper {
+pub(super) struct Profile {
     node: usize,
     link: usize,
     write: usize,
@@ -19,16 +19,16 @@ pub(super) struct Temper {
     /// The longest single wait, in milliseconds.
     wait: usize,
     /// The number of writes per 10 that are `Async`.
-    loose: usize,
+    async_writes: usize,
     /// The number of writes per 100 that delete by pattern or clear a partition.
-    broad: usize,
+    bulk_deletes: usize,
     /// Injects a few faults at a time and repairs the cluster in between.
     bursts: bool,
     /// The longest single wait during a burst, in milliseconds.
-    rush: usize,
+    burst_wait: usize,
 }
 
-impl Temper {
+impl Profile {
     pub(super) fn draw(random: &mut Random) -> Self {
         let pick = |random: &mut Random, of: &[usize]| of[random.below(of.len())];
         Self {
@@ -37,18 +37,18 @@ impl Temper {
             write: pick(random, &[100, 250, 450]),
             read: pick(random, &[80, 200, 300]),
             wait: pick(random, &[8, 30, 100, 400]),
-            loose: pick(random, &[0, 1, 5, 10]),
-            broad: pick(random, &[0, 2, 10]),
+            async_writes: pick(random, &[0, 1, 5, 10]),
+            bulk_deletes: pick(random, &[0, 2, 10]),
             bursts: !random.one_in(4),
-            rush: pick(random, &[3, 20, 120]),
+            burst_wait: pick(random, &[3, 20, 120]),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Mood {
+enum Phase {
     /// Repairs the cluster for at most this many further steps.
-    Mend(usize),
+    Repair(usize),
     /// Injects at most `faults` further faults within `steps` steps.
     Burst { faults: usize, steps: usize },
 }
@@ -57,52 +57,52 @@ enum Mood {
 #[derive(Clone, Debug)]
 pub(super) struct Scheduler {
     random: Random,
-    temper: Temper,
-    mood: Mood,
+    profile: Profile,
+    phase: Phase,
     /// By session: the place that it currently uses.
     homes: Vec<usize>,
 }
 
 impl Scheduler {
-    pub(super) fn new(random: Random, temper: Temper) -> Self {
-        Self { random, temper, mood: Mood::Mend(0), homes: vec![0; 256] }
+    pub(super) fn new(random: Random, profile: Profile) -> Self {
+        Self { random, profile, phase: Phase::Repair(0), homes: vec![0; 256] }
     }
 
     /// Draws the next step of the fault phase.
     pub(super) fn next(&mut self, cluster: &Cluster) -> Step {
-        if !self.temper.bursts {
-            return self.storm(cluster);
+        if !self.profile.bursts {
+            return self.continuous(cluster);
         }
-        match self.mood {
-            Mood::Mend(0) => {
+        match self.phase {
+            Phase::Repair(0) => {
                 let steps = [8, 30, 90][self.random.below(3)];
-                self.mood = Mood::Burst { faults: self.random.between(1, 5), steps };
-                self.storm(cluster)
+                self.phase = Phase::Burst { faults: self.random.between(1, 5), steps };
+                self.continuous(cluster)
             }
-            Mood::Mend(left) => {
-                self.mood = Mood::Mend(left - 1);
-                if cluster.is_whole() && self.random.one_in(4) {
-                    self.mood = Mood::Mend(0);
+            Phase::Repair(left) => {
+                self.phase = Phase::Repair(left - 1);
+                if cluster.is_fully_replicated() && self.random.one_in(4) {
+                    self.phase = Phase::Repair(0);
                 }
-                self.mend(cluster)
+                self.repair(cluster)
             }
-            Mood::Burst { steps: 0, .. } => {
-                self.mood = Mood::Mend([40, 100][self.random.below(2)]);
+            Phase::Burst { steps: 0, .. } => {
+                self.phase = Phase::Repair([40, 100][self.random.below(2)]);
                 Step::HealAll
             }
-            Mood::Burst { faults, steps } => {
+            Phase::Burst { faults, steps } => {
                 let fault = faults > 0 && self.random.below(steps + 1) < 2 * faults;
-                self.mood = Mood::Burst { faults: faults - usize::from(fault), steps: steps - 1 };
+                self.phase = Phase::Burst { faults: faults - usize::from(fault), steps: steps - 1 };
                 match fault {
                     true if self.random.one_in(2) => self.node(cluster),
                     true => self.link(cluster),
-                    false => self.work(cluster, self.temper.rush),
+                    false => self.work(cluster, self.profile.burst_wait),
                 }
             }
         }
     }
 
-    fn mend(&mut self, cluster: &Cluster) -> Step {
+    fn repair(&mut self, cluster: &Cluster) -> Step {
         let place = self.place(cluster);
         if !cluster.is_running(place) && self.random.one_in(3) {
             return Step::Start(place as Place);
@@ -113,25 +113,25 @@ impl Scheduler {
         if self.random.one_in(2) {
             return Step::Time(self.random.between(1, 200) as u16);
         }
-        self.work(cluster, self.temper.wait)
+        self.work(cluster, self.profile.wait)
     }
 
     /// Draws a step of a run without bursts, in which a fault can occur at any time.
-    fn storm(&mut self, cluster: &Cluster) -> Step {
+    fn continuous(&mut self, cluster: &Cluster) -> Step {
         let roll = self.random.below(1000);
-        let Temper { node, link, .. } = self.temper;
+        let Profile { node, link, .. } = self.profile;
         if roll < node {
             self.node(cluster)
         } else if roll < node + link {
             self.link(cluster)
         } else {
-            self.work(cluster, self.temper.wait)
+            self.work(cluster, self.profile.wait)
         }
     }
 
     fn work(&mut self, cluster: &Cluster, wait: usize) -> Step {
         let roll = self.random.below(1000);
-        let Temper { write, read, .. } = self.temper;
+        let Profile { write, read, .. } = self.profile;
         if roll < write {
             self.write(cluster)
         } else if roll < write + read {
@@ -159,11 +159,11 @@ impl Scheduler {
     fn write(&mut self, cluster: &Cluster) -> Step {
         let (place, session) = self.session(cluster);
         let key = self.random.below(cluster.setup().keys.into()) as u8;
-        let mode = match self.random.below(10) < self.temper.loose {
+        let mode = match self.random.below(10) < self.profile.async_writes {
             true => WriteMode::Async,
             false => WriteMode::Sync,
         };
-        let kind = if self.random.below(100) < self.temper.broad {
+        let kind = if self.random.below(100) < self.profile.bulk_deletes {
             match self.random.below(3) {
                 0 => WriteKind::DeleteAll(key),
                 _ => WriteKind::DeleteMatch(key, self.random.below(3) as u8),

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::links::Linked;
-use super::network::{Frame, Link, Network, Out};
+use super::links::LinkLayers;
+use super::network::{Frame, Link, Network, NodeWire};
 use super::step::{CastKind, LinkStep, Place, Step};
 use crate::node::message::{DataMessage, Message};
 use crate::node::relay::{Audience, Begun, NewCast, Settled};
@@ -30,11 +30,11 @@ use crate::view::ViewHash;
 
 /// The longest time that a frame may be in flight. A real transport would drop the link after it, so the
 /// clock does not advance further until the frame is delivered or lost.
-pub(super) const MAX_UNDER_WAY: Time = Time::from_millis(4000);
+pub(super) const MAX_TIME_IN_FLIGHT: Time = Time::from_millis(4000);
 
 /// A join that waits for its router.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Waiting {
+struct PendingJoin {
     ticket: Ticket,
     group: usize,
     number: u64,
@@ -43,15 +43,15 @@ struct Waiting {
 
 /// One place: a node name, and the incarnation that runs under it.
 #[derive(Clone, Debug)]
-pub(super) struct Spot {
+pub(super) struct Slot {
     id: NodeId,
-    life: u64,
+    incarnation: u64,
     pub(super) node: Option<Node<u64>>,
     work: bool,
     settled: bool,
     status: Status,
     hash: ViewHash,
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingJoin>,
     superseded: bool,
     drained: bool,
 }
@@ -63,24 +63,24 @@ pub(super) struct Spot {
 #[derive(Clone, Debug)]
 pub struct Cluster {
     settings: Settings,
-    pub(super) spots: Vec<Spot>,
+    pub(super) slots: Vec<Slot>,
     pub(super) names: Arc<BTreeMap<NodeId, usize>>,
     groups: Vec<Group>,
     group_index: BTreeMap<Group, usize>,
     pub(super) net: Network,
     /// The nodes' link layers, if they have them.
-    pub(super) linked: Option<Box<Linked>>,
+    pub(super) linked: Option<Box<LinkLayers>>,
     oracle: Oracle,
     pub(super) now: Time,
     next_ticket: u64,
     steps: u64,
     trace: u64,
     /// True if `calm` must be recomputed.
-    pub(super) stale: bool,
+    pub(super) calm_is_stale: bool,
     /// True while all nodes are `Ready` in one view and no link is disturbed.
     calm: bool,
     /// The capacity of a data lane, in frames.
-    room: usize,
+    lane_capacity: usize,
     /// Broadcasts whose receipt is awaited.
     receipts: BTreeMap<Ticket, CastId>,
     /// Broadcasts that were refused because a queue was full.
@@ -110,9 +110,9 @@ impl Cluster {
     pub fn named(names: &[&str], settings: Settings) -> Self {
         let ids: Vec<NodeId> = names.iter().filter_map(|name| NodeId::new(name).ok()).collect();
         let index = ids.iter().cloned().enumerate().map(|(place, id)| (id, place)).collect();
-        let spot = |id: NodeId| Spot {
+        let slot = |id: NodeId| Slot {
             id,
-            life: 0,
+            incarnation: 0,
             node: None,
             work: false,
             settled: false,
@@ -127,7 +127,7 @@ impl Cluster {
             settings,
             net: Network::new(ids.len(), Link::default()),
             linked: None,
-            spots: ids.into_iter().map(spot).collect(),
+            slots: ids.into_iter().map(slot).collect(),
             names: Arc::new(index),
             groups: Vec::new(),
             group_index: BTreeMap::new(),
@@ -135,9 +135,9 @@ impl Cluster {
             next_ticket: 0,
             steps: 0,
             trace: 0,
-            stale: true,
+            calm_is_stale: true,
             calm: false,
-            room: usize::MAX,
+            lane_capacity: usize::MAX,
             receipts: BTreeMap::new(),
             refused: 0,
             view_changed: 0,
@@ -147,8 +147,8 @@ impl Cluster {
     }
 
     /// Gives every node that starts from now on a link layer, above raw connections.
-    pub(super) fn link_layers(&mut self, config: LinkConfig, rules: LinkRules, width: usize) {
-        self.linked = Some(Box::new(Linked::new(self.spots.len(), config, rules, width)));
+    pub(super) fn link_layers(&mut self, config: LinkConfig, rules: LinkRules, connection_capacity: usize) {
+        self.linked = Some(Box::new(LinkLayers::new(self.slots.len(), config, rules, connection_capacity)));
     }
 
     /// Returns the index of a group, and assigns the next one if the name is new.
@@ -167,12 +167,12 @@ impl Cluster {
 impl Cluster {
     /// Returns the number of places, running or not.
     pub fn len(&self) -> usize {
-        self.spots.len()
+        self.slots.len()
     }
 
     /// Returns true if the cluster has no places.
     pub fn is_empty(&self) -> bool {
-        self.spots.is_empty()
+        self.slots.is_empty()
     }
 
     /// Returns the number of groups that have an index.
@@ -187,28 +187,28 @@ impl Cluster {
 
     /// Returns the node at this place, if one is running.
     pub fn node(&self, place: usize) -> Option<&Node<u64>> {
-        self.spots.get(place).and_then(|spot| spot.node.as_ref())
+        self.slots.get(place).and_then(|slot| slot.node.as_ref())
     }
 
     /// Returns the identity of the current or most recent incarnation at this place.
     pub fn peer(&self, place: usize) -> Peer {
-        let spot = &self.spots[place];
-        Peer::new(spot.id.clone(), Incarnation::new(spot.life).unwrap_or(Incarnation::MIN))
+        let slot = &self.slots[place];
+        Peer::new(slot.id.clone(), Incarnation::new(slot.incarnation).unwrap_or(Incarnation::MIN))
     }
 
     /// Returns the identity of the given incarnation at this place.
-    pub(super) fn peer_of(&self, place: usize, life: u64) -> Peer {
-        Peer::new(self.spots[place].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN))
+    pub(super) fn peer_of(&self, place: usize, incarnation: u64) -> Peer {
+        Peer::new(self.slots[place].id.clone(), Incarnation::new(incarnation).unwrap_or(Incarnation::MIN))
     }
 
     /// Iterates over the places at which a node is running.
     pub fn running(&self) -> impl Iterator<Item = usize> {
-        (0..self.spots.len()).filter(|place| self.spots[*place].node.is_some())
+        (0..self.slots.len()).filter(|place| self.slots[*place].node.is_some())
     }
 
     /// Returns the oracle's name for the current or most recent incarnation at this place.
     pub fn life(&self, place: usize) -> Life {
-        Life { place, life: self.spots[place].life }
+        Life { place, life: self.slots[place].incarnation }
     }
 
     /// Returns the virtual time since the cluster was created.
@@ -243,7 +243,7 @@ impl Cluster {
 
     /// Sets the capacity of every data lane, in frames. It is unlimited at first.
     pub fn set_room(&mut self, frames: usize) {
-        self.room = frames;
+        self.lane_capacity = frames;
     }
 
     /// Returns the number of broadcasts that were refused because a queue was full.
@@ -258,7 +258,7 @@ impl Cluster {
 
     /// Returns the number of pending joins on all nodes.
     pub fn waiting_joins(&self) -> usize {
-        self.spots.iter().map(|spot| spot.waiting.len()).sum()
+        self.slots.iter().map(|slot| slot.waiting.len()).sum()
     }
 
     /// Returns the longest time that a join has waited for its result.
@@ -283,7 +283,7 @@ impl Cluster {
 
     /// Returns true if both ends currently see the same session as up.
     pub fn connected(&self, a: usize, b: usize) -> bool {
-        a != b && self.net.link(a, b).0.connected() && self.stands(a, b)
+        a != b && self.net.link(a, b).0.connected() && self.session_intact(a, b)
     }
 
     /// Returns true if all running nodes are `Ready` and have the same view hash.
@@ -304,15 +304,15 @@ impl Cluster {
     }
 
     pub(super) fn has_work(&self, place: usize) -> bool {
-        self.spots[place].work
+        self.slots[place].work
     }
 
     pub(super) fn is_settled(&self, place: usize) -> bool {
-        self.spots[place].settled
+        self.slots[place].settled
     }
 
     pub(super) fn is_drained(&self, place: usize) -> bool {
-        self.spots[place].drained
+        self.slots[place].drained
     }
 
     /// True if `a` currently sees `b` as up.

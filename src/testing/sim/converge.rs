@@ -3,7 +3,7 @@
 
 use super::cluster::Cluster;
 use super::random::Random;
-use super::schedule::{Scheduler, Temper};
+use super::schedule::{Profile, Scheduler};
 use super::step::{CastKind, Place, Step};
 use crate::node::Time;
 use crate::testing::oracle::Violation;
@@ -11,8 +11,8 @@ use crate::testing::oracle::Violation;
 /// Runs the second phase. Returns the time from healing until every node was `Ready`.
 pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violation> {
     let mut random = Random::new(seed ^ 0x6865_616c);
-    let temper = Temper::draw(&mut random, cluster.groups());
-    let mut scheduler = Scheduler::new(random, Temper { lag: 0, ..temper });
+    let profile = Profile::draw(&mut random, cluster.groups());
+    let mut scheduler = Scheduler::new(random, Profile { lag: 0, ..profile });
     for place in 0..cluster.len() {
         // Restart three quarters of the crashed nodes.
         if cluster.node(place).is_none() && !scheduler.random.one_in(4) {
@@ -30,7 +30,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
             let what = format!("not Ready two heartbeats after the last fault\n{}", cluster.describe());
             return Err(Violation::new("P5", what));
         }
-        go_on(cluster, &mut scheduler, Time::from_millis(1))?;
+        advance(cluster, &mut scheduler, Time::from_millis(1))?;
     }
     let took = cluster.now() - healed;
 
@@ -40,8 +40,8 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
     let slack = (2 + 2 * turns) * beat + 2 * settings.tick();
     let tables = settings.vacancy_cooldown + settings.flush_interval + settings.rpc_timeout + slack;
     let joins = settings.join_timeout + slack;
-    let graves = settings.tombstone_ttl + 2 * settings.sweep_interval + slack;
-    go_on(cluster, &mut scheduler, tables.max(joins))?;
+    let tombstones = settings.tombstone_ttl + 2 * settings.sweep_interval + slack;
+    advance(cluster, &mut scheduler, tables.max(joins))?;
     if cluster.waiting_joins() > 0 {
         return Err(Violation::new(
             "P6",
@@ -61,7 +61,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
     precision(cluster, &mut scheduler)?;
 
     cluster.leave_all()?;
-    go_on(cluster, &mut scheduler, tables + graves)?;
+    advance(cluster, &mut scheduler, tables + tombstones)?;
     cluster.judge()?;
     cluster.check_tables()?;
     cluster.check_settled()?;
@@ -79,7 +79,7 @@ fn precision(cluster: &mut Cluster, scheduler: &mut Scheduler) -> Result<(), Vio
         let Some(cast) = cluster.cast(place, group, CastKind::All)? else {
             return Err(Violation::new("busy", format!("n{place} is busy in a healed cluster")));
         };
-        while let Some(step) = scheduler.movement(cluster) {
+        while let Some(step) = scheduler.progress(cluster) {
             cluster.apply(step)?;
         }
         cluster.check_precision(cast, place, group)?;
@@ -89,14 +89,14 @@ fn precision(cluster: &mut Cluster, scheduler: &mut Scheduler) -> Result<(), Vio
 
 /// Advances time and applies the enabled steps in random order, until `time` has passed and the cluster is
 /// idle. A `time` of at most 1 ms does not wait for the cluster to be idle.
-fn go_on(cluster: &mut Cluster, scheduler: &mut Scheduler, time: Time) -> Result<(), Violation> {
+fn advance(cluster: &mut Cluster, scheduler: &mut Scheduler, time: Time) -> Result<(), Violation> {
     let tick = cluster.settings().tick();
     let end = cluster.now() + time;
     let mut rounds = 0u32;
     loop {
         let mut moved = 0;
         while moved < 12 * cluster.len() {
-            let Some(step) = scheduler.movement(cluster) else { break };
+            let Some(step) = scheduler.progress(cluster) else { break };
             cluster.apply(step)?;
             moved += 1;
         }

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::{Cluster, MAX_UNDER_WAY};
+use super::cluster::{Cluster, MAX_TIME_IN_FLIGHT};
 use super::network;
 use super::pipes::{Item, Pipes};
 use super::step::{LinkStep, Place, Seen, Step};
@@ -21,13 +21,13 @@ use crate::transport::{Frame, Lane, SendError, Terms};
 use crate::types::Peer;
 
 /// The longest that a link layer's timer may be overdue.
-const LAG: Time = Time::from_millis(100);
+const MAX_TIMER_LAG: Time = Time::from_millis(100);
 /// A frame in flight for this long makes its sender disconnect, even if the connection makes progress.
-const GIVEN_UP: Time = Time::from_millis(7000);
+const FRAME_EXPIRY: Time = Time::from_millis(7000);
 /// The most connections that one end may have with a peer and still dial.
-const MOST: usize = 4;
+const MAX_CONNECTIONS: usize = 4;
 /// The base and the maximum of the exponential backoff between dials.
-const REDIAL: Time = Time::from_millis(5);
+const REDIAL_BASE: Time = Time::from_millis(5);
 const REDIAL_MAX: Time = Time::from_millis(80);
 
 /// The counters of the link layers and raw connections in a run.
@@ -67,14 +67,14 @@ impl LinkTally {
 
 /// Identifies a session: the incarnations at both ends, lower place first, and the link layers' session id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Key {
-    lives: [u64; 2],
+struct SessionKey {
+    incarnations: [u64; 2],
     id: u64,
 }
 
 /// The link layers of a cluster and the raw connections below them.
 #[derive(Clone, Debug)]
-pub(super) struct Linked {
+pub(super) struct LinkLayers {
     config: LinkConfig,
     rules: LinkRules,
     links: Vec<Option<Links>>,
@@ -84,9 +84,9 @@ pub(super) struct Linked {
     /// By place: the connections that wait for capacity to write.
     blocked: Vec<BTreeSet<RawId>>,
     /// By sender and receiver: for each lane, a frame that the link layer did not accept, to be retried.
-    stash: BTreeMap<(usize, usize), [Option<Frame>; 3]>,
+    retry: BTreeMap<(usize, usize), [Option<Frame>; 3]>,
     /// By observer and peer: the session that was last reported up.
-    told: BTreeMap<(usize, usize), Key>,
+    reported_up: BTreeMap<(usize, usize), SessionKey>,
     /// By dialler and peer: the connections lost since the last session began, and the earliest next dial.
     redial: BTreeMap<(usize, usize), (u32, Time)>,
     /// A contract violation found during a node's input. The next flush returns it.
@@ -94,17 +94,22 @@ pub(super) struct Linked {
     tally: LinkTally,
 }
 
-impl Linked {
-    pub(super) fn new(places: usize, config: LinkConfig, rules: LinkRules, width: usize) -> Self {
+impl LinkLayers {
+    pub(super) fn new(
+        places: usize,
+        config: LinkConfig,
+        rules: LinkRules,
+        connection_capacity: usize,
+    ) -> Self {
         Self {
             config,
             rules,
             links: (0..places).map(|_| None).collect(),
-            pipes: Pipes::new(width),
+            pipes: Pipes::new(connection_capacity),
             pending: vec![false; places],
             blocked: vec![BTreeSet::new(); places],
-            stash: BTreeMap::new(),
-            told: BTreeMap::new(),
+            retry: BTreeMap::new(),
+            reported_up: BTreeMap::new(),
             redial: BTreeMap::new(),
             broken: None,
             tally: LinkTally::default(),
@@ -130,7 +135,7 @@ impl Linked {
         }
         self.pending[place] = false;
         self.blocked[place].clear();
-        self.stash.retain(|(from, _), _| *from != place);
+        self.retry.retain(|(from, _), _| *from != place);
         self.pipes.leave(place, vanished);
     }
 
@@ -151,15 +156,19 @@ impl Linked {
     fn lost(&mut self, at: usize, raw: RawId, now: Time) {
         let (attempts, again) = self.redial.entry((at, Pipes::other_end(raw, at))).or_default();
         *again = now
-            + if *attempts == 0 { Time::ZERO } else { REDIAL_MAX.min(REDIAL * (1 << (*attempts).min(8))) };
+            + if *attempts == 0 {
+                Time::ZERO
+            } else {
+                REDIAL_MAX.min(REDIAL_BASE * (1 << (*attempts).min(8)))
+            };
         *attempts += 1;
         self.blocked[at].remove(&raw);
     }
 
     /// True if the link layer of `at` still has the session that it last reported up.
-    fn stands(&self, at: usize, of: usize, peer: &Peer) -> bool {
+    fn session_intact(&self, at: usize, of: usize, peer: &Peer) -> bool {
         let id = self.links[at].as_ref().and_then(|links| links.session_id(peer));
-        id.is_some() && id == self.told.get(&(at, of)).map(|key| key.id)
+        id.is_some() && id == self.reported_up.get(&(at, of)).map(|key| key.id)
     }
 
     pub(super) fn is_pending(&self, place: usize) -> bool {
@@ -168,7 +177,7 @@ impl Linked {
 
     /// True if a link layer has unreported effects, or a frame waits for capacity.
     pub(super) fn is_any_pending(&self) -> bool {
-        self.pending.contains(&true) || !self.stash.is_empty()
+        self.pending.contains(&true) || !self.retry.is_empty()
     }
 
     pub(super) fn is_due(&self, place: usize, now: Time) -> bool {
@@ -234,14 +243,14 @@ impl Cluster {
             }
             LinkStep::Disconnect(a, b) => self.disconnect(at(a), at(b)),
             LinkStep::Stop(n) => self.stop(at(n)),
-            LinkStep::Vanish(n) => self.die(at(n), true),
+            LinkStep::Vanish(n) => self.terminate(at(n), true),
         }
     }
 
     fn dial(&mut self, a: usize, b: usize) -> Checked {
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let both = linked.at(a).is_some() && linked.at(b).is_some();
-        if a == b || !both || linked.pipes.held_by(a, b) >= MOST {
+        if a == b || !both || linked.pipes.held_by(a, b) >= MAX_CONNECTIONS {
             return Ok(());
         }
         let Some(raw) = linked.pipes.dial(a, b) else { return Ok(()) };
@@ -258,16 +267,16 @@ impl Cluster {
         match item {
             Some(Item::Opened) => self.link_input(to, |links, now| links.handle_opened(raw, now))?,
             Some(Item::Packet(packet)) => {
-                let mut misheard = None;
+                let mut miscounted = None;
                 self.link_input(to, |links, now| {
                     let before = links.stats();
                     links.handle_packet(raw, packet, now);
                     let LinkStats { malformed, unexpected, gaps, duplicates, .. } = links.stats();
                     let now = (malformed, unexpected, gaps, duplicates);
                     let before = (before.malformed, before.unexpected, before.gaps, before.duplicates);
-                    misheard = (now != before).then_some((before, now));
+                    miscounted = (now != before).then_some((before, now));
                 })?;
-                if let Some((before, now)) = misheard.filter(|_| exact) {
+                if let Some((before, now)) = miscounted.filter(|_| exact) {
                     let what = "malformed, unexpected, gaps and duplicates on a connection that lost nothing";
                     return Err(contract(format!("n{to} counts {what}: {now:?} after {before:?}")));
                 }
@@ -288,9 +297,9 @@ impl Cluster {
         let now = self.now;
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let keep = (seen == Seen::Both).then_some(keep);
-        let told = seen != Seen::Nobody;
-        let Some(raw) = linked.pipes.break_nth(at, of, nth, told, keep) else { return Ok(()) };
-        if !told {
+        let noticed = seen != Seen::Nobody;
+        let Some(raw) = linked.pipes.break_nth(at, of, nth, noticed, keep) else { return Ok(()) };
+        if !noticed {
             return Ok(());
         }
         linked.lost(at, raw, now);
@@ -302,11 +311,11 @@ impl Cluster {
         if let Some(linked) = self.linked.as_mut() {
             linked.pipes.cut(a, b, true);
         }
-        for nth in 0..MOST {
+        for nth in 0..MAX_CONNECTIONS {
             // An end that notices a break forgets the connection, so the next one moves to index 0.
             self.break_link(a, b, if seen == Seen::Nobody { nth } else { 0 }, 0, seen)?;
         }
-        for _ in 0..if seen == Seen::Both { MOST } else { 0 } {
+        for _ in 0..if seen == Seen::Both { MAX_CONNECTIONS } else { 0 } {
             self.break_link(b, a, 0, 0, seen)?;
         }
         Ok(())
@@ -317,7 +326,7 @@ impl Cluster {
             return Ok(());
         }
         let (link, side) = self.net().link(at, of);
-        let (up, life) = (link.ends[side] == End::Up, link.lives[1 - side]);
+        let (up, life) = (link.ends[side] == End::Up, link.incarnations[1 - side]);
         let peer = self.peer_of(of, life);
         if up {
             self.link_input(at, |links, now| links.disconnect(&peer, now))?
@@ -328,7 +337,7 @@ impl Cluster {
     fn stop(&mut self, place: usize) -> Checked {
         self.link_input(place, |links, now| links.shutdown(now))?;
         self.carry_out(place)?;
-        self.die(place, false)
+        self.terminate(place, false)
     }
 
     /// Gives an input to the link layer, after reporting all effects of the previous one.
@@ -339,18 +348,18 @@ impl Cluster {
         if let Some(links) = linked.at(place) {
             act(links, now);
             linked.pending[place] = true;
-            self.stale |= !(0..self.len()).all(|of| of == place || self.is_decided_between(place, of));
+            self.calm_is_stale |= !(0..self.len()).all(|of| of == place || self.end_is_reported(place, of));
         }
         Ok(())
     }
 
     /// True unless a link layer has ended a session that both nodes still see as up.
-    pub(super) fn is_decided(&self) -> bool {
-        self.linked.is_none() || self.net().pairs().all(|(a, b)| self.is_decided_between(a, b))
+    pub(super) fn ends_are_reported(&self) -> bool {
+        self.linked.is_none() || self.net().pairs().all(|(a, b)| self.end_is_reported(a, b))
     }
 
-    fn is_decided_between(&self, a: usize, b: usize) -> bool {
-        !self.net().link(a, b).0.connected() || self.stands(a, b)
+    fn end_is_reported(&self, a: usize, b: usize) -> bool {
+        !self.net().link(a, b).0.connected() || self.session_intact(a, b)
     }
 
     /// Reports all effects of the link layer to its node, then flushes.
@@ -384,11 +393,11 @@ impl Cluster {
         while let Some(raw) = all.pop_first().or_else(|| links.poll_dirty()) {
             let other = Pipes::other_end(raw, place);
             loop {
-                let room = linked.pipes.has_room(raw, place);
-                match links.poll_output(raw, room) {
+                let has_capacity = linked.pipes.has_capacity(raw, place);
+                match links.poll_output(raw, has_capacity) {
                     Output::Packet(packet) => {
-                        let ours = linked.told.get(&(place, other));
-                        if packet.lane().is_some() && ours != linked.told.get(&(other, place)) {
+                        let ours = linked.reported_up.get(&(place, other));
+                        if packet.lane().is_some() && ours != linked.reported_up.get(&(other, place)) {
                             let what = format!("n{place} wrote a frame before n{other} saw the session up");
                             linked.broken.get_or_insert_with(|| contract(what));
                         }
@@ -400,7 +409,7 @@ impl Cluster {
                         break;
                     }
                     Output::Idle => {
-                        if !room {
+                        if !has_capacity {
                             linked.blocked[place].insert(raw);
                         }
                         break;
@@ -421,14 +430,14 @@ impl Cluster {
             self.carry_out(place)?;
         }
         let Some(linked) = &self.linked else { return Ok(()) };
-        let timers = linked.next_timer().map(|at| at + LAG);
-        let moving = self.oldest(|from, to| self.flows(from, to)).map(|sent| sent + MAX_UNDER_WAY);
+        let timers = linked.next_timer().map(|at| at + MAX_TIMER_LAG);
+        let moving = self.oldest(|from, to| self.flows(from, to)).map(|sent| sent + MAX_TIME_IN_FLIGHT);
         let end = [Some(self.now + time), timers, moving].into_iter().flatten().min();
         self.now = self.now.max(end.unwrap_or_default());
         let now = self.now;
         for (a, b) in self.net().pairs().collect::<Vec<_>>() {
             for (from, to) in [(a, b), (b, a)] {
-                let old = |sent: Time| sent + GIVEN_UP <= now;
+                let old = |sent: Time| sent + FRAME_EXPIRY <= now;
                 if self.oldest(|x, y| (x, y) == (from, to)).is_some_and(old) {
                     self.disconnect(from, to)?;
                 }
@@ -458,11 +467,11 @@ impl Cluster {
     }
 
     /// True if both link layers still have the session that they reported up, or if there are no link layers.
-    pub(super) fn stands(&self, a: usize, b: usize) -> bool {
+    pub(super) fn session_intact(&self, a: usize, b: usize) -> bool {
         let Some(linked) = &self.linked else { return true };
         let (link, side) = self.net().link(a, b);
-        linked.stands(a, b, &self.peer_of(b, link.lives[1 - side]))
-            && linked.stands(b, a, &self.peer_of(a, link.lives[side]))
+        linked.session_intact(a, b, &self.peer_of(b, link.incarnations[1 - side]))
+            && linked.session_intact(b, a, &self.peer_of(a, link.incarnations[side]))
     }
 }
 
@@ -478,7 +487,7 @@ impl Cluster {
             Effect::Suspect(peer) => self.link_suspect(place, &peer, true),
             Effect::Resumed(peer) => self.link_suspect(place, &peer, false),
             Effect::Frame(peer, frame) => self.link_frame(place, &peer, frame),
-            Effect::Room(peer) => self.link_room(place, &peer),
+            Effect::Room(peer) => self.link_capacity(place, &peer),
             // Expected when a late handshake of an earlier incarnation arrives.
             Effect::Refused { .. } => Ok(()),
             Effect::Superseded { live } => {
@@ -502,16 +511,16 @@ impl Cluster {
     fn link_up(&mut self, place: usize, peer: Peer) -> Checked {
         let of = self.place_of(&peer).filter(|of| *of != place);
         let of = of.ok_or_else(|| contract(format!("n{place}: unknown {peer} reported up")))?;
-        let mut lives = [self.life(place).life, peer.incarnation.get()];
+        let mut incarnations = [self.life(place).life, peer.incarnation.get()];
         if place > of {
-            lives.reverse();
+            incarnations.reverse();
         }
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
         let id = linked.at(place).and_then(|links| links.session_id(&peer));
         let id = id.ok_or_else(|| contract(format!("n{place}: {peer} reported up without a session")))?;
-        let key = Key { lives, id };
-        let before = linked.told.insert((place, of), key);
-        let theirs = linked.told.get(&(of, place)).copied();
+        let key = SessionKey { incarnations, id };
+        let before = linked.reported_up.insert((place, of), key);
+        let theirs = linked.reported_up.get(&(of, place)).copied();
         linked.redial.remove(&(place, of));
         if before == Some(key) {
             return Err(contract(format!("n{place}: a session with {peer} reported up again")));
@@ -525,15 +534,16 @@ impl Cluster {
             return Err(contract(what));
         }
         if link.closed() {
-            link.begin(lives);
+            link.begin(incarnations);
         }
         link.ends[side] = End::Up;
         link.open = link.ends[1 - side] == End::Up;
         if link.open {
             linked.tally.sessions += 1;
-            linked.tally.replaced += u64::from(before.is_some_and(|before| before.lives == lives));
+            linked.tally.replaced +=
+                u64::from(before.is_some_and(|before| before.incarnations == incarnations));
         }
-        self.stale = true;
+        self.calm_is_stale = true;
         let now = self.now;
         self.input(place, |node, wire| node.handle_peer_up(peer, wire, now))
     }
@@ -544,7 +554,7 @@ impl Cluster {
         link.end(side, false);
         let now = self.now;
         if let Some(linked) = self.linked.as_mut() {
-            linked.stash.remove(&(place, of));
+            linked.retry.remove(&(place, of));
             // The next session may already exist, but a send at this point addresses the one that has ended,
             // so the link layer must refuse it.
             let late = Frame::new(Lane::Data, "late", "");
@@ -554,7 +564,7 @@ impl Cluster {
                 )));
             }
         }
-        self.stale = true;
+        self.calm_is_stale = true;
         self.input(place, |node, wire| node.handle_peer_down(peer, wire, now))
     }
 
@@ -564,7 +574,7 @@ impl Cluster {
         if std::mem::replace(&mut link.suspect[side], suspect) == suspect {
             return Err(contract(format!("n{place}: {peer} reported twice as suspect={suspect}")));
         }
-        self.stale = true;
+        self.calm_is_stale = true;
         let now = self.now;
         self.input(place, |node, wire| match suspect {
             true => node.handle_peer_suspect(peer, wire, now),
@@ -572,12 +582,12 @@ impl Cluster {
         })
     }
 
-    fn link_room(&mut self, place: usize, peer: &Peer) -> Checked {
+    fn link_capacity(&mut self, place: usize, peer: &Peer) -> Checked {
         let of = self.reported(place, peer, "capacity")?;
         let (link, side) = self.net.link_mut(place, of);
-        link.room[side] |= std::mem::take(&mut link.full[side]);
+        link.capacity_freed[side] |= std::mem::take(&mut link.full[side]);
         link.wake[side] = true;
-        self.stale = true;
+        self.calm_is_stale = true;
         Ok(())
     }
 
@@ -601,7 +611,7 @@ impl Cluster {
         if let Some(linked) = self.linked.as_mut() {
             linked.tally.frames += 1;
         }
-        self.hand_over(of, place, peer, frame)
+        self.receive(of, place, peer, frame)
     }
 
     /// Moves the node's pending messages for a peer into the link layer, until that refuses one on each lane.
@@ -611,18 +621,18 @@ impl Cluster {
         if link.ends[side] != End::Up {
             return Ok(());
         }
-        let life = link.lives[1 - side];
+        let life = link.incarnations[1 - side];
         let peer = self.peer_of(to, life);
         let now = self.now;
-        let (Some(linked), Some(node)) = (self.linked.as_mut(), &self.spots[from].node) else {
+        let (Some(linked), Some(node)) = (self.linked.as_mut(), &self.slots[from].node) else {
             return Ok(());
         };
-        let mut stash = linked.stash.remove(&(from, to)).unwrap_or_default();
+        let mut retry = linked.retry.remove(&(from, to)).unwrap_or_default();
         let Some(links) = linked.links[from].as_mut() else { return Ok(()) };
         let (link, side) = self.net.link_mut(from, to);
         for lane in Lane::ALL {
             loop {
-                let frame = match stash[lane.index()].take() {
+                let frame = match retry[lane.index()].take() {
                     Some(frame) => frame,
                     None => {
                         let Some(out) = node.poll_transmit_on(&peer, lane, now) else { break };
@@ -639,14 +649,14 @@ impl Cluster {
                 match links.try_send(&peer, frame, now) {
                     Ok(()) => link.lanes[side][lane.index()].push_back(shadow),
                     Err(SendError::Busy(frame) | SendError::NoLink(frame) | SendError::TooLarge(frame)) => {
-                        stash[lane.index()] = Some(frame);
+                        retry[lane.index()] = Some(frame);
                         break;
                     }
                 }
             }
         }
-        if stash.iter().any(Option::is_some) {
-            linked.stash.insert((from, to), stash);
+        if retry.iter().any(Option::is_some) {
+            linked.retry.insert((from, to), retry);
         }
         self.collect(from)
     }
@@ -672,7 +682,7 @@ impl Cluster {
             for b in (0..self.len()).filter(|b| *b != a) {
                 let pb = b as Place;
                 let (link, side) = self.net().link(a, b);
-                if link.room[side] {
+                if link.capacity_freed[side] {
                     step(self, Step::Room(pa, pb))?;
                 }
                 let (link, side) = self.net().link(a, b);
@@ -701,7 +711,7 @@ impl Cluster {
         linked.redial.clear();
         let LinkConfig { ping_timeout, reconnect_grace, handshake_timeout, .. } = linked.config;
         let limit = self.now + 2 * (ping_timeout + reconnect_grace + handshake_timeout);
-        self.stale = true;
+        self.calm_is_stale = true;
         loop {
             self.run()?;
             if self.is_meshed() {

@@ -17,13 +17,13 @@
 
 mod cluster;
 mod converge;
+mod link_schedule;
 mod links;
 mod network;
 mod pipes;
 mod random;
 mod schedule;
 mod step;
-mod wires;
 
 use std::fmt;
 
@@ -38,7 +38,7 @@ pub use links::LinkTally;
 pub use random::Random;
 pub use step::{CastKind, LinkStep, Place, Seen, Step};
 
-use schedule::{Scheduler, Temper};
+use schedule::{Profile, Scheduler};
 
 /// The most replays that shrinking one failure may take.
 const SHRINK_ATTEMPTS: usize = 5_000;
@@ -168,9 +168,9 @@ struct Setup {
     settings: Settings,
     /// The number of nodes that begin connected and `Ready`.
     ready: usize,
-    temper: Temper,
+    profile: Profile,
     /// The capacity of a data lane, in frames.
-    room: usize,
+    lane_capacity: usize,
     /// The configuration and rules of the link layers, and the capacity of a raw connection in frames.
     links: Option<(LinkConfig, LinkRules, usize)>,
 }
@@ -185,23 +185,23 @@ impl Setup {
         let mut settings = settings(random);
         settings.rules = options.rules;
         let ready = if random.one_in(3) { 0 } else { random.between(nodes / 2, nodes) };
-        let temper = Temper::draw(random, groups);
-        let room = [1, 4, 1000, 1000][random.below(4)];
+        let profile = Profile::draw(random, groups);
+        let lane_capacity = [1, 4, 1000, 1000][random.below(4)];
         let links = options.links.map(|rules| {
-            let (config, width) = link_config(random, room);
-            (config, rules, width)
+            let (config, connection_capacity) = link_config(random, lane_capacity);
+            (config, rules, connection_capacity)
         });
-        Self { nodes, groups, settings, ready, temper, room, links }
+        Self { nodes, groups, settings, ready, profile, lane_capacity, links }
     }
 
     fn build(&self) -> Result<Cluster, Violation> {
         let mut cluster = Cluster::new(self.nodes, self.groups, self.settings.clone());
-        if let Some((config, rules, width)) = self.links.clone() {
-            cluster.link_layers(config, rules, width);
+        if let Some((config, rules, connection_capacity)) = self.links.clone() {
+            cluster.link_layers(config, rules, connection_capacity);
         }
         cluster.start_all(0..self.ready)?;
         cluster.run()?;
-        cluster.set_room(self.room);
+        cluster.set_room(self.lane_capacity);
         Ok(cluster)
     }
 }
@@ -233,7 +233,7 @@ fn settings(random: &mut Random) -> Settings {
 }
 
 /// Draws link timeouts as short as those of the nodes, and the capacity of a raw connection in frames.
-fn link_config(random: &mut Random, room: usize) -> (LinkConfig, usize) {
+fn link_config(random: &mut Random, lane_capacity: usize) -> (LinkConfig, usize) {
     let ms = Time::from_millis;
     let config = LinkConfig {
         suspect_after: ms([150, 400][random.below(2)]),
@@ -242,7 +242,7 @@ fn link_config(random: &mut Random, room: usize) -> (LinkConfig, usize) {
         reconnect_grace: ms([100, 400, 1000][random.below(3)]),
         stall_timeout: ms([1500, 2500][random.below(2)]),
         handshake_timeout: ms([500, 1500][random.below(2)]),
-        queue_frames: room,
+        queue_frames: lane_capacity,
         queue_bytes: [400, 1 << 20][random.below(2)],
         piece_bytes: [usize::MAX, usize::MAX, 16, 64][random.below(4)],
         ..LinkConfig::default()
@@ -309,7 +309,7 @@ fn attempt(
     steps: &mut u64,
 ) -> Result<Report, Violation> {
     let mut cluster = setup.build()?;
-    let mut scheduler = Scheduler::new(random.clone(), setup.temper.clone());
+    let mut scheduler = Scheduler::new(random.clone(), setup.profile.clone());
     for _ in 0..options.steps {
         let step = scheduler.next(&cluster);
         schedule.push(step);

@@ -35,7 +35,7 @@ pub(super) struct Link {
     /// Both ends have been up at the same time in this session.
     pub(super) open: bool,
     /// The incarnations at the two ends of this session.
-    pub(super) lives: [u64; 2],
+    pub(super) incarnations: [u64; 2],
     /// An earlier incarnation of the peer that has yet to be reported down to this end.
     pub(super) old: [Option<u64>; 2],
     /// This end suspects the peer.
@@ -47,7 +47,7 @@ pub(super) struct Link {
     /// This end has control or bulk messages to transmit.
     pub(super) wake: [bool; 2],
     /// The data lane has capacity again, and this end has yet to be notified.
-    pub(super) room: [bool; 2],
+    pub(super) capacity_freed: [bool; 2],
     /// A send on this end's data lane returned `Busy`.
     pub(super) full: [bool; 2],
     pub(super) lanes: [[VecDeque<Frame>; 3]; 2],
@@ -59,8 +59,8 @@ impl Link {
     }
 
     /// True if the end `side` currently sees this incarnation of its peer as up.
-    pub(super) fn is_up(&self, side: usize, life: u64) -> bool {
-        self.ends[side] == End::Up && self.lives[1 - side] == life
+    pub(super) fn is_up(&self, side: usize, incarnation: u64) -> bool {
+        self.ends[side] == End::Up && self.incarnations[1 - side] == incarnation
     }
 
     /// True if both ends currently see this session as up.
@@ -74,16 +74,16 @@ impl Link {
         self.blocked = [false; 2];
         self.held = [[false; 3]; 2];
         self.wake = [false; 2];
-        self.room = [false; 2];
+        self.capacity_freed = [false; 2];
         self.full = [false; 2];
     }
 
-    pub(super) fn begin(&mut self, lives: [u64; 2]) {
+    pub(super) fn begin(&mut self, incarnations: [u64; 2]) {
         self.clear();
         self.session += 1;
         self.ends = [End::Waiting; 2];
         self.open = false;
-        self.lives = lives;
+        self.incarnations = incarnations;
     }
 
     /// Closes the end `side` and drops the frames addressed to it. With `lose`, also drops the frames that it
@@ -92,7 +92,7 @@ impl Link {
         self.ends[side] = End::Gone;
         self.suspect[side] = false;
         self.wake[side] = false;
-        self.room[side] = false;
+        self.capacity_freed[side] = false;
         self.full[side] = false;
         self.lanes[1 - side].iter_mut().for_each(VecDeque::clear);
         if lose || !self.open {
@@ -140,7 +140,7 @@ impl Network {
             l.suspect != [false; 2]
                 || l.blocked != [false; 2]
                 || l.full != [false; 2]
-                || l.room != [false; 2]
+                || l.capacity_freed != [false; 2]
                 || l.old != [None; 2]
                 || (!l.closed() && !l.connected())
         })
@@ -148,12 +148,12 @@ impl Network {
 }
 
 /// The [`Wire`] through which one node sends data frames during one input.
-pub(super) struct Out<'a> {
+pub(super) struct NodeWire<'a> {
     pub(super) net: &'a mut Network,
     pub(super) names: &'a BTreeMap<NodeId, usize>,
     pub(super) from: usize,
     /// The capacity of a data lane, in frames.
-    pub(super) room: usize,
+    pub(super) lane_capacity: usize,
     pub(super) now: Time,
     /// The origin, sequence number and destination place of each broadcast payload sent.
     pub(super) sent: Vec<(Peer, u64, usize)>,
@@ -162,10 +162,10 @@ pub(super) struct Out<'a> {
     pub(super) links: Option<&'a mut Links>,
     /// Set if the link layer accepted a frame for this place before reporting its node up, which violates the
     /// transport contract.
-    pub(super) untold: Option<usize>,
+    pub(super) unreported: Option<usize>,
 }
 
-impl Out<'_> {
+impl NodeWire<'_> {
     fn by_link(&mut self, links_to: &Peer, place: usize, frame: Frame) -> Sent {
         let Some(links) = self.links.as_mut() else { return Sent::NoLink };
         let whole = transport::Frame { lane: Lane::Data, head: frame.head.clone(), body: frame.body.clone() };
@@ -173,7 +173,7 @@ impl Out<'_> {
         match links.try_send(links_to, whole, self.now) {
             Ok(()) => {
                 if !link.is_up(side, links_to.incarnation.get()) {
-                    self.untold = Some(place);
+                    self.unreported = Some(place);
                 }
                 link.lanes[side][Lane::Data.index()].push_back(frame);
                 Sent::Accepted
@@ -188,7 +188,7 @@ impl Out<'_> {
     }
 }
 
-impl Wire for Out<'_> {
+impl Wire for NodeWire<'_> {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
         let Some(place) = self.names.get(&to.node).copied() else { return Sent::NoLink };
         let Ok(head) = postcard::to_allocvec(&message) else { return Sent::NoLink };
@@ -204,7 +204,7 @@ impl Wire for Out<'_> {
                 return Sent::NoLink;
             }
             let lane = &mut link.lanes[side][Lane::Data.index()];
-            if lane.len() >= self.room {
+            if lane.len() >= self.lane_capacity {
                 link.full[side] = true;
                 self.busy = true;
                 return Sent::Busy;

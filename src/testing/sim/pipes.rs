@@ -30,7 +30,7 @@ struct Connection {
     dead: bool,
     /// A packet was dropped or duplicated in mid-stream, which TCP would not do.
     inexact: bool,
-    ways: [VecDeque<Item>; 2],
+    queues: [VecDeque<Item>; 2],
 }
 
 impl Connection {
@@ -50,7 +50,7 @@ pub(super) struct Pipes {
     /// Pairs that cannot connect, the lower place first.
     cut: BTreeSet<(usize, usize)>,
     /// The capacity of one direction of a connection, in packets that carry a frame.
-    width: usize,
+    connection_capacity: usize,
     pub(super) opened: u64,
     pub(super) broken: u64,
     pub(super) lost: u64,
@@ -70,13 +70,13 @@ fn key_of(raw: RawId) -> ((usize, usize), u64) {
 }
 
 impl Pipes {
-    pub(super) fn new(width: usize) -> Self {
+    pub(super) fn new(connection_capacity: usize) -> Self {
         Self {
             connections: BTreeMap::new(),
             last: 0,
             held: BTreeSet::new(),
             cut: BTreeSet::new(),
-            width,
+            connection_capacity,
             opened: 0,
             broken: 0,
             lost: 0,
@@ -108,10 +108,10 @@ impl Pipes {
     }
 
     fn carryable(&self, from: usize, to: usize) -> impl Iterator<Item = RawId> {
-        let stands = self.is_held(from, to);
+        let stalled = self.is_held(from, to);
         self.between(from, to)
             .filter(move |(_, connection)| {
-                !stands && !connection.dead && !connection.ways[connection.side(from)].is_empty()
+                !stalled && !connection.dead && !connection.queues[connection.side(from)].is_empty()
             })
             .map(|(raw, _)| raw)
     }
@@ -141,11 +141,12 @@ impl Pipes {
     }
 
     /// True if this direction has capacity for another frame.
-    pub(super) fn has_room(&self, raw: RawId, from: usize) -> bool {
+    pub(super) fn has_capacity(&self, raw: RawId, from: usize) -> bool {
         let Some(connection) = self.connections.get(&key_of(raw)) else { return true };
         let frame = |item: &&Item| matches!(item, Item::Packet(packet) if packet.lane().is_some());
-        self.width == usize::MAX
-            || connection.ways[connection.side(from)].iter().filter(frame).count() < self.width
+        self.connection_capacity == usize::MAX
+            || connection.queues[connection.side(from)].iter().filter(frame).count()
+                < self.connection_capacity
     }
 
     pub(super) fn other_end(raw: RawId, place: usize) -> usize {
@@ -169,7 +170,7 @@ impl Pipes {
             gone: [false; 2],
             dead: false,
             inexact: false,
-            ways: [VecDeque::from([Item::Opened]), VecDeque::new()],
+            queues: [VecDeque::from([Item::Opened]), VecDeque::new()],
         };
         self.connections.insert((pair(a, b), self.last), connection);
         Some(raw_id(self.last, pair(a, b)))
@@ -183,7 +184,7 @@ impl Pipes {
         if connection.dead || !connection.held[side] || connection.gone[1 - side] {
             self.lost += 1;
         } else {
-            connection.ways[side].push_back(Item::Packet(packet));
+            connection.queues[side].push_back(Item::Packet(packet));
         }
     }
 
@@ -192,9 +193,9 @@ impl Pipes {
         let Some(connection) = self.get_mut(raw) else { return };
         let side = connection.side(at);
         (connection.held[side], connection.gone[side]) = (false, true);
-        connection.ways[1 - side].clear();
+        connection.queues[1 - side].clear();
         if !connection.gone[1 - side] && !connection.dead {
-            connection.ways[side].push_back(Item::Closed);
+            connection.queues[side].push_back(Item::Closed);
         }
         self.forget_if_over(raw);
     }
@@ -206,7 +207,7 @@ impl Pipes {
         let raw = self.carryable(from, to).nth(nth % count.max(1))?;
         let connection = self.get_mut(raw)?;
         let side = connection.side(from);
-        let item = connection.ways[side].pop_front()?;
+        let item = connection.queues[side].pop_front()?;
         let there = match item {
             Item::Opened => {
                 connection.held[1 - side] = !connection.gone[1 - side];
@@ -216,7 +217,7 @@ impl Pipes {
             Item::Closed => {
                 connection.gone[1 - side] = true;
                 if connection.gone[side] {
-                    connection.ways[1 - side].clear();
+                    connection.queues[1 - side].clear();
                 }
                 std::mem::take(&mut connection.held[1 - side])
             }
@@ -251,13 +252,13 @@ impl Pipes {
     fn break_one(&mut self, raw: RawId, at: usize, seen: bool, keep: Option<usize>) {
         let Some(connection) = self.get_mut(raw) else { return };
         let side = connection.side(at);
-        let before: usize = connection.ways.iter().map(VecDeque::len).sum();
-        connection.ways[1 - side].clear();
-        connection.ways[side].truncate(keep.unwrap_or(0));
-        let after: usize = connection.ways.iter().map(VecDeque::len).sum();
+        let before: usize = connection.queues.iter().map(VecDeque::len).sum();
+        connection.queues[1 - side].clear();
+        connection.queues[side].truncate(keep.unwrap_or(0));
+        let after: usize = connection.queues.iter().map(VecDeque::len).sum();
         match keep {
             Some(_) if connection.gone[1 - side] => {}
-            Some(_) => connection.ways[side].push_back(Item::Closed),
+            Some(_) => connection.queues[side].push_back(Item::Closed),
             None => connection.dead = true,
         }
         if seen {
@@ -278,11 +279,11 @@ impl Pipes {
         let Some(connection) = self.get_mut(raw) else { return };
         let side = connection.side(from);
         connection.inexact = true;
-        let way = &mut connection.ways[side];
-        let Some(Item::Packet(packet)) = way.front().cloned() else { return };
+        let queue = &mut connection.queues[side];
+        let Some(Item::Packet(packet)) = queue.front().cloned() else { return };
         match lost {
-            true => way.pop_front().map_or((), drop),
-            false => way.push_front(Item::Packet(packet)),
+            true => queue.pop_front().map_or((), drop),
+            false => queue.push_front(Item::Packet(packet)),
         }
         self.lost += u64::from(lost);
     }
@@ -323,7 +324,7 @@ impl Pipes {
             let dead = std::mem::take(&mut connection.dead);
             for side in 0..2 {
                 if connection.held[side] && (dead || connection.gone[1 - side]) {
-                    connection.ways[1 - side] = VecDeque::from([Item::Closed]);
+                    connection.queues[1 - side] = VecDeque::from([Item::Closed]);
                 } else if dead {
                     connection.gone[side] = true;
                 }

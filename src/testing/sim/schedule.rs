@@ -11,7 +11,7 @@ use crate::transport::Lane;
 
 /// The mix of steps and the fault rates of a run, drawn from its seed.
 #[derive(Clone, Debug)]
-pub(super) struct Temper {
+pub(super) struct Profile {
     /// A healthy link that is picked fails with probability `1 / link_fault`.
     pub(super) link_fault: usize,
     /// A running node that is picked crashes with probability `1 / crash`.
@@ -36,7 +36,7 @@ pub(super) struct Temper {
     pub(super) bursts: bool,
 }
 
-impl Temper {
+impl Profile {
     pub(super) fn draw(random: &mut Random, groups: usize) -> Self {
         let pick = |random: &mut Random, of: &[usize]| of[random.below(of.len())];
         Self {
@@ -61,39 +61,39 @@ impl Temper {
 #[derive(Clone, Debug)]
 pub(super) struct Scheduler {
     pub(super) random: Random,
-    pub(super) temper: Temper,
+    pub(super) profile: Profile,
     /// Directions in which no frame is delivered for a while.
     pub(super) lagging: Vec<(usize, usize)>,
     /// The pair of places that half of a burst's faults are aimed at.
     pub(super) focus: (usize, usize),
     /// Whether crashed nodes restart during the current repair phase.
     revive: bool,
-    mood: Mood,
+    phase: Phase,
 }
 
 /// The phase of a run with bursts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mood {
+enum Phase {
     /// Repairs the cluster for at most this many further steps.
-    Mend(usize),
+    Repair(usize),
     /// Injects at most `faults` further faults within `steps` steps.
     Burst { faults: usize, steps: usize },
 }
 
 impl Scheduler {
-    pub(super) fn new(random: Random, temper: Temper) -> Self {
-        Self { random, temper, lagging: Vec::new(), focus: (0, 1), revive: true, mood: Mood::Mend(0) }
+    pub(super) fn new(random: Random, profile: Profile) -> Self {
+        Self { random, profile, lagging: Vec::new(), focus: (0, 1), revive: true, phase: Phase::Repair(0) }
     }
 
     /// Draws the next step of the fault phase.
     pub(super) fn next(&mut self, cluster: &Cluster) -> Step {
-        if !self.temper.bursts {
-            return self.storm(cluster);
+        if !self.profile.bursts {
+            return self.continuous(cluster);
         }
-        match self.mood {
-            Mood::Mend(0) => {
+        match self.phase {
+            Phase::Repair(0) => {
                 let steps = [12, 40, 120, 400][self.random.below(4)];
-                self.mood = Mood::Burst { faults: self.random.between(1, 6), steps };
+                self.phase = Phase::Burst { faults: self.random.between(1, 6), steps };
                 let nodes = cluster.len();
                 let pair = |random: &mut Random| {
                     let a = random.below(nodes);
@@ -104,25 +104,25 @@ impl Scheduler {
                 self.lagging = (0..slow).map(|_| pair(&mut self.random)).collect();
                 self.burst(cluster)
             }
-            Mood::Mend(left) => {
-                self.mood = Mood::Mend(left - 1);
-                if let Some(step) = self.mend(cluster).or_else(|| self.movement(cluster)) {
+            Phase::Repair(left) => {
+                self.phase = Phase::Repair(left - 1);
+                if let Some(step) = self.repair(cluster).or_else(|| self.progress(cluster)) {
                     return step;
                 }
                 if let Some(step) = self.wait(cluster) {
                     return step;
                 }
-                self.mood = Mood::Mend(0);
+                self.phase = Phase::Repair(0);
                 Step::Quiet
             }
-            Mood::Burst { faults, steps } => {
-                self.mood = match steps {
+            Phase::Burst { faults, steps } => {
+                self.phase = match steps {
                     0 => {
                         self.lagging.clear();
                         self.revive = self.random.one_in(2);
-                        Mood::Mend(600)
+                        Phase::Repair(600)
                     }
-                    _ => Mood::Burst { faults, steps: steps - 1 },
+                    _ => Phase::Burst { faults, steps: steps - 1 },
                 };
                 self.burst(cluster)
             }
@@ -130,14 +130,14 @@ impl Scheduler {
     }
 
     fn burst(&mut self, cluster: &Cluster) -> Step {
-        let Mood::Burst { faults, steps } = self.mood else { return self.storm(cluster) };
+        let Phase::Burst { faults, steps } = self.phase else { return self.continuous(cluster) };
         if faults > 0 && self.random.one_in(8) {
             let fault = match self.random.below(6) {
                 0 | 1 => self.node(cluster),
                 _ => self.link(cluster),
             };
             if let Some(fault) = fault {
-                self.mood = Mood::Burst { faults: faults - 1, steps };
+                self.phase = Phase::Burst { faults: faults - 1, steps };
                 return fault;
             }
         }
@@ -145,19 +145,19 @@ impl Scheduler {
             0 => Step::Join(self.place(cluster), self.group()),
             1 => self.cast(cluster),
             2 => match self.random.below(4) {
-                0 => Step::Time(self.random.between(1, self.temper.time_step) as u32),
+                0 => Step::Time(self.random.between(1, self.profile.time_step) as u32),
                 1 => Step::Timeout(self.place(cluster)),
                 2 => self.leave(cluster).unwrap_or(Step::Timeout(self.place(cluster))),
-                _ => self.half_told(cluster).unwrap_or(Step::Timeout(self.place(cluster))),
+                _ => self.sync_ends(cluster).unwrap_or(Step::Timeout(self.place(cluster))),
             },
-            _ => self.movement(cluster).unwrap_or_else(|| self.cast(cluster)),
+            _ => self.progress(cluster).unwrap_or_else(|| self.cast(cluster)),
         }
     }
 
     /// Picks a step that brings one end of a link up to date with the other.
-    fn half_told(&mut self, cluster: &Cluster) -> Option<Step> {
+    fn sync_ends(&mut self, cluster: &Cluster) -> Option<Step> {
         if cluster.linked.is_some() {
-            return self.wire(cluster);
+            return self.connection_step(cluster);
         }
         let lose = self.random.one_in(2);
         cluster.net().pairs().find_map(|(a, b)| {
@@ -180,7 +180,7 @@ impl Scheduler {
     }
 
     /// In one of four calls, picks a step that repairs the first fault found.
-    fn mend(&mut self, cluster: &Cluster) -> Option<Step> {
+    fn repair(&mut self, cluster: &Cluster) -> Option<Step> {
         if !self.random.one_in(4) {
             return None;
         }
@@ -193,9 +193,9 @@ impl Scheduler {
             }
         }
         if let Some(linked) = &cluster.linked {
-            return Self::mend_wire(cluster, linked);
+            return Self::repair_connection(cluster, linked);
         }
-        if let Some(step) = self.half_told(cluster) {
+        if let Some(step) = self.sync_ends(cluster) {
             return Some(step);
         }
         cluster.net().pairs().find_map(|(a, b)| {
@@ -219,32 +219,32 @@ impl Scheduler {
     }
 
     /// Draws a step of a run without bursts, in which a fault can occur at any time.
-    fn storm(&mut self, cluster: &Cluster) -> Step {
-        let temper = self.temper.clone();
+    fn continuous(&mut self, cluster: &Cluster) -> Step {
+        let profile = self.profile.clone();
         let mut roll = self.random.below(1000);
         let mut among = |share: usize| {
             let hit = roll < share;
             roll = roll.wrapping_sub(share);
             hit
         };
-        let step = if among(temper.join) {
+        let step = if among(profile.join) {
             Some(Step::Join(self.place(cluster), self.group()))
-        } else if among(temper.leave) {
+        } else if among(profile.leave) {
             self.leave(cluster)
         } else if among(2) {
             Some(Step::Cancel(self.place(cluster), self.random.below(8) as u8))
-        } else if among(temper.cast) {
+        } else if among(profile.cast) {
             Some(self.cast(cluster))
-        } else if among(temper.link) {
+        } else if among(profile.link) {
             self.link(cluster)
-        } else if among(temper.node) {
+        } else if among(profile.node) {
             self.node(cluster)
-        } else if among(temper.time) {
-            Some(Step::Time(self.random.between(1, temper.time_step) as u32))
+        } else if among(profile.time) {
+            Some(Step::Time(self.random.between(1, profile.time_step) as u32))
         } else if among(25) {
             Some(Step::Timeout(self.place(cluster)))
         } else {
-            self.movement(cluster)
+            self.progress(cluster)
         };
         step.unwrap_or_else(|| match self.random.one_in(3) {
             true => Step::Time(self.random.between(1, 40) as u32),
@@ -257,7 +257,7 @@ impl Scheduler {
     }
 
     fn group(&mut self) -> u16 {
-        self.random.below(self.temper.groups) as u16
+        self.random.below(self.profile.groups) as u16
     }
 
     fn leave(&mut self, cluster: &Cluster) -> Option<Step> {
@@ -273,7 +273,7 @@ impl Scheduler {
     }
 
     fn cast(&mut self, cluster: &Cluster) -> Step {
-        let place = self.untold(cluster).unwrap_or_else(|| self.place(cluster));
+        let place = self.unreported(cluster).unwrap_or_else(|| self.place(cluster));
         let mut group = self.group();
         for _ in 0..3 {
             if !cluster.oracle().members(usize::from(group)).is_empty() {
@@ -298,14 +298,14 @@ impl Scheduler {
         }
         let a = self.random.below(nodes);
         let b = (a + self.random.between(1, nodes - 1)) % nodes;
-        let about = self.temper.bursts && self.random.one_in(2);
+        let about = self.profile.bursts && self.random.one_in(2);
         let (a, b) = match (about, self.random.one_in(2)) {
             (true, true) => self.focus,
             (true, false) => (self.focus.1, self.focus.0),
             (false, _) => (a, b),
         };
         if let Some(linked) = &cluster.linked {
-            return self.wire_fault(linked, a, b);
+            return self.connection_fault(linked, a, b);
         }
         let (link, side) = cluster.net().link(a, b);
         let (pa, pb) = (a as Place, b as Place);
@@ -313,7 +313,7 @@ impl Scheduler {
         if link.old[side].is_some() {
             return Some(Step::Down { at: pa, of: pb, lose });
         }
-        let reborn = cluster.node(a).is_some() && link.lives[side] != cluster.life(a).life;
+        let restarted = cluster.node(a).is_some() && link.incarnations[side] != cluster.life(a).life;
         if link.closed() {
             let both = cluster.node(a).is_some() && cluster.node(b).is_some();
             return both.then_some(Step::Up(pa, pb));
@@ -323,7 +323,7 @@ impl Scheduler {
             (End::Up, End::Waiting) => Some(Step::Up(pb, pa)),
             (End::Waiting, End::Up) => Some(Step::Up(pa, pb)),
             (End::Up, End::Gone) => Some(Step::Down { at: pa, of: pb, lose }),
-            (End::Gone, End::Up) if reborn && self.random.one_in(2) => Some(Step::Up(pa, pb)),
+            (End::Gone, End::Up) if restarted && self.random.one_in(2) => Some(Step::Up(pa, pb)),
             (End::Gone, End::Up) => Some(Step::Down { at: pb, of: pa, lose }),
             (End::Up, End::Up) if link.suspect[side] => match self.random.below(3) {
                 0 => Some(Step::Down { at: pa, of: pb, lose }),
@@ -334,7 +334,7 @@ impl Scheduler {
                 1 => Some(Step::Suspect { at: pb, of: pa, blocked: true }),
                 _ => Some(Step::Unblock(pa, pb)),
             },
-            (End::Up, End::Up) if self.random.one_in(self.temper.link_fault) => match self.random.below(4) {
+            (End::Up, End::Up) if self.random.one_in(self.profile.link_fault) => match self.random.below(4) {
                 0 => Some(Step::Suspect { at: pa, of: pb, blocked: self.random.one_in(2) }),
                 1 => Some(Step::Block(pa, pb)),
                 _ => Some(Step::Down { at: pa, of: pb, lose }),
@@ -344,7 +344,7 @@ impl Scheduler {
     }
 
     fn node(&mut self, cluster: &Cluster) -> Option<Step> {
-        let about = self.temper.bursts && self.random.one_in(2);
+        let about = self.profile.bursts && self.random.one_in(2);
         let focus = if self.random.one_in(2) { self.focus.0 } else { self.focus.1 };
         let place = if about { focus as Place } else { self.place(cluster) };
         let at = usize::from(place);
@@ -354,20 +354,20 @@ impl Scheduler {
         if !cluster.is_settled(at) {
             return Some(Step::Settle(place));
         }
-        if self.random.one_in(self.temper.crash) {
+        if self.random.one_in(self.profile.crash) {
             if cluster.linked.is_some() {
-                return Some(self.end_of(place));
+                return Some(self.termination(place));
             }
             return Some(Step::Crash(place));
         }
-        if self.random.one_in(self.temper.drain) && !cluster.is_drained(at) {
+        if self.random.one_in(self.profile.drain) && !cluster.is_drained(at) {
             return Some(Step::Drain(place));
         }
         None
     }
 
     /// Picks a delivery, a transmission or a work step. Returns `None` if none is enabled.
-    pub(super) fn movement(&mut self, cluster: &Cluster) -> Option<Step> {
+    pub(super) fn progress(&mut self, cluster: &Cluster) -> Option<Step> {
         let nodes = cluster.len();
         if self.random.one_in(6) {
             let first = self.random.below(nodes);
@@ -378,18 +378,18 @@ impl Scheduler {
                 }
             }
         }
-        if !self.temper.bursts && self.temper.lag > 0 && self.random.one_in(100) {
+        if !self.profile.bursts && self.profile.lag > 0 && self.random.one_in(100) {
             let a = self.random.below(nodes);
             let b = self.random.below(nodes);
             self.lagging.clear();
-            if a != b && self.random.below(8) < self.temper.lag {
+            if a != b && self.random.below(8) < self.profile.lag {
                 self.lagging.push((a, b));
             }
         }
         match self.frame(cluster) {
             Some(step) => Some(step),
             None => {
-                if !matches!(self.mood, Mood::Burst { .. }) {
+                if !matches!(self.phase, Phase::Burst { .. }) {
                     self.lagging.clear();
                 }
                 (0..nodes).find(|place| cluster.has_work(*place)).map(|place| Step::Work(place as Place))
@@ -399,7 +399,7 @@ impl Scheduler {
 
     fn frame(&mut self, cluster: &Cluster) -> Option<Step> {
         if cluster.linked.is_some() {
-            return self.wire(cluster);
+            return self.connection_step(cluster);
         }
         let nodes = cluster.len();
         let first = self.random.below(nodes * nodes);
@@ -415,7 +415,7 @@ impl Scheduler {
             if !link.open {
                 continue;
             }
-            if link.room[side] {
+            if link.capacity_freed[side] {
                 return Some(Step::Room(a as Place, b as Place));
             }
             let due = link.wake[side] && link.connected();

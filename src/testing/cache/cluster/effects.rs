@@ -7,7 +7,7 @@ use super::*;
 impl Cluster {
     /// Gives an input to every shard of a node.
     pub(super) fn input(&mut self, place: usize, act: impl Fn(&mut CacheNode, Duration)) -> Checked {
-        for shard in 0..self.spots[place].nodes.len() {
+        for shard in 0..self.slots[place].nodes.len() {
             self.input_of(place, shard, &act)?;
         }
         Ok(())
@@ -33,18 +33,21 @@ impl Cluster {
     ) -> Checked {
         let now = self.local(place);
         self.inputs += 1;
-        let spot = &mut self.spots[place];
-        let Some(node) = spot.nodes.get_mut(shard) else { return Ok(()) };
+        let slot = &mut self.slots[place];
+        let Some(node) = slot.nodes.get_mut(shard) else { return Ok(()) };
         act(node, now);
         if let Err(what) = node.check_invariants() {
             return broken("invariant", format!("n{place}: {what}"));
         }
-        spot.inputs = if spot.inputs.0 == self.now { (self.now, spot.inputs.1 + 1) } else { (self.now, 1) };
-        if spot.inputs.1 > MAX_AT_ONCE {
-            return broken("loop", format!("n{place} has had {MAX_AT_ONCE} inputs in one instant"));
+        slot.inputs = if slot.inputs.0 == self.now { (self.now, slot.inputs.1 + 1) } else { (self.now, 1) };
+        if slot.inputs.1 > MAX_INPUTS_PER_INSTANT {
+            return broken(
+                "loop",
+                format!("n{place} has had {MAX_INPUTS_PER_INSTANT} inputs in one instant"),
+            );
         }
         loop {
-            let effect = self.spots[place].nodes.get_mut(shard).and_then(CacheNode::poll_effect);
+            let effect = self.slots[place].nodes.get_mut(shard).and_then(CacheNode::poll_effect);
             let Some(effect) = effect else { break };
             let again = matches!(effect, CacheEffect::Send { message: CacheMessage::Forward { .. }, .. });
             if forwarded && again {
@@ -57,13 +60,13 @@ impl Cluster {
     }
 
     pub(super) fn leave_if_drained(&mut self, place: usize) {
-        let spot = &self.spots[place];
-        if spot.draining && !spot.nodes.is_empty() && spot.nodes.iter().all(CacheNode::is_drained) {
-            let life = spot.life;
+        let slot = &self.slots[place];
+        if slot.draining && !slot.nodes.is_empty() && slot.nodes.iter().all(CacheNode::is_drained) {
+            let incarnation = slot.incarnation;
             let known =
                 self.events.values().any(|event| matches!(event, Event::Leave { at, .. } if *at == place));
             if !known {
-                self.later(30, Event::Leave { at: place, life });
+                self.later(30, Event::Leave { at: place, incarnation });
             }
         }
     }
@@ -71,7 +74,7 @@ impl Cluster {
     pub(super) fn carry_out(&mut self, place: usize, shard: usize, effect: CacheEffect) -> Checked {
         match effect {
             CacheEffect::Send { to, lane, message } => self.send(place, shard, &to, lane, &message),
-            CacheEffect::Done { ticket, result } => match self.spots[place].waiting.remove(&ticket) {
+            CacheEffect::Done { ticket, result } => match self.slots[place].waiting.remove(&ticket) {
                 Some((op, _)) => self.answered(op, result),
                 None => {
                     broken("answers", format!("n{place} answers {ticket}, which is not pending: {result:?}"))
@@ -98,14 +101,14 @@ impl Cluster {
             Outcome::Nothing => Some(Vec::new()),
             Outcome::Bindings(_) => return broken("answers", format!("#{op} is answered by bindings")),
         };
-        if records.is_some() == self.oracle.op(op).what.is_write() {
+        if records.is_some() == self.oracle.op(op).kind.is_write() {
             return broken("answers", format!("#{op} is answered by {reply:?}"));
         }
         if let Some(version) = reply.version.as_ref().filter(|_| records.is_none()) {
             // Record the lineage now: a network split may later discard the side that holds this epoch.
             let partition = self.oracle.op(op).partition;
-            let place = self.spots.iter().position(|spot| spot.id == version.epoch.primary.node);
-            let node = place.and_then(|p| self.spots[p].nodes.get((partition % self.setup.shards) as usize));
+            let place = self.slots.iter().position(|slot| slot.id == version.epoch.primary.node);
+            let node = place.and_then(|p| self.slots[p].nodes.get((partition % self.setup.shards) as usize));
             if let Some((store, _)) = node.and_then(|node| node.store(PartitionId::new(partition))) {
                 self.oracle.history(partition, store.lineage().entries())?;
             }
@@ -114,24 +117,24 @@ impl Cluster {
         if records.is_some() {
             return Ok(());
         }
-        let demand = self.demand(op, reply.version.as_ref());
-        self.oracle.judge_copies_of(op, demand)?;
-        match (&self.oracle.op(op).what, reply.outcome) {
-            (What::Put(put), Outcome::Written(count)) if count == put.len() as u64 => Ok(()),
-            (What::Put(_), outcome) => broken("count", format!("#{op}, a put, is answered by {outcome:?}")),
+        let requirement = self.requirement(op, reply.version.as_ref());
+        self.oracle.check_replica_count(op, requirement)?;
+        match (&self.oracle.op(op).kind, reply.outcome) {
+            (OpKind::Put(put), Outcome::Written(count)) if count == put.len() as u64 => Ok(()),
+            (OpKind::Put(_), outcome) => broken("count", format!("#{op}, a put, is answered by {outcome:?}")),
             (_, Outcome::Removed(count)) => self.oracle.removed(op, count),
             (_, outcome) => broken("count", format!("#{op}, a delete, is answered by {outcome:?}")),
         }
     }
 
     /// Returns the replication requirements for an acknowledged write.
-    fn demand(&self, op: usize, version: Option<&Version>) -> Demand {
+    fn requirement(&self, op: usize, version: Option<&Version>) -> Requirement {
         let (place, partition) = (self.oracle.op(op).place, PartitionId::new(self.oracle.op(op).partition));
         let (min_copies, expected_nodes) = (self.setup.config.min_copies, self.setup.config.expected_nodes);
         let own = version.is_some_and(|version| version.epoch.primary == self.peer(place));
         let status = self.status(place, partition).filter(|status| own && status.serving);
-        let here = status.map(|status| (status.owners.len(), self.spots[place].view.len()));
-        Demand { min_copies, expected_nodes, here }
+        let here = status.map(|status| (status.owners.len(), self.slots[place].view.len()));
+        Requirement { min_copies, expected_nodes, here }
     }
 
     pub(super) fn event(&mut self, place: usize, event: CacheEvent) -> Checked {
@@ -141,7 +144,7 @@ impl Cluster {
             CacheEvent::Discarded { partition, owner, .. } => {
                 let at = (0..self.len()).find(|place| self.peer(*place) == owner);
                 let of = self.setup.shards;
-                let node = at.and_then(|place| self.spots[place].nodes.get((partition.get() % of) as usize));
+                let node = at.and_then(|place| self.slots[place].nodes.get((partition.get() % of) as usize));
                 let store = node.and_then(|node| node.store(partition)).map(|(store, _)| store);
                 self.oracle.discard(partition.get(), store);
                 Ok(())
@@ -161,45 +164,45 @@ impl Cluster {
                 self.budget = self.budget.min(status.wanted.len() / 2);
             }
             if status.primary.as_ref().is_some_and(|primary| *primary != self.peer(place)) {
-                self.spots[place].knows.insert(number);
+                self.slots[place].knows.insert(number);
             }
             if !status.serving {
-                self.spots[place].serves.remove(&number);
+                self.slots[place].serves.remove(&number);
                 continue;
             }
             let Some(epoch) = &status.epoch else {
                 return broken("epoch", format!("n{place} serves partition {partition} in no epoch"));
             };
             // A primary that keeps serving may have moved to a new epoch.
-            let before = self.spots[place].serves.insert(number, epoch.clone());
+            let before = self.slots[place].serves.insert(number, epoch.clone());
             if before.as_ref() == Some(epoch) {
                 continue;
             }
-            let (me, spot) = (self.peer(place), &self.spots[place]);
-            self.oracle.serves(number, epoch, (place, spot.life, spot.openings), &me)?;
+            let (me, slot) = (self.peer(place), &self.slots[place]);
+            self.oracle.serves(number, epoch, (place, slot.incarnation, slot.openings), &me)?;
             let also = (0..self.len()).find(|other| {
                 *other != place && self.status(*other, partition).is_some_and(|status| status.serving)
             });
             if let Some(other) = also.filter(|_| self.setup.kind == Kind::Whole) {
                 return broken("two primaries", format!("n{place} and n{other} serve partition {partition}"));
             }
-            let node = self.spots[place].nodes.get(shard);
+            let node = self.slots[place].nodes.get(shard);
             if let Some((store, _)) = node.and_then(|node| node.store(partition)) {
-                self.oracle.judge_copy(number, &format!("n{place}, which begins to serve,"), store)?;
-                self.oracle.begins(number, &format!("n{place}"), store)?;
-                let news = before.is_none() && store.applied().is_none();
-                self.check_birth(place, number, news)?;
+                self.oracle.check_replica(number, &format!("n{place}, which begins to serve,"), store)?;
+                self.oracle.check_new_primary(number, &format!("n{place}"), store)?;
+                let is_new = before.is_none() && store.applied().is_none();
+                self.check_creation(place, number, is_new)?;
             }
         }
         Ok(())
     }
 
     /// Checks that a partition is created only by a node that has seen more than half of `expected_nodes`.
-    fn check_birth(&self, place: usize, partition: u32, news: bool) -> Checked {
-        let spot = &self.spots[place];
-        let born = news && !spot.knows.contains(&partition) && !self.gave_up.contains(&partition);
-        let (seen, expected) = (spot.most_seen, self.setup.config.expected_nodes.unwrap_or(0));
-        if born && seen * 2 <= expected {
+    fn check_creation(&self, place: usize, partition: u32, is_new: bool) -> Checked {
+        let slot = &self.slots[place];
+        let creates = is_new && !slot.knows.contains(&partition) && !self.loss_accepted.contains(&partition);
+        let (seen, expected) = (slot.most_seen, self.setup.config.expected_nodes.unwrap_or(0));
+        if creates && seen * 2 <= expected {
             let text = format!("n{place} creates partition {partition} with {seen} of {expected} nodes");
             return broken("expected nodes", text);
         }
@@ -207,11 +210,12 @@ impl Cluster {
     }
 
     pub(super) fn check_deadlines(&self) -> Checked {
-        let late = self.spots.iter().flat_map(|spot| spot.waiting.values());
+        let late = self.slots.iter().flat_map(|slot| slot.waiting.values());
         match late.filter(|(_, deadline)| *deadline + ms(1) < self.now).map(|(op, _)| *op).next() {
-            Some(op) => {
-                broken("deadline", format!("{} is pending after its deadline", tell(self.oracle.op(op))))
-            }
+            Some(op) => broken(
+                "deadline",
+                format!("{} is pending after its deadline", describe_op(self.oracle.op(op))),
+            ),
             None => Ok(()),
         }
     }

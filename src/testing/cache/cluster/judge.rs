@@ -4,13 +4,13 @@ use super::*;
 
 impl Cluster {
     /// Checks every active replica against the writes in its history.
-    pub(in crate::testing::cache) fn judge_copies(&mut self) -> Checked {
+    pub(in crate::testing::cache) fn check_replicas(&mut self) -> Checked {
         for partition in self.partitions() {
-            for place in 0..self.spots.len() {
-                let node = self.spots[place].nodes.get((partition.get() % self.setup.shards) as usize);
+            for place in 0..self.slots.len() {
+                let node = self.slots[place].nodes.get((partition.get() % self.setup.shards) as usize);
                 let Some((store, active)) = node.and_then(|node| node.store(partition)) else { continue };
                 if active {
-                    self.oracle.judge_copy(partition.get(), &format!("n{place}"), store)?;
+                    self.oracle.check_replica(partition.get(), &format!("n{place}"), store)?;
                 }
             }
         }
@@ -19,11 +19,11 @@ impl Cluster {
 
     /// Checks a cluster at rest: the owners' replicas are equal, no other node has one, every node is ready
     /// and no operation was forgotten.
-    pub(in crate::testing::cache) fn judge_rest(&mut self) -> Checked {
-        if !self.is_whole() {
-            return broken("convergence", format!("no longer fully replicated: {}", self.unwhole()));
+    pub(in crate::testing::cache) fn check_at_rest(&mut self) -> Checked {
+        if !self.is_fully_replicated() {
+            return broken("convergence", format!("no longer fully replicated: {}", self.describe_unrest()));
         }
-        self.judge_copies()?;
+        self.check_replicas()?;
         for partition in self.partitions() {
             let wanted = self.wanted(partition);
             let stand = |place: usize| {
@@ -45,10 +45,10 @@ impl Cluster {
                 }
             }
         }
-        let ready = |spot: &Spot| spot.nodes.iter().all(|node| node.readiness().is_ready());
-        if let Some(spot) = self.spots.iter().find(|spot| !ready(spot)) {
-            let readiness: Vec<_> = spot.nodes.iter().map(CacheNode::readiness).collect();
-            return broken("convergence", format!("{} is not ready: {readiness:?}", spot.id));
+        let ready = |slot: &Slot| slot.nodes.iter().all(|node| node.readiness().is_ready());
+        if let Some(slot) = self.slots.iter().find(|slot| !ready(slot)) {
+            let readiness: Vec<_> = slot.nodes.iter().map(CacheNode::readiness).collect();
+            return broken("convergence", format!("{} is not ready: {readiness:?}", slot.id));
         }
         match self.oracle.open().first().filter(|_| self.waiting() == 0) {
             Some(open) => broken("answers", format!("{open} was never answered")),
@@ -60,7 +60,7 @@ impl Cluster {
     pub(in crate::testing::cache) fn account(&mut self) -> Checked {
         for partition in self.partitions() {
             let Some(first) = self.wanted(partition).first().copied() else { continue };
-            let node = self.spots[first].nodes.get((partition.get() % self.setup.shards) as usize);
+            let node = self.slots[first].nodes.get((partition.get() % self.setup.shards) as usize);
             if let Some((store, _)) = node.and_then(|node| node.store(partition)) {
                 self.oracle.account(partition.get(), store)?;
             }
@@ -75,7 +75,7 @@ impl Cluster {
                 .filter_map(move |partition| self.store(place, partition))
                 .map(|(store, _)| store)
         });
-        let kept = self.spots.iter().flat_map(|spot| &spot.nodes).map(CacheNode::footprint).max();
+        let kept = self.slots.iter().flat_map(|slot| &slot.nodes).map(CacheNode::footprint).max();
         (stores.map(Store::tombstones).sum(), kept.unwrap_or(0))
     }
 

@@ -52,58 +52,58 @@ impl Cluster {
             }
             Step::Time(millis) => self.run_for(ms(millis.into()))?,
             Step::Write(n, session, kind, mode) => self.write(at(n), session, kind, mode)?,
-            Step::Read(n, session, kind, mode, own) => self.ask(at(n), session, kind, mode, own)?,
+            Step::Read(n, session, kind, mode, own) => self.read(at(n), session, kind, mode, own)?,
             Step::Cancel(n) => self.cancel(at(n))?,
         }
         Ok(())
     }
 
     pub(super) fn start(&mut self, place: usize) -> Checked {
-        if self.spots[place].running {
+        if self.slots[place].running {
             return Ok(());
         }
-        let skew = ms(self.draw(2, place, 0, self.spots[place].life, 900_000));
-        let spot = &mut self.spots[place];
-        spot.life += 1;
-        spot.running = true;
-        spot.born = self.now.saturating_sub(skew);
-        spot.openings = 0;
-        spot.draining = false;
-        spot.settled = false;
-        spot.most_seen = 1;
-        spot.knows.clear();
-        let life = spot.life;
+        let skew = ms(self.draw(2, place, 0, self.slots[place].incarnation, 900_000));
+        let slot = &mut self.slots[place];
+        slot.incarnation += 1;
+        slot.running = true;
+        slot.clock_origin = self.now.saturating_sub(skew);
+        slot.openings = 0;
+        slot.draining = false;
+        slot.settled = false;
+        slot.most_seen = 1;
+        slot.knows.clear();
+        let incarnation = slot.incarnation;
         for other in 0..self.len() {
-            if other != place && self.spots[other].running {
-                let delay = 5 + self.draw(3, place, other, life, 100);
+            if other != place && self.slots[other].running {
+                let delay = 5 + self.draw(3, place, other, incarnation, 100);
                 self.later(delay, Event::Connect(place, other));
             }
         }
         let me = self.peer(place);
-        self.spots[place].view = BTreeSet::from([me]);
+        self.slots[place].view = BTreeSet::from([me]);
         if self.setup.kind == Kind::Wild {
-            let delay = 300 + self.draw(4, place, 0, life, 1500);
-            self.later(delay, Event::Settle { at: place, life });
+            let delay = 300 + self.draw(4, place, 0, incarnation, 1500);
+            self.later(delay, Event::Settle { at: place, incarnation });
         }
         // One start in eight leaves the cache closed, except during convergence.
-        match self.draw(17, place, 0, life, 7) {
+        match self.draw(17, place, 0, incarnation, 7) {
             0 if !self.healing => Ok(()),
             _ => self.open(place),
         }
     }
 
     pub(super) fn open(&mut self, place: usize) -> Checked {
-        if !self.spots[place].running || self.is_open(place) {
+        if !self.slots[place].running || self.is_open(place) {
             return Ok(());
         }
-        if self.spots[place].openings > 0 {
+        if self.slots[place].openings > 0 {
             // An incarnation opens the cache only once.
             self.stop(place);
             return self.start(place);
         }
         let me = self.peer(place);
-        self.spots[place].openings += 1;
-        self.spots[place].draining = false;
+        self.slots[place].openings += 1;
+        self.slots[place].draining = false;
         let now = self.local(place);
         let of = self.setup.shards;
         let node = |index: u32| {
@@ -112,29 +112,29 @@ impl Cluster {
             CacheNode::new(me.clone(), self.setup.config.clone(), shard, seed, now)
                 .with_rules(self.setup.rules)
         };
-        self.spots[place].nodes = (0..of).map(node).collect();
+        self.slots[place].nodes = (0..of).map(node).collect();
         for other in 0..self.len() {
             let up = other != place && {
                 let (link, side) = self.links.link(place, other);
                 link.ends[side] == End::Up
             };
             if up {
-                let peer = self.linked(place, other);
+                let peer = self.session_peer(place, other);
                 self.input(place, |node, now| node.handle_peer_up(&peer, now))?;
             }
         }
-        self.tell_view(place)
+        self.report_view(place)
     }
 
     /// Returns the peer of `at` with the incarnation that it had when their session began.
-    pub(super) fn linked(&self, at: usize, of: usize) -> Peer {
+    pub(super) fn session_peer(&self, at: usize, of: usize) -> Peer {
         let (link, side) = self.links.link(at, of);
-        let life = link.lives[1 - side];
-        Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN))
+        let incarnation = link.incarnations[1 - side];
+        Peer::new(self.slots[of].id.clone(), Incarnation::new(incarnation).unwrap_or(Incarnation::MIN))
     }
 
     pub(super) fn crash(&mut self, place: usize) -> Checked {
-        if !self.spots[place].running || !self.may_lose(place) {
+        if !self.slots[place].running || !self.may_lose(place) {
             return Ok(());
         }
         if self.is_open(place) {
@@ -152,7 +152,7 @@ impl Cluster {
             Kind::Split => !self.is_open(place),
             Kind::Whole if !self.is_open(place) => true,
             Kind::Whole => {
-                self.count_budget();
+                self.renew_budget();
                 // A draining node reduces the number of owners.
                 let owners = self.partitions().map(|partition| self.wanted(partition).len()).min();
                 let allowed = self.spent < self.budget && owners.unwrap_or(0) > 1;
@@ -163,7 +163,7 @@ impl Cluster {
     }
 
     /// If the cluster is at rest, settles operations of unknown outcome and renews the crash budget.
-    pub(super) fn count_budget(&mut self) {
+    pub(super) fn renew_budget(&mut self) {
         if self.links.in_flight() > 0 || !self.is_at_rest() {
             return;
         }
@@ -177,33 +177,33 @@ impl Cluster {
     /// True if all links are up and empty and every partition is fully replicated. Replication alone is not
     /// enough: right after a fault, the nodes may not have noticed it yet.
     pub(in crate::testing::cache) fn is_at_rest(&self) -> bool {
-        self.links_are_up() && self.links_are_empty() && self.is_whole()
+        self.links_are_up() && self.links_are_empty() && self.is_fully_replicated()
     }
 
     /// Ignores links to stopped nodes, whose frames are never delivered.
     fn links_are_empty(&self) -> bool {
-        let running = |(a, b): &(usize, usize)| self.spots[*a].running && self.spots[*b].running;
+        let running = |(a, b): &(usize, usize)| self.slots[*a].running && self.slots[*b].running;
         self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.in_flight() == 0)
     }
 
     fn links_are_up(&self) -> bool {
-        let running = |(a, b): &(usize, usize)| self.spots[*a].running && self.spots[*b].running;
+        let running = |(a, b): &(usize, usize)| self.slots[*a].running && self.slots[*b].running;
         self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.is_up())
     }
 
     pub(super) fn stop(&mut self, place: usize) {
-        let spot = &mut self.spots[place];
-        spot.running = false;
-        spot.nodes.clear();
-        spot.serves.clear();
-        spot.view.clear();
-        let life = spot.life;
+        let slot = &mut self.slots[place];
+        slot.running = false;
+        slot.nodes.clear();
+        slot.serves.clear();
+        slot.view.clear();
+        let incarnation = slot.incarnation;
         self.oracle.broke();
-        let waiting = std::mem::take(&mut spot.waiting);
+        let waiting = std::mem::take(&mut slot.waiting);
         waiting.into_values().for_each(|(op, _)| self.oracle.abandon(op));
         for other in (0..self.len()).filter(|other| *other != place) {
-            let lost = self.draw(5, place, other, life, 1) == 0;
-            let detect = 5 + self.draw(6, place, other, life, 400);
+            let lost = self.draw(5, place, other, incarnation, 1) == 0;
+            let detect = 5 + self.draw(6, place, other, incarnation, 400);
             let (link, side) = self.links.link_mut(place, other);
             let session = link.session;
             link.ends[side] = End::Gone;
@@ -219,21 +219,21 @@ impl Cluster {
         }
         // A node that is still waiting to see all others may now settle without this one.
         for at in 0..self.len() {
-            if !self.spots[at].running || self.spots[at].settled {
+            if !self.slots[at].running || self.slots[at].settled {
                 continue;
             }
-            let life = self.spots[at].life;
-            let delay = 500 + self.draw(20, at, place, life, 200);
-            self.later(delay, Event::View { at, life });
+            let incarnation = self.slots[at].incarnation;
+            let delay = 500 + self.draw(20, at, place, incarnation, 200);
+            self.later(delay, Event::View { at, incarnation });
         }
     }
 
     pub(super) fn drain(&mut self, place: usize) -> Checked {
-        let others = (0..self.len()).any(|p| p != place && self.is_open(p) && !self.spots[p].draining);
-        if !self.is_open(place) || self.spots[place].draining || !others {
+        let others = (0..self.len()).any(|p| p != place && self.is_open(p) && !self.slots[p].draining);
+        if !self.is_open(place) || self.slots[place].draining || !others {
             return Ok(());
         }
-        self.spots[place].draining = true;
+        self.slots[place].draining = true;
         self.input(place, CacheNode::drain)
     }
 
@@ -242,17 +242,18 @@ impl Cluster {
             return Ok(());
         }
         self.oracle.crash();
-        self.say_bye(place)
+        self.close_cache(place)
     }
 
-    pub(super) fn say_bye(&mut self, place: usize) -> Checked {
+    pub(super) fn close_cache(&mut self, place: usize) -> Checked {
         self.input(place, CacheNode::close)?;
-        self.spots[place].nodes.clear();
-        self.spots[place].serves.clear();
-        self.spots[place].draining = false;
-        match std::mem::take(&mut self.spots[place].waiting).into_values().next() {
+        self.slots[place].nodes.clear();
+        self.slots[place].serves.clear();
+        self.slots[place].draining = false;
+        match std::mem::take(&mut self.slots[place].waiting).into_values().next() {
             Some((op, _)) => {
-                let text = format!("{} was not answered when the cache closed", tell(self.oracle.op(op)));
+                let text =
+                    format!("{} was not answered when the cache closed", describe_op(self.oracle.op(op)));
                 broken("answers", text)
             }
             None => Ok(()),
@@ -277,7 +278,7 @@ impl Cluster {
                 link.clear(side);
             }
             self.later(gap.into(), Event::Down { at: b, of: a, session });
-            self.tell_down(a, b)?;
+            self.report_down(a, b)?;
         }
         Ok(())
     }
@@ -291,7 +292,7 @@ impl Cluster {
             link.blocked[side] = true;
             let session = link.session;
             self.oracle.cut();
-            self.at(self.now + SUSPICION, Event::Suspect { from, to, session });
+            self.at(self.now + BLOCKED_LINK_TIMEOUT, Event::Suspect { from, to, session });
         }
     }
 
@@ -325,7 +326,7 @@ impl Cluster {
             WriteKind::Put(key) => {
                 let key = key_of(key);
                 let op = WriteOp::Put(vec![record(key, number)]);
-                (key, What::Put(vec![(key, number)]), op)
+                (key, OpKind::Put(vec![(key, number)]), op)
             }
             WriteKind::Batch(key, count) => {
                 let key = key_of(key);
@@ -338,19 +339,19 @@ impl Cluster {
                     records.push(record(key, number));
                     number += 1;
                 }
-                (key, What::Put(put), WriteOp::Put(records))
+                (key, OpKind::Put(put), WriteOp::Put(records))
             }
             WriteKind::Delete(key) => {
                 let key = key_of(key);
-                (key, What::DeleteKeys(vec![key]), WriteOp::DeleteKeys(vec![key.into()]))
+                (key, OpKind::DeleteKeys(vec![key]), WriteOp::DeleteKeys(vec![key.into()]))
             }
             WriteKind::DeleteMatch(key, class) => {
                 let class = class_of(class.into());
                 let fields = crate::pattern![_, _, class, _];
                 let Ok(pattern) = RecordPattern::new(fields) else { return Ok(()) };
-                (key_of(key), What::DeleteMatch(class), WriteOp::DeleteMatch(pattern))
+                (key_of(key), OpKind::DeleteMatch(class), WriteOp::DeleteMatch(pattern))
             }
-            WriteKind::DeleteAll(key) => (key_of(key), What::DeleteAll, WriteOp::DeleteAll),
+            WriteKind::DeleteAll(key) => (key_of(key), OpKind::DeleteAll, WriteOp::DeleteAll),
         };
         let partition = partition_of(key);
         let mut asked = Op::new(place, partition.get(), session, what);
@@ -358,7 +359,7 @@ impl Cluster {
         self.begin(asked, Operation::Write(op))
     }
 
-    pub(super) fn ask(
+    pub(super) fn read(
         &mut self,
         place: usize,
         session: u8,
@@ -374,10 +375,10 @@ impl Cluster {
         let key = i64::from(key) % i64::from(self.setup.keys);
         let partition = self.setup.config.partition_of(&Term::from(key));
         let (what, read) = match kind {
-            ReadKind::Get(_) => (What::Get(key), ReadOp::Get(key.into())),
+            ReadKind::Get(_) => (OpKind::Get(key), ReadOp::Get(key.into())),
             ReadKind::All(_) => {
                 let Ok(pattern) = RecordPattern::new(crate::pattern![_, _, _, _]) else { return Ok(()) };
-                (What::ReadAll, ReadOp::MatchObject(pattern))
+                (OpKind::ReadAll, ReadOp::MatchObject(pattern))
             }
         };
         let mut asked = Op::new(place, partition.get(), session, what);
@@ -389,7 +390,7 @@ impl Cluster {
     pub(super) fn begin(&mut self, op: Op, operation: Operation) -> Checked {
         let (place, partition) = (op.place, PartitionId::new(op.partition));
         let now = self.local(place);
-        let deadline = now + ms(self.setup.patience);
+        let deadline = now + ms(self.setup.timeout_ms);
         let options = Options {
             write_mode: op.write_mode,
             read_mode: op.read_mode,
@@ -401,19 +402,19 @@ impl Cluster {
         let shard = (partition.get() % self.setup.shards) as usize;
         // Use the fast path if the node can answer from its own replica.
         if let Operation::Read(read) = &operation {
-            let at_once = self.spots[place].nodes.get(shard);
+            let at_once = self.slots[place].nodes.get(shard);
             if let Some(result) = at_once.and_then(|node| node.try_read(partition, read, &options)) {
                 return self.answered(id, result);
             }
         }
         self.tickets += 1;
         let ticket = self.tickets;
-        self.spots[place].waiting.insert(ticket, (id, self.now + ms(self.setup.patience)));
+        self.slots[place].waiting.insert(ticket, (id, self.now + ms(self.setup.timeout_ms)));
         self.input_of(place, shard, |node, now| node.operate(ticket, partition, operation, options, now))
     }
 
     pub(super) fn cancel(&mut self, place: usize) -> Checked {
-        let Some((ticket, (op, _))) = self.spots[place].waiting.pop_first() else { return Ok(()) };
+        let Some((ticket, (op, _))) = self.slots[place].waiting.pop_first() else { return Ok(()) };
         let shard = (self.oracle.op(op).partition % self.setup.shards) as usize;
         self.oracle.abandon(op);
         self.input_of(place, shard, |node, _| node.cancel(ticket))
@@ -422,7 +423,7 @@ impl Cluster {
     /// Accepts, as an operator would, the loss of the data that only crashed nodes had.
     pub(in crate::testing::cache) fn accept_loss(&mut self, partition: PartitionId) -> Checked {
         let shard = (partition.get() % self.setup.shards) as usize;
-        self.gave_up.insert(partition.get());
+        self.loss_accepted.insert(partition.get());
         for place in 0..self.len() {
             if self.is_open(place) {
                 self.input_of(place, shard, |node, now| {

@@ -10,7 +10,7 @@ impl Cluster {
         while self.step(end)? {}
         self.now = end;
         self.check_deadlines()?;
-        self.count_budget();
+        self.renew_budget();
         Ok(())
     }
 
@@ -18,18 +18,18 @@ impl Cluster {
     /// precedes a timer of the same instant.
     pub(super) fn step(&mut self, end: Duration) -> Result<bool, Violation> {
         let (now, event) = (self.now, self.events.first_key_value().map(|(at, _)| *at));
-        let timers = self.spots.iter().enumerate().flat_map(|(place, spot)| {
+        let timers = self.slots.iter().enumerate().flat_map(|(place, slot)| {
             let due = move |(shard, node): (usize, &CacheNode)| {
-                node.poll_timeout().map(|at| (spot.born.saturating_add(at).max(now), place, shard))
+                node.poll_timeout().map(|at| (slot.clock_origin.saturating_add(at).max(now), place, shard))
             };
-            spot.nodes.iter().enumerate().filter_map(due)
+            slot.nodes.iter().enumerate().filter_map(due)
         });
         let timer = timers.min();
         match (event, timer) {
             (Some(at), timer) if at.0 <= end && timer.is_none_or(|(due, ..)| at.0 <= due) => {
                 self.now = self.now.max(at.0);
                 let Some(event) = self.events.remove(&at) else { return Ok(false) };
-                self.happen(event)?;
+                self.handle_event(event)?;
             }
             (_, Some((due, place, shard))) if due <= end => {
                 self.now = due;
@@ -40,7 +40,7 @@ impl Cluster {
         Ok(true)
     }
 
-    pub(super) fn happen(&mut self, event: Event) -> Checked {
+    pub(super) fn handle_event(&mut self, event: Event) -> Checked {
         match event {
             Event::Connect(a, b) => self.connect(a, b)?,
             Event::Up { at, of, session } => {
@@ -48,46 +48,49 @@ impl Cluster {
                 if link.session == session && link.ends[side] == End::Waiting {
                     match link.cut {
                         true => self.never_up(at, of)?,
-                        false => self.tell_up(at, of)?,
+                        false => self.report_up(at, of)?,
                     }
                 }
             }
             Event::Down { at, of, session } => {
                 let (link, side) = self.links.link(at, of);
                 if link.session == session && link.ends[side] == End::Up {
-                    self.tell_down(at, of)?;
+                    self.report_down(at, of)?;
                 }
             }
             Event::Suspect { from, to, session } => {
                 let (link, side) = self.links.link_mut(from, to);
                 if link.session == session && link.blocked[side] {
                     link.cut = true;
-                    self.tell_down(to, from)?;
+                    self.report_down(to, from)?;
                     let gap = self.draw(9, from, to, session.into(), 500);
                     self.later(gap, Event::Down { at: from, of: to, session });
                 }
             }
             Event::Deliver { from, to, lane, session } => self.deliver(from, to, lane, session)?,
-            Event::View { at, life } => {
-                if self.spots[at].running && self.spots[at].life == life {
+            Event::View { at, incarnation } => {
+                if self.slots[at].running && self.slots[at].incarnation == incarnation {
                     self.take_view(at)?;
                 }
             }
-            Event::Settle { at, life } => {
-                if self.spots[at].running && self.spots[at].life == life && !self.spots[at].settled {
-                    self.spots[at].settled = true;
-                    self.tell_view(at)?;
+            Event::Settle { at, incarnation } => {
+                if self.slots[at].running
+                    && self.slots[at].incarnation == incarnation
+                    && !self.slots[at].settled
+                {
+                    self.slots[at].settled = true;
+                    self.report_view(at)?;
                 }
             }
-            Event::Leave { at, life } => {
-                let spot = &self.spots[at];
-                let drained = spot.draining && spot.nodes.iter().all(CacheNode::is_drained);
+            Event::Leave { at, incarnation } => {
+                let slot = &self.slots[at];
+                let drained = slot.draining && slot.nodes.iter().all(CacheNode::is_drained);
                 // A node with no successor also reports that it is drained. Leaving with data is a crash,
                 // which only a `Wild` run allows.
                 let empty = self.partitions().all(|partition| self.store(at, partition).is_none());
                 let drained = drained && (empty || self.setup.kind == Kind::Wild);
-                if self.spots[at].life == life && drained {
-                    self.say_bye(at)?;
+                if self.slots[at].incarnation == incarnation && drained {
+                    self.close_cache(at)?;
                     self.stop(at);
                 }
             }
@@ -96,8 +99,8 @@ impl Cluster {
     }
 
     pub(super) fn connect(&mut self, a: usize, b: usize) -> Checked {
-        let lives = [self.spots[a.min(b)].life, self.spots[a.max(b)].life];
-        let both = self.spots[a].running && self.spots[b].running;
+        let incarnations = [self.slots[a.min(b)].incarnation, self.slots[a.max(b)].incarnation];
+        let both = self.slots[a].running && self.slots[b].running;
         let (link, side) = self.links.link(a, b);
         if !both || link.cut || link.blocked != [false; 2] {
             return Ok(());
@@ -106,25 +109,25 @@ impl Cluster {
             // An end that still sees an earlier incarnation as up must first see it down.
             for (at, of, end) in [(a, b, link.ends[side]), (b, a, link.ends[1 - side])] {
                 let (link, side) = self.links.link(at, of);
-                if end == End::Up && link.lives[1 - side] != self.spots[of].life {
-                    self.tell_down(at, of)?;
+                if end == End::Up && link.incarnations[1 - side] != self.slots[of].incarnation {
+                    self.report_down(at, of)?;
                 }
             }
             return Ok(());
         }
         let (link, _) = self.links.link_mut(a, b);
-        link.begin(lives);
+        link.begin(incarnations);
         let session = link.session;
         let (first, second) = if self.draw(10, a, b, session.into(), 1) == 0 { (a, b) } else { (b, a) };
         let gap = self.draw(11, a, b, session.into(), 80);
         self.later(gap, Event::Up { at: second, of: first, session });
-        self.tell_up(first, second)
+        self.report_up(first, second)
     }
 
-    pub(super) fn tell_up(&mut self, at: usize, of: usize) -> Checked {
+    pub(super) fn report_up(&mut self, at: usize, of: usize) -> Checked {
         let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Up;
-        let peer = self.linked(at, of);
+        let peer = self.session_peer(at, of);
         self.note(|| format!("n{at} sees {peer} up"));
         self.view_later(at, of, 1);
         self.input(at, |node, now| node.handle_peer_up(&peer, now))?;
@@ -137,13 +140,13 @@ impl Cluster {
         let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Gone;
         if link.ends[1 - side] == End::Up {
-            self.tell_down(of, at)?;
+            self.report_down(of, at)?;
         }
         Ok(())
     }
 
-    pub(super) fn tell_down(&mut self, at: usize, of: usize) -> Checked {
-        let peer = self.linked(at, of);
+    pub(super) fn report_down(&mut self, at: usize, of: usize) -> Checked {
+        let peer = self.session_peer(at, of);
         let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Gone;
         link.clear(1 - side);
@@ -181,12 +184,12 @@ impl Cluster {
     }
 
     pub(super) fn view_later(&mut self, at: usize, of: usize, up: u64) {
-        let life = self.spots[at].life;
+        let incarnation = self.slots[at].incarnation;
         let session = self.session_of(at, of);
         // In a `Whole` run, a brief break must end before it can change a view.
         let least = if self.setup.kind == Kind::Whole && up == 0 { 120 } else { 5 };
         let delay = least + self.draw(14 + up, at, of, session, self.setup.view_delay);
-        self.later(delay, Event::View { at, life });
+        self.later(delay, Event::View { at, incarnation });
     }
 
     /// Commits a view of the peers that this node sees as up.
@@ -194,35 +197,35 @@ impl Cluster {
         let mut view = BTreeSet::from([self.peer(at)]);
         for other in (0..self.len()).filter(|other| *other != at) {
             let (link, side) = self.links.link(at, other);
-            let peer = self.linked(at, other);
+            let peer = self.session_peer(at, other);
             // In a `Whole` run, a running peer stays in the view during a brief break.
-            let whole = self.setup.kind == Kind::Whole && self.spots[other].running;
-            let lives = whole && self.peer(other) == peer && self.spots[at].view.contains(&peer);
-            if link.ends[side] == End::Up || lives {
+            let whole = self.setup.kind == Kind::Whole && self.slots[other].running;
+            let stays = whole && self.peer(other) == peer && self.slots[at].view.contains(&peer);
+            if link.ends[side] == End::Up || stays {
                 view.insert(peer);
             }
         }
         let all: BTreeSet<Peer> =
             (0..self.len()).filter(|p| self.is_running(*p)).map(|p| self.peer(p)).collect();
-        let settled = self.spots[at].settled || view == all;
-        if view == self.spots[at].view && settled == self.spots[at].settled {
+        let settled = self.slots[at].settled || view == all;
+        if view == self.slots[at].view && settled == self.slots[at].settled {
             return Ok(());
         }
-        self.spots[at].view = view;
-        self.spots[at].settled = settled;
-        self.tell_view(at)
+        self.slots[at].view = view;
+        self.slots[at].settled = settled;
+        self.report_view(at)
     }
 
-    pub(super) fn tell_view(&mut self, at: usize) -> Checked {
-        let view: Vec<Peer> = self.spots[at].view.iter().cloned().collect();
-        self.spots[at].most_seen = self.spots[at].most_seen.max(view.len());
-        let settled = self.spots[at].settled;
+    pub(super) fn report_view(&mut self, at: usize) -> Checked {
+        let view: Vec<Peer> = self.slots[at].view.iter().cloned().collect();
+        self.slots[at].most_seen = self.slots[at].most_seen.max(view.len());
+        let settled = self.slots[at].settled;
         self.note(|| format!("n{at} view {view:?} settled {settled}"));
         self.input(at, |node, now| node.handle_view(&view, settled, now))
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, lane: usize, session: u32) -> Checked {
-        let peer = self.linked(to, from);
+        let peer = self.session_peer(to, from);
         let (link, side) = self.links.link_mut(from, to);
         let ready = link.session == session && link.ends[1 - side] == End::Up && !link.blocked[side];
         if !ready {
@@ -243,7 +246,7 @@ impl Cluster {
             self.oracle.history(partition.get(), header.lineage.entries())?;
         }
         if self.is_open(to) {
-            self.heard(to, &peer, &message);
+            self.record_ack(to, &peer, &message);
             let forwarded = matches!(message, CacheMessage::Forward { .. });
             let offered = match &message {
                 CacheMessage::Replica {
@@ -252,7 +255,7 @@ impl Cluster {
                 _ => None,
             };
             self.message(to, frame.shard, forwarded, |node, now| node.handle_message(&peer, message, now))?;
-            let node = self.spots[to].nodes.get(frame.shard);
+            let node = self.slots[to].nodes.get(frame.shard);
             if let (Some((partition, entries)), Some(node)) = (offered, node)
                 && let Some((store, _)) = node.store(partition)
             {
@@ -267,7 +270,7 @@ impl Cluster {
     }
 
     /// Records the position that an active replica has acknowledged to its primary.
-    fn heard(&mut self, at: usize, from: &Peer, message: &CacheMessage) {
+    fn record_ack(&mut self, at: usize, from: &Peer, message: &CacheMessage) {
         let CacheMessage::Replica { partition, message, .. } = message else { return };
         let (epoch, end) = match message {
             ReplicaMessage::Ack { epoch, end, whole: true } => (epoch, end.as_ref()),
@@ -289,13 +292,13 @@ impl Cluster {
         lane: Lane,
         message: &CacheMessage,
     ) -> Checked {
-        let Some(target) = self.spots.iter().position(|spot| spot.id == to.node) else {
+        let Some(target) = self.slots.iter().position(|slot| slot.id == to.node) else {
             return broken("address", format!("n{from} sends to {to}: {message:?}"));
         };
         if target == from {
             return broken("address", format!("n{from} sends to itself: {message:?}"));
         }
-        let known = self.linked(from, target) == *to;
+        let known = self.session_peer(from, target) == *to;
         let mut bytes = Vec::with_capacity(64);
         if let Err(error) = codec::encode(message, &mut bytes) {
             return broken("codec", format!("{error}: {message:?}"));

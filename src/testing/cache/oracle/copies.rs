@@ -70,15 +70,15 @@ impl Oracle {
                 };
                 let key = key.cloned().unwrap_or_default();
                 let writes: Vec<Version> =
-                    said_already(store, entry).into_iter().chain([at.clone()]).collect();
-                self.came_with(partition, entry, (key, number), &writes);
+                    subsuming_delete(store, entry).into_iter().chain([at.clone()]).collect();
+                self.record_merge(partition, entry, (key, number), &writes);
             }
         }
     }
 
     /// Records that `writes` brought an entry into a history. A delete also brings in the earlier merged
     /// entries of its key that it had superseded on its own side.
-    fn came_with(
+    fn record_merge(
         &mut self,
         partition: u32,
         entry: &Entry,
@@ -104,11 +104,12 @@ impl Oracle {
         &'a self,
         partition: u32,
         version: &'a Version,
-        about: Option<About>,
+        subject: Option<Subject>,
     ) -> impl Iterator<Item = &'a Version> {
         let of = self.merged.iter().filter(move |((p, later, key, number), _)| {
-            let concerns = about.is_none_or(|about| {
-                let same = key.as_int() == Some(about.key) && (number.is_none() || *number == about.number);
+            let concerns = subject.is_none_or(|subject| {
+                let same =
+                    key.as_int() == Some(subject.key) && (number.is_none() || *number == subject.number);
                 same || key.is_nil()
             });
             *p == partition && concerns && self.holds(partition, later, version)
@@ -117,17 +118,17 @@ impl Oracle {
     }
 
     /// True if the replica's history contains this write to a key, directly or through a merge.
-    fn contains(&self, partition: u32, store: &Store, version: &Version, about: About) -> bool {
+    fn contains(&self, partition: u32, store: &Store, version: &Version, subject: Subject) -> bool {
         let within = |version: &Version| within(store.lineage().entries(), store.applied(), version);
-        within(version) || self.merged_with(partition, version, Some(about)).any(within)
+        within(version) || self.merged_with(partition, version, Some(subject)).any(within)
     }
 
     /// True if the history up to `later` is known to contain this write to a key, directly or through a
     /// merge.
-    pub(super) fn knows(&self, partition: u32, later: &Version, version: &Version, about: About) -> bool {
+    pub(super) fn knows(&self, partition: u32, later: &Version, version: &Version, subject: Subject) -> bool {
         self.holds(partition, later, version)
             || self
-                .merged_with(partition, version, Some(about))
+                .merged_with(partition, version, Some(subject))
                 .any(|with| self.holds(partition, later, with))
     }
 
@@ -142,7 +143,7 @@ impl Oracle {
 
     /// Checks that an active replica reflects every acknowledged write in its history, and holds no record
     /// that was never put or was refused.
-    pub(in super::super) fn judge_copy(
+    pub(in super::super) fn check_replica(
         &mut self,
         partition: u32,
         whose: &str,
@@ -159,8 +160,11 @@ impl Oracle {
             let op = usize::try_from(number).ok().and_then(|number| self.records.get(number));
             match op.map(|(op, _)| &self.ops[*op]) {
                 None => return wrong("invented", format!("has {record} at {version}, which was never put")),
-                Some(op) if op.fate == Fate::Never => {
-                    return wrong("visible", format!("has {record} of {}, which was refused", tell(op)));
+                Some(op) if op.state == OpState::Refused => {
+                    return wrong(
+                        "visible",
+                        format!("has {record} of {}, which was refused", describe_op(op)),
+                    );
                 }
                 Some(_) => {}
             }
@@ -168,31 +172,34 @@ impl Oracle {
         for id in &self.writes[partition as usize] {
             let op = &self.ops[*id];
             for (key, version) in versions_of(op) {
-                if !self.contains(partition, store, &version, self.about(op, key)) {
+                if !self.contains(partition, store, &version, self.subject(op, key)) {
                     continue;
                 }
-                if let Some(what) = self.wrong_of_key(op, key, &version, store) {
-                    return wrong("hole", format!("should have {} and {what}", tell(op)));
+                if let Some(what) = self.key_mismatch(op, key, &version, store) {
+                    return wrong("hole", format!("should have {} and {what}", describe_op(op)));
                 }
             }
-            let version = op.version.as_ref().filter(|_| op.fate == Fate::Done);
+            let version = op.version.as_ref().filter(|_| op.state == OpState::Done);
             let Some(version) =
                 version.filter(|version| within(store.lineage().entries(), store.applied(), version))
             else {
                 continue;
             };
-            match &op.what {
-                What::DeleteAll if store.floor() < Some(version) => {
-                    return wrong("hole", format!("does not reflect {}", tell(op)));
+            match &op.kind {
+                OpKind::DeleteAll if store.floor() < Some(version) => {
+                    return wrong("hole", format!("does not reflect {}", describe_op(op)));
                 }
-                What::DeleteMatch(class) => {
+                OpKind::DeleteMatch(class) => {
                     // The delete could not remove a record that was merged in from another side later.
                     let known = |at: &Version| at <= version && self.holds(partition, version, at);
                     let mut records = store.records();
                     let back =
                         records.find(|(record, at)| class_of(number_of(record)) == *class && known(at));
                     if let Some((record, at)) = back {
-                        return wrong("hole", format!("has applied {} but holds {record} at {at}", tell(op)));
+                        return wrong(
+                            "hole",
+                            format!("has applied {} but holds {record} at {at}", describe_op(op)),
+                        );
                     }
                 }
                 _ => {}
@@ -202,15 +209,15 @@ impl Oracle {
     }
 
     /// Describes how a replica fails to reflect a write to a key that is in its history.
-    fn wrong_of_key(&self, op: &Op, key: i64, version: &Version, store: &Store) -> Option<String> {
+    fn key_mismatch(&self, op: &Op, key: i64, version: &Version, store: &Store) -> Option<String> {
         let term = Term::from(key);
         if store.floor() >= Some(version) {
             return None;
         }
         let live = || store.get(&term).map(|(record, at)| (number_of(record), at));
         let same = live().find(|(_, at)| *at == version).map(|(number, _)| number);
-        let put = match &op.what {
-            What::Put(records) => records.iter().find(|(put, _)| *put == key).map(|(_, number)| *number),
+        let put = match &op.kind {
+            OpKind::Put(records) => records.iter().find(|(put, _)| *put == key).map(|(_, number)| *number),
             _ => None,
         };
         if same.is_some_and(|same| Some(same) != put) {
@@ -247,11 +254,11 @@ impl Oracle {
     fn is_deleted_since(&self, put: &Op, key: i64, number: i64, version: &Version) -> bool {
         self.writes[put.partition as usize].iter().any(|id| {
             let delete = &self.ops[*id];
-            let above = match delete.version.as_ref().filter(|_| delete.fate == Fate::Done) {
+            let above = match delete.version.as_ref().filter(|_| delete.state == OpState::Done) {
                 // The delete may have run on both sides of a split, and the version of its first execution is
                 // unknown.
                 Some(at) => at > version || (self.kind != Kind::Whole && !self.before(*id, put)),
-                None => delete.fate != Fate::Never && delete.settled.is_none_or(|at| at > put.begun),
+                None => delete.state != OpState::Refused && delete.settled.is_none_or(|at| at > put.begun),
             };
             above && self.takes(delete, key, number, |_| true)
         })
@@ -262,21 +269,22 @@ impl Oracle {
     fn takes(&self, delete: &Op, key: i64, number: i64, of: impl Fn(&Op) -> bool) -> bool {
         let replaced_by = |class: i64| {
             let mut writes = self.writes[delete.partition as usize].iter().map(|id| &self.ops[*id]);
-            let puts = |what: &What| match what {
-                What::Put(records) => records.iter().any(|(k, n)| *k == key && class_of(*n) == class),
+            let puts = |what: &OpKind| match what {
+                OpKind::Put(records) => records.iter().any(|(k, n)| *k == key && class_of(*n) == class),
                 _ => false,
             };
-            self.is_set && writes.any(|other| other.fate != Fate::Never && puts(&other.what) && of(other))
+            self.is_set
+                && writes.any(|other| other.state != OpState::Refused && puts(&other.kind) && of(other))
         };
-        match &delete.what {
-            What::DeleteKeys(keys) => keys.contains(&key),
-            What::DeleteMatch(class) => class_of(number) == *class || replaced_by(*class),
-            What::DeleteAll | What::Put(_) | What::Get(_) | What::ReadAll => false,
+        match &delete.kind {
+            OpKind::DeleteKeys(keys) => keys.contains(&key),
+            OpKind::DeleteMatch(class) => class_of(number) == *class || replaced_by(*class),
+            OpKind::DeleteAll | OpKind::Put(_) | OpKind::Get(_) | OpKind::ReadAll => false,
         }
     }
 
     /// Checks that a new primary has every safe write.
-    pub(in super::super) fn begins(
+    pub(in super::super) fn check_new_primary(
         &mut self,
         partition: u32,
         whose: &str,
@@ -285,7 +293,7 @@ impl Oracle {
         let entries = store.lineage().entries();
         for id in &self.writes[partition as usize] {
             let op = &self.ops[*id];
-            let Some(version) = op.version.as_ref().filter(|_| op.fate == Fate::Done && self.is_safe(op))
+            let Some(version) = op.version.as_ref().filter(|_| op.state == OpState::Done && self.is_safe(op))
             else {
                 continue;
             };
@@ -293,7 +301,7 @@ impl Oracle {
                 let at = store.applied();
                 let text = format!(
                     "{whose} begins to serve partition {partition} from {at:?}, without {}",
-                    tell(op)
+                    describe_op(op)
                 );
                 self.tally.lost += 1;
                 return broken("lost", text);
@@ -312,11 +320,11 @@ impl Oracle {
         let mut tally = self.tally;
         for id in &self.writes[partition as usize] {
             let op = &self.ops[*id];
-            if op.fate != Fate::Done {
-                let What::Put(put) = &op.what else { continue };
+            if op.state != OpState::Done {
+                let OpKind::Put(put) = &op.kind else { continue };
                 let there = put.iter().find(|(key, number)| records(*key).contains(number));
-                if let Some((key, number)) = there.filter(|_| op.fate == Fate::Never) {
-                    let text = format!("{key}/{number} of {} is present, which was refused", tell(op));
+                if let Some((key, number)) = there.filter(|_| op.state == OpState::Refused) {
+                    let text = format!("{key}/{number} of {} is present, which was refused", describe_op(op));
                     return broken("visible", text);
                 }
                 continue;
@@ -326,7 +334,7 @@ impl Oracle {
                 if let Some((promise, what)) = contradiction.filter(|_| self.is_safe(op)) {
                     *if promise == "lost" { &mut tally.lost } else { &mut tally.resurrected } += 1;
                     self.tally = tally;
-                    return broken(promise, format!("in the end {what}: {} is missing", tell(op)));
+                    return broken(promise, format!("in the end {what}: {} is missing", describe_op(op)));
                 }
                 if self.is_accounted(op, key, &version, store, &records(key)) {
                     continue;
@@ -334,7 +342,7 @@ impl Oracle {
                 if self.kind == Kind::Split {
                     self.tally.lost += 1;
                     let has = store.read(&Term::from(key)).version;
-                    let text = format!("{} was lost without a report: {has:?} of key {key}", tell(op));
+                    let text = format!("{} was lost without a report: {has:?} of key {key}", describe_op(op));
                     return broken("unreported", text);
                 }
                 tally.excused += 1;
@@ -344,35 +352,36 @@ impl Oracle {
         Ok(())
     }
 
-    /// True if an acknowledged write is in the replica's history (where [`Oracle::judge_copy`] checks it),
+    /// True if an acknowledged write is in the replica's history (where [`Oracle::check_replica`] checks it),
     /// won a merge, was overwritten, or was reported as lost.
     fn is_accounted(&self, op: &Op, key: i64, version: &Version, store: &Store, records: &[i64]) -> bool {
-        let (partition, about) = (op.partition, self.about(op, key));
-        if self.contains(partition, store, version, about) || self.is_reported(op, key, version) {
+        let (partition, subject) = (op.partition, self.subject(op, key));
+        if self.contains(partition, store, version, subject) || self.is_reported(op, key, version) {
             return true;
         }
         // A discarded replica cannot report a record whose tombstone it had already purged.
-        let forgotten = self.discarded.get(&partition).into_iter().flatten();
-        let mut forgotten = forgotten.filter_map(|copy| copy.forgotten.as_ref());
-        let deleted = match &op.what {
-            What::Put(put) => {
+        let purged_through = self.discarded.get(&partition).into_iter().flatten();
+        let mut purged_through = purged_through.filter_map(|copy| copy.purged_through.as_ref());
+        let deleted = match &op.kind {
+            OpKind::Put(put) => {
                 put.iter().any(|(of, number)| *of == key && self.is_deleted_since(op, key, *number, version))
             }
-            _ => matches!(op.what, What::DeleteKeys(_)),
+            _ => matches!(op.kind, OpKind::DeleteKeys(_)),
         };
-        if deleted && forgotten.any(|p| self.knows(partition, p, version, about)) {
+        if deleted && purged_through.any(|p| self.knows(partition, p, version, subject)) {
             return true;
         }
         let term = Term::from(key);
         let has = store.read(&term).version;
         let purged = records.is_empty() && has.as_ref() <= store.purged_through();
-        if has.as_ref().filter(|_| !purged).is_some_and(|has| self.knows(partition, has, version, about)) {
+        if has.as_ref().filter(|_| !purged).is_some_and(|has| self.knows(partition, has, version, subject)) {
             return true;
         }
-        if !matches!(op.what, What::Put(_)) && self.is_deleted_after(op, key, version, store, has.as_ref()) {
+        if !matches!(op.kind, OpKind::Put(_)) && self.is_deleted_after(op, key, version, store, has.as_ref())
+        {
             return true;
         }
-        if let What::Put(put) = &op.what {
+        if let OpKind::Put(put) = &op.kind {
             let number = put.iter().find(|(put, _)| *put == key).map(|(_, number)| *number);
             let there = number.is_some_and(|number| records.contains(&number));
             // The record was deleted and its tombstone purged, or it is in a bag, which tracks each record
@@ -382,34 +391,35 @@ impl Oracle {
                 return true;
             }
         } else if purged
-            && store.purged_through().is_some_and(|through| self.knows(partition, through, version, about))
+            && store.purged_through().is_some_and(|through| self.knows(partition, through, version, subject))
         {
             return true;
         }
         // It was overwritten on its own side by a write that must itself be accounted for.
         self.writes[partition as usize].iter().map(|id| &self.ops[*id]).any(|later| {
-            let after = |later: &Version| later != version && self.knows(partition, later, version, about);
+            let after = |later: &Version| later != version && self.knows(partition, later, version, subject);
             // In a bag, a later put replaces nothing.
-            let replaces = self.is_set || !matches!((&op.what, &later.what), (What::Put(_), What::Put(_)));
+            let replaces =
+                self.is_set || !matches!((&op.kind, &later.kind), (OpKind::Put(_), OpKind::Put(_)));
             let same_key = replaces && versions_of(later).any(|(other, at)| other == key && after(&at));
             // A delete by pattern names no keys, so its own outcome is not accounted for.
-            let matched = || match &op.what {
-                What::Put(put) => {
+            let matched = || match &op.kind {
+                OpKind::Put(put) => {
                     // A put between the two, or one whose version is unknown.
                     let between = |other: &Op| match (&other.version, &later.version) {
-                        (Some(at), Some(by)) => at > version && self.knows(partition, by, at, about),
+                        (Some(at), Some(by)) => at > version && self.knows(partition, by, at, subject),
                         _ => true,
                     };
                     put.iter().any(|(of, n)| *of == key && self.takes(later, key, *n, between))
                 }
                 _ => false,
             };
-            let broad = match later.what {
-                What::DeleteAll => true,
-                What::DeleteMatch(_) => later.fate == Fate::Done && matched(),
+            let bulk_deletes = match later.kind {
+                OpKind::DeleteAll => true,
+                OpKind::DeleteMatch(_) => later.state == OpState::Done && matched(),
                 _ => false,
             };
-            same_key || (broad && later.version.as_ref().is_some_and(after))
+            same_key || (bulk_deletes && later.version.as_ref().is_some_and(after))
         })
     }
 
@@ -423,24 +433,24 @@ impl Oracle {
         store: &Store,
         has: Option<&Version>,
     ) -> bool {
-        let (partition, about) = (delete.partition, self.about(delete, key));
+        let (partition, subject) = (delete.partition, self.subject(delete, key));
         let remains = |other: &Op, at: &Version| {
             at > version
-                && (self.contains(partition, store, at, about)
-                    || has.is_some_and(|has| self.knows(partition, has, at, about))
+                && (self.contains(partition, store, at, subject)
+                    || has.is_some_and(|has| self.knows(partition, has, at, subject))
                     || self.is_reported(other, key, at))
         };
-        self.writes[partition as usize].iter().map(|id| &self.ops[*id]).any(|other| match other.what {
-            What::DeleteKeys(_) => versions_of(other).any(|(of, at)| of == key && remains(other, &at)),
-            What::DeleteAll => other.version.as_ref().is_some_and(|at| remains(other, at)),
-            What::Put(_) | What::DeleteMatch(_) | What::Get(_) | What::ReadAll => false,
+        self.writes[partition as usize].iter().map(|id| &self.ops[*id]).any(|other| match other.kind {
+            OpKind::DeleteKeys(_) => versions_of(other).any(|(of, at)| of == key && remains(other, &at)),
+            OpKind::DeleteAll => other.version.as_ref().is_some_and(|at| remains(other, at)),
+            OpKind::Put(_) | OpKind::DeleteMatch(_) | OpKind::Get(_) | OpKind::ReadAll => false,
         })
     }
 }
 
 /// Returns the version of a later delete of the same key that the replica holds. That delete subsumes `entry`
 /// wherever its history continues, even if its own outcome is unknown or the merge itself is later lost.
-fn said_already(store: &Store, entry: &Entry) -> Option<Version> {
+fn subsuming_delete(store: &Store, entry: &Entry) -> Option<Version> {
     let Entry::DeletedKey { key, version } = entry else { return None };
     let held = store.chunk(None, usize::MAX).entries.into_iter().filter_map(|held| match held {
         Entry::DeletedKey { key: of, version } if of == *key => Some(version),

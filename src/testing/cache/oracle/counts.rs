@@ -5,7 +5,7 @@ use super::*;
 
 /// The replication requirements for an acknowledged write.
 #[derive(Clone, Copy, Debug)]
-pub(in super::super) struct Demand {
+pub(in super::super) struct Requirement {
     /// From the cache's configuration, like `expected_nodes`.
     pub(in super::super) min_copies: usize,
     pub(in super::super) expected_nodes: Option<usize>,
@@ -23,7 +23,7 @@ impl Oracle {
     }
 
     /// Returns the number of nodes known to have had a write, including its primary.
-    fn copies_of(&self, partition: u32, version: &Version) -> usize {
+    fn replicas_of(&self, partition: u32, version: &Version) -> usize {
         let from = (partition, version.epoch.clone());
         let later = self.acked.range(from..).take_while(|((of, _), _)| *of == partition);
         let mut owners = BTreeSet::from([&version.epoch.primary]);
@@ -39,23 +39,28 @@ impl Oracle {
     }
 
     /// Checks that an acknowledged `Sync` write reached enough replicas, in a view with enough nodes.
-    pub(in super::super) fn judge_copies_of(&mut self, id: usize, demand: Demand) -> Result<(), Violation> {
+    pub(in super::super) fn check_replica_count(
+        &mut self,
+        id: usize,
+        requirement: Requirement,
+    ) -> Result<(), Violation> {
         let op = &self.ops[id];
-        if op.write_mode != WriteMode::Sync || op.fate != Fate::Done || !op.what.is_write() {
+        if op.write_mode != WriteMode::Sync || op.state != OpState::Done || !op.kind.is_write() {
             return Ok(());
         }
         let Some(version) = &op.version else {
-            return broken("version", format!("{} has no version", tell(op)));
+            return broken("version", format!("{} has no version", describe_op(op)));
         };
-        let majority = demand.here.map_or(0, |(owners, _)| owners / 2 + 1);
-        let (got, need) = (self.copies_of(op.partition, version), majority.max(demand.min_copies));
+        let majority = requirement.here.map_or(0, |(owners, _)| owners / 2 + 1);
+        let (got, need) = (self.replicas_of(op.partition, version), majority.max(requirement.min_copies));
         if got < need {
-            let text = format!("{} was acknowledged with {got} replicas, expected {need}", tell(op));
+            let text = format!("{} was acknowledged with {got} replicas, expected {need}", describe_op(op));
             return broken("copies", text);
         }
-        match (demand.here, demand.expected_nodes) {
+        match (requirement.here, requirement.expected_nodes) {
             (Some((_, nodes)), Some(expected)) if nodes * 2 <= expected => {
-                let text = format!("{} was acknowledged with {nodes} of {expected} expected nodes", tell(op));
+                let text =
+                    format!("{} was acknowledged with {nodes} of {expected} expected nodes", describe_op(op));
                 broken("expected nodes", text)
             }
             _ => Ok(()),
@@ -72,7 +77,7 @@ impl Oracle {
         }
         let (least, most) = self.removable(id);
         if count < least || count > most {
-            let text = format!("{} removed {count} records, expected {least} to {most}", tell(op));
+            let text = format!("{} removed {count} records, expected {least} to {most}", describe_op(op));
             return broken("count", text);
         }
         Ok(())
@@ -86,8 +91,8 @@ impl Oracle {
         let mut possible: BTreeSet<(i64, i64)> = BTreeSet::new();
         for put_id in writes {
             let put = &self.ops[*put_id];
-            let What::Put(records) = &put.what else { continue };
-            if put.fate == Fate::Never {
+            let OpKind::Put(records) = &put.kind else { continue };
+            if put.state == OpState::Refused {
                 continue;
             }
             for (key, number) in records.iter().filter(|(key, n)| self.deletes(delete, *key, Some(*n))) {
@@ -96,9 +101,10 @@ impl Oracle {
                 let others = || writes.iter().filter(|other| **other != id && **other != *put_id);
                 let gone = others().any(|other| {
                     let done = &self.ops[*other];
-                    let over = done.fate == Fate::Done && self.is_safe(done) && self.before(*other, delete);
-                    let takes = match &done.what {
-                        What::Put(by) => self.is_set && by.iter().any(|(k, _)| k == key),
+                    let over =
+                        done.state == OpState::Done && self.is_safe(done) && self.before(*other, delete);
+                    let takes = match &done.kind {
+                        OpKind::Put(by) => self.is_set && by.iter().any(|(k, _)| k == key),
                         _ => self.deletes(done, *key, Some(*number)),
                     };
                     over && takes && self.before(*put_id, done)
@@ -106,16 +112,16 @@ impl Oracle {
                 if !gone {
                     possible.insert(place);
                 }
-                let there = put.fate == Fate::Done && self.is_safe(put) && self.before(*put_id, delete);
-                let by_class = matches!(delete.what, What::DeleteMatch(_));
+                let there = put.state == OpState::Done && self.is_safe(put) && self.before(*put_id, delete);
+                let by_class = matches!(delete.kind, OpKind::DeleteMatch(_));
                 let disturbed = || {
                     others().any(|other| {
                         let done = &self.ops[*other];
-                        let takes = match &done.what {
-                            What::Put(by) => self.is_set && by_class && by.iter().any(|(k, _)| k == key),
+                        let takes = match &done.kind {
+                            OpKind::Put(by) => self.is_set && by_class && by.iter().any(|(k, _)| k == key),
                             _ => self.deletes(done, *key, (!self.is_set).then_some(*number)),
                         };
-                        takes && done.fate != Fate::Never && !self.before(*other, put)
+                        takes && done.state != OpState::Refused && !self.before(*other, put)
                     })
                 };
                 if there && !disturbed() {

@@ -14,14 +14,14 @@ fn version(counter: u64, node: &str, seq: u64) -> Version {
     Version::new(epoch(counter, node), seq)
 }
 
-struct Bench(Oracle);
+struct Fixture(Oracle);
 
-impl Bench {
+impl Fixture {
     fn new(kind: Kind) -> Self {
         Self(Oracle::new(kind, true, 1, 8))
     }
 
-    fn begin(&mut self, session: usize, what: What, mode: WriteMode) -> usize {
+    fn begin(&mut self, session: usize, what: OpKind, mode: WriteMode) -> usize {
         let mut op = Op::new(0, 0, session, what);
         op.write_mode = mode;
         self.0.begin(op)
@@ -30,7 +30,7 @@ impl Bench {
     /// Begins a put of one record. Returns the operation and the record's number.
     fn put(&mut self, session: usize, key: i64, mode: WriteMode) -> (usize, i64) {
         let number = self.0.next_record();
-        (self.begin(session, What::Put(vec![(key, number)]), mode), number)
+        (self.begin(session, OpKind::Put(vec![(key, number)]), mode), number)
     }
 
     /// Begins and acknowledges a put. Returns the record's number.
@@ -41,7 +41,7 @@ impl Bench {
     }
 
     fn read(&mut self, mode: ReadMode, key: i64, seen: &[i64]) -> Result<(), Violation> {
-        let mut op = Op::new(1, 0, 1, What::Get(key));
+        let mut op = Op::new(1, 0, 1, OpKind::Get(key));
         op.read_mode = mode;
         op.token = self.0.token(1, 0);
         let op = self.0.begin(op);
@@ -56,91 +56,91 @@ fn promise(result: Result<(), Violation>) -> &'static str {
 
 #[test]
 fn an_acknowledged_write_that_is_not_seen_is_lost() {
-    let mut bench = Bench::new(Kind::Whole);
-    let old = bench.kept(1, WriteMode::Sync, version(1, "a", 1));
-    let new = bench.kept(1, WriteMode::Sync, version(1, "a", 2));
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[new])), "kept");
-    assert_eq!(promise(bench.read(ReadMode::Quorum, 1, &[old])), "lost");
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "lost");
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[old])), "kept", "a local read may be stale");
+    let mut fixture = Fixture::new(Kind::Whole);
+    let old = fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
+    let new = fixture.kept(1, WriteMode::Sync, version(1, "a", 2));
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[new])), "kept");
+    assert_eq!(promise(fixture.read(ReadMode::Quorum, 1, &[old])), "lost");
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[])), "lost");
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[old])), "kept", "a local read may be stale");
 }
 
 #[test]
 fn a_crash_may_take_async_writes_and_no_others() {
-    let mut bench = Bench::new(Kind::Whole);
-    bench.kept(1, WriteMode::Async, version(1, "a", 1));
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "lost");
-    bench.0.crash();
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "kept");
-    bench.kept(1, WriteMode::Sync, version(2, "b", 1));
-    bench.0.crash();
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "lost");
+    let mut fixture = Fixture::new(Kind::Whole);
+    fixture.kept(1, WriteMode::Async, version(1, "a", 1));
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[])), "lost");
+    fixture.0.crash();
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[])), "kept");
+    fixture.kept(1, WriteMode::Sync, version(2, "b", 1));
+    fixture.0.crash();
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[])), "lost");
 }
 
 #[test]
 fn what_was_deleted_does_not_come_back() {
-    let mut bench = Bench::new(Kind::Whole);
-    let number = bench.kept(1, WriteMode::Sync, version(1, "a", 1));
-    let delete = bench.begin(0, What::DeleteKeys(vec![1]), WriteMode::Sync);
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "kept", "a delete is in progress");
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[number])), "kept");
-    bench.0.succeed(delete, Some(version(1, "a", 2)), None).unwrap();
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[])), "kept");
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[number])), "resurrected");
-    let other = bench.kept(2, WriteMode::Sync, version(1, "a", 3));
-    let delete = bench.begin(0, What::DeleteMatch(class_of(other)), WriteMode::Sync);
-    bench.0.succeed(delete, Some(version(1, "a", 4)), None).unwrap();
-    assert_eq!(promise(bench.read(ReadMode::Primary, 2, &[other])), "resurrected");
+    let mut fixture = Fixture::new(Kind::Whole);
+    let number = fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
+    let delete = fixture.begin(0, OpKind::DeleteKeys(vec![1]), WriteMode::Sync);
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[])), "kept", "a delete is in progress");
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[number])), "kept");
+    fixture.0.succeed(delete, Some(version(1, "a", 2)), None).unwrap();
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[])), "kept");
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[number])), "resurrected");
+    let other = fixture.kept(2, WriteMode::Sync, version(1, "a", 3));
+    let delete = fixture.begin(0, OpKind::DeleteMatch(class_of(other)), WriteMode::Sync);
+    fixture.0.succeed(delete, Some(version(1, "a", 4)), None).unwrap();
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 2, &[other])), "resurrected");
 }
 
 #[test]
 fn what_never_was_is_seen_nowhere() {
-    let mut bench = Bench::new(Kind::Wild);
-    let (op, number) = bench.put(0, 1, WriteMode::Sync);
-    bench.0.fail(op, &CacheError::Busy).unwrap();
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[number])), "visible");
-    let (op, number) = bench.put(0, 1, WriteMode::Sync);
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[number])), "kept");
-    assert_eq!(promise(bench.0.fail(op, &CacheError::Busy)), "visible");
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[77])), "invented");
-    assert_eq!(promise(bench.read(ReadMode::Local, 2, &[number])), "invented", "under another key");
+    let mut fixture = Fixture::new(Kind::Wild);
+    let (op, number) = fixture.put(0, 1, WriteMode::Sync);
+    fixture.0.fail(op, &CacheError::Busy).unwrap();
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[number])), "visible");
+    let (op, number) = fixture.put(0, 1, WriteMode::Sync);
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[number])), "kept");
+    assert_eq!(promise(fixture.0.fail(op, &CacheError::Busy)), "visible");
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[77])), "invented");
+    assert_eq!(promise(fixture.read(ReadMode::Local, 2, &[number])), "invented", "under another key");
 }
 
 #[test]
 fn a_session_sees_its_own_writes() {
-    let mut bench = Bench::new(Kind::Wild);
-    let (op, old) = bench.put(1, 1, WriteMode::Async);
-    bench.0.succeed(op, Some(version(1, "a", 1)), None).unwrap();
-    let (op, new) = bench.put(1, 1, WriteMode::Async);
-    bench.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[new])), "kept");
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[old])), "session");
+    let mut fixture = Fixture::new(Kind::Wild);
+    let (op, old) = fixture.put(1, 1, WriteMode::Async);
+    fixture.0.succeed(op, Some(version(1, "a", 1)), None).unwrap();
+    let (op, new) = fixture.put(1, 1, WriteMode::Async);
+    fixture.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[new])), "kept");
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[old])), "session");
     let lost = CacheError::WriteLost { partition: PartitionId::new(0), version: version(1, "a", 2) };
-    let op = bench.0.begin(Op::new(1, 0, 1, What::Get(1)));
-    bench.0.fail(op, &lost).unwrap();
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[old])), "kept", "the session received WriteLost");
+    let op = fixture.0.begin(Op::new(1, 0, 1, OpKind::Get(1)));
+    fixture.0.fail(op, &lost).unwrap();
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[old])), "kept", "the session received WriteLost");
 
-    let mut bench = Bench::new(Kind::Whole);
-    let (op, _) = bench.put(1, 1, WriteMode::Sync);
-    bench.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
-    let op = bench.0.begin(Op::new(1, 0, 1, What::Get(1)));
-    assert_eq!(promise(bench.0.fail(op, &lost)), "session", "the write is safe");
+    let mut fixture = Fixture::new(Kind::Whole);
+    let (op, _) = fixture.put(1, 1, WriteMode::Sync);
+    fixture.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
+    let op = fixture.0.begin(Op::new(1, 0, 1, OpKind::Get(1)));
+    assert_eq!(promise(fixture.0.fail(op, &lost)), "session", "the write is safe");
 }
 
 #[test]
 fn epochs_and_versions_name_one_thing() {
-    let mut bench = Bench::new(Kind::Wild);
+    let mut fixture = Fixture::new(Kind::Wild);
     let (a, b) = (epoch(1, "a"), epoch(1, "b"));
-    assert_eq!(promise(bench.0.serves(0, &a, (0, 1, 1), &a.primary)), "kept");
-    assert_eq!(promise(bench.0.serves(0, &a, (0, 1, 1), &a.primary)), "kept");
-    assert_eq!(promise(bench.0.serves(0, &a, (0, 1, 2), &a.primary)), "epoch", "opened again");
-    assert_eq!(promise(bench.0.serves(0, &b, (0, 1, 1), &a.primary)), "epoch", "another node's epoch");
-    bench.kept(1, WriteMode::Sync, version(1, "a", 1));
-    let (op, _) = bench.put(0, 1, WriteMode::Sync);
-    assert_eq!(promise(bench.0.succeed(op, Some(version(1, "a", 1)), None)), "version");
+    assert_eq!(promise(fixture.0.serves(0, &a, (0, 1, 1), &a.primary)), "kept");
+    assert_eq!(promise(fixture.0.serves(0, &a, (0, 1, 1), &a.primary)), "kept");
+    assert_eq!(promise(fixture.0.serves(0, &a, (0, 1, 2), &a.primary)), "epoch", "opened again");
+    assert_eq!(promise(fixture.0.serves(0, &b, (0, 1, 1), &a.primary)), "epoch", "another node's epoch");
+    fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
+    let (op, _) = fixture.put(0, 1, WriteMode::Sync);
+    assert_eq!(promise(fixture.0.succeed(op, Some(version(1, "a", 1)), None)), "version");
     let base = |seq| [(epoch(1, "a"), None), (epoch(2, "a"), Some(version(1, "a", seq)))];
-    assert_eq!(promise(bench.0.history(0, &base(3))), "kept");
-    assert_eq!(promise(bench.0.history(0, &base(4))), "epoch");
+    assert_eq!(promise(fixture.0.history(0, &base(3))), "kept");
+    assert_eq!(promise(fixture.0.history(0, &base(4))), "epoch");
 }
 
 fn record(key: i64, number: i64) -> Record {
@@ -162,32 +162,32 @@ fn store(epochs: &[(Epoch, Option<Version>)], writes: &[(Write, Version)]) -> St
 
 #[test]
 fn a_copy_has_what_its_history_tells_of() {
-    let mut bench = Bench::new(Kind::Wild);
-    let number = bench.kept(1, WriteMode::Async, version(1, "a", 1));
-    bench.kept(2, WriteMode::Async, version(1, "a", 2));
+    let mut fixture = Fixture::new(Kind::Wild);
+    let number = fixture.kept(1, WriteMode::Async, version(1, "a", 1));
+    fixture.kept(2, WriteMode::Async, version(1, "a", 2));
     let begun = [(epoch(1, "a"), None)];
     let put = (Write::Put(record(1, number)), version(1, "a", 1));
     let behind = store(&begun, std::slice::from_ref(&put));
-    assert_eq!(promise(bench.0.judge_copy(0, "n0", &behind)), "kept");
+    assert_eq!(promise(fixture.0.check_replica(0, "n0", &behind)), "kept");
     let hole = store(&begun, &[put, (Write::Nothing, version(1, "a", 2))]);
-    assert_eq!(promise(bench.0.judge_copy(0, "n0", &hole)), "hole");
+    assert_eq!(promise(fixture.0.check_replica(0, "n0", &hole)), "hole");
 }
 
 #[test]
 fn a_delete_that_both_sides_of_a_split_made_is_not_lost() {
-    let deleted = |bench: &mut Bench, at: Version| {
-        let op = bench.begin(0, What::DeleteKeys(vec![1]), WriteMode::Async);
-        bench.0.succeed(op, Some(at), None).unwrap();
+    let deleted = |fixture: &mut Fixture, at: Version| {
+        let op = fixture.begin(0, OpKind::DeleteKeys(vec![1]), WriteMode::Async);
+        fixture.0.succeed(op, Some(at), None).unwrap();
     };
     let begun = [(epoch(2, "b"), None)];
     let write = |key: i64| Write::DeleteKeys(vec![Term::from(key)]);
-    let mut bench = Bench::new(Kind::Split);
-    deleted(&mut bench, version(1, "a", 1));
+    let mut fixture = Fixture::new(Kind::Split);
+    deleted(&mut fixture, version(1, "a", 1));
     let other = store(&begun, &[(write(2), version(2, "b", 1))]);
-    assert_eq!(promise(bench.0.account(0, &other)), "unreported", "another key");
-    deleted(&mut bench, version(2, "b", 1));
+    assert_eq!(promise(fixture.0.account(0, &other)), "unreported", "another key");
+    deleted(&mut fixture, version(2, "b", 1));
     let same = store(&begun, &[(write(1), version(2, "b", 1))]);
-    assert_eq!(promise(bench.0.account(0, &same)), "kept");
+    assert_eq!(promise(fixture.0.account(0, &same)), "kept");
 }
 
 // Guards against a false alarm: the other side made the same delete, with an unknown outcome.
@@ -197,20 +197,20 @@ fn a_delete_that_is_merged_into_a_later_one_goes_on_with_it() {
     let said = |at: &Version| vec![Entry::DeletedKey { key: 1.into(), version: at.clone() }];
     let (a, b, c) = (version(1, "a", 1), version(2, "b", 1), version(4, "c", 1));
     let with = |key: i64, last: &Store, again: bool| {
-        let mut bench = Bench::new(Kind::Split);
-        deleted(&mut bench, 1, a.clone());
-        let other = bench.begin(2, What::DeleteKeys(vec![key]), WriteMode::Sync);
-        bench.0.abandon(other);
+        let mut fixture = Fixture::new(Kind::Split);
+        deleted(&mut fixture, 1, a.clone());
+        let other = fixture.begin(2, OpKind::DeleteKeys(vec![key]), WriteMode::Sync);
+        fixture.0.abandon(other);
         // b merges it, with other writes, in an epoch that is later abandoned.
         let epochs = [(epoch(2, "b"), None), (epoch(3, "b"), Some(b.clone()))];
         let writes = [(delete(key), b.clone()), (Write::Nothing, version(3, "b", 2))];
         let mut copy = store(&epochs, &writes);
         copy.apply(&Write::Merge(said(&a)), &version(3, "b", 3), Duration::ZERO).unwrap();
-        bench.0.merges(0, &said(&a), &copy);
+        fixture.0.merges(0, &said(&a), &copy);
         if again {
-            bench.0.merges(0, &said(&b), last);
+            fixture.0.merges(0, &said(&b), last);
         }
-        promise(bench.0.account(0, last))
+        promise(fixture.0.account(0, last))
     };
     let goes_on = store(
         &[(epoch(2, "b"), None), (epoch(4, "c"), Some(b.clone()))],
@@ -229,17 +229,17 @@ fn a_delete_that_is_merged_into_a_later_one_goes_on_with_it() {
 #[test]
 fn what_a_delete_by_pattern_took_need_not_be_reported() {
     for (class, outcome) in [(0, "kept"), (1, "unreported")] {
-        let mut bench = Bench::new(Kind::Split);
-        bench.kept(1, WriteMode::Sync, version(1, "a", 1));
+        let mut fixture = Fixture::new(Kind::Split);
+        fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
         // A record of class 1, on the other side.
-        bench.kept(1, WriteMode::Sync, version(2, "b", 0));
-        let op = bench.begin(0, What::DeleteMatch(class), WriteMode::Sync);
-        bench.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
+        fixture.kept(1, WriteMode::Sync, version(2, "b", 0));
+        let op = fixture.begin(0, OpKind::DeleteMatch(class), WriteMode::Sync);
+        fixture.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
         let other =
             store(&[(epoch(2, "b"), None)], &[(Write::DeleteKeys(vec![Term::from(1)]), version(2, "b", 1))]);
-        let op = bench.begin(0, What::DeleteKeys(vec![1]), WriteMode::Sync);
-        bench.0.succeed(op, Some(version(2, "b", 1)), None).unwrap();
-        assert_eq!(promise(bench.0.account(0, &other)), outcome, "class {class}");
+        let op = fixture.begin(0, OpKind::DeleteKeys(vec![1]), WriteMode::Sync);
+        fixture.0.succeed(op, Some(version(2, "b", 1)), None).unwrap();
+        assert_eq!(promise(fixture.0.account(0, &other)), outcome, "class {class}");
     }
 }
 
@@ -250,21 +250,21 @@ fn what_a_split_takes_is_reported() {
     // b started empty, and a lost the merge.
     let other = store(&[(epoch(2, "b"), None)], &[(Write::Put(record(9, 0)), version(2, "b", 1))]);
     let lost = || {
-        let mut bench = Bench::new(Kind::Split);
-        bench.kept(9, WriteMode::Sync, version(2, "b", 1));
-        bench.kept(1, WriteMode::Sync, version(1, "a", 1));
-        bench
+        let mut fixture = Fixture::new(Kind::Split);
+        fixture.kept(9, WriteMode::Sync, version(2, "b", 1));
+        fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
+        fixture
     };
     assert_eq!(promise(lost().0.account(0, &other)), "unreported");
-    let mut bench = lost();
-    bench.0.conflict(0, loser(1, version(1, "a", 1), version(2, "b", 1))).unwrap();
-    assert_eq!(promise(bench.0.account(0, &other)), "kept");
-    let mut bench = lost();
-    bench.0.conflict(0, loser(1, version(1, "a", 7), version(2, "b", 1))).unwrap();
-    assert_eq!(promise(bench.0.account(0, &other)), "kept", "a later write was reported");
-    let mut bench = lost();
-    bench.0.conflict(0, loser(2, version(1, "a", 1), version(2, "b", 1))).unwrap();
-    assert_eq!(promise(bench.0.account(0, &other)), "unreported", "another key");
+    let mut fixture = lost();
+    fixture.0.conflict(0, loser(1, version(1, "a", 1), version(2, "b", 1))).unwrap();
+    assert_eq!(promise(fixture.0.account(0, &other)), "kept");
+    let mut fixture = lost();
+    fixture.0.conflict(0, loser(1, version(1, "a", 7), version(2, "b", 1))).unwrap();
+    assert_eq!(promise(fixture.0.account(0, &other)), "kept", "a later write was reported");
+    let mut fixture = lost();
+    fixture.0.conflict(0, loser(2, version(1, "a", 1), version(2, "b", 1))).unwrap();
+    assert_eq!(promise(fixture.0.account(0, &other)), "unreported", "another key");
 }
 
 /// Builds a replica with one epoch from these writes.
@@ -273,33 +273,33 @@ fn copy_of(writes: &[Write]) -> Store {
     store(&[(epoch(1, "a"), None)], &numbered.collect::<Vec<_>>())
 }
 
-fn deleted(bench: &mut Bench, key: i64, at: Version) {
-    let op = bench.begin(0, What::DeleteKeys(vec![key]), WriteMode::Sync);
-    bench.0.succeed(op, Some(at), None).unwrap();
+fn deleted(fixture: &mut Fixture, key: i64, at: Version) {
+    let op = fixture.begin(0, OpKind::DeleteKeys(vec![key]), WriteMode::Sync);
+    fixture.0.succeed(op, Some(at), None).unwrap();
 }
 
 #[test]
 fn a_delete_of_unknown_fate_excuses_nothing_that_comes_after_a_time_of_rest() {
     let lost = |rest: bool| {
-        let mut bench = Bench::new(Kind::Whole);
-        let op = bench.begin(2, What::DeleteKeys(vec![1]), WriteMode::Sync);
-        bench.0.fail(op, &CacheError::Timeout { applied: Applied::Unknown }).unwrap();
+        let mut fixture = Fixture::new(Kind::Whole);
+        let op = fixture.begin(2, OpKind::DeleteKeys(vec![1]), WriteMode::Sync);
+        fixture.0.fail(op, &CacheError::Timeout { applied: Applied::Unknown }).unwrap();
         if rest {
-            bench.0.settle();
+            fixture.0.settle();
         }
-        bench.kept(1, WriteMode::Sync, version(1, "a", 2));
-        promise(bench.read(ReadMode::Primary, 1, &[]))
+        fixture.kept(1, WriteMode::Sync, version(1, "a", 2));
+        promise(fixture.read(ReadMode::Primary, 1, &[]))
     };
     assert_eq!(lost(false), "kept", "the delete may still take effect");
     assert_eq!(lost(true), "lost");
 
     // A settled put of unknown outcome must not reappear after a later delete.
-    let mut bench = Bench::new(Kind::Whole);
-    let (op, number) = bench.put(2, 1, WriteMode::Sync);
-    bench.0.abandon(op);
-    bench.0.settle();
-    deleted(&mut bench, 1, version(1, "a", 2));
-    assert_eq!(promise(bench.read(ReadMode::Primary, 1, &[number])), "resurrected");
+    let mut fixture = Fixture::new(Kind::Whole);
+    let (op, number) = fixture.put(2, 1, WriteMode::Sync);
+    fixture.0.abandon(op);
+    fixture.0.settle();
+    deleted(&mut fixture, 1, version(1, "a", 2));
+    assert_eq!(promise(fixture.read(ReadMode::Primary, 1, &[number])), "resurrected");
 }
 
 #[test]
@@ -311,10 +311,10 @@ fn an_absence_is_explained_by_a_delete_and_not_by_what_is_forgotten() {
         copy
     };
     let with = |key: i64, is_set: bool| {
-        let mut bench = Bench(Oracle::new(Kind::Wild, is_set, 1, 8));
-        bench.kept(key, WriteMode::Sync, version(1, "a", 1));
-        deleted(&mut bench, 1, version(1, "a", 2));
-        promise(bench.0.judge_copy(0, "n0", &forgetful()))
+        let mut fixture = Fixture(Oracle::new(Kind::Wild, is_set, 1, 8));
+        fixture.kept(key, WriteMode::Sync, version(1, "a", 1));
+        deleted(&mut fixture, 1, version(1, "a", 2));
+        promise(fixture.0.check_replica(0, "n0", &forgetful()))
     };
     for is_set in [true, false] {
         assert_eq!(with(2, is_set), "kept");
@@ -324,38 +324,38 @@ fn an_absence_is_explained_by_a_delete_and_not_by_what_is_forgotten() {
     // A delete that was settled before the put began cannot have removed it.
     let (writes, at) = ([Write::Nothing, Write::Nothing], version(1, "a", 1));
     for settled in [true, false] {
-        let mut bench = Bench::new(Kind::Wild);
-        let op = bench.begin(2, What::DeleteKeys(vec![1]), WriteMode::Sync);
-        bench.0.abandon(op);
+        let mut fixture = Fixture::new(Kind::Wild);
+        let op = fixture.begin(2, OpKind::DeleteKeys(vec![1]), WriteMode::Sync);
+        fixture.0.abandon(op);
         if settled {
-            bench.0.settle();
+            fixture.0.settle();
         }
-        bench.kept(1, WriteMode::Sync, at.clone());
+        fixture.kept(1, WriteMode::Sync, at.clone());
         let mut copy = copy_of(&writes);
         copy.apply(&Write::DeleteKeys(vec![1.into()]), &version(1, "a", 3), Duration::ZERO).unwrap();
         let expected = if settled { "hole" } else { "kept" };
-        assert_eq!(promise(bench.0.judge_copy(0, "n0", &copy)), expected);
+        assert_eq!(promise(fixture.0.check_replica(0, "n0", &copy)), expected);
     }
 }
 
 #[test]
 fn a_delete_that_was_made_on_both_sides_of_a_split_may_have_taken_what_was_put_meanwhile() {
     let with = |kind: Kind, meanwhile: bool| {
-        let mut bench = Bench(Oracle::new(kind, true, 1, 8));
-        let delete = bench.begin(2, What::DeleteKeys(vec![1]), WriteMode::Async);
-        let end = |bench: &mut Bench| bench.0.succeed(delete, Some(version(2, "a", 1)), None).unwrap();
+        let mut fixture = Fixture(Oracle::new(kind, true, 1, 8));
+        let delete = fixture.begin(2, OpKind::DeleteKeys(vec![1]), WriteMode::Async);
+        let end = |fixture: &mut Fixture| fixture.0.succeed(delete, Some(version(2, "a", 1)), None).unwrap();
         if meanwhile {
-            bench.kept(1, WriteMode::Sync, version(2, "b", 1));
-            end(&mut bench);
+            fixture.kept(1, WriteMode::Sync, version(2, "b", 1));
+            end(&mut fixture);
         } else {
-            end(&mut bench);
-            bench.kept(1, WriteMode::Sync, version(2, "b", 1));
+            end(&mut fixture);
+            fixture.kept(1, WriteMode::Sync, version(2, "b", 1));
         }
         // The delete's first attempt reached b after the put.
         let writes = [Write::Nothing, Write::DeleteKeys(vec![1.into()])];
         let numbered = writes.into_iter().zip(1..).map(|(write, seq)| (write, version(2, "b", seq)));
         let copy = store(&[(epoch(2, "b"), None)], &numbered.collect::<Vec<_>>());
-        promise(bench.0.judge_copy(0, "n0", &copy))
+        promise(fixture.0.check_replica(0, "n0", &copy))
     };
     assert_eq!(with(Kind::Split, true), "kept");
     assert_eq!(with(Kind::Split, false), "hole");
@@ -365,63 +365,80 @@ fn a_delete_that_was_made_on_both_sides_of_a_split_may_have_taken_what_was_put_m
 #[test]
 fn a_write_is_the_record_that_was_put_by_it() {
     for is_set in [true, false] {
-        let mut bench = Bench(Oracle::new(Kind::Wild, is_set, 1, 8));
-        let number = bench.kept(1, WriteMode::Sync, version(1, "a", 1));
-        let other = bench.put(1, 1, WriteMode::Sync).1;
-        assert_eq!(promise(bench.0.judge_copy(0, "n0", &copy_of(&[Write::Put(record(1, number))]))), "kept");
-        assert_eq!(promise(bench.0.judge_copy(0, "n0", &copy_of(&[Write::Put(record(1, other))]))), "hole");
-        assert_eq!(promise(bench.0.judge_copy(0, "n0", &copy_of(&[Write::Put(record(1, 9))]))), "invented");
+        let mut fixture = Fixture(Oracle::new(Kind::Wild, is_set, 1, 8));
+        let number = fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
+        let other = fixture.put(1, 1, WriteMode::Sync).1;
+        assert_eq!(
+            promise(fixture.0.check_replica(0, "n0", &copy_of(&[Write::Put(record(1, number))]))),
+            "kept"
+        );
+        assert_eq!(
+            promise(fixture.0.check_replica(0, "n0", &copy_of(&[Write::Put(record(1, other))]))),
+            "hole"
+        );
+        assert_eq!(
+            promise(fixture.0.check_replica(0, "n0", &copy_of(&[Write::Put(record(1, 9))]))),
+            "invented"
+        );
     }
 }
 
 #[test]
 fn a_copy_that_has_had_a_delete_holds_nothing_of_it() {
-    let put = |bench: &mut Bench| Write::Put(record(1, bench.kept(1, WriteMode::Sync, version(1, "a", 1))));
-    let mut bench = Bench::new(Kind::Wild);
-    let held = copy_of(&[put(&mut bench), Write::Nothing]);
-    deleted(&mut bench, 1, version(1, "a", 2));
-    assert_eq!(promise(bench.0.judge_copy(0, "n0", &held)), "hole");
+    let put =
+        |fixture: &mut Fixture| Write::Put(record(1, fixture.kept(1, WriteMode::Sync, version(1, "a", 1))));
+    let mut fixture = Fixture::new(Kind::Wild);
+    let held = copy_of(&[put(&mut fixture), Write::Nothing]);
+    deleted(&mut fixture, 1, version(1, "a", 2));
+    assert_eq!(promise(fixture.0.check_replica(0, "n0", &held)), "hole");
 
-    let mut bench = Bench::new(Kind::Wild);
-    let held = copy_of(&[put(&mut bench), Write::Nothing]);
-    let op = bench.begin(0, What::DeleteMatch(class_of(0)), WriteMode::Sync);
-    bench.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
-    assert_eq!(promise(bench.0.judge_copy(0, "n0", &held)), "hole");
+    let mut fixture = Fixture::new(Kind::Wild);
+    let held = copy_of(&[put(&mut fixture), Write::Nothing]);
+    let op = fixture.begin(0, OpKind::DeleteMatch(class_of(0)), WriteMode::Sync);
+    fixture.0.succeed(op, Some(version(1, "a", 2)), None).unwrap();
+    assert_eq!(promise(fixture.0.check_replica(0, "n0", &held)), "hole");
 }
 
 #[test]
 fn who_begins_to_serve_has_all_that_was_acknowledged() {
     let empty = Store::new(&CacheConfig::default());
-    let mut bench = Bench::new(Kind::Whole);
-    assert_eq!(promise(bench.0.begins(0, "n1", &empty)), "kept");
-    let number = bench.kept(1, WriteMode::Async, version(1, "a", 1));
-    assert_eq!(promise(bench.0.begins(0, "n1", &empty)), "lost");
-    assert_eq!(promise(bench.0.begins(0, "n1", &copy_of(&[Write::Put(record(1, number))]))), "kept");
-    bench.0.crash();
-    assert_eq!(promise(bench.0.begins(0, "n1", &empty)), "kept", "a crash may lose an Async write");
+    let mut fixture = Fixture::new(Kind::Whole);
+    assert_eq!(promise(fixture.0.check_new_primary(0, "n1", &empty)), "kept");
+    let number = fixture.kept(1, WriteMode::Async, version(1, "a", 1));
+    assert_eq!(promise(fixture.0.check_new_primary(0, "n1", &empty)), "lost");
+    assert_eq!(
+        promise(fixture.0.check_new_primary(0, "n1", &copy_of(&[Write::Put(record(1, number))]))),
+        "kept"
+    );
+    fixture.0.crash();
+    assert_eq!(
+        promise(fixture.0.check_new_primary(0, "n1", &empty)),
+        "kept",
+        "a crash may lose an Async write"
+    );
 }
 
 #[test]
 fn an_acknowledged_sync_write_has_as_many_copies_as_were_asked_for() {
     let b = epoch(1, "b").primary;
-    let written = |mode: WriteMode, acked: Option<u64>, demand: Demand| {
-        let mut bench = Bench::new(Kind::Wild);
+    let written = |mode: WriteMode, acked: Option<u64>, requirement: Requirement| {
+        let mut fixture = Fixture::new(Kind::Wild);
         if let Some(seq) = acked {
-            bench.0.acked(0, &b, &version(1, "a", seq));
+            fixture.0.acked(0, &b, &version(1, "a", seq));
         }
-        let (op, _) = bench.put(0, 1, mode);
-        bench.0.succeed(op, Some(version(1, "a", 5)), None).unwrap();
-        promise(bench.0.judge_copies_of(op, demand))
+        let (op, _) = fixture.put(0, 1, mode);
+        fixture.0.succeed(op, Some(version(1, "a", 5)), None).unwrap();
+        promise(fixture.0.check_replica_count(op, requirement))
     };
-    let (sync, two) = (WriteMode::Sync, Demand { min_copies: 2, expected_nodes: None, here: None });
+    let (sync, two) = (WriteMode::Sync, Requirement { min_copies: 2, expected_nodes: None, here: None });
     assert_eq!(written(sync, Some(5), two), "kept");
     assert_eq!(written(sync, Some(4), two), "copies", "the replica lacks the write");
     assert_eq!(written(sync, None, two), "copies");
     assert_eq!(written(WriteMode::Async, None, two), "kept");
-    let majority = |owners| Demand { min_copies: 1, expected_nodes: None, here: Some((owners, 9)) };
+    let majority = |owners| Requirement { min_copies: 1, expected_nodes: None, here: Some((owners, 9)) };
     assert_eq!(written(sync, None, majority(1)), "kept");
     assert_eq!(written(sync, None, majority(3)), "copies");
-    let among = |nodes| Demand { min_copies: 1, expected_nodes: Some(5), here: Some((1, nodes)) };
+    let among = |nodes| Requirement { min_copies: 1, expected_nodes: Some(5), here: Some((1, nodes)) };
     assert_eq!(written(sync, None, among(3)), "kept");
     assert_eq!(written(sync, None, among(2)), "expected nodes");
 }
@@ -429,18 +446,18 @@ fn an_acknowledged_sync_write_has_as_many_copies_as_were_asked_for() {
 #[test]
 fn a_delete_counts_what_goes() {
     let count = |is_set: bool, class: bool, broke: bool, count: u64| {
-        let mut bench = Bench(Oracle::new(Kind::Whole, is_set, 1, 8));
-        bench.kept(1, WriteMode::Sync, version(1, "a", 1));
-        bench.kept(1, WriteMode::Sync, version(1, "a", 2));
-        bench.put(3, 1, WriteMode::Sync);
-        bench.kept(2, WriteMode::Sync, version(1, "a", 3));
-        let what = if class { What::DeleteMatch(class_of(0)) } else { What::DeleteKeys(vec![1]) };
-        let op = bench.begin(0, what, WriteMode::Sync);
+        let mut fixture = Fixture(Oracle::new(Kind::Whole, is_set, 1, 8));
+        fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
+        fixture.kept(1, WriteMode::Sync, version(1, "a", 2));
+        fixture.put(3, 1, WriteMode::Sync);
+        fixture.kept(2, WriteMode::Sync, version(1, "a", 3));
+        let what = if class { OpKind::DeleteMatch(class_of(0)) } else { OpKind::DeleteKeys(vec![1]) };
+        let op = fixture.begin(0, what, WriteMode::Sync);
         if broke {
-            bench.0.broke();
+            fixture.0.broke();
         }
-        bench.0.succeed(op, Some(version(1, "a", 4)), None).unwrap();
-        promise(bench.0.removed(op, count))
+        fixture.0.succeed(op, Some(version(1, "a", 4)), None).unwrap();
+        promise(fixture.0.removed(op, count))
     };
     let all = |is_set, class| [0, 1, 2, 3, 4].map(|n| count(is_set, class, false, n) == "kept");
     assert_eq!(all(true, false), [false, true, false, false, false]);
@@ -454,27 +471,27 @@ fn a_delete_counts_what_goes() {
 fn a_copy_that_was_discarded_excuses_only_what_it_held() {
     let other = store(&[(epoch(2, "b"), None)], &[(Write::Put(record(9, 0)), version(2, "b", 1))]);
     let discarded = copy_of(&[Write::Put(record(1, 1))]);
-    let mut bench = Bench::new(Kind::Split);
-    bench.kept(9, WriteMode::Sync, version(2, "b", 1));
-    let write = |bench: &mut Bench, key: i64, at: Version| {
-        let (op, _) = bench.put(1, key, WriteMode::Sync);
-        bench.0.succeed(op, Some(at), None).unwrap();
+    let mut fixture = Fixture::new(Kind::Split);
+    fixture.kept(9, WriteMode::Sync, version(2, "b", 1));
+    let write = |fixture: &mut Fixture, key: i64, at: Version| {
+        let (op, _) = fixture.put(1, key, WriteMode::Sync);
+        fixture.0.succeed(op, Some(at), None).unwrap();
     };
-    write(&mut bench, 1, version(1, "a", 1));
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[])), "session");
-    bench.0.discard(0, Some(&discarded));
-    assert_eq!(promise(bench.read(ReadMode::Local, 1, &[])), "kept", "the discarded replica held it");
-    assert_eq!(promise(bench.0.account(0, &other)), "unreported", "the loss was not reported");
+    write(&mut fixture, 1, version(1, "a", 1));
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[])), "session");
+    fixture.0.discard(0, Some(&discarded));
+    assert_eq!(promise(fixture.read(ReadMode::Local, 1, &[])), "kept", "the discarded replica held it");
+    assert_eq!(promise(fixture.0.account(0, &other)), "unreported", "the loss was not reported");
     let lower =
         |at: Version| Loser { key: Some(1.into()), record: None, version: at, by: version(1, "0", 9) };
-    assert_eq!(promise(bench.0.conflict(0, lower(version(1, "a", 1)))), "kept");
+    assert_eq!(promise(fixture.0.conflict(0, lower(version(1, "a", 1)))), "kept");
     assert_eq!(
-        promise(bench.0.conflict(0, lower(version(1, "a", 2)))),
+        promise(fixture.0.conflict(0, lower(version(1, "a", 2)))),
         "conflict",
         "the replica did not hold it"
     );
-    write(&mut bench, 2, version(2, "b", 2));
-    assert_eq!(promise(bench.read(ReadMode::Local, 2, &[])), "session", "a write of the surviving side");
+    write(&mut fixture, 2, version(2, "b", 2));
+    assert_eq!(promise(fixture.read(ReadMode::Local, 2, &[])), "session", "a write of the surviving side");
 }
 
 #[test]
@@ -488,11 +505,11 @@ fn a_delete_of_another_side_leaves_no_trace_where_as_much_is_forgotten() {
         copy
     };
     let with = |back: bool| {
-        let mut bench = Bench(Oracle::new(Kind::Wild, true, 1, 8));
-        let old = bench.kept(1, WriteMode::Sync, version(1, "0", 1));
-        deleted(&mut bench, 1, version(1, "a", 1));
+        let mut fixture = Fixture(Oracle::new(Kind::Wild, true, 1, 8));
+        let old = fixture.kept(1, WriteMode::Sync, version(1, "0", 1));
+        deleted(&mut fixture, 1, version(1, "a", 1));
         // b has purged its tombstones, so its replica does not show whether it has had this delete.
-        bench.0.merges(0, &[Entry::DeletedKey { key: 1.into(), version: version(1, "a", 1) }], &of_b(true));
+        fixture.0.merges(0, &[Entry::DeletedKey { key: 1.into(), version: version(1, "a", 1) }], &of_b(true));
         let mut copy = of_b(false);
         if back {
             copy = store(
@@ -503,7 +520,7 @@ fn a_delete_of_another_side_leaves_no_trace_where_as_much_is_forgotten() {
                 ],
             );
         }
-        promise(bench.0.judge_copy(0, "n0", &copy))
+        promise(fixture.0.check_replica(0, "n0", &copy))
     };
     assert_eq!((with(false), with(true)), ("kept", "hole"));
 }
@@ -511,15 +528,15 @@ fn a_delete_of_another_side_leaves_no_trace_where_as_much_is_forgotten() {
 #[test]
 fn a_loser_of_a_batch_is_reported_by_its_own_version() {
     let with = |lost: u64| {
-        let mut bench = Bench(Oracle::new(Kind::Wild, false, 1, 8));
-        let numbers: Vec<i64> = (0..3).map(|_| bench.0.next_record()).collect();
-        let put = What::Put(numbers.iter().zip(1..).map(|(number, key)| (key, *number)).collect());
-        let op = bench.begin(1, put, WriteMode::Async);
-        bench.0.succeed(op, Some(version(1, "a", 3)), None).unwrap();
+        let mut fixture = Fixture(Oracle::new(Kind::Wild, false, 1, 8));
+        let numbers: Vec<i64> = (0..3).map(|_| fixture.0.next_record()).collect();
+        let put = OpKind::Put(numbers.iter().zip(1..).map(|(number, key)| (key, *number)).collect());
+        let op = fixture.begin(1, put, WriteMode::Async);
+        fixture.0.succeed(op, Some(version(1, "a", 3)), None).unwrap();
         let (version, by) = (version(1, "a", lost), version(2, "b", 1));
         let loser = Loser { key: Some(1.into()), record: Some(record(1, numbers[0])), version, by };
-        bench.0.conflict(0, loser).unwrap();
-        promise(bench.read(ReadMode::Primary, 1, &[]))
+        fixture.0.conflict(0, loser).unwrap();
+        promise(fixture.read(ReadMode::Primary, 1, &[]))
     };
     assert_eq!((with(1), with(3)), ("kept", "session"), "the record is the first of three");
 }

@@ -70,7 +70,7 @@ impl Cluster {
         let running: Vec<usize> = self.running().collect();
         let meshed = running.iter().all(|a| running.iter().all(|b| a == b || self.connected(*a, *b)));
         let alone = running.len() < 2;
-        if moving || !meshed || alone || running.iter().any(|place| self.spots[*place].work) {
+        if moving || !meshed || alone || running.iter().any(|place| self.slots[*place].work) {
             return Ok(());
         }
         if !self.is_ready() {
@@ -122,7 +122,7 @@ impl Cluster {
     /// # Errors
     /// Returns a P6 violation that names the peers.
     pub fn check_drained(&self) -> Checked {
-        for place in self.running().filter(|place| self.spots[*place].drained) {
+        for place in self.running().filter(|place| self.slots[*place].drained) {
             let waits = self.node(place).map(Node::drain_waiting_for).unwrap_or_default();
             if !waits.is_empty() {
                 return Err(Violation::new("P6", format!("n{place} drains and waits for {waits:?}")));
@@ -165,7 +165,7 @@ impl Cluster {
             let Some(node) = self.node(place) else { continue };
             let counts = node.counts();
             // A node keeps a deduplication window for each connected origin.
-            let windows = self.spots.len() as u64 * self.settings.dedupe_window;
+            let windows = self.slots.len() as u64 * self.settings.dedupe_window;
             if counts != crate::node::Counts::default()
                 || node.footprint() as u64 > windows
                 || self.net.in_flight() > 0

@@ -22,17 +22,17 @@ impl Cluster {
             return self.run_once_linked();
         }
         let mut moved = false;
-        for a in 0..self.spots.len() {
-            while self.spots[a].work {
+        for a in 0..self.slots.len() {
+            while self.slots[a].work {
                 moved = true;
                 self.apply(Step::Work(a as Place))?;
             }
-            for b in 0..self.spots.len() {
+            for b in 0..self.slots.len() {
                 if a == b {
                     continue;
                 }
                 let (link, side) = self.net.link(a, b);
-                if link.room[side] {
+                if link.capacity_freed[side] {
                     moved = true;
                     self.apply(Step::Room(a as Place, b as Place))?;
                 }
@@ -66,7 +66,7 @@ impl Cluster {
             if self.now == before {
                 self.now = end.min(before + tick);
             }
-            for place in 0..self.spots.len() {
+            for place in 0..self.slots.len() {
                 self.apply(Step::Timeout(place as Place))?;
             }
             self.run()?;
@@ -101,7 +101,7 @@ impl Cluster {
     /// As [`Cluster::apply`].
     pub fn kill(&mut self, place: usize) -> Checked {
         self.crash(place)?;
-        for other in 0..self.spots.len() {
+        for other in 0..self.slots.len() {
             self.tell_down(other, place, true)?;
         }
         Ok(())
@@ -137,7 +137,7 @@ impl Cluster {
             let (link, _) = self.net.link_mut(a, b);
             link.blocked = [false; 2];
             link.held = [[false; 3]; 2];
-            self.stale = true;
+            self.calm_is_stale = true;
             for (x, y) in [(a, b), (b, a)] {
                 let (link, side) = self.net.link(x, y);
                 let dead = link.old[side].is_some()
@@ -152,8 +152,8 @@ impl Cluster {
             self.apply(Step::Up(a as Place, b as Place))?;
             self.apply(Step::Up(b as Place, a as Place))?;
         }
-        for place in 0..self.spots.len() {
-            if !self.spots[place].settled {
+        for place in 0..self.slots.len() {
+            if !self.slots[place].settled {
                 self.apply(Step::Settle(place as Place))?;
             }
         }

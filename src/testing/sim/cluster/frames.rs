@@ -12,7 +12,7 @@ impl Cluster {
             return Ok(());
         }
         let (peer, now) = (self.peer(to), self.now);
-        let Some(node) = &self.spots[from].node else { return Ok(()) };
+        let Some(node) = &self.slots[from].node else { return Ok(()) };
         let (link, side) = self.net.link_mut(from, to);
         link.wake[side] = false;
         while let Some(out) = node.poll_transmit(&peer, now) {
@@ -37,19 +37,19 @@ impl Cluster {
         if !link.may_deliver(side, lane) {
             return Ok(());
         }
-        let life = link.lives[side];
+        let life = link.incarnations[side];
         let Some(frame) = link.lanes[side][lane.index()].pop_front() else { return Ok(()) };
         if lane == Lane::Data {
             let full = std::mem::take(&mut link.full[side]);
-            link.room[side] |= full;
-            self.stale |= full;
+            link.capacity_freed[side] |= full;
+            self.calm_is_stale |= full;
         }
         let peer = self.peer_of(from, life);
-        self.hand_over(from, to, &peer, transport::Frame { lane, head: frame.head, body: frame.body })
+        self.receive(from, to, &peer, transport::Frame { lane, head: frame.head, body: frame.body })
     }
 
     /// Decodes a frame that has arrived and gives it to the node.
-    pub(in crate::testing::sim) fn hand_over(
+    pub(in crate::testing::sim) fn receive(
         &mut self,
         from: usize,
         to: usize,
@@ -78,7 +78,7 @@ impl Cluster {
         if self.node(place).is_none() {
             return Ok(None);
         }
-        self.ask(place, group)?;
+        self.check_router_query(place, group)?;
         let origin = self.life(place);
         let members = self.oracle.members(group);
         let except = match kind {
@@ -116,7 +116,8 @@ impl Cluster {
                 return Some(0);
             }
             let (link, side) = self.net.link(place, life.place);
-            (self.connected(place, life.place) && link.lives[1 - side] == life.life).then_some(link.session)
+            (self.connected(place, life.place) && link.incarnations[1 - side] == life.life)
+                .then_some(link.session)
         });
         self.oracle = oracle;
         if !at_most_once {
@@ -132,7 +133,7 @@ impl Cluster {
 
     /// Checks P1 for a caller that asks the router for the targets and sends to them itself. The question
     /// takes no time here, so the targets must include every connected node that has a member.
-    fn ask(&self, place: usize, group: usize) -> Checked {
+    fn check_router_query(&self, place: usize, group: usize) -> Checked {
         let Some(node) = self.node(place) else { return Ok(()) };
         let name = self.groups[group].as_bytes();
         let (router, hash) = node.with_published(|p| (p.router(name).clone(), p.sender_hash()));
@@ -147,7 +148,8 @@ impl Cluster {
             let connected = member.at.place == place || self.connected(place, member.at.place);
             if connected && !targets.contains(&self.peer(member.at.place)) {
                 let what = format!(
-                    "n{place} asks n{at}, which names {targets:?} for group {group}; member {} on {} is missing",
+                    "n{place} asks n{at}, which names {targets:?} for group {group}; \
+                     member {} on {} is missing",
                     member.number, member.at
                 );
                 return Err(Violation::new("P1", what));
@@ -164,7 +166,7 @@ impl Cluster {
         seq: u64,
         group: usize,
     ) -> Result<bool, Violation> {
-        let Some(node) = &self.spots[place].node else { return Ok(false) };
+        let Some(node) = &self.slots[place].node else { return Ok(false) };
         let members = node.local_members(self.groups[group].as_bytes());
         let at = self.life(place);
         let except = self.oracle.find(origin, seq).and_then(|cast| self.oracle.except(cast));
@@ -219,11 +221,11 @@ impl Cluster {
                 ));
             }
             let some = self.deliver_here(to, origin, seq, index)?;
-            if let Some(node) = self.spots[to].node.as_ref().filter(|_| !some && delivery.targeted) {
+            if let Some(node) = self.slots[to].node.as_ref().filter(|_| !some && delivery.targeted) {
                 node.tell_not_held(peer, group, now);
             }
         }
-        if let Some(node) = &self.spots[to].node {
+        if let Some(node) = &self.slots[to].node {
             node.delivered(peer, delivery.hop);
         }
         self.collect(to)
@@ -240,7 +242,7 @@ impl Cluster {
         let mut oracle = std::mem::take(&mut self.oracle);
         let outcome = oracle.settled(cast, |origin, at, session| {
             // A suspect peer receives the broadcast when it resumes.
-            self.kept_between(origin, at, session)
+            self.session_kept(origin, at, session)
                 && (origin == at || {
                     let (link, side) = self.net.link(origin.place, at.place);
                     !link.suspect[side]
@@ -271,11 +273,11 @@ impl Cluster {
 
     fn kept(&self, id: CastId, member: Joined, session: u32) -> bool {
         let Some(origin) = self.oracle.origin(id) else { return false };
-        self.kept_between(origin, member.at, session)
+        self.session_kept(origin, member.at, session)
     }
 
     /// True if the origin is still running, and its `session` with `at` is still up.
-    fn kept_between(&self, origin: Life, at: Life, session: u32) -> bool {
+    fn session_kept(&self, origin: Life, at: Life, session: u32) -> bool {
         if self.life(origin.place) != origin || self.node(origin.place).is_none() {
             return false;
         }
@@ -291,7 +293,7 @@ impl Cluster {
     /// Returns a P1 violation if a member missed a broadcast.
     pub fn judge(&mut self) -> Checked {
         let mut oracle = std::mem::take(&mut self.oracle);
-        let outcome = oracle.judge(|origin, at, session| self.kept_between(origin, at, session));
+        let outcome = oracle.judge(|origin, at, session| self.session_kept(origin, at, session));
         self.oracle = oracle;
         outcome
     }

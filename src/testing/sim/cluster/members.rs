@@ -28,7 +28,7 @@ impl Cluster {
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
         let (life, now) = (self.life(place), self.now);
-        let Some(node) = &self.spots[place].node else { return Ok(None) };
+        let Some(node) = &self.slots[place].node else { return Ok(None) };
         self.steps += 1;
         let start = node.join(name, number, number, ticket, now);
         // A refused join sends nothing to a router.
@@ -38,7 +38,7 @@ impl Cluster {
         match &start {
             JoinStart::Joined => self.oracle.joined(group, Joined { at: life, number }),
             JoinStart::Waiting => {
-                self.spots[place].waiting.push(Waiting { ticket, group, number, since: now });
+                self.slots[place].waiting.push(PendingJoin { ticket, group, number, since: now });
             }
             JoinStart::AlreadyMember | JoinStart::Unsettled(_) | JoinStart::Refused(_) => {}
         }
@@ -79,13 +79,13 @@ impl Cluster {
     }
 
     pub(super) fn cancel_nth(&mut self, place: usize, which: usize) -> Checked {
-        let waiting = &self.spots[place].waiting;
+        let waiting = &self.slots[place].waiting;
         let Some(waiting) = waiting.get(which % waiting.len().max(1)).cloned() else { return Ok(()) };
         let Some(name) = self.groups.get(waiting.group).cloned() else { return Ok(()) };
         let mut given_up = false;
         self.input(place, |node, _| given_up = node.cancel_join(name.as_bytes(), waiting.ticket).is_some())?;
         if given_up {
-            self.spots[place].waiting.retain(|other| other.ticket != waiting.ticket);
+            self.slots[place].waiting.retain(|other| other.ticket != waiting.ticket);
         }
         Ok(())
     }
@@ -100,8 +100,8 @@ impl Cluster {
                 self.leave(member.at.place, group, member.number)?;
             }
         }
-        for place in 0..self.spots.len() {
-            while !self.spots[place].waiting.is_empty() {
+        for place in 0..self.slots.len() {
+            while !self.slots[place].waiting.is_empty() {
                 self.cancel_nth(place, 0)?;
             }
         }

@@ -25,7 +25,7 @@ impl Cluster {
             Step::Unblock(a, b) => self.set_blocked(at(a), at(b), false),
             Step::Send(a, b) => self.send(at(a), at(b)),
             Step::Deliver(a, b, lane) => self.deliver(at(a), at(b), lane),
-            Step::Room(a, b) => self.tell_room(at(a), at(b)),
+            Step::Room(a, b) => self.notify_capacity(at(a), at(b)),
             Step::Work(n) => self.work(at(n)),
             Step::Timeout(n) => self.timers(at(n)),
             Step::Quiet => self.check_quiet(),
@@ -87,17 +87,17 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::apply`].
     pub fn start_with(&mut self, place: usize, settings: Settings) -> Checked {
-        let Some(spot) = self.spots.get_mut(place).filter(|spot| spot.node.is_none()) else { return Ok(()) };
-        spot.life += 1;
-        spot.settled = false;
-        spot.superseded = false;
-        spot.drained = false;
+        let Some(slot) = self.slots.get_mut(place).filter(|slot| slot.node.is_none()) else { return Ok(()) };
+        slot.incarnation += 1;
+        slot.settled = false;
+        slot.superseded = false;
+        slot.drained = false;
         let me = self.peer(place);
         if let Some(linked) = self.linked.as_mut() {
             linked.start(me.clone(), place);
         }
         let node = Node::new(me, settings, self.now);
-        self.spots[place].node = Some(node);
+        self.slots[place].node = Some(node);
         self.collect(place)
     }
 
@@ -108,7 +108,7 @@ impl Cluster {
     pub fn settle(&mut self, place: usize) -> Checked {
         let now = self.now;
         self.input(place, |node, _| node.handle_discovery_settled(now))?;
-        self.spots[place].settled = self.spots[place].node.is_some();
+        self.slots[place].settled = self.slots[place].node.is_some();
         Ok(())
     }
 
@@ -117,12 +117,12 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::apply`].
     pub fn crash(&mut self, place: usize) -> Checked {
-        self.die(place, false)
+        self.terminate(place, false)
     }
 
     /// Crashes the node. If it `vanished`, its raw connections stay open but silent.
-    pub(in crate::testing::sim) fn die(&mut self, place: usize, vanished: bool) -> Checked {
-        if self.spots[place].node.take().is_none() {
+    pub(in crate::testing::sim) fn terminate(&mut self, place: usize, vanished: bool) -> Checked {
+        if self.slots[place].node.take().is_none() {
             return Ok(());
         }
         if let Some(linked) = self.linked.as_mut() {
@@ -131,10 +131,10 @@ impl Cluster {
         self.oracle.died(self.life(place));
         let dead = self.life(place);
         self.receipts.retain(|_, cast| self.oracle.origin(*cast) != Some(dead));
-        let spot = &mut self.spots[place];
-        spot.waiting.clear();
-        spot.work = false;
-        for other in 0..self.spots.len() {
+        let slot = &mut self.slots[place];
+        slot.waiting.clear();
+        slot.work = false;
+        for other in 0..self.slots.len() {
             if other == place {
                 continue;
             }
@@ -144,7 +144,7 @@ impl Cluster {
                 link.end(side, false);
             }
         }
-        self.stale = true;
+        self.calm_is_stale = true;
         self.refresh_calm();
         Ok(())
     }
@@ -155,7 +155,7 @@ impl Cluster {
     /// As [`Cluster::apply`].
     pub fn drain(&mut self, place: usize) -> Checked {
         let now = self.now;
-        self.spots[place].drained = self.spots[place].node.is_some();
+        self.slots[place].drained = self.slots[place].node.is_some();
         self.input(place, |node, _| node.drain(now))
     }
 
@@ -167,17 +167,17 @@ impl Cluster {
         if at == of || self.node(at).is_none() || self.node(of).is_none() || self.linked.is_some() {
             return Ok(());
         }
-        let lives = [self.spots[at.min(of)].life, self.spots[at.max(of)].life];
+        let incarnations = [self.slots[at.min(of)].incarnation, self.slots[at.max(of)].incarnation];
         let (link, side) = self.net.link_mut(at, of);
-        let reborn = link.ends[side] == End::Gone && link.lives[side] != lives[side];
+        let restarted = link.ends[side] == End::Gone && link.incarnations[side] != incarnations[side];
         if link.closed() {
-            link.begin(lives);
-        } else if reborn && link.ends[1 - side] == End::Up {
+            link.begin(incarnations);
+        } else if restarted && link.ends[1 - side] == End::Up {
             // `at` has restarted, and `of` still sees the earlier incarnation as up.
-            link.old[1 - side] = Some(link.lives[side]);
-            link.begin(lives);
+            link.old[1 - side] = Some(link.incarnations[side]);
+            link.begin(incarnations);
         }
-        if link.ends[side] != End::Waiting || link.lives != lives {
+        if link.ends[side] != End::Waiting || link.incarnations != incarnations {
             return Ok(());
         }
         if link.old[side].is_some() {
@@ -186,7 +186,7 @@ impl Cluster {
         let (link, side) = self.net.link_mut(at, of);
         link.ends[side] = End::Up;
         link.open = link.ends[1 - side] == End::Up;
-        self.stale = true;
+        self.calm_is_stale = true;
         let (peer, now) = (self.peer(of), self.now);
         self.input(at, |node, wire| node.handle_peer_up(peer, wire, now))
     }
@@ -205,12 +205,12 @@ impl Cluster {
             Some(old) => old,
             None if link.ends[side] == End::Up => {
                 link.end(side, lose);
-                link.lives[1 - side]
+                link.incarnations[1 - side]
             }
             None => return Ok(()),
         };
-        self.stale = true;
-        let peer = Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
+        self.calm_is_stale = true;
+        let peer = Peer::new(self.slots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
         let now = self.now;
         self.input(at, |node, wire| node.handle_peer_down(&peer, wire, now))
     }
@@ -231,9 +231,9 @@ impl Cluster {
         if blocked {
             link.blocked = [true; 2];
         }
-        let life = link.lives[1 - side];
-        self.stale = true;
-        let peer = Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
+        let life = link.incarnations[1 - side];
+        self.calm_is_stale = true;
+        let peer = Peer::new(self.slots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
         let now = self.now;
         self.input(at, |node, wire| node.handle_peer_suspect(&peer, wire, now))
     }
@@ -253,9 +253,9 @@ impl Cluster {
         if link.suspect == [false; 2] {
             link.blocked = [false; 2];
         }
-        let life = link.lives[1 - side];
-        self.stale = true;
-        let peer = Peer::new(self.spots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
+        let life = link.incarnations[1 - side];
+        self.calm_is_stale = true;
+        let peer = Peer::new(self.slots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
         let now = self.now;
         self.input(at, |node, wire| node.handle_peer_resumed(&peer, wire, now))
     }
@@ -265,7 +265,7 @@ impl Cluster {
             let (link, side) = self.net.link_mut(from, to);
             if link.open && !link.closed() {
                 link.blocked[side] = blocked;
-                self.stale = true;
+                self.calm_is_stale = true;
                 self.refresh_calm();
             }
         }
@@ -287,7 +287,8 @@ impl Cluster {
             return self.pass_linked(time);
         }
         let end = self.now.saturating_add(time);
-        let limit = self.net.oldest().map_or(end, |sent| sent.saturating_add(MAX_UNDER_WAY).max(self.now));
+        let limit =
+            self.net.oldest().map_or(end, |sent| sent.saturating_add(MAX_TIME_IN_FLIGHT).max(self.now));
         self.now = end.min(limit);
         Ok(())
     }
@@ -308,12 +309,12 @@ impl Cluster {
     pub fn work(&mut self, place: usize) -> Checked {
         let now = self.now;
         let mut more = false;
-        self.spots[place].work = false;
+        self.slots[place].work = false;
         self.input(place, |node, wire| {
             node.release(wire);
             more = node.work(now);
         })?;
-        self.spots[place].work |= more;
+        self.slots[place].work |= more;
         Ok(())
     }
 
@@ -321,44 +322,44 @@ impl Cluster {
     pub(in crate::testing::sim) fn input(
         &mut self,
         place: usize,
-        act: impl FnOnce(&Node<u64>, &mut Out<'_>),
+        act: impl FnOnce(&Node<u64>, &mut NodeWire<'_>),
     ) -> Checked {
         let sent = self.act(place, act);
         self.count_payload(place, sent)?;
         self.collect(place)
     }
 
-    /// Gives an input to the node, and returns the payloads that it sent as in `Out::sent`.
+    /// Gives an input to the node, and returns the payloads that it sent as in `NodeWire::sent`.
     pub(super) fn act(
         &mut self,
         place: usize,
-        act: impl FnOnce(&Node<u64>, &mut Out<'_>),
+        act: impl FnOnce(&Node<u64>, &mut NodeWire<'_>),
     ) -> Vec<(Peer, u64, usize)> {
         // Refresh first: a link that has just become suspect excuses the node's retransmissions.
         self.refresh_calm();
-        let Some(node) = self.spots.get(place).and_then(|spot| spot.node.as_ref()) else {
+        let Some(node) = self.slots.get(place).and_then(|slot| slot.node.as_ref()) else {
             return Vec::new();
         };
         self.steps += 1;
-        let mut out = Out {
+        let mut out = NodeWire {
             net: &mut self.net,
             names: &self.names,
             from: place,
-            room: self.room,
+            lane_capacity: self.lane_capacity,
             now: self.now,
             sent: Vec::new(),
             busy: false,
             links: self.linked.as_mut().and_then(|linked| linked.at(place)),
-            untold: None,
+            unreported: None,
         };
         act(node, &mut out);
-        let Out { sent, busy, untold, .. } = out;
-        if let (Some(to), Some(linked)) = (untold, self.linked.as_mut()) {
+        let NodeWire { sent, busy, unreported, .. } = out;
+        if let (Some(to), Some(linked)) = (unreported, self.linked.as_mut()) {
             let what = format!("n{place}'s link accepted a frame for n{to} before reporting it up");
             linked.broken.get_or_insert_with(|| Violation::new("contract", what));
         }
         if busy {
-            self.stale = true;
+            self.calm_is_stale = true;
             self.refresh_calm();
         }
         sent
@@ -374,16 +375,16 @@ impl Cluster {
     }
 
     /// Notifies a sender that its data lane has capacity again.
-    fn tell_room(&mut self, from: usize, to: usize) -> Checked {
+    fn notify_capacity(&mut self, from: usize, to: usize) -> Checked {
         if from == to {
             return Ok(());
         }
         let (link, side) = self.net.link_mut(from, to);
-        if !std::mem::take(&mut link.room[side]) {
+        if !std::mem::take(&mut link.capacity_freed[side]) {
             return Ok(());
         }
-        self.stale = true;
-        let life = link.lives[1 - side];
+        self.calm_is_stale = true;
+        let life = link.incarnations[1 - side];
         let peer = self.peer_of(to, life);
         self.input(from, |node, wire| node.handle_room(&peer, wire))
     }
@@ -392,7 +393,7 @@ impl Cluster {
     pub(in crate::testing::sim) fn collect(&mut self, place: usize) -> Checked {
         let mut outcome = Ok(());
         let mut changed = false;
-        while let Some(effect) = self.spots[place].node.as_ref().and_then(Node::poll_effect) {
+        while let Some(effect) = self.slots[place].node.as_ref().and_then(Node::poll_effect) {
             match effect {
                 Effect::Transmit(peer) => {
                     if let Some(to) = self.names.get(&peer.node).copied() {
@@ -401,7 +402,7 @@ impl Cluster {
                     }
                 }
                 // Deferred broadcasts are sent with the next work step, whenever the schedule picks it.
-                Effect::Work | Effect::Release => self.spots[place].work = true,
+                Effect::Work | Effect::Release => self.slots[place].work = true,
                 Effect::Joined { ticket, result } => {
                     let answered = self.answered(place, ticket, result.is_ok());
                     outcome = outcome.and(answered);
@@ -412,19 +413,19 @@ impl Cluster {
                     outcome = outcome.and(judged);
                 }
                 Effect::Room => {}
-                Effect::Event(NodeEvent::Superseded { .. }) => self.spots[place].superseded = true,
+                Effect::Event(NodeEvent::Superseded { .. }) => self.slots[place].superseded = true,
                 Effect::Event(_) => {}
             }
         }
         if changed {
             let now = self.node(place).map(|node| node.with_published(|p| (p.status, p.hash)));
-            let spot = &mut self.spots[place];
+            let slot = &mut self.slots[place];
             let (status, hash) = now.unwrap_or((Status::Converging, ViewHash::UNSETTLED));
-            spot.status = status;
-            if std::mem::replace(&mut spot.hash, hash) != hash {
+            slot.status = status;
+            if std::mem::replace(&mut slot.hash, hash) != hash {
                 self.view_changed = self.steps;
             }
-            self.stale = true;
+            self.calm_is_stale = true;
         }
         self.refresh_calm();
         if self.steps.is_multiple_of(512)
@@ -436,8 +437,8 @@ impl Cluster {
     }
 
     fn refresh_calm(&mut self) {
-        if std::mem::take(&mut self.stale) {
-            self.calm = !self.net.disturbed() && self.is_decided() && self.is_ready();
+        if std::mem::take(&mut self.calm_is_stale) {
+            self.calm = !self.net.disturbed() && self.ends_are_reported() && self.is_ready();
             self.oracle.set_calm(self.calm);
         }
     }
@@ -445,14 +446,14 @@ impl Cluster {
     fn answered(&mut self, place: usize, ticket: Ticket, ok: bool) -> Checked {
         let life = self.life(place);
         let now = self.now;
-        let spot = &mut self.spots[place];
-        let Some(at) = spot.waiting.iter().position(|waiting| waiting.ticket == ticket) else {
+        let slot = &mut self.slots[place];
+        let Some(at) = slot.waiting.iter().position(|waiting| waiting.ticket == ticket) else {
             return Err(Violation::new(
                 "join",
                 format!("{life}: {ticket:?} got a result but is not pending"),
             ));
         };
-        let waiting = spot.waiting.swap_remove(at);
+        let waiting = slot.waiting.swap_remove(at);
         self.longest_join = self.longest_join.max(now.saturating_sub(waiting.since));
         if ok {
             self.oracle.joined(waiting.group, Joined { at: life, number: waiting.number });

@@ -1,14 +1,14 @@
 //! The part of the scheduler for runs with link layers: traffic and faults on raw connections.
 
 use super::cluster::Cluster;
-use super::links::Linked;
+use super::links::LinkLayers;
 use super::schedule::Scheduler;
 use super::step::{LinkStep, Place, Seen, Step};
 use crate::testing::kit::End;
 
 impl Scheduler {
     /// Picks an enabled step between two link layers, or between a link layer and its node.
-    pub(super) fn wire(&mut self, cluster: &Cluster) -> Option<Step> {
+    pub(super) fn connection_step(&mut self, cluster: &Cluster) -> Option<Step> {
         let linked = cluster.linked.as_ref()?;
         let nodes = cluster.len();
         let first = self.random.below(nodes * nodes);
@@ -28,7 +28,7 @@ impl Scheduler {
                 continue;
             }
             let (link, side) = cluster.net().link(a, b);
-            if link.room[side] {
+            if link.capacity_freed[side] {
                 return Some(Step::Room(pa, pb));
             }
             let sends = link.wake[side] && link.ends[side] == End::Up;
@@ -56,7 +56,7 @@ impl Scheduler {
     }
 
     /// Picks a fault between two places, or the repair of one.
-    pub(super) fn wire_fault(&mut self, linked: &Linked, a: usize, b: usize) -> Option<Step> {
+    pub(super) fn connection_fault(&mut self, linked: &LinkLayers, a: usize, b: usize) -> Option<Step> {
         let (pa, pb) = (a as Place, b as Place);
         let nth = self.random.below(4) as u8;
         let keep = [0, 0, 1, 3, 250][self.random.below(5)];
@@ -67,7 +67,7 @@ impl Scheduler {
             let mend = self.random.one_in(2);
             return mend.then_some(Step::Link(LinkStep::Mend(pa, pb)));
         }
-        if !self.random.one_in(self.temper.link_fault) {
+        if !self.random.one_in(self.profile.link_fault) {
             return None;
         }
         let step = match self.random.below(16) {
@@ -88,7 +88,7 @@ impl Scheduler {
     }
 
     /// Picks the way in which a node ends: an orderly shutdown, a silent disappearance or a crash.
-    pub(super) fn end_of(&mut self, place: Place) -> Step {
+    pub(super) fn termination(&mut self, place: Place) -> Step {
         match self.random.below(4) {
             0 => Step::Link(LinkStep::Stop(place)),
             1 => Step::Link(LinkStep::Vanish(place)),
@@ -98,14 +98,14 @@ impl Scheduler {
 
     /// Half of the time, picks a node whose link layer has unreported effects. A send from such a node is the
     /// hard case, because the node may address a session that has already ended.
-    pub(super) fn untold(&mut self, cluster: &Cluster) -> Option<Place> {
+    pub(super) fn unreported(&mut self, cluster: &Cluster) -> Option<Place> {
         let linked = cluster.linked.as_ref()?;
         let pending = (0..cluster.len()).find(|place| linked.is_pending(*place))?;
         self.random.one_in(2).then_some(pending as Place)
     }
 
     /// Picks a step that releases a stalled direction or repairs a cut.
-    pub(super) fn mend_wire(cluster: &Cluster, linked: &Linked) -> Option<Step> {
+    pub(super) fn repair_connection(cluster: &Cluster, linked: &LinkLayers) -> Option<Step> {
         cluster.net().pairs().find_map(|(a, b)| {
             let (pa, pb) = (a as Place, b as Place);
             if linked.pipes.is_held(a, b) {
