@@ -44,7 +44,7 @@ async fn options_that_are_not_allowed_are_named_and_nothing_opens() {
     }
     let cache = open(&a, &config()).await;
     let other = a.cache(config().replicas(3)).await.unwrap_err();
-    let text = "cache \"users\" is open already with other options: replicas is 2, and was given as 3";
+    let text = "cache \"users\" is already open with different options: replicas is 2, but 3 was requested";
     assert_eq!(other.to_string(), text);
     assert!(!other.is_retryable());
     assert!(a.cache(config()).await.is_ok());

@@ -49,7 +49,7 @@ async fn who_falls_silent_or_dies_makes_the_others_unready_before_its_session_en
         assert!(!readiness.is_ready() && readiness.complete < readiness.partitions, "{readiness:?}");
         assert_eq!(readiness.suspect, std::slice::from_ref(&b));
         let error = cache.until_ready(Duration::from_millis(1)).await.unwrap_err().to_string();
-        assert!(error.contains(&format!("no sign of life comes from {b}")), "{error}");
+        assert!(error.contains(&format!("no progress on the link to {b}")), "{error}");
     }
     assert_eq!(nodes[0].members().len(), 3, "the suspect node is still in the view");
     network.thaw("b");

@@ -85,10 +85,10 @@ async fn an_expired_certificate() {
     let ca = authority("cluster");
     let a = Node::start(with_tls(&ca, "a")).await;
     let expired = certified_for(&ca, "x", (2001, 2002));
-    assert_eq!(log.lines(&["WARN", "2002", "the other nodes will refuse this certificate"]).len(), 1);
+    assert_eq!(log.lines(&["WARN", "2002", "peers will refuse this certificate"]).len(), 1);
     let x = Node::start(tolerant_tcp("x").tls(expired).seed(a.address())).await;
     assert_refused(&a, &x, RefusalCause::Certificate, RefusalCause::Certificate, with_tls(&ca, "c")).await;
-    assert_eq!(log.lines(&["me=a", "\"x\"", "2002", "here it is"]).len(), 1);
+    assert_eq!(log.lines(&["me=a", "\"x\"", "2002", "local time is"]).len(), 1);
     assert_eq!(log.lines(&["me=x", "our certificate for \"x\"", "2002"]).len(), 1);
 }
 
