@@ -5,6 +5,7 @@
 mod bad_input;
 mod cluster;
 mod faults;
+mod golden;
 mod operations;
 mod splits;
 #[cfg(feature = "consensus")]
