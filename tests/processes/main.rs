@@ -18,3 +18,5 @@ mod process;
 mod relay;
 mod tcp;
 mod turn;
+#[cfg(feature = "consensus")]
+mod upgrade;

@@ -1,0 +1,242 @@
+//! A rolling upgrade of three processes over TCP, from the released commit to this one, under load.
+//!
+//! Each node in turn is drained, stopped and replaced, while the others broadcast and write to a `Sync` and a
+//! `Strong` cache. A broadcast is due to a member if it began after the member had joined and was confirmed before
+//! the member's node shut down; the senders' counters decide that, not a clock.
+//!
+//! The test needs the repository's history, from which `.ci/released` builds the old node. `.ci/run upgrade` runs it.
+
+#![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
+
+mod node;
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use muster_router::{Capabilities, Muster};
+
+use crate::process::{Process, WATCHDOG};
+use crate::turn::Turn;
+
+const AS_NODE: &str = "MUSTER_UPGRADE_NODE";
+/// Keys that each process writes in each phase of the upgrade, at least.
+const KEYS_PER_PHASE: u64 = 20;
+
+/// Runs as the current node when the test below starts this binary again.
+#[test]
+#[ignore = "the entry point of a child process"]
+fn current_node() {
+    if std::env::var_os(AS_NODE).is_some() {
+        node::run(upgraded_peers);
+    }
+}
+
+/// Lists each peer that has answered, as `name:new` or `name:old`.
+fn upgraded_peers(muster: &Muster) -> String {
+    let age = |capabilities| if capabilities == Capabilities::current() { "new" } else { "old" };
+    let peers = muster.summary().capabilities.into_iter();
+    peers.map(|(name, capabilities)| format!("{name}:{}", age(capabilities))).collect::<Vec<_>>().join(" ")
+}
+
+/// The counters of one process; see `node::Progress`.
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    begun: u64,
+    confirmed: u64,
+    written: u64,
+}
+
+struct Node {
+    process: Process,
+    address: String,
+    upgraded: bool,
+    /// The progress of each process at the time when this node's members had joined.
+    joined_at: BTreeMap<String, Progress>,
+}
+
+impl Node {
+    fn ask(&mut self, command: &str) -> String {
+        self.process.send_line(command).unwrap();
+        let line = self.process.recv_containing("= ").unwrap_or_else(|error| panic!("{command}: {error}"));
+        line.trim_start_matches("= ").to_owned()
+    }
+}
+
+#[derive(Default)]
+struct Cluster {
+    nodes: BTreeMap<&'static str, Node>,
+    /// The latest progress of each process, also of those that have ended, by label.
+    progress: BTreeMap<String, Progress>,
+    due: usize,
+    missed: usize,
+    duplicated: usize,
+}
+
+impl Cluster {
+    fn node(&mut self, name: &str) -> &mut Node {
+        self.nodes.get_mut(name).unwrap()
+    }
+
+    fn start(&mut self, name: &'static str, command: &mut Command, upgraded: bool) {
+        let label = format!("{name}-{}", if upgraded { "new" } else { "old" });
+        let seeds: Vec<&str> = self.nodes.values().map(|node| node.address.as_str()).collect();
+        let process = Process::spawn(&label, command).unwrap();
+        let mut node = Node { process, address: String::new(), upgraded, joined_at: BTreeMap::new() };
+        node.address = node.ask(&format!("{name} {label} {}", seeds.join(" ")));
+        self.nodes.insert(name, node);
+    }
+
+    fn tell_all(&mut self, command: &str) {
+        self.nodes.values_mut().for_each(|node| drop(node.ask(command)));
+    }
+
+    fn poll(&mut self) -> BTreeMap<String, Progress> {
+        for node in self.nodes.values_mut() {
+            let numbers: Vec<u64> = node.ask("progress").split(' ').map(|n| n.parse().unwrap()).collect();
+            let progress = Progress { begun: numbers[0], confirmed: numbers[1], written: numbers[2] };
+            self.progress.insert(node.process.name().to_owned(), progress);
+        }
+        self.progress.clone()
+    }
+
+    fn join_and_load(&mut self, name: &str) {
+        self.node(name).ask("load");
+        self.node(name).joined_at = self.poll();
+    }
+
+    /// Waits until every running process has broadcast and written in the cluster as it is now.
+    fn run_phase(&mut self) {
+        let before = self.poll();
+        wait_until("the load makes progress", || {
+            let now = self.poll();
+            self.nodes.values().map(|node| node.process.name()).all(|label| {
+                now[label].written >= before[label].written + KEYS_PER_PHASE
+                    && now[label].confirmed > before[label].begun
+            })
+        });
+    }
+
+    /// Checks what the members on a node received against what has been confirmed by now.
+    fn audit(&mut self, name: &str) {
+        let now = self.poll();
+        let node = self.nodes.get_mut(name).unwrap();
+        let due: Vec<String> = now
+            .iter()
+            .flat_map(|(label, progress)| {
+                let first = node.joined_at.get(label).map_or(0, |progress| progress.begun);
+                (first..progress.confirmed).map(move |number| format!("{label}/{number}"))
+            })
+            .collect();
+        // A receipt does not wait for a node that is suspect for a moment, so a delivery can follow it.
+        let deadline = Instant::now() + WATCHDOG;
+        let (missed, duplicated) = loop {
+            let received = node.ask("received");
+            let distinct: HashSet<&str> = received.split_whitespace().collect();
+            let missed = due.iter().filter(|payload| !distinct.contains(payload.as_str())).count();
+            if missed == 0 || Instant::now() > deadline {
+                break (missed, received.split_whitespace().count() - distinct.len());
+            }
+        };
+        assert_eq!(node.ask("ignored"), "0", "{} did not understand a frame", node.process.name());
+        self.due += due.len();
+        self.missed += missed;
+        self.duplicated += duplicated;
+    }
+
+    fn stop(&mut self, name: &str) {
+        self.node(name).ask("rest");
+        self.node(name).ask("drain");
+        self.audit(name);
+        self.node(name).ask("shutdown");
+        self.nodes.remove(name);
+    }
+
+    /// Reads every acknowledged key on every node; returns how many there are, and the fewest that a node found.
+    fn read_keys(&mut self) -> (u64, u64) {
+        let progress = self.poll();
+        let found = self.nodes.values_mut().map(|node| {
+            let read = |(label, progress): (&String, &Progress)| {
+                node.ask(&format!("read {label} {}", progress.written)).parse::<u64>().unwrap()
+            };
+            progress.iter().map(read).sum::<u64>()
+        });
+        (progress.values().map(|progress| 2 * progress.written).sum(), found.min().unwrap())
+    }
+
+    /// Each node reads, through a session token, what each node has just written.
+    fn check_sessions(&mut self) {
+        let names: Vec<&str> = self.nodes.keys().copied().collect();
+        for writer in names {
+            let token = self.node(writer).ask("write-in-session");
+            let label = self.node(writer).process.name().to_owned();
+            for reader in self.nodes.values_mut() {
+                assert_eq!(reader.ask(&format!("read-in-session {token}")), label);
+            }
+        }
+    }
+
+    fn check_capabilities(&mut self, name: &str) {
+        let peers = self.nodes.iter().filter(|(peer, _)| **peer != name);
+        let ages = peers.map(|(peer, node)| format!("{peer}:{}", if node.upgraded { "new" } else { "old" }));
+        let expected = ages.collect::<Vec<_>>().join(" ");
+        wait_until(&format!("{name} knows {expected}"), || self.node(name).ask("capabilities") == expected);
+    }
+}
+
+fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WATCHDOG;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting until {condition}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn build_released_node() -> String {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(".ci/released");
+    let output = Command::new("bash").arg(script).arg("node").output().unwrap();
+    assert!(
+        output.status.success(),
+        "cannot build the released node: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
+}
+
+#[test]
+#[ignore = "builds the released commit from git history; run by `.ci/run upgrade`"]
+fn a_cluster_is_upgraded_node_by_node() {
+    const NAMES: [&str; 3] = ["a", "b", "c"];
+    let _turn = Turn::exclusive();
+    let mut released = Command::new(build_released_node());
+    let mut current = Command::new(std::env::current_exe().unwrap());
+    current.args(["--exact", "upgrade::current_node", "--ignored", "--nocapture"]).env(AS_NODE, "1");
+
+    let mut cluster = Cluster::default();
+    NAMES.iter().for_each(|name| cluster.start(name, &mut released, false));
+    cluster.tell_all("ready");
+    NAMES.iter().for_each(|name| cluster.join_and_load(name));
+    cluster.run_phase();
+    for name in NAMES {
+        cluster.stop(name);
+        cluster.run_phase();
+        cluster.start(name, &mut current, true);
+        cluster.tell_all("ready");
+        cluster.join_and_load(name);
+        cluster.run_phase();
+        cluster.check_capabilities(name);
+        cluster.check_sessions();
+        let (keys, found) = cluster.read_keys();
+        assert_eq!(found, keys, "keys readable after the upgrade of {name}");
+    }
+    cluster.tell_all("rest");
+    NAMES.iter().for_each(|name| cluster.audit(name));
+    let (keys, found) = cluster.read_keys();
+
+    let Cluster { due, missed, duplicated, .. } = cluster;
+    println!("{due} deliveries were due");
+    assert!(due > 0);
+    assert_eq!((missed, duplicated, found), (0, 0, keys), "missed, duplicated, keys found");
+    println!("upgrade passed: {missed} missed, {duplicated} duplicated, {found} of {keys} keys");
+}
