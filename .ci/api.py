@@ -1,0 +1,148 @@
+#!/usr/bin/env python3
+"""Fails if the public API of the released commit is not a subset of today's.
+
+Usage: api.py RELEASED_DIR CURRENT_DIR TARGET_DIR
+
+Both listings come from rustdoc's JSON, with all features and with `#[doc(hidden)]` items, which stay public.
+A line is one fact that a program can rely on: a path with its signature, a trait implementation, a feature.
+An exhaustive struct or enum has one line with all its members, and a trait one with all its required items, so
+that adding to them is reported too. Parameter names, docs and the defining module are not part of a line.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+# Keys of rustdoc's JSON that hold item ids or say nothing about compatibility.
+IGNORED = {"id", "impls", "implementations", "items", "provided_trait_methods", "has_body", "is_synthetic"}
+# Synthetic impls of traits that stable Rust cannot name.
+UNSTABLE = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
+
+
+def rustdoc(package: Path, target: Path) -> dict:
+    command = ["cargo", "rustdoc", "--quiet", "--lib", "--all-features", "--target-dir", str(target), "--"]
+    command += ["-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow"]
+    output = target / "doc" / "muster_router.json"
+    output.unlink(missing_ok=True)
+    # Limited to this crate, so that dependencies are not built as if by a nightly compiler.
+    subprocess.run(command, cwd=package, check=True, env={**os.environ, "RUSTC_BOOTSTRAP": "muster_router"})
+    return json.loads(output.read_text())
+
+
+class Listing:
+    def __init__(self, crate: dict) -> None:
+        self.crate = crate
+        self.lines: set[str] = set()
+        self.visit(self.item(crate["root"]), "muster_router")
+
+    def item(self, number: int | None) -> dict | None:
+        return self.crate["index"].get(str(number))
+
+    def items(self, numbers: list) -> list[dict]:
+        return [item for item in map(self.item, numbers) if item]
+
+    def text(self, value: object) -> str:
+        """Renders a type or signature. A named type is its crate and its name."""
+        if isinstance(value, list):
+            return "[" + ", ".join(map(self.text, value)) + "]"
+        if not isinstance(value, dict):
+            return str(value)
+        if "path" in value and "id" in value:
+            path = self.crate["paths"].get(str(value["id"]), {"path": ["muster_router", value["path"]]})["path"]
+            home = "std" if path[0] in ("core", "alloc") else path[0]
+            return f"{home}::{path[-1].split('::')[-1]}" + (self.text(value["args"]) if value["args"] else "")
+        if "is_c_variadic" in value:
+            value = {**value, "inputs": [kind for _, kind in value["inputs"]]}
+        parts = [f"{key}: {self.text(part)}" for key, part in value.items() if part and key not in IGNORED]
+        return "{" + ", ".join(parts) + "}"
+
+    def visit(self, item: dict, path: str) -> None:
+        ((kind, inner),) = item["inner"].items()
+        if kind == "module":
+            self.lines.add(f"mod {path}")
+            self.visit_module(inner, path)
+        elif kind in ("struct", "enum", "variant"):
+            self.visit_type(item, kind, inner, path)
+        elif kind == "trait":
+            self.visit_trait(inner, path)
+        elif kind in ("macro", "constant", "assoc_const"):
+            self.lines.add(f"{kind} {path} {'' if kind == 'macro' else self.text(inner['type'])}")
+        else:
+            if kind == "function" and inner["header"]["is_const"]:
+                # A line of its own: a function may become const, but not the reverse.
+                self.lines.add(f"const fn {path}")
+                inner = {**inner, "header": {**inner["header"], "is_const": False}}
+            self.lines.add(f"{kind} {path} {self.text(inner)}")
+
+    def visit_module(self, module: dict, path: str) -> None:
+        for item in self.items(module["items"]):
+            use = item["inner"].get("use")
+            target = self.item(use["id"]) if use else item
+            if not target:
+                self.lines.add(f"use {path}::{use['name']} = {use['source']}")
+            elif use and use["is_glob"]:
+                self.visit_module(target["inner"]["module"], path)
+            elif target["name"]:
+                self.visit(target, f"{path}::{use['name'] if use else target['name']}")
+
+    def visit_type(self, item: dict, kind: str, inner: dict, path: str) -> None:
+        shape = inner.get("kind")
+        if kind == "enum":
+            form, numbers, private = "", inner["variants"], inner["has_stripped_variants"]
+        elif isinstance(shape, str):
+            form, numbers, private = shape, [], False
+        else:
+            ((form, fields),) = shape.items()
+            numbers = fields if form == "tuple" else fields["fields"]
+            private = None in numbers if form == "tuple" else fields["has_stripped_fields"]
+        members = self.items(numbers)
+        self.lines.add(f"{kind} {path} {self.text(inner.get('generics', ''))}")
+        if not private and "non_exhaustive" not in json.dumps(item["attrs"]):
+            self.lines.add(f"exhaustive {path} {form} {[member['name'] for member in members]}")
+        for member in members:
+            self.visit(member, f"{path}::{member['name']}")
+        for block in self.items(inner.get("impls", [])):
+            self.visit_impl(block["inner"]["impl"], path)
+
+    def visit_trait(self, trait: dict, path: str) -> None:
+        members = self.items(trait["items"])
+        required = sorted(m["name"] for m in members if not m["inner"].get("function", {}).get("has_body"))
+        self.lines.add(f"trait {path} {self.text(trait)} requires {required}")
+        for member in members:
+            self.visit(member, f"{path}::{member['name']}")
+        for block in self.items(trait["implementations"]):
+            self.visit_impl(block["inner"]["impl"], path)
+
+    def visit_impl(self, block: dict, path: str) -> None:
+        trait = block["trait"]
+        if block["blanket_impl"] or block["is_negative"] or (trait and trait["path"].split("::")[-1] in UNSTABLE):
+            return
+        if trait:
+            self.lines.add(f"impl {path} {self.text(block)}")
+        for member in self.items(block["items"]):
+            if not trait or "assoc_type" in member["inner"]:
+                self.visit(member, f"{path}::{member['name']}")
+
+
+def listing(package: Path, target: Path) -> set[str]:
+    features = tomllib.loads((package / "Cargo.toml").read_text())["features"]
+    lines = {f"feature {name}" for name in features}
+    lines |= {f"feature {name} enables {other}" for name in features for other in features[name] if other in features}
+    return lines | Listing(rustdoc(package, target)).lines
+
+
+def main() -> int:
+    released_dir, current_dir, target = (Path(argument).resolve() for argument in sys.argv[1:])
+    released, current = listing(released_dir, target), listing(current_dir, target)
+    lost = sorted(released - current)
+    for line in lost:
+        print(f"error: removed or changed: {line}")
+    print(f"public API: {len(released) - len(lost)} of {len(released)} released lines kept, {len(current - released)} added")
+    return 1 if lost else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
