@@ -1,7 +1,8 @@
-//! What is done with hostile bytes: the bodies of the fuzz targets, called by ordinary tests as well.
+//! The fuzz targets, shared by the fuzzer and by the tests that replay its corpora.
 //!
-//! Each takes any bytes at all and must neither panic nor hold much more memory than they are long. The answer
-//! says whether the input got anywhere: a test that only ever gives what is refused at once checks nothing.
+//! Each target accepts arbitrary bytes. The code under test must not panic or allocate much more than the
+//! input's length; a target panics if one of its checks fails. It returns `true` if the input got past the
+//! first validation, so that a test can detect a corpus that exercises nothing.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub use crate::transport::nats::fuzz::nats_envelope;
 #[cfg(feature = "tcp")]
 pub use crate::transport::tcp::fuzz::{tcp_preamble, tcp_records};
 
-/// The decoder of frames: the first byte is the lane. What decodes can be said, and is then heard the same.
+/// Fuzzes the frame decoder. The first byte selects the lane. A decoded head must survive a round trip.
 pub fn wire(input: &[u8]) -> bool {
     let Some((lane, head)) = input.split_first() else { return false };
     let hear = |head: Bytes| frames::decode(&Frame::new(lane_of(*lane), head, Bytes::new()));
@@ -42,12 +43,12 @@ pub fn wire(input: &[u8]) -> bool {
         Incoming::Call(message) => frames::encode_call(message),
         Incoming::Cache(head) => frames::encode_cache(head),
     };
-    assert_eq!(again.map(hear), Some(Ok(heard)), "what was heard can be said");
+    assert_eq!(again.map(hear), Some(Ok(heard)), "a decoded head must survive a round trip");
     true
 }
 
-/// A configuration, read and written by the caller's format. What is read can be written and read again, and
-/// to check it never panics.
+/// Fuzzes configuration parsing in the format of `read` and `write`. A parsed configuration must survive a
+/// round trip, and a validation error must name its option.
 pub fn config<R, W>(input: &[u8], read: R, write: W) -> bool
 where
     R: Fn(&[u8]) -> Option<Config>,
@@ -55,15 +56,21 @@ where
 {
     let Some(config) = read(input) else { return false };
     if let Err(error) = config.validate() {
-        assert!(error.to_string().contains(error.option()), "the error names its option");
+        assert!(error.to_string().contains(error.option()), "the error must name its option");
     }
-    assert_eq!(write(&config).and_then(|text| read(&text)), Some(config), "what was read can be written");
+    assert_eq!(
+        write(&config).and_then(|text| read(&text)),
+        Some(config),
+        "the config must survive a round trip"
+    );
     true
 }
 
-/// The link layer of two nodes whose connections an enemy holds. The input is a list of orders: carry a packet,
-/// invent or change one, break, connect, send, let time pass. What the routers are told keeps the contract:
-/// up and down in turn, frames in between.
+/// Fuzzes the link layers of two nodes whose connection is controlled by an adversary.
+///
+/// The input is a list of commands: deliver, forge, corrupt, drop or duplicate a packet, close, reconnect,
+/// send a frame, or advance time. For each peer, `Up` and `Down` must alternate, and frames must arrive only
+/// while the peer is up.
 pub fn link(input: &[u8]) -> bool {
     let (Some(a), Some(b)) = (peer("a", 5), peer("b", 6)) else { return false };
     let mut input = Input(input);
@@ -74,15 +81,17 @@ pub fn link(input: &[u8]) -> bool {
     pair.ever_up
 }
 
-/// A whole node among peers that say anything. The input is a list of orders: peers come, fall silent, go, send
-/// what the input says or a fitting answer; members join and leave; broadcasts begin; time passes. The node's
-/// invariants are checked after each.
+/// Fuzzes a routing node whose peers send arbitrary messages.
+///
+/// The input is a list of commands: peers connect, become suspect, go down, or send raw bytes or a valid
+/// reply; members join and leave; broadcasts start; time advances. The node's invariants are checked after
+/// each command.
 pub fn node(input: &[u8]) -> bool {
     let Some(mut alone) = Alone::new() else { return false };
     let mut input = Input(input);
     while let Some(order) = input.byte() {
         alone.order(order, &mut input);
-        assert_eq!(alone.node.check_invariants(), Ok(()), "the node is sound");
+        assert_eq!(alone.node.check_invariants(), Ok(()), "node invariant violated");
     }
     alone.heard > 0
 }
@@ -99,7 +108,7 @@ fn lane_of(byte: u8) -> Lane {
     }
 }
 
-/// What is left of the input.
+/// The unread part of the input.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
@@ -109,12 +118,12 @@ impl<'a> Input<'a> {
         Some(*first)
     }
 
-    /// The next byte, or 0 at the end.
+    /// Returns the next byte, or 0 at the end of the input.
     fn next(&mut self) -> u8 {
         self.byte().unwrap_or_default()
     }
 
-    /// So many bytes as the next byte says, or as there are.
+    /// Returns a slice with a one-byte length prefix, truncated at the end of the input.
     fn bytes(&mut self) -> &'a [u8] {
         let length = usize::from(self.next()).min(self.0.len());
         let (taken, rest) = self.0.split_at(length);
@@ -122,19 +131,19 @@ impl<'a> Input<'a> {
         taken
     }
 
-    /// A time from nothing to a minute, the short ones as often as the long ones.
+    /// Returns a power of two between 1 ms and about 65 s.
     fn time(&mut self) -> Duration {
         Duration::from_millis(1 << (self.next() % 17))
     }
 }
 
-/// Two ends and one connection between them.
+/// Two link layers joined by one connection.
 struct LinkPair {
     now: Duration,
     ends: [Links; 2],
     up: [BTreeSet<Peer>; 2],
     raw: RawId,
-    /// From each end to the other; `None` is its end.
+    /// The packets in flight from each end. `None` marks the close of the connection.
     ways: [VecDeque<Option<Packet>>; 2],
     ever_up: bool,
 }
@@ -254,7 +263,7 @@ impl LinkPair {
         }
     }
 
-    /// Effects first, then packets.
+    /// Checks each end's effects, then queues its output.
     fn follow(&mut self) {
         for ((end, up), way) in self.ends.iter_mut().zip(&mut self.up).zip(&mut self.ways) {
             while let Some(effect) = end.poll_effect() {
@@ -262,14 +271,14 @@ impl LinkPair {
                     Effect::Up(peer) => {
                         assert!(
                             up.iter().all(|other| other.node != peer.node),
-                            "{peer} is up while its name is"
+                            "{peer} came up while another incarnation was up"
                         );
                         up.insert(peer);
                         self.ever_up = true;
                     }
-                    Effect::Down(peer, _) => assert!(up.remove(&peer), "{peer} is down, and was not up"),
+                    Effect::Down(peer, _) => assert!(up.remove(&peer), "{peer} went down but was not up"),
                     Effect::Frame(peer, _) => {
-                        assert!(up.contains(&peer), "a frame of {peer}, which is not up")
+                        assert!(up.contains(&peer), "frame from {peer}, which is not up")
                     }
                     _ => {}
                 }
@@ -293,7 +302,7 @@ impl LinkPair {
     }
 }
 
-/// A network that takes every frame, or none.
+/// A network that accepts every frame if the flag is set, and otherwise reports `Busy`.
 struct Taker(bool);
 
 impl Wire for Taker {
@@ -302,12 +311,12 @@ impl Wire for Taker {
     }
 }
 
-/// One node and what it is told.
+/// A node and its simulated environment.
 struct Alone {
     node: Node<u8>,
     now: Duration,
     peers: Vec<Peer>,
-    /// Which of them the transport has told it of.
+    /// The peers that have been reported up to the node.
     up: BTreeSet<Peer>,
     wire: Taker,
     last: u64,
@@ -340,7 +349,7 @@ impl Alone {
         let group = Group::from([b'g', (order >> 4) & 3].as_slice());
         match order & 15 {
             0 => {
-                // a transport reports the old life down first
+                // A transport reports the old incarnation down before the new one comes up.
                 let old = self.up.iter().find(|old| old.node == peer.node).cloned();
                 if old.as_ref() != Some(&peer) {
                     if let Some(old) = old {
@@ -370,7 +379,7 @@ impl Alone {
                                 node.handle_message(&peer, message, &mut self.wire, now)
                             }
                             Incoming::Data(message) => self.data(&peer, message),
-                            // the node knows nothing of calls and caches
+                            // The driver handles calls and caches, not the node.
                             Incoming::Call(_) | Incoming::Cache(_) => {}
                         }
                     }
@@ -439,7 +448,8 @@ impl Alone {
         }
     }
 
-    /// Takes what the node owes this peer and answers as a peer of the same view would, or not at all.
+    /// Takes up to 32 messages queued for `peer`. If `answer` is set, replies as a peer with the same view
+    /// would.
     fn answer(&mut self, peer: &Peer, answer: bool) {
         if !self.up.contains(peer) {
             return;

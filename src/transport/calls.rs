@@ -1,12 +1,13 @@
-//! Requests and their answers over frames. Sans-IO: the table of open calls; the driver sends and wakes.
+//! Request-response calls over frames. This sans-IO table tracks the open calls; the driver sends the frames
+//! and wakes the callers.
 //!
-//! A call has a number of its caller, a service and a body that only the service reads. It ends with the answer, a
-//! refusal, the end of its peer, or a deadline that starts anew with every sign of progress. A call that has ended
-//! here is not cancelled at the far end, which may still carry it out: what a service does must bear that (the
-//! protocol's versions make it harmless).
+//! A call has a number chosen by the caller, a service, and a body that only the service decodes. It ends
+//! when the peer answers, declines or goes down, or when its timeout expires. Each `Working` message restarts
+//! the timeout. Ending a call does not cancel it at the peer, so a service must tolerate executing a request
+//! that the caller has abandoned.
 //!
-//! Calls never travel on the data lane, whose frames are counted. A small one goes with control, a larger one with
-//! bulk, so nothing is promised about the order of two calls.
+//! Calls never use the data lane, whose frames are numbered for acknowledgement. Small calls use the control
+//! lane and large ones the bulk lane, so two calls may be reordered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,54 +17,52 @@ use serde::{Deserialize, Serialize};
 use super::Lane;
 use crate::types::Peer;
 
-/// How many calls to one peer may be open, and how many of one peer may be served, at a time.
+/// The limit on open calls to one peer and, separately, on that peer's requests being served.
 pub(crate) const MAX_OPEN: usize = 4096;
-/// A body above this many bytes travels with bulk, so that control is not held up.
+/// Bodies longer than this many bytes use the bulk lane, so that they do not delay control messages.
 const SMALL: usize = 8 << 10;
 
-/// Who answers. The number is on the wire: never changed, only added.
+/// The handler of a request. Service numbers are on the wire: add new ones, but never change them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) enum Service {
-    /// Who holds a group, and with how many members.
+    /// The holders of a group, or its member count on one node.
     Members,
     /// The peer's capabilities. Release 0.1.0 declines it as unknown.
     Capabilities,
 }
 
-/// What travels; the request or the answer itself is the frame's body.
+/// The head of a call frame. The request or response itself is the frame's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CallMessage {
-    /// Answer this.
+    /// Opens a call.
     Request { call: u64, service: u8 },
-    /// The answer.
+    /// Ends the call with a response.
     Answer { call: u64 },
-    /// Not yet: its deadline starts anew.
+    /// The peer is still working on the request. Restarts the call's timeout.
     Working { call: u64 },
-    /// There will be no answer.
+    /// Ends the call without a response.
     Declined { call: u64, why: Declined },
 }
 
-/// Why a request was not carried out. Nothing has changed at the far end.
+/// The reason why a peer declined a request. The request had no effect on the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Declined {
-    /// Too many requests of this peer are being served.
-    #[error("it serves too many requests")]
+    /// The peer is already serving [`MAX_OPEN`] requests from this node.
+    #[error("too many concurrent requests")]
     Busy,
-    /// It has no such service.
-    #[error("it has no such service")]
+    #[error("unknown service")]
     Unknown,
-    /// The request makes no sense to it.
-    #[error("it does not understand the request")]
+    #[error("malformed request")]
     Malformed,
 }
 
-/// The lane for a body of so many bytes.
+/// Returns the lane for a body of length `bytes`.
 pub(crate) fn lane_for(bytes: usize) -> Lane {
     if bytes <= SMALL { Lane::Control } else { Lane::Bulk }
 }
 
 impl Service {
-    /// How it is named on the wire.
+    /// Returns the service's number on the wire.
     pub(crate) const fn number(self) -> u8 {
         match self {
             Service::Members => 0,
@@ -71,7 +70,7 @@ impl Service {
         }
     }
 
-    /// The service of that number, if this version has it.
+    /// Returns the service with this number, or `None` if this version does not have it.
     pub(crate) const fn of(number: u8) -> Option<Self> {
         match number {
             0 => Some(Service::Members),
@@ -89,8 +88,9 @@ struct Open<T> {
     deadline: Duration,
 }
 
-/// The calls of one node that have no answer yet, and how many requests it serves. `T` is whoever waits; it is
-/// given back exactly once.
+/// A node's open calls, and the number of requests that it is serving for each peer.
+///
+/// `T` is the caller's completion handle (the waiter). Each waiter is returned exactly once.
 #[derive(Debug)]
 pub(crate) struct Calls<T> {
     last: u64,
@@ -102,7 +102,6 @@ pub(crate) struct Calls<T> {
 
 // Getters.
 impl<T> Calls<T> {
-    /// None yet.
     pub(crate) fn new() -> Self {
         Self {
             last: 0,
@@ -113,15 +112,16 @@ impl<T> Calls<T> {
         }
     }
 
-    /// How many wait for an answer.
+    /// Returns the number of open calls.
     pub(crate) fn len(&self) -> usize {
         self.open.len()
     }
 }
 
-// Inputs of a caller. Those that end calls give back who waited for them.
+// Client side. Methods that end calls return their waiters.
 impl<T> Calls<T> {
-    /// Opens a call to `to`, which may be silent for `patience`. Too many to that peer: the waiter comes back.
+    /// Opens a call that expires after `timeout` without progress, and returns its number. Returns the waiter
+    /// instead if [`MAX_OPEN`] calls to `to` are open.
     pub(crate) fn begin(
         &mut self,
         to: &Peer,
@@ -141,13 +141,13 @@ impl<T> Calls<T> {
         Ok(self.last)
     }
 
-    /// `from` has answered or declined. Nobody, if the call is over or was put to somebody else.
+    /// Handles a response or refusal. Returns `None` if the call has ended or was made to another peer.
     pub(crate) fn handle_end(&mut self, from: &Peer, call: u64) -> Option<T> {
         self.open.get(&call).filter(|open| open.to == *from)?;
         self.end(call)
     }
 
-    /// `from` still works on it.
+    /// Restarts the call's timeout, if the call was made to `from`.
     pub(crate) fn handle_working(&mut self, from: &Peer, call: u64, now: Duration) {
         let Some(open) = self.open.get_mut(&call).filter(|open| open.to == *from) else { return };
         self.deadlines.remove(&(open.deadline, call));
@@ -155,7 +155,7 @@ impl<T> Calls<T> {
         self.deadlines.insert((open.deadline, call));
     }
 
-    /// That life of the node is over: so are the calls to it, and what it asked for.
+    /// Ends the calls to this incarnation of the peer, and resets the count of its requests being served.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer) -> Vec<T> {
         self.serving.remove(peer);
         if !self.open_to.contains_key(peer) {
@@ -166,7 +166,7 @@ impl<T> Calls<T> {
         calls.into_iter().filter_map(|call| self.end(call)).collect()
     }
 
-    /// Time has passed.
+    /// Ends the calls whose deadline is at or before `now`.
     pub(crate) fn handle_timeout(&mut self, now: Duration) -> Vec<T> {
         let mut ended = Vec::new();
         while let Some(&(deadline, call)) = self.deadlines.first() {
@@ -178,12 +178,12 @@ impl<T> Calls<T> {
         ended
     }
 
-    /// Whoever waited has gone.
+    /// Ends a call that the caller has abandoned.
     pub(crate) fn forget(&mut self, call: u64) -> Option<T> {
         self.end(call)
     }
 
-    /// Everything is over.
+    /// Ends all calls. Call numbers are not reused afterwards.
     pub(crate) fn close(&mut self) -> Vec<T> {
         let open = std::mem::take(&mut self.open);
         *self = Self { last: self.last, ..Self::new() };
@@ -198,9 +198,10 @@ impl<T> Calls<T> {
     }
 }
 
-// Inputs of a server.
+// Server side.
 impl<T> Calls<T> {
-    /// Whether one more request of `from` may be served; then [`Calls::served`] has to follow.
+    /// Reserves a slot for a request, or returns `false` if `from` is at its limit. The caller must release
+    /// the slot with [`Calls::served`].
     pub(crate) fn serve(&mut self, from: &Peer) -> bool {
         let serving = self.serving.entry(from.clone()).or_default();
         let room = *serving < MAX_OPEN;
@@ -208,7 +209,7 @@ impl<T> Calls<T> {
         room
     }
 
-    /// A request of `from` is answered or given up.
+    /// Releases the slot of a request that was answered or abandoned.
     pub(crate) fn served(&mut self, from: &Peer) {
         release(&mut self.serving, from);
     }
@@ -244,11 +245,11 @@ mod tests {
         let mut calls = Calls::new();
         let call = begin(&mut calls, &b, "x", Duration::ZERO);
         assert_eq!(calls.handle_end(&c, call), None, "another node");
-        assert_eq!(calls.handle_end(&reborn, call), None, "another life");
+        assert_eq!(calls.handle_end(&reborn, call), None, "another incarnation");
         assert_eq!(calls.handle_end(&b, call + 1), None, "another call");
         assert_eq!(calls.handle_end(&b, call), Some("x"));
-        assert_eq!(calls.handle_end(&b, call), None, "a second copy");
-        assert_eq!((calls.len(), calls.deadlines.len(), calls.open_to.len()), (0, 0, 0), "nothing stays");
+        assert_eq!(calls.handle_end(&b, call), None, "a duplicate response");
+        assert_eq!((calls.len(), calls.deadlines.len(), calls.open_to.len()), (0, 0, 0), "no state may leak");
     }
 
     #[test]
@@ -263,7 +264,7 @@ mod tests {
         assert_eq!(calls.handle_timeout(SECOND), ["y"]);
         assert_eq!(calls.handle_timeout(SECOND * 3 / 2), ["x"]);
         calls.handle_working(&b, call, SECOND * 2);
-        assert_eq!(calls.handle_timeout(SECOND * 9), Vec::<&str>::new(), "it is over");
+        assert_eq!(calls.handle_timeout(SECOND * 9), Vec::<&str>::new(), "the call has already ended");
     }
 
     #[test]

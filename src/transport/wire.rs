@@ -29,7 +29,7 @@ use super::calls::CallMessage;
 use super::{Frame, Lane};
 use crate::node::message::{Cast, DataMessage, Message};
 
-/// The major version of the protocol; nodes of different ones refuse each other.
+/// The major protocol version. Nodes with different major versions refuse to link.
 pub(crate) const MAJOR: u8 = 1;
 /// The minor version. Never raise it: release 0.1.0 drops every frame with a higher one.
 pub(crate) const MINOR: u8 = 0;
@@ -44,66 +44,47 @@ const CALL_KINDS: u8 = 4;
 const CACHE_KINDS: u8 = 2;
 const PREFIX: usize = 3;
 
-/// What a frame says.
+/// The decoded head of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Incoming {
-    /// On the control or the bulk lane.
+    /// A routing protocol message, sent on the control or bulk lane.
     Control(Message),
-    /// On the data lane; the payload is the frame's body.
+    /// A broadcast, sent on the data lane. The frame's body is the payload.
     Data(DataMessage),
-    /// A request, or word of one, on the control or the bulk lane; what it says is the frame's body.
+    /// Part of a call, sent on the control or bulk lane. The frame's body is the request or response.
     Call(CallMessage),
-    /// Of a cache, on the control or the bulk lane; its messages are the frame's body.
+    /// Cache traffic, sent on the control or bulk lane. The frame's body holds the messages.
     Cache(CacheHead),
 }
 
-/// The head of a cache's frame. It names the cache, because nodes open their caches in different orders.
+/// The head of a cache frame. It identifies the cache by name, because nodes open caches in different orders.
 ///
-/// Built without the feature `cache`, a node still reads it, to say that it has no such cache: the others could not
-/// tell otherwise whether it holds data that they lack.
+/// A node built without the `cache` feature still decodes this head and replies `NotOpen`. Without that
+/// reply, its peers could not tell whether it holds data that they lack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CacheHead {
-    /// The body has messages of this cache.
-    Messages {
-        /// Its name.
-        cache: String,
-    },
-    /// No such cache is open here. Never answered.
-    NotOpen {
-        /// Its name.
-        cache: String,
-    },
+    /// The body holds messages for the named cache.
+    Messages { cache: String },
+    /// The sender has not opened the named cache. The receiver never replies to this.
+    NotOpen { cache: String },
 }
 
-/// Why a frame was not understood. It is counted, logged once for each kind of reason, and ignored.
+/// The reason why a frame could not be decoded. The driver counts the frame and drops it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WireError {
-    /// The head ends before its message does.
-    #[error("a frame ends too early")]
+    #[error("truncated frame")]
     Truncated,
-    /// Another major version.
-    #[error("a frame has protocol version {0}; {MAJOR} is spoken here")]
+    #[error("unsupported protocol version {0}; this node uses version {MAJOR}")]
     OtherMajor(u8),
-    /// A newer minor version.
-    #[error("a frame has protocol version {MAJOR}.{0}; up to {MAJOR}.{MINOR} is understood here")]
+    #[error("unsupported protocol version {MAJOR}.{0}; this node supports up to {MAJOR}.{MINOR}")]
     NewerMinor(u8),
-    /// A kind of message that this version does not have.
-    #[error("a frame has kind {family}.{kind}, which is unknown here")]
-    UnknownKind {
-        /// Control, data, call or cache.
-        family: u8,
-        /// Which of them.
-        kind: u8,
-    },
-    /// A message that must not travel on the lane on which it came.
-    #[error("a frame of family {family} came on the {lane:?} lane")]
-    WrongLane {
-        /// Control, data, call or cache.
-        family: u8,
-        /// The lane.
-        lane: Lane,
-    },
-    /// The fields make no sense.
+    /// The family or the kind does not exist in this version.
+    #[error("unknown frame kind {family}.{kind}")]
+    UnknownKind { family: u8, kind: u8 },
+    /// Broadcasts must use the data lane, and no other family may use it.
+    #[error("frame of family {family} is not allowed on the {lane:?} lane")]
+    WrongLane { family: u8, lane: Lane },
+    /// A field is invalid, bytes follow the message, or a batch does not match the body's length.
     #[error("malformed frame")]
     Malformed,
     /// Part of a cache frame was skipped.
@@ -112,12 +93,14 @@ pub(crate) enum WireError {
     UnknownCacheMessage,
 }
 
-/// The head of a control or bulk frame; `None` if the message cannot be encoded, which no message of ours is.
+/// Encodes the head of a routing protocol frame.
+///
+/// This and the other encoders return `None` if serialization fails, which no existing message causes.
 pub(crate) fn encode_control(message: &Message) -> Option<Bytes> {
     encode(FAMILY_CONTROL, |head| postcard::to_extend(message, head).ok())
 }
 
-/// The head of a data frame; `None` as above.
+/// Encodes the head of a broadcast frame.
 pub(crate) fn encode_data(message: &DataMessage<impl Borrow<Cast>>) -> Option<Bytes> {
     encode(FAMILY_DATA, |mut head| {
         data::write(message, &mut head);
@@ -125,12 +108,12 @@ pub(crate) fn encode_data(message: &DataMessage<impl Borrow<Cast>>) -> Option<By
     })
 }
 
-/// The head of a call's frame; `None` as above.
+/// Encodes the head of a call frame.
 pub(crate) fn encode_call(message: &CallMessage) -> Option<Bytes> {
     encode(FAMILY_CALL, |head| postcard::to_extend(message, head).ok())
 }
 
-/// The head of a cache's frame; `None` as above.
+/// Encodes the head of a cache frame.
 pub(crate) fn encode_cache(message: &CacheHead) -> Option<Bytes> {
     encode(FAMILY_CACHE, |head| postcard::to_extend(message, head).ok())
 }
@@ -139,17 +122,18 @@ thread_local! {
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
-/// Where heads are put together. Short ones share a block: an allocation each, and another one for the copy that a
-/// link keeps until it is acknowledged, would be most of what a broadcast allocates.
+/// Per-thread buffers for encoding heads. Short heads are slices of a shared block. Otherwise each would need
+/// one allocation, and another when the link clones it for retransmission, which together would be most of a
+/// broadcast's allocations.
 #[derive(Default)]
 struct Scratch {
     head: Vec<u8>,
     block: BytesMut,
 }
 
-/// The size of a block. Small, because a head that is kept for long keeps its whole block.
+/// The size of a shared block. It is small because one retained head keeps its whole block alive.
 const BLOCK: usize = 4 << 10;
-/// A longer head has a place of its own.
+/// Heads longer than this many bytes get their own allocation.
 const SHORT: usize = 512;
 
 fn encode(family: u8, write: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) -> Option<Bytes> {
@@ -172,16 +156,16 @@ fn encode(family: u8, write: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) -> Option<
     };
     let shared =
         SCRATCH.try_with(|scratch| scratch.try_borrow_mut().ok().map(|mut it| put_together(&mut it)));
-    // a thread that ends has no room any more
+    // Fall back to temporary buffers if the thread-local is borrowed or was destroyed at thread exit.
     shared.ok().flatten().unwrap_or_else(|| put_together(&mut Scratch::default()))
 }
 
-/// Whether it has the data of a peer's groups, many at a time: all that the router says on the bulk lane.
+/// Returns `true` for a chunk of a peer's group table, the only routing message on the bulk lane.
 pub(crate) fn is_groups(frame: &Frame) -> bool {
     frame.lane == Lane::Bulk && frame.head.get(PREFIX - 1) == Some(&FAMILY_CONTROL)
 }
 
-/// What the frame says.
+/// Decodes a frame's head, after checking its version, kind and lane.
 pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
     let head: &[u8] = &frame.head;
     let Some((&[major, minor, family], message)) = head.split_first_chunk::<PREFIX>() else {
@@ -335,7 +319,7 @@ mod tests {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
-    /// A change here is a change of the wire: nodes of two releases would not understand each other.
+    /// The released wire format. Changing an entry breaks compatibility between releases.
     const GOLDEN: [&str; 26] = [
         "01000000ac02",
         "01000001ad02",
@@ -396,7 +380,7 @@ mod tests {
 
     #[test]
     fn every_kind_comes_back() {
-        let mut heard = frames().into_iter().map(|f| decode(&f).expect("understood"));
+        let mut heard = frames().into_iter().map(|f| decode(&f).expect("a sample must decode"));
         for message in control_messages() {
             assert_eq!(heard.next(), Some(Incoming::Control(message)));
         }
@@ -416,7 +400,7 @@ mod tests {
         for frame in frames() {
             for end in 0..frame.head.len() {
                 let cut = Frame::new(frame.lane, frame.head.slice(..end), Bytes::new());
-                let error = decode(&cut).expect_err("a cut frame");
+                let error = decode(&cut).expect_err("a truncated frame must be rejected");
                 assert!(matches!(error, WireError::Truncated | WireError::Malformed), "{error:?} at {end}");
             }
             let mut longer = frame.head.to_vec();
@@ -463,14 +447,15 @@ mod tests {
             decode(&Frame::new(Lane::Data, head, "")).is_ok()
         };
         assert!(said(&[], &[]) && said(&[0; 3], &[1, 2]) && said(&[0; MOST_IN_RUN], &[]));
-        // turns out of order, beyond the end, of a single one; more than anybody sends
+        // Rejected: segments out of order, beyond the end, in a single broadcast or at index 0; an oversized
+        // batch.
         assert!(!said(&[0; 3], &[2, 1]) && !said(&[0; 3], &[3]) && !said(&[], &[0]) && !said(&[0; 3], &[0]));
         assert!(!said(&[0; MOST_IN_RUN + 1], &[]));
     }
 
     #[test]
     fn hazard_22_a_length_beyond_the_frame_allocates_nothing() {
-        // Retract { version: 1, groups: 2^63 of them }
+        // A `Retract` with version 1 that claims about 2^63 groups.
         let mut head = vec![MAJOR, MINOR, FAMILY_CONTROL, 9, 1];
         head.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]);
         assert!(decode(&Frame::new(Lane::Control, head, Bytes::new())).is_err());

@@ -1,4 +1,5 @@
-//! The fuzz targets without a fuzzer: their corpora, and seeded mutations of them (a tenth in a debug build).
+//! Runs the fuzz targets without a fuzzer, on their corpora and on seeded mutations of them. A debug build
+//! runs a tenth of the mutations.
 //!
 //! `FUZZ_SEED` is the first seed, and `FUZZ_RUNS` multiplies the number of mutations.
 
@@ -14,12 +15,12 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// The kept inputs of a target. They are not part of the published package.
+/// Loads a target's corpus. The published package has no corpora, so a missing one yields one empty input.
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
     let Ok(entries) = std::fs::read_dir(&folder) else {
         assert!(std::env::var_os("MUSTER_REQUIRE_ALL").is_none(), "{folder:?} is missing");
-        println!("{folder:?} is missing: only invented inputs are tried");
+        println!("{folder:?} is missing: using generated inputs only");
         return vec![Vec::new()];
     };
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
@@ -27,12 +28,12 @@ fn corpus(target: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).unwrap()).collect()
 }
 
-/// Another input, made of those that are there.
+/// Applies a few random mutations to a random corpus entry.
 fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut input = corpus[random.below(corpus.len())].clone();
     for _ in 0..random.between(1, 4) {
         let at = random.below(input.len() + 1);
-        // half of the new bytes are such as occur, or text would hardly ever stay text
+        // Draw half of the new bytes from the corpus; otherwise text inputs would rarely remain valid text.
         let model = &corpus[random.below(corpus.len())];
         let byte = match random.below(2 * model.len() + 1) {
             index if index < model.len() => model[index],
@@ -55,17 +56,17 @@ fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     input
 }
 
-/// Runs the corpus and the mutations; how many of each got anywhere.
+/// Runs the corpus and the mutations, and checks that enough of each get past the target's first validation.
 fn search(target: &str, mutations: u64, body: impl Fn(&[u8]) -> bool) {
     let corpus = corpus(target);
     let tried = |what: &str, input: &[u8]| {
         catch_unwind(AssertUnwindSafe(|| body(input)))
             .unwrap_or_else(|_| panic!("{target}, {what}: {:?} ({input:?})", String::from_utf8_lossy(input)))
     };
-    let kept = corpus.iter().filter(|input| tried("kept", input)).count();
+    let kept = corpus.iter().filter(|input| tried("corpus", input)).count();
     assert!(
         kept * 2 >= corpus.len() || corpus.len() < 2,
-        "{kept} of {} inputs of {target} get anywhere",
+        "only {kept} of {} corpus inputs of {target} were accepted",
         corpus.len()
     );
     let first = number("FUZZ_SEED").unwrap_or(1);
@@ -75,13 +76,10 @@ fn search(target: &str, mutations: u64, body: impl Fn(&[u8]) -> bool) {
         .filter(|seed| tried(&format!("seed {seed}"), &mutated(&corpus, &mut Random::new(*seed))))
         .count();
     println!(
-        "{target}: {kept} of {} kept inputs and {far} of {mutations} mutations got anywhere",
+        "{target}: {kept} of {} corpus inputs and {far} of {mutations} mutations accepted",
         corpus.len()
     );
-    assert!(
-        far as u64 * 200 >= mutations || corpus.len() < 2,
-        "the mutations of {target} are refused at once"
-    );
+    assert!(far as u64 * 200 >= mutations || corpus.len() < 2, "too few mutations of {target} were accepted");
 }
 
 /// Defines one test per target, named after it, with the number of mutations of a run.
@@ -97,12 +95,12 @@ macro_rules! targets {
 
 include!("../fuzz/targets.rs");
 
-/// A target that breaks is reported with the input that broke it.
+/// A failing target is reported together with its input.
 #[test]
-#[should_panic(expected = "wire, kept: ")]
+#[should_panic(expected = "wire, corpus: ")]
 fn a_broken_target_is_reported() {
     search("wire", 100, |input| {
-        assert!(input.len() < 3, "a frame of three bytes");
+        assert!(input.len() < 3, "deliberate failure");
         true
     });
 }

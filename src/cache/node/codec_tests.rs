@@ -1,3 +1,5 @@
+//! Tests of the cache message codec: round trips, and truncated, corrupted or deeply nested input.
+
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use proptest::prelude::*;
@@ -20,7 +22,7 @@ fn peer(name: &str) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
 }
 
-/// One of every kind, and of every kind of operation.
+/// Returns at least one sample of each kind of message and operation.
 pub(crate) fn samples() -> Vec<CacheMessage> {
     let partition = PartitionId::new(3);
     let epoch = Epoch::new(2, peer("a"));
@@ -124,9 +126,9 @@ fn bytes_of(message: &CacheMessage) -> Vec<u8> {
 fn every_message_comes_back_alone_and_in_company() {
     let samples = samples();
     let kinds: std::collections::BTreeSet<u8> = samples.iter().map(|message| bytes_of(message)[0]).collect();
-    // a Strong message has samples of its own
+    // `Strong` messages are sampled separately.
     let all = (0..=7).chain(0x40..=0x43).collect();
-    assert_eq!(kinds, all, "one sample of every kind, in both forms");
+    assert_eq!(kinds, all, "one sample of every kind, in both encodings");
     let mut all = Vec::new();
     for message in &samples {
         assert_eq!(decode(&bytes_of(message)), Ok(vec![message.clone()]));
@@ -141,12 +143,12 @@ fn what_is_cut_anywhere_is_refused_whole() {
     for message in samples() {
         let whole = bytes_of(&message);
         for end in 1..whole.len() {
-            assert!(decode(&whole[..end]).is_err(), "{message:?} cut at {end}");
+            assert!(decode(&whole[..end]).is_err(), "{message:?} truncated at {end}");
         }
     }
 }
 
-/// Without a refusal the reader would go one level deeper for every four bytes, until its stack is used up.
+/// If nested errors were accepted, the decoder would recurse every four bytes and overflow its stack.
 #[test]
 fn errors_do_not_nest() {
     let within = vec![(PartitionId::new(1), CacheError::Busy)];
@@ -180,7 +182,7 @@ fn a_padded_tag_does_not_hide_a_nested_error() {
 
 #[test]
 fn a_count_beyond_the_bytes_holds_no_memory() {
-    // an operation that puts 2^63 records
+    // A put that claims about 2^63 records.
     let put = Operation::Write(WriteOp::Put(Vec::new()));
     let empty = postcard::to_stdvec(&put).unwrap();
     let mut huge = empty[..empty.len() - 1].to_vec();
@@ -225,7 +227,7 @@ proptest! {
     }
 }
 
-// caught by: a frame of 16 MiB that takes gigabytes when it is read
+// Catches: a 16 MiB frame of one-byte messages that decodes into gigabytes.
 #[test]
 fn a_frame_of_beginnings_is_refused() {
     let mut bytes = Vec::new();

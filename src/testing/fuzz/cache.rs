@@ -1,4 +1,5 @@
-//! What the cache reads from peers: terms, patterns, and everything that goes into a store.
+//! Fuzz targets for the cache's untrusted input: terms, patterns, store contents, messages and session
+//! tokens.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,20 +16,20 @@ use crate::cache::{
 use crate::record;
 use crate::types::Peer;
 
-/// The decoder of terms. What is read is written in the same bytes, and goes through serde unchanged.
+/// Fuzzes the term decoder. A decoded term must re-encode to the same bytes and pass through serde unchanged.
 pub fn cache_term(input: &[u8]) -> bool {
     let Ok(term) = Term::decode(input) else { return false };
-    assert_eq!(term.encode().as_deref(), Ok(input), "one term, one encoding");
+    assert_eq!(term.encode().as_deref(), Ok(input), "the encoding must be canonical");
     assert_eq!(term.encoded_len(), input.len());
     assert_eq!(to_term(&term).as_ref(), Ok(&term));
     assert_eq!(from_term::<Term>(&term).as_ref(), Ok(&term));
     if let Ok(record) = Record::decode(input) {
-        assert_eq!(record.stable_hash(), term.stable_hash(), "a record is its tuple");
+        assert_eq!(record.stable_hash(), term.stable_hash(), "a record must hash as its tuple");
     }
     true
 }
 
-/// The decoder of patterns. What is read can be written and read again, and is used without harm.
+/// Fuzzes the pattern decoder. A decoded pattern must survive a round trip and match records consistently.
 pub fn cache_pattern(input: &[u8]) -> bool {
     let Ok(pattern) = RecordPattern::decode(input) else { return false };
     assert_eq!(RecordPattern::decode(&pattern.encode()).as_ref(), Ok(&pattern));
@@ -41,8 +42,11 @@ pub fn cache_pattern(input: &[u8]) -> bool {
     true
 }
 
-/// A store among peers that send anything. The first byte is the kind of its table; then come orders: writes, entries,
-/// headers, cursors, epochs, time. Its invariants are checked after each.
+/// Fuzzes a store with arbitrary replication input.
+///
+/// The first byte selects the table type. The rest is a list of commands: apply a write, install entries,
+/// load a snapshot header, read a chunk, open an epoch, or advance time and purge tombstones. The store's
+/// invariants are checked after each command.
 pub fn cache_store(input: &[u8]) -> bool {
     let mut input = Input(input);
     let table = match input.next() % 4 {
@@ -74,7 +78,7 @@ pub fn cache_store(input: &[u8]) -> bool {
                 let cursor = postcard::from_bytes::<Cursor>(input.bytes()).ok();
                 let chunk = store.chunk(cursor.as_ref(), usize::from(input.next()) * 16);
                 let mut copy = Store::new(&config);
-                assert_eq!(copy.install(&chunk.entries, now), Ok(()), "what was held can be held");
+                assert_eq!(copy.install(&chunk.entries, now), Ok(()), "a store's chunk must be installable");
                 assert_eq!(copy.check_invariants(), Ok(()));
                 cursor.is_some()
             }
@@ -89,17 +93,17 @@ pub fn cache_store(input: &[u8]) -> bool {
                 all.is_some_and(|all| store.purge(now, Duration::from_secs(1), &all, 8) > 0)
             }
         };
-        assert_eq!(store.check_invariants(), Ok(()), "the store is sound");
+        assert_eq!(store.check_invariants(), Ok(()), "store invariant violated");
     }
     heard
 }
 
-/// The decoder of cache messages. What is heard can be said, and is then heard the same.
+/// Fuzzes the cache message decoder. Decoded messages must survive a round trip.
 pub fn cache_message(input: &[u8]) -> bool {
     let Ok(heard) = codec::decode(input) else { return false };
     let mut said = Vec::new();
     for message in &heard {
-        assert_eq!(codec::encode(message, &mut said), Ok(()), "what was heard can be said");
+        assert_eq!(codec::encode(message, &mut said), Ok(()), "a decoded message must be encodable");
     }
     assert_eq!(codec::decode(&said).as_ref(), Ok(&heard));
     !heard.is_empty()
@@ -127,27 +131,28 @@ pub fn session_token(input: &[u8]) -> bool {
     true
 }
 
-/// A whole cache node among peers that say anything. The input is a list of orders: the view changes, peers come and go,
-/// greet, send what the input says; this node is asked; time passes. Its invariants are checked after each, and every
-/// operation ends once.
+/// Fuzzes a cache node whose peers send arbitrary messages.
+///
+/// The input is a list of commands: the view changes; peers connect, go down, or send a `Hello` or raw bytes;
+/// local operations start; time advances. The node's invariants are checked after each command, and no
+/// operation may complete twice.
 pub fn cache_node(input: &[u8]) -> bool {
     let config = CacheConfig::new("fuzz").partitions(2).replicas(2).table(Table::DuplicateBag);
     Alone::new(config).is_some_and(|alone| alone.live(input))
 }
 
-/// The same in write mode `Strong`, where peers also say what a consensus and its copies say.
+/// Runs [`cache_node`] in write mode `Strong`, which adds the consensus and strong replication messages.
 #[cfg(feature = "consensus")]
 pub fn cache_strong(input: &[u8]) -> bool {
     let config = CacheConfig::new("fuzz").partitions(2).replicas(2).expected_nodes(Some(3));
     Alone::new(config.write_mode(WriteMode::Strong)).is_some_and(|alone| alone.live(input))
 }
 
-/// Numbers next to which something may run over.
+/// Boundary values that are likely to cause an overflow.
 const EXTREME: [u64; 8] =
     [0, 1, u64::MAX / 2 - 1, u64::MAX / 2, u64::MAX / 2 + 1, 3 << 61, u64::MAX - 1, u64::MAX];
 
-/// The same bytes with another number in the place of a small one: bytes that are changed at random hardly ever become a
-/// large one.
+/// Replaces the varint at offset `at` with `number`. Random mutation alone rarely produces a large varint.
 fn with_number(bytes: &[u8], at: u8, number: u64) -> Vec<u8> {
     let (mut number, at) = (number, usize::from(at) % bytes.len().max(1));
     let mut changed = bytes.get(..at).unwrap_or_default().to_vec();
@@ -156,7 +161,7 @@ fn with_number(bytes: &[u8], at: u8, number: u64) -> Vec<u8> {
         number >>= 7;
     }
     changed.push(number as u8);
-    // the whole of the number that was there
+    // Skip all bytes of the old varint.
     let old = bytes.iter().skip(at).take_while(|byte| **byte >= 0x80).count();
     changed.extend(bytes.iter().skip(at + old + 1));
     changed
@@ -173,7 +178,7 @@ impl Alone {
     }
 }
 
-/// One node and what it is told.
+/// A cache node and its simulated environment.
 struct Alone {
     node: CacheNode,
     now: Duration,
@@ -197,7 +202,7 @@ impl Alone {
         let now = self.now;
         match order & 15 {
             0 => {
-                // one life of a name at a time
+                // Only one incarnation of a node may be up at a time.
                 if !self.up.iter().any(|up| up.node == peer.node) {
                     self.up.insert(peer.clone());
                     self.node.handle_peer_up(&peer, now);
@@ -285,17 +290,19 @@ impl Alone {
     fn follow(&mut self) {
         while let Some(effect) = self.node.poll_effect() {
             match effect {
-                CacheEffect::Done { ticket, .. } => assert!(self.asked.remove(&ticket), "{ticket} ends once"),
+                CacheEffect::Done { ticket, .. } => {
+                    assert!(self.asked.remove(&ticket), "{ticket} completed twice")
+                }
                 CacheEffect::Send { to, message, .. } => {
                     assert!(self.up.contains(&to), "{message:?} to {to}, which is not up");
                     let mut said = Vec::new();
                     assert_eq!(codec::encode(&message, &mut said), Ok(()));
-                    assert_eq!(codec::decode(&said), Ok(vec![message]), "what is said is heard");
+                    assert_eq!(codec::decode(&said), Ok(vec![message]), "a sent message must round-trip");
                 }
                 CacheEffect::Event(_) | CacheEffect::Changed => {}
             }
         }
-        assert_eq!(self.node.check_invariants(), Ok(()), "the node is sound");
-        assert!(self.node.footprint() < 4096, "nothing grows without bound");
+        assert_eq!(self.node.check_invariants(), Ok(()), "node invariant violated");
+        assert!(self.node.footprint() < 4096, "the node's state must stay bounded");
     }
 }

@@ -1,6 +1,7 @@
-//! The data family by hand: the bytes that postcard makes of a [`DataMessage`], without its steps for each field. Two of
-//! these are written and read for every broadcast, and that was a fifth of all it costs. The tests hold it against
-//! postcard, byte for byte and error for error.
+//! A hand-written codec for [`DataMessage`] that produces the same bytes as postcard.
+//!
+//! Two data heads are encoded and decoded for every broadcast, and with serde that takes a fifth of the
+//! broadcast's cost. Property tests check that both codecs give the same bytes and the same errors.
 
 use std::borrow::Borrow;
 
@@ -12,11 +13,11 @@ use crate::types::known::node_of;
 use crate::types::{BroadcastId, Group, Incarnation, MemberId, Peer};
 use crate::view::ViewHash;
 
-/// Kinds, in the order of the variants.
+/// Message kinds. They must equal the variant indices of `DataMessage`.
 const ROUTE: u8 = 0;
 const DELIVER: u8 = 1;
 
-/// Appends the message.
+/// Appends the encoding of `message` to `to`.
 pub(super) fn write(message: &DataMessage<impl Borrow<Cast>>, to: &mut Vec<u8>) {
     match message {
         DataMessage::Route { cast, hash, sent_to } => {
@@ -81,12 +82,13 @@ fn write_bytes(bytes: &[u8], to: &mut Vec<u8>) {
 
 const LONGEST_NUMBER: usize = 10;
 
-/// Seven bits a byte, the lowest first; the highest bit says that more follow.
+/// Appends an LEB128 varint: seven bits per byte, least significant first, with the high bit set if more
+/// follow.
 fn write_number(mut number: u64, to: &mut Vec<u8>) {
     if number < 0x80 {
         return to.push(number as u8);
     }
-    // put together here, because a vector asks for room with every byte
+    // Encode on the stack, because `Vec::push` would check the capacity for every byte.
     let (mut bytes, mut length) = ([0; LONGEST_NUMBER], 0);
     for byte in &mut bytes {
         length += 1;
@@ -100,7 +102,7 @@ fn write_number(mut number: u64, to: &mut Vec<u8>) {
     to.extend_from_slice(bytes.get(..length).unwrap_or_default());
 }
 
-/// The message, which is all that there is.
+/// Decodes one message. Trailing bytes are an error.
 pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
     let mut rest = message;
     let kind = read_byte(&mut rest)?;
@@ -164,7 +166,7 @@ fn read_lengths(rest: &mut &[u8]) -> Result<Vec<u32>, WireError> {
 
 fn read_headers(rest: &mut &[u8]) -> Result<Vec<(String, Bytes)>, WireError> {
     let mut headers = Vec::new();
-    // no room is made for what is only said to come
+    // The count is untrusted, so do not preallocate from it.
     for _ in 0..read_number(rest)? {
         let name = read_text(rest)?.to_owned();
         headers.push((name, Bytes::copy_from_slice(read_bytes(rest)?)));
@@ -207,7 +209,7 @@ fn read_number(rest: &mut &[u8]) -> Result<u64, WireError> {
     read_bits::<{ u64::BITS }>(rest)
 }
 
-/// A number of at most so many bits.
+/// Reads a varint whose value must fit in `BITS` bits.
 fn read_bits<const BITS: u32>(rest: &mut &[u8]) -> Result<u64, WireError> {
     let (mut number, mut shift) = (0, 0);
     let mut bytes = rest.iter();
@@ -216,7 +218,7 @@ fn read_bits<const BITS: u32>(rest: &mut &[u8]) -> Result<u64, WireError> {
         number |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             *rest = bytes.as_slice();
-            // of the last byte that there may be, not all bits have a place
+            // The last possible byte must not set bits beyond `BITS`.
             let fits = shift + 7 <= BITS || byte >> (BITS - shift) == 0;
             return if fits { Ok(number) } else { Err(WireError::Malformed) };
         }
@@ -285,7 +287,7 @@ mod tests {
             let bytes = written(&message);
             prop_assert_eq!(&bytes, &postcard::to_allocvec(&message).unwrap());
             prop_assert_eq!(read(&bytes), Ok(message));
-            // also of what is cut or bent
+            // The decoders must also agree on truncated, corrupted and overlong input.
             let at = end.index(bytes.len());
             let mut bent = bytes.clone();
             bent[at] ^= 1 << bit;

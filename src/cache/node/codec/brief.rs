@@ -1,19 +1,21 @@
-//! A form of their own for the messages of every put, and of every get by key, at another node: the operation, its
-//! answer, the copy and its acknowledgement. It names an epoch once, and of a version what is new since the one before.
+//! The compact encoding of the four messages on the path of a remote put or get: the forwarded operation, its
+//! answer, the replicated append and its acknowledgement. Versions are delta-encoded against the previous
+//! version or epoch in the same message, so an epoch is normally written only once.
 //!
 //! ```text
-//! forward 40  request partition attempt patience modes (epoch)  count at_least*   put 0 records | get 1 key
+//! forward 40  request partition attempt timeout_ms modes (epoch)  count at_least*   put 0 records | get 1 key
 //! answer  41  request attempt   version   written 0 count | removed 1 count | records 2 records
 //! append  42  partition session   epoch all_have prev   awaited count (version record)*
 //! ack     43  partition session   epoch end whole
 //!
-//! version     none 0 | the same as before 1 | the next 2 | number 3 of the same epoch | 4 epoch number
+//! version     none 0 | unchanged 1 | incremented 2 | same epoch 3 seq | new epoch 4 epoch seq
 //! epoch       counter incarnation length name
 //! records     count record*
 //! ```
-//! Numbers are varints, but for the two of an epoch, which are large: these have eight bytes, little-endian. Records and keys
-//! are the encodings of their terms. The first byte is one that no message begins with in the general form, which says
-//! everything else: errors, deletes, matches, and copies of these.
+//! Message tags are hexadecimal. Integers are varints, except for an epoch's counter and incarnation, which
+//! are large and take eight little-endian bytes each. Records and keys use the term encoding. The tags do not
+//! overlap with those of the general encoding, which carries all other messages, including errors, deletes,
+//! matches and appends that contain a delete.
 
 use crate::cache::config::{ReadMode, WriteMode};
 use crate::cache::node::message::{CacheMessage, ForwardOptions};
@@ -43,21 +45,21 @@ const NEXT: u8 = 2;
 const NUMBER: u8 = 3;
 const OTHER: u8 = 4;
 
-/// In the byte of the modes, above two bits for each of them.
+/// Flags in the `modes` byte. Bits 0-1 hold the write mode and bits 2-3 the read mode.
 const AGAIN: u8 = 1 << 4;
 const EPOCH: u8 = 1 << 5;
 
-/// Whether this is the first byte of a message in this form.
+/// Returns `true` if `first` is the tag of a compact message.
 pub(super) fn begins_with(first: u8) -> bool {
     matches!(first, FORWARD | ANSWER | APPEND | ACK)
 }
 
-// Writing.
+// Encoding.
 
-/// Appends a message if it has this form; whether it has.
+/// Appends `message` if it has a compact encoding. Otherwise returns `false` and appends nothing.
 ///
 /// # Errors
-/// For terms that must not be kept. A part may be appended then.
+/// Fails if a key or record is invalid. `out` may then hold a partial message.
 pub(super) fn write(message: &CacheMessage, out: &mut Vec<u8>) -> Result<bool, TermError> {
     match message {
         CacheMessage::Forward { request, partition, operation, options, epoch } => {
@@ -193,7 +195,7 @@ fn write_record(record: &Record, out: &mut Vec<u8>) -> Result<(), TermError> {
     Ok(())
 }
 
-/// What a message has said last: an epoch, with the number of a version of it.
+/// The state of the delta encoding: the epoch and sequence number that were written last.
 #[derive(Default)]
 struct Said<'a>(Option<(&'a Epoch, u64)>);
 
@@ -226,12 +228,12 @@ impl<'a> Said<'a> {
     }
 }
 
-// Reading.
+// Decoding.
 
-/// Reads a message that [begins with](begins_with) a byte of this form.
+/// Decodes a message whose first byte satisfies [`begins_with`].
 ///
 /// # Errors
-/// Those of terms, also where something else is wrong.
+/// Reports all malformed input as a [`TermError`], even outside a term.
 pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
     match reader.byte()? {
         FORWARD => read_forward(reader),
@@ -241,14 +243,15 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
             let all_have = heard.version(reader)?;
             let prev = heard.version(reader)?;
             let awaited = read_flag(reader)?;
-            // each has a byte for its version and two for its record at least
+            // An entry takes at least one byte for its version and two for its record.
             let count = reader.count(3)?;
             if count > super::MAX_MESSAGES {
-                return Err(TermError::malformed("more writes than a message has"));
+                return Err(TermError::malformed("too many writes in one message"));
             }
             let mut entries = Writes::new();
             for _ in 0..count {
-                let version = heard.version(reader)?.ok_or_else(|| TermError::malformed("no version"))?;
+                let version =
+                    heard.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?;
                 entries.push((version, Write::Put(reader.record()?)));
             }
             let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
@@ -264,11 +267,11 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
                 message: ReplicaMessage::Ack { epoch, end, whole },
             })
         }
-        _ => Err(TermError::malformed("a message of another form")),
+        _ => Err(TermError::malformed("unknown compact message tag")),
     }
 }
 
-/// How many items have room before the first of them is read.
+/// The most items to preallocate for, since counts are untrusted.
 const FEW: usize = 4;
 
 fn read_place(reader: &mut Reader<'_>) -> Result<(PartitionId, u32, Epoch, Heard), TermError> {
@@ -283,7 +286,7 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
     let request = reader.varint()?;
     let partition = PartitionId::new(short(reader)?);
     let (attempt, patience_ms, modes) = (short(reader)?, short(reader)?, reader.byte()?);
-    let unknown = || TermError::malformed("unknown modes");
+    let unknown = || TermError::malformed("invalid mode flags");
     let write_mode = match modes & 3 {
         0 => WriteMode::Async,
         1 => WriteMode::Sync,
@@ -304,7 +307,7 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
     let count = reader.count(1)?;
     let mut at_least = Vec::with_capacity(count.min(FEW));
     for _ in 0..count {
-        at_least.push(heard.version(reader)?.ok_or_else(|| TermError::malformed("no version"))?);
+        at_least.push(heard.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?);
     }
     let operation = match reader.byte()? {
         PUT => Operation::Write(WriteOp::Put(read_records(reader)?)),
@@ -341,22 +344,23 @@ fn read_flag(reader: &mut Reader<'_>) -> Result<bool, TermError> {
     match reader.byte()? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(TermError::malformed("neither true nor false")),
+        _ => Err(TermError::malformed("invalid boolean")),
     }
 }
 
 fn short(reader: &mut Reader<'_>) -> Result<u32, TermError> {
-    u32::try_from(reader.varint()?).map_err(|_| TermError::malformed("a number is too large"))
+    u32::try_from(reader.varint()?).map_err(|_| TermError::malformed("integer is out of range for u32"))
 }
 
 fn read_epoch(reader: &mut Reader<'_>) -> Result<Epoch, TermError> {
     let counter = reader.eight()?;
-    let incarnation = Incarnation::new(reader.eight()?).ok_or_else(|| TermError::malformed("no life"))?;
+    let incarnation =
+        Incarnation::new(reader.eight()?).ok_or_else(|| TermError::malformed("incarnation is zero"))?;
     let node = known::node_of(reader.text()?).map_err(|error| TermError::malformed(&error.to_string()))?;
     Ok(Epoch::new(counter, Peer::new(node, incarnation)))
 }
 
-/// As [`Said`], on the other side.
+/// The state of the delta decoding: the version that was read last.
 struct Heard(Option<Version>);
 
 impl Heard {
@@ -370,12 +374,16 @@ impl Heard {
         if kind == NONE {
             return Ok(None);
         }
-        let Some(last) = &mut self.0 else { return Err(TermError::malformed("a version of no epoch")) };
+        let Some(last) = &mut self.0 else {
+            return Err(TermError::malformed("delta-encoded version without a preceding epoch"));
+        };
         last.seq = match kind {
             SAME => last.seq,
-            NEXT => last.seq.checked_add(1).ok_or_else(|| TermError::malformed("no number follows"))?,
+            NEXT => {
+                last.seq.checked_add(1).ok_or_else(|| TermError::malformed("sequence number overflow"))?
+            }
             NUMBER => reader.varint()?,
-            _ => return Err(TermError::malformed("unknown kind of version")),
+            _ => return Err(TermError::malformed("unknown version tag")),
         };
         Ok(self.0.clone())
     }
