@@ -35,15 +35,15 @@ pub use crate::transport::tcp::fuzz::{tcp_preamble, tcp_records};
 /// Fuzzes the frame decoder. The first byte selects the lane. A decoded head must survive a round trip.
 pub fn wire(input: &[u8]) -> bool {
     let Some((lane, head)) = input.split_first() else { return false };
-    let hear = |head: Bytes| frames::decode(&Frame::new(lane_of(*lane), head, Bytes::new()));
-    let Ok(heard) = hear(Bytes::copy_from_slice(head)) else { return false };
-    let again = match &heard {
+    let decode = |head: Bytes| frames::decode(&Frame::new(lane_of(*lane), head, Bytes::new()));
+    let Ok(decoded) = decode(Bytes::copy_from_slice(head)) else { return false };
+    let again = match &decoded {
         Incoming::Control(message) => frames::encode_control(message),
         Incoming::Data(message) => frames::encode_data(message),
         Incoming::Call(message) => frames::encode_call(message),
         Incoming::Cache(head) => frames::encode_cache(head),
     };
-    assert_eq!(again.map(hear), Some(Ok(heard)), "a decoded head must survive a round trip");
+    assert_eq!(again.map(decode), Some(Ok(decoded)), "a decoded head must survive a round trip");
     true
 }
 
@@ -75,8 +75,8 @@ pub fn link(input: &[u8]) -> bool {
     let (Some(a), Some(b)) = (peer("a", 5), peer("b", 6)) else { return false };
     let mut input = Input(input);
     let mut pair = LinkPair::new([a, b]);
-    while let Some(order) = input.byte() {
-        pair.order(order, &mut input);
+    while let Some(command) = input.byte() {
+        pair.command(command, &mut input);
     }
     pair.ever_up
 }
@@ -87,13 +87,13 @@ pub fn link(input: &[u8]) -> bool {
 /// reply; members join and leave; broadcasts start; time advances. The node's invariants are checked after
 /// each command.
 pub fn node(input: &[u8]) -> bool {
-    let Some(mut alone) = Alone::new() else { return false };
+    let Some(mut harness) = NodeHarness::new() else { return false };
     let mut input = Input(input);
-    while let Some(order) = input.byte() {
-        alone.order(order, &mut input);
-        assert_eq!(alone.node.check_invariants(), Ok(()), "node invariant violated");
+    while let Some(command) = input.byte() {
+        harness.command(command, &mut input);
+        assert_eq!(harness.node.check_invariants(), Ok(()), "node invariant violated");
     }
-    alone.heard > 0
+    harness.accepted > 0
 }
 
 fn peer(name: &str, incarnation: u64) -> Option<Peer> {
@@ -144,7 +144,7 @@ struct LinkPair {
     up: [BTreeSet<Peer>; 2],
     raw: RawId,
     /// The packets in flight from each end. `None` marks the close of the connection.
-    ways: [VecDeque<Option<Packet>>; 2],
+    queues: [VecDeque<Option<Packet>>; 2],
     ever_up: bool,
 }
 
@@ -158,7 +158,7 @@ impl LinkPair {
             ends: peers.map(|me| Links::new(me, terms.clone(), config.clone())),
             up: Default::default(),
             raw: RawId(0),
-            ways: Default::default(),
+            queues: Default::default(),
             ever_up: false,
         };
         pair.connect();
@@ -168,32 +168,32 @@ impl LinkPair {
     fn connect(&mut self) {
         let old = self.raw;
         self.raw = RawId(old.0 + 1);
-        self.ways = Default::default();
+        self.queues = Default::default();
         for end in &mut self.ends {
             end.handle_closed(old, self.now);
             end.handle_opened(self.raw, self.now);
         }
-        self.follow();
+        self.drain_output();
     }
 
-    fn order(&mut self, order: u8, input: &mut Input<'_>) {
-        let to = usize::from(order >> 7);
+    fn command(&mut self, command: u8, input: &mut Input<'_>) {
+        let to = usize::from(command >> 7);
         let from = 1 - to;
-        match order & 15 {
+        match command & 15 {
             0..=5 => {
-                let carried = 1 << (order & 3);
-                for _ in 0..carried {
-                    self.carry(0);
-                    self.carry(1);
+                let count = 1 << (command & 3);
+                for _ in 0..count {
+                    self.deliver_next(0);
+                    self.deliver_next(1);
                 }
             }
             6 => {
-                let invented = Bytes::copy_from_slice(input.bytes());
-                self.give(to, Packet { head: invented, body: Bytes::from_static(b"body") });
+                let forged = Bytes::copy_from_slice(input.bytes());
+                self.deliver(to, Packet { head: forged, body: Bytes::from_static(b"body") });
             }
             7 => {
                 let (at, by) = (usize::from(input.next()), input.next());
-                if let Some(Some(packet)) = self.ways.get_mut(from).and_then(VecDeque::front_mut) {
+                if let Some(Some(packet)) = self.queues.get_mut(from).and_then(VecDeque::front_mut) {
                     let mut head = packet.head.to_vec();
                     let length = head.len().max(1);
                     if let Some(byte) = head.get_mut(at % length) {
@@ -203,24 +203,24 @@ impl LinkPair {
                 }
             }
             8 => {
-                if let Some(way) = self.ways.get_mut(from) {
-                    way.pop_front();
+                if let Some(queue) = self.queues.get_mut(from) {
+                    queue.pop_front();
                 }
             }
             9 => {
-                if let Some(way) = self.ways.get_mut(from) {
-                    way.extend(way.front().cloned());
+                if let Some(queue) = self.queues.get_mut(from) {
+                    queue.extend(queue.front().cloned());
                 }
             }
             10 => self.connect(),
             11 => {
                 self.now += input.time();
                 self.ends.iter_mut().for_each(|end| end.handle_timeout(self.now));
-                self.follow();
+                self.drain_output();
             }
             12 => {
                 let body = Bytes::copy_from_slice(input.bytes());
-                let frame = Frame::new(lane_of(order >> 4), Bytes::from_static(b"head"), body);
+                let frame = Frame::new(lane_of(command >> 4), Bytes::from_static(b"head"), body);
                 self.at(from, |end, now| {
                     let to = end.peers().next().cloned();
                     if let Some(to) = to {
@@ -246,26 +246,26 @@ impl LinkPair {
         if let Some(end) = self.ends.get_mut(end) {
             input(end, self.now);
         }
-        self.follow();
+        self.drain_output();
     }
 
-    fn give(&mut self, to: usize, packet: Packet) {
+    fn deliver(&mut self, to: usize, packet: Packet) {
         let raw = self.raw;
         self.at(to, |end, now| end.handle_packet(raw, packet, now));
     }
 
-    fn carry(&mut self, from: usize) {
+    fn deliver_next(&mut self, from: usize) {
         let raw = self.raw;
-        match self.ways.get_mut(from).and_then(VecDeque::pop_front) {
-            Some(Some(packet)) => self.give(1 - from, packet),
+        match self.queues.get_mut(from).and_then(VecDeque::pop_front) {
+            Some(Some(packet)) => self.deliver(1 - from, packet),
             Some(None) => self.at(1 - from, |end, now| end.handle_closed(raw, now)),
             None => {}
         }
     }
 
     /// Checks each end's effects, then queues its output.
-    fn follow(&mut self) {
-        for ((end, up), way) in self.ends.iter_mut().zip(&mut self.up).zip(&mut self.ways) {
+    fn drain_output(&mut self) {
+        for ((end, up), queue) in self.ends.iter_mut().zip(&mut self.up).zip(&mut self.queues) {
             while let Some(effect) = end.poll_effect() {
                 match effect {
                     Effect::Up(peer) => {
@@ -286,11 +286,11 @@ impl LinkPair {
             while let Some(raw) = end.poll_dirty() {
                 loop {
                     match end.poll_output(raw, true) {
-                        Output::Packet(packet) if raw == self.raw => way.push_back(Some(packet)),
+                        Output::Packet(packet) if raw == self.raw => queue.push_back(Some(packet)),
                         Output::Packet(_) => {}
                         Output::Close => {
                             if raw == self.raw {
-                                way.push_back(None);
+                                queue.push_back(None);
                             }
                             break;
                         }
@@ -303,27 +303,27 @@ impl LinkPair {
 }
 
 /// A network that accepts every frame if the flag is set, and otherwise reports `Busy`.
-struct Taker(bool);
+struct MockWire(bool);
 
-impl Wire for Taker {
+impl Wire for MockWire {
     fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &Bytes) -> Sent {
         if self.0 { Sent::Accepted } else { Sent::Busy }
     }
 }
 
 /// A node and its simulated environment.
-struct Alone {
+struct NodeHarness {
     node: Node<u8>,
     now: Duration,
     peers: Vec<Peer>,
     /// The peers that have been reported up to the node.
     up: BTreeSet<Peer>,
-    wire: Taker,
+    wire: MockWire,
     last: u64,
-    heard: u64,
+    accepted: u64,
 }
 
-impl Alone {
+impl NodeHarness {
     fn new() -> Option<Self> {
         let mut settings = Settings::from(&Config::default());
         settings.ring.vnodes = 4;
@@ -337,17 +337,17 @@ impl Alone {
             now: Duration::ZERO,
             peers: vec![peer("b", 6)?, peer("c", 7)?, peer("b", 8)?, peer("d", 1)?],
             up: BTreeSet::new(),
-            wire: Taker(true),
+            wire: MockWire(true),
             last: 0,
-            heard: 0,
+            accepted: 0,
         })
     }
 
-    fn order(&mut self, order: u8, input: &mut Input<'_>) {
-        let Some(peer) = self.peers.get(usize::from(order >> 6)).cloned() else { return };
+    fn command(&mut self, command: u8, input: &mut Input<'_>) {
+        let Some(peer) = self.peers.get(usize::from(command >> 6)).cloned() else { return };
         let (node, now) = (&self.node, self.now);
-        let group = Group::from([b'g', (order >> 4) & 3].as_slice());
-        match order & 15 {
+        let group = Group::from([b'g', (command >> 4) & 3].as_slice());
+        match command & 15 {
             0 => {
                 // A transport reports the old incarnation down before the new one comes up.
                 let old = self.up.iter().find(|old| old.node == peer.node).cloned();
@@ -368,13 +368,13 @@ impl Alone {
             2 if self.up.contains(&peer) => node.handle_peer_suspect(&peer, &mut self.wire, now),
             3 if self.up.contains(&peer) => node.handle_peer_resumed(&peer, &mut self.wire, now),
             4 | 5 => {
-                let said = input.bytes();
-                let (lane, family) = if order & 1 == 0 { (Lane::Control, 0) } else { (Lane::Data, 1) };
-                let head = [&[frames::MAJOR, frames::MINOR, family], said].concat();
+                let bytes = input.bytes();
+                let (lane, family) = if command & 1 == 0 { (Lane::Control, 0) } else { (Lane::Data, 1) };
+                let head = [&[frames::MAJOR, frames::MINOR, family], bytes].concat();
                 match frames::decode(&Frame::new(lane, head, Bytes::new())) {
-                    Ok(heard) if self.up.contains(&peer) => {
-                        self.heard += 1;
-                        match heard {
+                    Ok(decoded) if self.up.contains(&peer) => {
+                        self.accepted += 1;
+                        match decoded {
                             Incoming::Control(message) => {
                                 node.handle_message(&peer, message, &mut self.wire, now)
                             }
@@ -386,7 +386,7 @@ impl Alone {
                     _ => node.skip_data_frame(&peer),
                 }
             }
-            6 | 7 => self.answer(&peer, order & 1 == 0),
+            6 | 7 => self.answer(&peer, command & 1 == 0),
             8 => {
                 self.last += 1;
                 let started = node.join(group, self.last % 4, 0, Ticket(self.last), now);
@@ -411,7 +411,7 @@ impl Alone {
                     body: Bytes::from_static(b"payload"),
                     except: None,
                     headers: Vec::new(),
-                    at_most_once: order & 16 != 0,
+                    at_most_once: command & 16 != 0,
                     audience,
                     ticket: Some(Ticket(self.last)),
                 };
@@ -431,7 +431,7 @@ impl Alone {
                     self.up.iter().for_each(|peer| node.handle_room(peer, &mut self.wire));
                 }
             }
-            15 if order == 15 => node.drain(now),
+            15 if command == 15 => node.drain(now),
             _ => node.handle_discovery_settled(now),
         }
         while self.node.poll_effect().is_some() {}
@@ -470,7 +470,7 @@ impl Alone {
                 _ => continue,
             };
             if answer {
-                self.heard += 1;
+                self.accepted += 1;
                 self.node.handle_message(peer, reply, &mut self.wire, self.now);
             }
         }

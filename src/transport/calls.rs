@@ -20,7 +20,7 @@ use crate::types::Peer;
 /// The limit on open calls to one peer and, separately, on that peer's requests being served.
 pub(crate) const MAX_OPEN: usize = 4096;
 /// Bodies longer than this many bytes use the bulk lane, so that they do not delay control messages.
-const SMALL: usize = 8 << 10;
+const MAX_CONTROL_BODY: usize = 8 << 10;
 
 /// The handler of a request. Service numbers are on the wire: add new ones, but never change them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub(crate) enum Declined {
 
 /// Returns the lane for a body of length `bytes`.
 pub(crate) fn lane_for(bytes: usize) -> Lane {
-    if bytes <= SMALL { Lane::Control } else { Lane::Bulk }
+    if bytes <= MAX_CONTROL_BODY { Lane::Control } else { Lane::Bulk }
 }
 
 impl Service {
@@ -81,10 +81,10 @@ impl Service {
 }
 
 #[derive(Debug)]
-struct Open<T> {
+struct OpenCall<T> {
     to: Peer,
     waiter: T,
-    patience: Duration,
+    timeout: Duration,
     deadline: Duration,
 }
 
@@ -94,7 +94,7 @@ struct Open<T> {
 #[derive(Debug)]
 pub(crate) struct Calls<T> {
     last: u64,
-    open: BTreeMap<u64, Open<T>>,
+    open: BTreeMap<u64, OpenCall<T>>,
     deadlines: BTreeSet<(Duration, u64)>,
     open_to: BTreeMap<Peer, usize>,
     serving: BTreeMap<Peer, usize>,
@@ -122,22 +122,16 @@ impl<T> Calls<T> {
 impl<T> Calls<T> {
     /// Opens a call that expires after `timeout` without progress, and returns its number. Returns the waiter
     /// instead if [`MAX_OPEN`] calls to `to` are open.
-    pub(crate) fn begin(
-        &mut self,
-        to: &Peer,
-        waiter: T,
-        patience: Duration,
-        now: Duration,
-    ) -> Result<u64, T> {
+    pub(crate) fn begin(&mut self, to: &Peer, waiter: T, timeout: Duration, now: Duration) -> Result<u64, T> {
         let open_to = self.open_to.entry(to.clone()).or_default();
         if *open_to >= MAX_OPEN {
             return Err(waiter);
         }
         *open_to += 1;
         self.last += 1;
-        let deadline = now.saturating_add(patience);
+        let deadline = now.saturating_add(timeout);
         self.deadlines.insert((deadline, self.last));
-        self.open.insert(self.last, Open { to: to.clone(), waiter, patience, deadline });
+        self.open.insert(self.last, OpenCall { to: to.clone(), waiter, timeout, deadline });
         Ok(self.last)
     }
 
@@ -151,7 +145,7 @@ impl<T> Calls<T> {
     pub(crate) fn handle_working(&mut self, from: &Peer, call: u64, now: Duration) {
         let Some(open) = self.open.get_mut(&call).filter(|open| open.to == *from) else { return };
         self.deadlines.remove(&(open.deadline, call));
-        open.deadline = now.saturating_add(open.patience);
+        open.deadline = now.saturating_add(open.timeout);
         self.deadlines.insert((open.deadline, call));
     }
 
@@ -204,9 +198,9 @@ impl<T> Calls<T> {
     /// the slot with [`Calls::served`].
     pub(crate) fn serve(&mut self, from: &Peer) -> bool {
         let serving = self.serving.entry(from.clone()).or_default();
-        let room = *serving < MAX_OPEN;
-        *serving += usize::from(room);
-        room
+        let has_capacity = *serving < MAX_OPEN;
+        *serving += usize::from(has_capacity);
+        has_capacity
     }
 
     /// Releases the slot of a request that was answered or abandoned.
@@ -235,17 +229,17 @@ mod tests {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::new(incarnation).unwrap())
     }
 
-    fn begin(calls: &mut Calls<&'static str>, to: &Peer, who: &'static str, now: Duration) -> u64 {
-        calls.begin(to, who, SECOND, now).unwrap()
+    fn begin(calls: &mut Calls<&'static str>, to: &Peer, waiter: &'static str, now: Duration) -> u64 {
+        calls.begin(to, waiter, SECOND, now).unwrap()
     }
 
     #[test]
     fn an_answer_ends_its_call_once_and_only_from_whom_it_was_asked() {
-        let (b, reborn, c) = (peer("b", 1), peer("b", 2), peer("c", 1));
+        let (b, restarted, c) = (peer("b", 1), peer("b", 2), peer("c", 1));
         let mut calls = Calls::new();
         let call = begin(&mut calls, &b, "x", Duration::ZERO);
         assert_eq!(calls.handle_end(&c, call), None, "another node");
-        assert_eq!(calls.handle_end(&reborn, call), None, "another incarnation");
+        assert_eq!(calls.handle_end(&restarted, call), None, "another incarnation");
         assert_eq!(calls.handle_end(&b, call + 1), None, "another call");
         assert_eq!(calls.handle_end(&b, call), Some("x"));
         assert_eq!(calls.handle_end(&b, call), None, "a duplicate response");
@@ -271,8 +265,8 @@ mod tests {
     fn the_end_of_a_peer_ends_the_calls_to_that_life_only() {
         let (old, new) = (peer("b", 1), peer("b", 2));
         let mut calls = Calls::new();
-        for who in ["x", "y"] {
-            begin(&mut calls, &old, who, Duration::ZERO);
+        for waiter in ["x", "y"] {
+            begin(&mut calls, &old, waiter, Duration::ZERO);
         }
         begin(&mut calls, &new, "z", Duration::ZERO);
         assert_eq!(calls.handle_peer_down(&old), ["x", "y"]);

@@ -132,32 +132,31 @@ struct Scratch {
 }
 
 /// The size of a shared block. It is small because one retained head keeps its whole block alive.
-const BLOCK: usize = 4 << 10;
+const BLOCK_BYTES: usize = 4 << 10;
 /// Heads longer than this many bytes get their own allocation.
-const SHORT: usize = 512;
+const MAX_SHARED_LEN: usize = 512;
 
 fn encode(family: u8, write: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) -> Option<Bytes> {
     let mut write = Some(write);
-    let mut put_together = |scratch: &mut Scratch| {
-        let Scratch { head: room, block } = scratch;
-        let mut head = std::mem::take(room);
+    let mut assemble = |scratch: &mut Scratch| {
+        let Scratch { head: buffer, block } = scratch;
+        let mut head = std::mem::take(buffer);
         head.extend_from_slice(&[MAJOR, MINOR, family]);
         let mut head = write.take()?(head)?;
-        if head.len() > SHORT {
+        if head.len() > MAX_SHARED_LEN {
             return Some(Bytes::from(head));
         }
         if block.capacity() < head.len() {
-            *block = BytesMut::with_capacity(BLOCK);
+            *block = BytesMut::with_capacity(BLOCK_BYTES);
         }
         block.extend_from_slice(&head);
         head.clear();
-        *room = head;
+        *buffer = head;
         Some(block.split().freeze())
     };
-    let shared =
-        SCRATCH.try_with(|scratch| scratch.try_borrow_mut().ok().map(|mut it| put_together(&mut it)));
+    let shared = SCRATCH.try_with(|scratch| scratch.try_borrow_mut().ok().map(|mut it| assemble(&mut it)));
     // Fall back to temporary buffers if the thread-local is borrowed or was destroyed at thread exit.
-    shared.ok().flatten().unwrap_or_else(|| put_together(&mut Scratch::default()))
+    shared.ok().flatten().unwrap_or_else(|| assemble(&mut Scratch::default()))
 }
 
 /// Returns `true` for a chunk of a peer's group table, the only routing message on the bulk lane.
@@ -293,11 +292,11 @@ mod tests {
             turns: Vec::new(),
         };
         let turns = vec![Turn { place: 2, seq: 9, group: Group::from("g") }];
-        let run = Cast { lengths: vec![3, 0, 1], turns, ..cast.clone() };
+        let batch = Cast { lengths: vec![3, 0, 1], turns, ..cast.clone() };
         vec![
             DataMessage::Route { cast: cast.clone(), hash: ViewHash::UNSETTLED, sent_to: None },
             DataMessage::Deliver { cast: cast.clone(), targeted: true },
-            DataMessage::Deliver { cast: run, targeted: false },
+            DataMessage::Deliver { cast: batch, targeted: false },
             DataMessage::Route { cast, hash: ViewHash::UNSETTLED, sent_to: Some(PeersMark(200)) },
         ]
     }
@@ -380,18 +379,18 @@ mod tests {
 
     #[test]
     fn every_kind_comes_back() {
-        let mut heard = frames().into_iter().map(|f| decode(&f).expect("a sample must decode"));
+        let mut decoded = frames().into_iter().map(|f| decode(&f).expect("a sample must decode"));
         for message in control_messages() {
-            assert_eq!(heard.next(), Some(Incoming::Control(message)));
+            assert_eq!(decoded.next(), Some(Incoming::Control(message)));
         }
         for message in data_messages() {
-            assert_eq!(heard.next(), Some(Incoming::Data(message)));
+            assert_eq!(decoded.next(), Some(Incoming::Data(message)));
         }
         for message in call_messages() {
-            assert_eq!(heard.next(), Some(Incoming::Call(message)));
+            assert_eq!(decoded.next(), Some(Incoming::Call(message)));
         }
         for head in cache_heads() {
-            assert_eq!(heard.next(), Some(Incoming::Cache(head)));
+            assert_eq!(decoded.next(), Some(Incoming::Cache(head)));
         }
     }
 
@@ -399,8 +398,8 @@ mod tests {
     fn hazard_22_truncated_anywhere_is_refused() {
         for frame in frames() {
             for end in 0..frame.head.len() {
-                let cut = Frame::new(frame.lane, frame.head.slice(..end), Bytes::new());
-                let error = decode(&cut).expect_err("a truncated frame must be rejected");
+                let truncated = Frame::new(frame.lane, frame.head.slice(..end), Bytes::new());
+                let error = decode(&truncated).expect_err("a truncated frame must be rejected");
                 assert!(matches!(error, WireError::Truncated | WireError::Malformed), "{error:?} at {end}");
             }
             let mut longer = frame.head.to_vec();
@@ -434,23 +433,28 @@ mod tests {
 
     #[test]
     fn hazard_22_a_run_is_as_long_as_its_payloads() {
-        let run = Frame::new(Lane::Data, encode_data(&data_messages()[2]).unwrap(), "body");
-        assert!(decode(&run).is_ok());
+        let batch = Frame::new(Lane::Data, encode_data(&data_messages()[2]).unwrap(), "body");
+        assert!(decode(&batch).is_ok());
         for body in ["", "bod", "longer"] {
-            assert_eq!(decode(&Frame { body: body.into(), ..run.clone() }), Err(WireError::Malformed));
+            assert_eq!(decode(&Frame { body: body.into(), ..batch.clone() }), Err(WireError::Malformed));
         }
-        let said = |lengths: &[u32], places: &[u32]| {
+        let accepts = |lengths: &[u32], places: &[u32]| {
             let DataMessage::Deliver { mut cast, targeted } = data_messages().remove(1) else { panic!() };
             let turn = |place: &u32| Turn { place: *place, seq: 9, group: Group::from("g") };
             (cast.lengths, cast.turns) = (lengths.to_vec(), places.iter().map(turn).collect());
             let head = encode_data(&DataMessage::Deliver { cast, targeted }).unwrap();
             decode(&Frame::new(Lane::Data, head, "")).is_ok()
         };
-        assert!(said(&[], &[]) && said(&[0; 3], &[1, 2]) && said(&[0; MOST_IN_RUN], &[]));
+        assert!(accepts(&[], &[]) && accepts(&[0; 3], &[1, 2]) && accepts(&[0; MOST_IN_RUN], &[]));
         // Rejected: segments out of order, beyond the end, in a single broadcast or at index 0; an oversized
         // batch.
-        assert!(!said(&[0; 3], &[2, 1]) && !said(&[0; 3], &[3]) && !said(&[], &[0]) && !said(&[0; 3], &[0]));
-        assert!(!said(&[0; MOST_IN_RUN + 1], &[]));
+        assert!(
+            !accepts(&[0; 3], &[2, 1])
+                && !accepts(&[0; 3], &[3])
+                && !accepts(&[], &[0])
+                && !accepts(&[0; 3], &[0])
+        );
+        assert!(!accepts(&[0; MOST_IN_RUN + 1], &[]));
     }
 
     #[test]

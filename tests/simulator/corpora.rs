@@ -11,7 +11,7 @@ use std::path::Path;
 use muster_router::testing::fuzz;
 use muster_router::testing::sim::Random;
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
@@ -59,27 +59,30 @@ fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
 /// Runs the corpus and the mutations, and checks that enough of each get past the target's first validation.
 fn search(target: &str, mutations: u64, body: impl Fn(&[u8]) -> bool) {
     let corpus = corpus(target);
-    let tried = |what: &str, input: &[u8]| {
+    let run = |what: &str, input: &[u8]| {
         catch_unwind(AssertUnwindSafe(|| body(input)))
             .unwrap_or_else(|_| panic!("{target}, {what}: {:?} ({input:?})", String::from_utf8_lossy(input)))
     };
-    let kept = corpus.iter().filter(|input| tried("corpus", input)).count();
+    let accepted = corpus.iter().filter(|input| run("corpus", input)).count();
     assert!(
-        kept * 2 >= corpus.len() || corpus.len() < 2,
-        "only {kept} of {} corpus inputs of {target} were accepted",
+        accepted * 2 >= corpus.len() || corpus.len() < 2,
+        "only {accepted} of {} corpus inputs of {target} were accepted",
         corpus.len()
     );
-    let first = number("FUZZ_SEED").unwrap_or(1);
+    let first = env_number("FUZZ_SEED").unwrap_or(1);
     let share = if cfg!(debug_assertions) { 10 } else { 1 };
-    let mutations = mutations / share * number("FUZZ_RUNS").unwrap_or(1);
-    let far = (first..first + mutations)
-        .filter(|seed| tried(&format!("seed {seed}"), &mutated(&corpus, &mut Random::new(*seed))))
+    let mutations = mutations / share * env_number("FUZZ_RUNS").unwrap_or(1);
+    let mutants = (first..first + mutations)
+        .filter(|seed| run(&format!("seed {seed}"), &mutated(&corpus, &mut Random::new(*seed))))
         .count();
     println!(
-        "{target}: {kept} of {} corpus inputs and {far} of {mutations} mutations accepted",
+        "{target}: {accepted} of {} corpus inputs and {mutants} of {mutations} mutations accepted",
         corpus.len()
     );
-    assert!(far as u64 * 200 >= mutations || corpus.len() < 2, "too few mutations of {target} were accepted");
+    assert!(
+        mutants as u64 * 200 >= mutations || corpus.len() < 2,
+        "too few mutations of {target} were accepted"
+    );
 }
 
 /// Defines one test per target, named after it, with the number of mutations of a run.

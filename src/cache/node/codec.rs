@@ -1,6 +1,6 @@
 //! The encoding of cache messages.
 //!
-//! The four messages of every put and get have a compact hand-written form (`brief`); all others use postcard.
+//! The four messages of every put and get have a compact hand-written form (`compact`); all others use postcard.
 //! Messages are concatenated without a length, so that one frame carries the traffic of many partitions (`body`).
 //! The format is frozen: variants travel by position, so no message is ever extended or reordered.
 //!
@@ -13,7 +13,7 @@ use super::message::CacheMessage;
 use crate::cache::term::Reader;
 
 pub(crate) mod body;
-mod brief;
+mod compact;
 
 /// A cache message could not be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +46,7 @@ const TYPICAL_LEN: usize = 100;
 /// [`CodecError::Unwritable`]; `out` is then unchanged.
 pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let length = out.len();
-    let written = match brief::write(message, out) {
+    let written = match compact::write(message, out) {
         Ok(true) => Ok(()),
         Ok(false) => postcard::to_io(message, &mut *out).map(drop).map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
@@ -78,7 +78,7 @@ fn decode_into(bytes: &[u8], messages: &mut Vec<CacheMessage>) -> Result<(), Cod
         if messages.len() == MAX_MESSAGES {
             return Err(malformed("too many messages in one frame"));
         }
-        let (message, after) = if brief::begins_with(*first) { read_brief(rest)? } else { read(rest)? };
+        let (message, after) = if compact::begins_with(*first) { read_compact(rest)? } else { read(rest)? };
         messages.push(message);
         rest = after;
     }
@@ -89,9 +89,9 @@ fn read(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
     postcard::take_from_bytes(bytes).map_err(malformed)
 }
 
-fn read_brief(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
+fn read_compact(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
     let mut reader = Reader::new(bytes);
-    let message = brief::read(&mut reader).map_err(malformed)?;
+    let message = compact::read(&mut reader).map_err(malformed)?;
     Ok((message, reader.rest()))
 }
 

@@ -153,19 +153,19 @@ fn what_is_cut_anywhere_is_refused_whole() {
 fn errors_do_not_nest() {
     let within = vec![(PartitionId::new(1), CacheError::Busy)];
     let partial = CacheError::Partial { found: Found::Removed(1), missing: within.clone() };
-    let said = bytes_of(&CacheMessage::Answer { request: 1, attempt: 1, result: Err(partial) });
-    assert!(matches!(decode(&said), Err(CodecError::Malformed { .. })));
+    let encoded = bytes_of(&CacheMessage::Answer { request: 1, attempt: 1, result: Err(partial) });
+    assert!(matches!(decode(&encoded), Err(CodecError::Malformed { .. })));
     let error = CacheError::Batch { applied: 1, failed: within, refused: Vec::new() };
-    let said = bytes_of(&CacheMessage::Answer { request: 1, attempt: 1, result: Err(error.clone()) });
-    assert!(matches!(decode(&said), Err(CodecError::Malformed { .. })));
+    let encoded = bytes_of(&CacheMessage::Answer { request: 1, attempt: 1, result: Err(error.clone()) });
+    assert!(matches!(decode(&encoded), Err(CodecError::Malformed { .. })));
     let inner = postcard::to_stdvec(&CacheError::Busy).unwrap();
     let batch = postcard::to_stdvec(&error).unwrap();
     let level = &batch[..batch.len() - inner.len()];
     let deep: Vec<u8> = level.iter().copied().cycle().take(level.len() * 200_000).chain(inner).collect();
     let kind = bytes_of(&CacheMessage::Answer { request: 1, attempt: 1, result: Err(CacheError::Busy) })[0];
-    let mut said = vec![kind, 1, 1];
-    said.extend(postcard::to_stdvec(&deep).unwrap());
-    assert!(matches!(decode(&said), Err(CodecError::Malformed { .. })));
+    let mut encoded = vec![kind, 1, 1];
+    encoded.extend(postcard::to_stdvec(&deep).unwrap());
+    assert!(matches!(decode(&encoded), Err(CodecError::Malformed { .. })));
 }
 
 /// Postcard accepts `92 00` for the tag `12` of `Batch`, so a check of the first byte misses it.

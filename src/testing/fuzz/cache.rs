@@ -58,9 +58,9 @@ pub fn cache_store(input: &[u8]) -> bool {
     let config = CacheConfig::new("fuzz").table(table);
     let Some(primary) = peer("a", 1) else { return false };
     let mut store = Store::new(&config);
-    let (mut now, mut heard) = (Duration::ZERO, false);
-    while let Some(order) = input.byte() {
-        heard |= match order % 6 {
+    let (mut now, mut accepted) = (Duration::ZERO, false);
+    while let Some(command) = input.byte() {
+        accepted |= match command % 6 {
             0 => postcard::from_bytes::<Write>(input.bytes()).is_ok_and(|write| {
                 let next = store.next_version();
                 next.is_some_and(|version| store.apply(&write, &version, now).is_ok())
@@ -95,18 +95,18 @@ pub fn cache_store(input: &[u8]) -> bool {
         };
         assert_eq!(store.check_invariants(), Ok(()), "store invariant violated");
     }
-    heard
+    accepted
 }
 
 /// Fuzzes the cache message decoder. Decoded messages must survive a round trip.
 pub fn cache_message(input: &[u8]) -> bool {
-    let Ok(heard) = codec::decode(input) else { return false };
-    let mut said = Vec::new();
-    for message in &heard {
-        assert_eq!(codec::encode(message, &mut said), Ok(()), "a decoded message must be encodable");
+    let Ok(decoded) = codec::decode(input) else { return false };
+    let mut encoded = Vec::new();
+    for message in &decoded {
+        assert_eq!(codec::encode(message, &mut encoded), Ok(()), "a decoded message must be encodable");
     }
-    assert_eq!(codec::decode(&said).as_ref(), Ok(&heard));
-    !heard.is_empty()
+    assert_eq!(codec::decode(&encoded).as_ref(), Ok(&decoded));
+    !decoded.is_empty()
 }
 
 /// Decodes the body of a cache frame. The messages that are kept must survive being written and read again.
@@ -138,18 +138,18 @@ pub fn session_token(input: &[u8]) -> bool {
 /// operation may complete twice.
 pub fn cache_node(input: &[u8]) -> bool {
     let config = CacheConfig::new("fuzz").partitions(2).replicas(2).table(Table::DuplicateBag);
-    Alone::new(config).is_some_and(|alone| alone.live(input))
+    CacheHarness::new(config).is_some_and(|harness| harness.run(input))
 }
 
 /// Runs [`cache_node`] in write mode `Strong`, which adds the consensus and strong replication messages.
 #[cfg(feature = "consensus")]
 pub fn cache_strong(input: &[u8]) -> bool {
     let config = CacheConfig::new("fuzz").partitions(2).replicas(2).expected_nodes(Some(3));
-    Alone::new(config.write_mode(WriteMode::Strong)).is_some_and(|alone| alone.live(input))
+    CacheHarness::new(config.write_mode(WriteMode::Strong)).is_some_and(|harness| harness.run(input))
 }
 
 /// Boundary values that are likely to cause an overflow.
-const EXTREME: [u64; 8] =
+const BOUNDARY_VALUES: [u64; 8] =
     [0, 1, u64::MAX / 2 - 1, u64::MAX / 2, u64::MAX / 2 + 1, 3 << 61, u64::MAX - 1, u64::MAX];
 
 /// Replaces the varint at offset `at` with `number`. Random mutation alone rarely produces a large varint.
@@ -167,40 +167,50 @@ fn with_number(bytes: &[u8], at: u8, number: u64) -> Vec<u8> {
     changed
 }
 
-impl Alone {
-    fn live(mut self, input: &[u8]) -> bool {
+impl CacheHarness {
+    fn run(mut self, input: &[u8]) -> bool {
         let mut input = Input(input);
-        while let Some(order) = input.byte() {
-            self.order(order, &mut input);
-            self.follow();
+        while let Some(command) = input.byte() {
+            self.command(command, &mut input);
+            self.drain_effects();
         }
-        self.heard > 0
+        self.accepted > 0
     }
 }
 
 /// A cache node and its simulated environment.
-struct Alone {
+struct CacheHarness {
     node: CacheNode,
     now: Duration,
     peers: Vec<Peer>,
     up: BTreeSet<Peer>,
-    asked: BTreeSet<u64>,
+    pending: BTreeSet<u64>,
     tickets: u64,
-    heard: u64,
+    accepted: u64,
 }
 
-impl Alone {
+impl CacheHarness {
     fn new(config: CacheConfig) -> Option<Self> {
         let now = Duration::from_secs(1);
         let node = CacheNode::new(peer("a", 1)?, Arc::new(config), Shard::ALL, 7, now);
         let peers = vec![peer("b", 1)?, peer("c", 1)?, peer("b", 2)?];
-        Some(Self { node, now, peers, up: BTreeSet::new(), asked: BTreeSet::new(), tickets: 0, heard: 0 })
+        Some(Self {
+            node,
+            now,
+            peers,
+            up: BTreeSet::new(),
+            pending: BTreeSet::new(),
+            tickets: 0,
+            accepted: 0,
+        })
     }
 
-    fn order(&mut self, order: u8, input: &mut Input<'_>) {
-        let Some(peer) = self.peers.get(usize::from(order >> 4) % self.peers.len()).cloned() else { return };
+    fn command(&mut self, command: u8, input: &mut Input<'_>) {
+        let Some(peer) = self.peers.get(usize::from(command >> 4) % self.peers.len()).cloned() else {
+            return;
+        };
         let now = self.now;
-        match order & 15 {
+        match command & 15 {
             0 => {
                 // Only one incarnation of a node may be up at a time.
                 if !self.up.iter().any(|up| up.node == peer.node) {
@@ -225,16 +235,16 @@ impl Alone {
                     terms: self.node.config().terms(),
                     shards: 1,
                     life: u32::from(input.next() & 3),
-                    draining: order & 128 != 0,
+                    draining: command & 128 != 0,
                     heard: true,
                 };
                 self.node.handle_message(&peer, hello, now);
             }
-            4..=7 if self.up.contains(&peer) => self.hear(&peer, input.bytes()),
+            4..=7 if self.up.contains(&peer) => self.receive(&peer, input.bytes()),
             8 | 9 if self.up.contains(&peer) => {
                 let (at, which) = (input.next(), input.next());
-                let number = EXTREME.iter().cycle().nth(which.into()).copied().unwrap_or_default();
-                self.hear(&peer, &with_number(input.bytes(), at, number));
+                let number = BOUNDARY_VALUES.iter().cycle().nth(which.into()).copied().unwrap_or_default();
+                self.receive(&peer, &with_number(input.bytes(), at, number));
             }
             10 | 11 => {
                 self.now += input.time();
@@ -245,15 +255,15 @@ impl Alone {
             _ => match input.next() {
                 0 => self.node.drain(now),
                 1 => self.node.close(now),
-                2..=9 => drop(self.node.accept_loss(PartitionId::new(u32::from(order >> 4) & 1), now)),
+                2..=9 => drop(self.node.accept_loss(PartitionId::new(u32::from(command >> 4) & 1), now)),
                 _ => {}
             },
         }
     }
 
-    fn hear(&mut self, peer: &Peer, bytes: &[u8]) {
+    fn receive(&mut self, peer: &Peer, bytes: &[u8]) {
         for mut message in codec::decode(bytes).unwrap_or_default() {
-            self.heard += 1;
+            self.accepted += 1;
             let right = self.node.session(peer);
             match &mut message {
                 CacheMessage::Replica { session, .. } => *session = right.unwrap_or(*session),
@@ -283,21 +293,21 @@ impl Alone {
             options.write_mode = WriteMode::Async;
         }
         self.tickets += 1;
-        self.asked.insert(self.tickets);
+        self.pending.insert(self.tickets);
         self.node.operate(self.tickets, partition, operation, options, self.now);
     }
 
-    fn follow(&mut self) {
+    fn drain_effects(&mut self) {
         while let Some(effect) = self.node.poll_effect() {
             match effect {
                 CacheEffect::Done { ticket, .. } => {
-                    assert!(self.asked.remove(&ticket), "{ticket} completed twice")
+                    assert!(self.pending.remove(&ticket), "{ticket} completed twice")
                 }
                 CacheEffect::Send { to, message, .. } => {
                     assert!(self.up.contains(&to), "{message:?} to {to}, which is not up");
-                    let mut said = Vec::new();
-                    assert_eq!(codec::encode(&message, &mut said), Ok(()));
-                    assert_eq!(codec::decode(&said), Ok(vec![message]), "a sent message must round-trip");
+                    let mut encoded = Vec::new();
+                    assert_eq!(codec::encode(&message, &mut encoded), Ok(()));
+                    assert_eq!(codec::decode(&encoded), Ok(vec![message]), "a sent message must round-trip");
                 }
                 CacheEffect::Event(_) | CacheEffect::Changed => {}
             }

@@ -23,10 +23,10 @@ pub(super) fn write(message: &DataMessage<impl Borrow<Cast>>, to: &mut Vec<u8>) 
         DataMessage::Route { cast, hash, sent_to } => {
             to.push(ROUTE);
             write_cast(cast.borrow(), to);
-            write_number(hash.get(), to);
+            write_varint(hash.get(), to);
             to.push(u8::from(sent_to.is_some()));
             if let Some(PeersMark(mark)) = sent_to {
-                write_number(*mark, to);
+                write_varint(*mark, to);
             }
         }
         DataMessage::Deliver { cast, targeted } => {
@@ -39,57 +39,57 @@ pub(super) fn write(message: &DataMessage<impl Borrow<Cast>>, to: &mut Vec<u8>) 
 
 fn write_cast(cast: &Cast, to: &mut Vec<u8>) {
     let Cast { hop, id, floor, group, except, at_most_once, headers, lengths, turns } = cast;
-    write_number(*hop, to);
+    write_varint(*hop, to);
     write_peer(&id.origin, to);
-    write_number(id.seq, to);
-    write_number(*floor, to);
+    write_varint(id.seq, to);
+    write_varint(*floor, to);
     write_bytes(group.as_bytes(), to);
     match except {
         None => to.push(0),
         Some(member) => {
             to.push(1);
             write_peer(&member.peer, to);
-            write_number(member.number, to);
+            write_varint(member.number, to);
         }
     }
     to.push(u8::from(*at_most_once));
-    write_number(headers.len() as u64, to);
+    write_varint(headers.len() as u64, to);
     for (name, value) in headers {
         write_bytes(name.as_bytes(), to);
         write_bytes(value, to);
     }
-    write_number(lengths.len() as u64, to);
+    write_varint(lengths.len() as u64, to);
     for length in lengths {
-        write_number(u64::from(*length), to);
+        write_varint(u64::from(*length), to);
     }
-    write_number(turns.len() as u64, to);
+    write_varint(turns.len() as u64, to);
     for Turn { place, seq, group } in turns {
-        write_number(u64::from(*place), to);
-        write_number(*seq, to);
+        write_varint(u64::from(*place), to);
+        write_varint(*seq, to);
         write_bytes(group.as_bytes(), to);
     }
 }
 
 fn write_peer(peer: &Peer, to: &mut Vec<u8>) {
     write_bytes(peer.node.as_bytes(), to);
-    write_number(peer.incarnation.get(), to);
+    write_varint(peer.incarnation.get(), to);
 }
 
 fn write_bytes(bytes: &[u8], to: &mut Vec<u8>) {
-    write_number(bytes.len() as u64, to);
+    write_varint(bytes.len() as u64, to);
     to.extend_from_slice(bytes);
 }
 
-const LONGEST_NUMBER: usize = 10;
+const MAX_VARINT_LEN: usize = 10;
 
 /// Appends an LEB128 varint: seven bits per byte, least significant first, with the high bit set if more
 /// follow.
-fn write_number(mut number: u64, to: &mut Vec<u8>) {
+fn write_varint(mut number: u64, to: &mut Vec<u8>) {
     if number < 0x80 {
         return to.push(number as u8);
     }
     // Encode on the stack, because `Vec::push` would check the capacity for every byte.
-    let (mut bytes, mut length) = ([0; LONGEST_NUMBER], 0);
+    let (mut bytes, mut length) = ([0; MAX_VARINT_LEN], 0);
     for byte in &mut bytes {
         length += 1;
         *byte = number as u8 | 0x80;
@@ -112,10 +112,10 @@ pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
     };
     let message = match kind {
         ROUTE => {
-            let hash = ViewHash::from_raw(read_number(&mut rest)?);
+            let hash = ViewHash::from_raw(read_varint(&mut rest)?);
             let sent_to = match read_bool(&mut rest)? {
                 false => None,
-                true => Some(PeersMark(read_number(&mut rest)?)),
+                true => Some(PeersMark(read_varint(&mut rest)?)),
             };
             DataMessage::Route { cast, hash, sent_to }
         }
@@ -126,18 +126,18 @@ pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
 
 fn read_cast(rest: &mut &[u8]) -> Result<Cast, WireError> {
     Ok(Cast {
-        hop: read_number(rest)?,
+        hop: read_varint(rest)?,
         id: {
             let origin = read_peer(rest)?;
-            BroadcastId::new(origin, read_number(rest)?)
+            BroadcastId::new(origin, read_varint(rest)?)
         },
-        floor: read_number(rest)?,
+        floor: read_varint(rest)?,
         group: Group::from(read_bytes(rest)?),
         except: match read_bool(rest)? {
             false => None,
             true => {
                 let peer = read_peer(rest)?;
-                Some(MemberId::new(peer, read_number(rest)?))
+                Some(MemberId::new(peer, read_varint(rest)?))
             }
         },
         at_most_once: read_bool(rest)?,
@@ -149,8 +149,8 @@ fn read_cast(rest: &mut &[u8]) -> Result<Cast, WireError> {
 
 fn read_turns(rest: &mut &[u8]) -> Result<Vec<Turn>, WireError> {
     let mut turns = Vec::new();
-    for _ in 0..read_number(rest)? {
-        let (place, seq) = (read_bits::<{ u32::BITS }>(rest)? as u32, read_number(rest)?);
+    for _ in 0..read_varint(rest)? {
+        let (place, seq) = (read_varint_bits::<{ u32::BITS }>(rest)? as u32, read_varint(rest)?);
         turns.push(Turn { place, seq, group: Group::from(read_bytes(rest)?) });
     }
     Ok(turns)
@@ -158,8 +158,8 @@ fn read_turns(rest: &mut &[u8]) -> Result<Vec<Turn>, WireError> {
 
 fn read_lengths(rest: &mut &[u8]) -> Result<Vec<u32>, WireError> {
     let mut lengths = Vec::new();
-    for _ in 0..read_number(rest)? {
-        lengths.push(read_bits::<{ u32::BITS }>(rest)? as u32);
+    for _ in 0..read_varint(rest)? {
+        lengths.push(read_varint_bits::<{ u32::BITS }>(rest)? as u32);
     }
     Ok(lengths)
 }
@@ -167,7 +167,7 @@ fn read_lengths(rest: &mut &[u8]) -> Result<Vec<u32>, WireError> {
 fn read_headers(rest: &mut &[u8]) -> Result<Vec<(String, Bytes)>, WireError> {
     let mut headers = Vec::new();
     // The count is untrusted, so do not preallocate from it.
-    for _ in 0..read_number(rest)? {
+    for _ in 0..read_varint(rest)? {
         let name = read_text(rest)?.to_owned();
         headers.push((name, Bytes::copy_from_slice(read_bytes(rest)?)));
     }
@@ -176,7 +176,7 @@ fn read_headers(rest: &mut &[u8]) -> Result<Vec<(String, Bytes)>, WireError> {
 
 fn read_peer(rest: &mut &[u8]) -> Result<Peer, WireError> {
     let node = node_of(read_text(rest)?).map_err(|_| WireError::Malformed)?;
-    let incarnation = Incarnation::new(read_number(rest)?).ok_or(WireError::Malformed)?;
+    let incarnation = Incarnation::new(read_varint(rest)?).ok_or(WireError::Malformed)?;
     Ok(Peer::new(node, incarnation))
 }
 
@@ -185,9 +185,9 @@ fn read_text<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
 }
 
 fn read_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], WireError> {
-    let length = usize::try_from(read_number(rest)?).map_err(|_| WireError::Truncated)?;
-    let (bytes, behind) = rest.split_at_checked(length).ok_or(WireError::Truncated)?;
-    *rest = behind;
+    let length = usize::try_from(read_varint(rest)?).map_err(|_| WireError::Truncated)?;
+    let (bytes, tail) = rest.split_at_checked(length).ok_or(WireError::Truncated)?;
+    *rest = tail;
     Ok(bytes)
 }
 
@@ -200,17 +200,17 @@ fn read_bool(rest: &mut &[u8]) -> Result<bool, WireError> {
 }
 
 fn read_byte(rest: &mut &[u8]) -> Result<u8, WireError> {
-    let (byte, behind) = rest.split_first().ok_or(WireError::Truncated)?;
-    *rest = behind;
+    let (byte, tail) = rest.split_first().ok_or(WireError::Truncated)?;
+    *rest = tail;
     Ok(*byte)
 }
 
-fn read_number(rest: &mut &[u8]) -> Result<u64, WireError> {
-    read_bits::<{ u64::BITS }>(rest)
+fn read_varint(rest: &mut &[u8]) -> Result<u64, WireError> {
+    read_varint_bits::<{ u64::BITS }>(rest)
 }
 
 /// Reads a varint whose value must fit in `BITS` bits.
-fn read_bits<const BITS: u32>(rest: &mut &[u8]) -> Result<u64, WireError> {
+fn read_varint_bits<const BITS: u32>(rest: &mut &[u8]) -> Result<u64, WireError> {
     let (mut number, mut shift) = (0, 0);
     let mut bytes = rest.iter();
     while shift < BITS {
@@ -234,9 +234,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn peers() -> impl Strategy<Value = Peer> {
-        ("[a-zé]{1,200}", 1..=u64::MAX).prop_map(|(name, life)| {
+        ("[a-zé]{1,200}", 1..=u64::MAX).prop_map(|(name, incarnation)| {
             let name = NodeId::new(name.chars().take(80).collect::<String>()).unwrap();
-            Peer::new(name, Incarnation::new(life).unwrap())
+            Peer::new(name, Incarnation::new(incarnation).unwrap())
         })
     }
 
@@ -248,8 +248,8 @@ mod tests {
         let parts = (any::<u64>(), id, 0u64..70_000, bytes(), except, any::<bool>());
         let turn = (any::<u32>(), any::<u64>(), prop::collection::vec(any::<u8>(), 0..9));
         let turn = turn.prop_map(|(place, seq, group)| Turn { place, seq, group: Group::from(group) });
-        let run = (prop::collection::vec(any::<u32>(), 0..4), prop::collection::vec(turn, 0..3));
-        let cast = (parts, prop::collection::vec(header, 0..4), run).prop_map(
+        let batch = (prop::collection::vec(any::<u32>(), 0..4), prop::collection::vec(turn, 0..3));
+        let cast = (parts, prop::collection::vec(header, 0..4), batch).prop_map(
             |(parts, headers, (lengths, turns))| {
                 let (hop, id, floor, group, except, at_most_once) = parts;
                 let except = except.map(|(peer, number)| MemberId::new(peer, number));
@@ -289,10 +289,10 @@ mod tests {
             prop_assert_eq!(read(&bytes), Ok(message));
             // The decoders must also agree on truncated, corrupted and overlong input.
             let at = end.index(bytes.len());
-            let mut bent = bytes.clone();
-            bent[at] ^= 1 << bit;
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1 << bit;
             let longer = [&bytes[..], &[0]].concat();
-            for hostile in [&bytes[..at], &bent, &longer] {
+            for hostile in [&bytes[..at], &corrupted, &longer] {
                 prop_assert_eq!(read(hostile), super::super::fields(hostile), "{:02x?}", hostile);
             }
         }

@@ -42,8 +42,8 @@ const RECORDS: u8 = 2;
 const NONE: u8 = 0;
 const SAME: u8 = 1;
 const NEXT: u8 = 2;
-const NUMBER: u8 = 3;
-const OTHER: u8 = 4;
+const SAME_EPOCH: u8 = 3;
+const NEW_EPOCH: u8 = 4;
 
 /// Flags in the `modes` byte. Bits 0-1 hold the write mode and bits 2-3 the read mode.
 const AGAIN: u8 = 1 << 4;
@@ -63,7 +63,7 @@ pub(super) fn begins_with(first: u8) -> bool {
 pub(super) fn write(message: &CacheMessage, out: &mut Vec<u8>) -> Result<bool, TermError> {
     match message {
         CacheMessage::Forward { request, partition, operation, options, epoch } => {
-            let asked = match operation {
+            let operand = match operation {
                 Operation::Write(WriteOp::Put(records)) => Ok(records),
                 Operation::Read(ReadOp::Get(key)) => Err(key),
                 Operation::Read(_) | Operation::Write(_) => return Ok(false),
@@ -72,7 +72,7 @@ pub(super) fn write(message: &CacheMessage, out: &mut Vec<u8>) -> Result<bool, T
             write_varint(*request, out);
             write_varint(partition.get().into(), out);
             write_options(options, epoch.as_ref(), out);
-            match asked {
+            match operand {
                 Ok(records) => {
                     out.push(PUT);
                     write_records(records, out)?;
@@ -110,12 +110,12 @@ fn write_options(options: &ForwardOptions, epoch: Option<&Epoch>, out: &mut Vec<
     };
     let again = if options.again { AGAIN } else { 0 };
     out.push(write | read << 2 | again | if epoch.is_some() { EPOCH } else { 0 });
-    let mut said = Said::default();
+    let mut encoder = VersionEncoder::default();
     if let Some(epoch) = epoch {
-        said.epoch(epoch, out);
+        encoder.epoch(epoch, out);
     }
     write_varint(options.at_least.len() as u64, out);
-    options.at_least.iter().for_each(|version| said.version(Some(version), out));
+    options.at_least.iter().for_each(|version| encoder.version(Some(version), out));
 }
 
 fn write_answer(request: u64, attempt: u32, reply: &Reply, out: &mut Vec<u8>) -> Result<bool, TermError> {
@@ -125,7 +125,7 @@ fn write_answer(request: u64, attempt: u32, reply: &Reply, out: &mut Vec<u8>) ->
     out.push(ANSWER);
     write_varint(request, out);
     write_varint(attempt.into(), out);
-    Said::default().version(reply.version.as_ref(), out);
+    VersionEncoder::default().version(reply.version.as_ref(), out);
     let (kind, count) = match &reply.outcome {
         Outcome::Written(count) => (WRITTEN, *count),
         Outcome::Removed(count) => (REMOVED, *count),
@@ -156,23 +156,23 @@ fn write_replica(
     out.push(kind);
     write_varint(partition.get().into(), out);
     write_varint(session.into(), out);
-    let mut said = Said::default();
-    said.epoch(epoch, out);
+    let mut encoder = VersionEncoder::default();
+    encoder.epoch(epoch, out);
     match message {
         ReplicaMessage::Append { prev, entries, all_have, awaited, .. } => {
-            said.version(all_have.as_ref(), out);
-            said.version(prev.as_ref(), out);
+            encoder.version(all_have.as_ref(), out);
+            encoder.version(prev.as_ref(), out);
             out.push((*awaited).into());
             write_varint(entries.len() as u64, out);
             for (version, write) in entries {
-                said.version(Some(version), out);
+                encoder.version(Some(version), out);
                 if let Write::Put(record) = write {
                     write_record(record, out)?;
                 }
             }
         }
         ReplicaMessage::Ack { end, whole, .. } => {
-            said.version(end.as_ref(), out);
+            encoder.version(end.as_ref(), out);
             out.push((*whole).into());
         }
         _ => {}
@@ -197,9 +197,9 @@ fn write_record(record: &Record, out: &mut Vec<u8>) -> Result<(), TermError> {
 
 /// The state of the delta encoding: the epoch and sequence number that were written last.
 #[derive(Default)]
-struct Said<'a>(Option<(&'a Epoch, u64)>);
+struct VersionEncoder<'a>(Option<(&'a Epoch, u64)>);
 
-impl<'a> Said<'a> {
+impl<'a> VersionEncoder<'a> {
     fn epoch(&mut self, epoch: &'a Epoch, out: &mut Vec<u8>) {
         out.extend_from_slice(&epoch.counter.to_le_bytes());
         out.extend_from_slice(&epoch.primary.incarnation.get().to_le_bytes());
@@ -211,15 +211,15 @@ impl<'a> Said<'a> {
 
     fn version(&mut self, version: Option<&'a Version>, out: &mut Vec<u8>) {
         let Some(Version { epoch, seq }) = version else { return out.push(NONE) };
-        match self.0.filter(|(said, _)| *said == epoch) {
-            Some((_, said)) if said == *seq => out.push(SAME),
-            Some((_, said)) if said.checked_add(1) == Some(*seq) => out.push(NEXT),
+        match self.0.filter(|(last, _)| *last == epoch) {
+            Some((_, last)) if last == *seq => out.push(SAME),
+            Some((_, last)) if last.checked_add(1) == Some(*seq) => out.push(NEXT),
             Some(_) => {
-                out.push(NUMBER);
+                out.push(SAME_EPOCH);
                 write_varint(*seq, out);
             }
             None => {
-                out.push(OTHER);
+                out.push(NEW_EPOCH);
                 self.epoch(epoch, out);
                 write_varint(*seq, out);
             }
@@ -239,9 +239,9 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
         FORWARD => read_forward(reader),
         ANSWER => read_answer(reader),
         APPEND => {
-            let (partition, session, epoch, mut heard) = read_place(reader)?;
-            let all_have = heard.version(reader)?;
-            let prev = heard.version(reader)?;
+            let (partition, session, epoch, mut decoder) = read_replica_header(reader)?;
+            let all_have = decoder.version(reader)?;
+            let prev = decoder.version(reader)?;
             let awaited = read_flag(reader)?;
             // An entry takes at least one byte for its version and two for its record.
             let count = reader.count(3)?;
@@ -251,15 +251,15 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
             let mut entries = Writes::new();
             for _ in 0..count {
                 let version =
-                    heard.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?;
+                    decoder.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?;
                 entries.push((version, Write::Put(reader.record()?)));
             }
             let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
             Ok(CacheMessage::Replica { partition, session, message })
         }
         ACK => {
-            let (partition, session, epoch, mut heard) = read_place(reader)?;
-            let end = heard.version(reader)?;
+            let (partition, session, epoch, mut decoder) = read_replica_header(reader)?;
+            let end = decoder.version(reader)?;
             let whole = read_flag(reader)?;
             Ok(CacheMessage::Replica {
                 partition,
@@ -272,20 +272,22 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
 }
 
 /// The most items to preallocate for, since counts are untrusted.
-const FEW: usize = 4;
+const MAX_PREALLOC: usize = 4;
 
-fn read_place(reader: &mut Reader<'_>) -> Result<(PartitionId, u32, Epoch, Heard), TermError> {
-    let partition = PartitionId::new(short(reader)?);
-    let session = short(reader)?;
+fn read_replica_header(
+    reader: &mut Reader<'_>,
+) -> Result<(PartitionId, u32, Epoch, VersionDecoder), TermError> {
+    let partition = PartitionId::new(read_u32(reader)?);
+    let session = read_u32(reader)?;
     let epoch = read_epoch(reader)?;
-    let heard = Heard(Some(Version::new(epoch.clone(), 0)));
-    Ok((partition, session, epoch, heard))
+    let decoder = VersionDecoder(Some(Version::new(epoch.clone(), 0)));
+    Ok((partition, session, epoch, decoder))
 }
 
 fn read_forward(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
     let request = reader.varint()?;
-    let partition = PartitionId::new(short(reader)?);
-    let (attempt, patience_ms, modes) = (short(reader)?, short(reader)?, reader.byte()?);
+    let partition = PartitionId::new(read_u32(reader)?);
+    let (attempt, patience_ms, modes) = (read_u32(reader)?, read_u32(reader)?, reader.byte()?);
     let unknown = || TermError::malformed("invalid mode flags");
     let write_mode = match modes & 3 {
         0 => WriteMode::Async,
@@ -303,11 +305,11 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
         return Err(unknown());
     }
     let epoch = if modes & EPOCH != 0 { Some(read_epoch(reader)?) } else { None };
-    let mut heard = Heard(epoch.as_ref().map(|epoch| Version::new(epoch.clone(), 0)));
+    let mut decoder = VersionDecoder(epoch.as_ref().map(|epoch| Version::new(epoch.clone(), 0)));
     let count = reader.count(1)?;
-    let mut at_least = Vec::with_capacity(count.min(FEW));
+    let mut at_least = Vec::with_capacity(count.min(MAX_PREALLOC));
     for _ in 0..count {
-        at_least.push(heard.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?);
+        at_least.push(decoder.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?);
     }
     let operation = match reader.byte()? {
         PUT => Operation::Write(WriteOp::Put(read_records(reader)?)),
@@ -320,8 +322,8 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
 }
 
 fn read_answer(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
-    let (request, attempt) = (reader.varint()?, short(reader)?);
-    let version = Heard(None).version(reader)?;
+    let (request, attempt) = (reader.varint()?, read_u32(reader)?);
+    let version = VersionDecoder(None).version(reader)?;
     let outcome = match reader.byte()? {
         WRITTEN => Outcome::Written(reader.varint()?),
         REMOVED => Outcome::Removed(reader.varint()?),
@@ -333,7 +335,7 @@ fn read_answer(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
 
 fn read_records(reader: &mut Reader<'_>) -> Result<Vec<Record>, TermError> {
     let count = reader.count(2)?;
-    let mut records = Vec::with_capacity(count.min(FEW));
+    let mut records = Vec::with_capacity(count.min(MAX_PREALLOC));
     for _ in 0..count {
         records.push(reader.record()?);
     }
@@ -348,7 +350,7 @@ fn read_flag(reader: &mut Reader<'_>) -> Result<bool, TermError> {
     }
 }
 
-fn short(reader: &mut Reader<'_>) -> Result<u32, TermError> {
+fn read_u32(reader: &mut Reader<'_>) -> Result<u32, TermError> {
     u32::try_from(reader.varint()?).map_err(|_| TermError::malformed("integer is out of range for u32"))
 }
 
@@ -361,12 +363,12 @@ fn read_epoch(reader: &mut Reader<'_>) -> Result<Epoch, TermError> {
 }
 
 /// The state of the delta decoding: the version that was read last.
-struct Heard(Option<Version>);
+struct VersionDecoder(Option<Version>);
 
-impl Heard {
+impl VersionDecoder {
     fn version(&mut self, reader: &mut Reader<'_>) -> Result<Option<Version>, TermError> {
         let kind = reader.byte()?;
-        if kind == OTHER {
+        if kind == NEW_EPOCH {
             let epoch = read_epoch(reader)?;
             self.0 = Some(Version::new(epoch, reader.varint()?));
             return Ok(self.0.clone());
@@ -382,7 +384,7 @@ impl Heard {
             NEXT => {
                 last.seq.checked_add(1).ok_or_else(|| TermError::malformed("sequence number overflow"))?
             }
-            NUMBER => reader.varint()?,
+            SAME_EPOCH => reader.varint()?,
             _ => return Err(TermError::malformed("unknown version tag")),
         };
         Ok(self.0.clone())
