@@ -17,16 +17,16 @@ use crate::types::Peer;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
     /// The peer is not connected, or went down before it answered.
-    #[error("it cannot be reached")]
+    #[error("peer is unreachable")]
     Unreachable,
     /// It made no progress for as long as the call allows.
-    #[error("it made no progress in time")]
+    #[error("call timed out")]
     TimedOut,
     /// Too many calls to it are open.
-    #[error("too many calls to it are open")]
+    #[error("too many open calls to the peer")]
     Busy,
     /// It said no.
-    #[error("it declined: {0}")]
+    #[error("peer declined the request: {0}")]
     Declined(Declined),
     /// The transport cannot carry the request.
     #[error("the request is too large for the transport")]

@@ -175,7 +175,7 @@ impl Wire for Out<'_> {
             Some(Err(SendError::TooLarge(frame))) => {
                 self.0.stats.frames_too_large.add(1);
                 let (bytes, limit) = (frame.len(), self.0.carrier.max_frame());
-                tracing::error!(peer = %to, bytes, limit, "the transport cannot carry a broadcast");
+                tracing::error!(peer = %to, bytes, limit, "broadcast exceeds the transport's frame limit");
                 Sent::NoLink
             }
         }

@@ -123,7 +123,7 @@ impl Driver {
         match answer {
             Ok(answer) => postcard::from_bytes(&answer).ok(),
             Err(error) => {
-                tracing::debug!(%peer, %error, "no answer about the members of a group");
+                tracing::debug!(%peer, %error, "group membership query failed");
                 None
             }
         }

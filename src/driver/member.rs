@@ -151,7 +151,7 @@ impl Member {
             if let Some(driver) = self.0.driver.upgrade() {
                 driver.stats.slow_deliveries.add(1);
             }
-            tracing::warn!(member = %self.0.id, group = %self.0.group, ?took, "a subscriber holds up deliveries");
+            tracing::warn!(member = %self.0.id, group = %self.0.group, ?took, "slow subscriber is delaying deliveries");
         }
         delivered
     }
@@ -163,7 +163,7 @@ impl Member {
 
     #[cold]
     fn end_by(&self, panicked: Panicked) -> Delivered {
-        tracing::error!(member = %self.0.id, group = %self.0.group, "a member is ended by its panic");
+        tracing::error!(member = %self.0.id, group = %self.0.group, "subscriber panicked; removing the member");
         report_panic(self.0.driver.upgrade().as_deref(), "deliver", panicked);
         Delivered::Closed
     }
@@ -179,7 +179,7 @@ impl Member {
 
 /// Counts and logs a panic of somebody's code.
 pub(super) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicked(text): Panicked) {
-    tracing::error!(place, panic = text, "code that the scope was given has panicked");
+    tracing::error!(place, panic = text, "caught a panic");
     if let Some(driver) = driver {
         driver.stats.panics.add(1);
     }

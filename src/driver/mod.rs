@@ -65,23 +65,23 @@ use stats::Stats;
 use tasks::Link;
 use waiting::Waiting;
 
-/// Status and view of a scope at one moment; what [`Muster::changes`](crate::Muster::changes) gives.
+/// A snapshot of a scope's status and view, as published by [`Muster::changes`](crate::Muster::changes).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScopeState {
-    /// How sure this node is of its routing table.
+    /// Whether this node's routing table can be relied on.
     pub status: Status,
     /// The committed view.
     pub view: View,
-    /// Its hash.
+    /// The hash of `view`.
     pub view_hash: ViewHash,
-    /// Whether the node has found out, after its start, if it has peers; joins wait for it.
+    /// True once the initial discovery of peers has finished. Joins wait for this.
     pub settled: bool,
-    /// Whether this node drains.
+    /// True if this node is draining.
     pub draining: bool,
-    /// Whether a later life of this node's name has taken its place.
+    /// True if a newer incarnation of this node has replaced it.
     pub superseded: bool,
-    /// Whether the scope is stopped.
+    /// True once the scope has stopped.
     pub stopped: bool,
 }
 
@@ -362,7 +362,7 @@ impl Driver {
             (lost > 0).then_some(Event::Lagged(lost)).into_iter().chain(events.into_iter().map(Event::from))
         });
         for (peer, missing) in partitioned {
-            tracing::warn!(%peer, %missing, "a node that others count on cannot be reached; broadcasts flood");
+            tracing::warn!(%peer, %missing, "a node in a peer's view is unreachable; flooding broadcasts");
         }
     }
 }

@@ -46,7 +46,7 @@ impl Early {
                 self.rest += frame.len() + FRAME;
                 if self.rest > EARLY_REST {
                     self.rest -= frame.len() + FRAME;
-                    tracing::error!(%peer, "a peer floods a node that is starting: dropped");
+                    tracing::error!(%peer, "start-up buffer is full; dropping a frame");
                     return;
                 }
                 self.inputs.push(Input::Frame(peer, frame));

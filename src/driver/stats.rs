@@ -35,7 +35,7 @@ macro_rules! counters {
             $(pub(crate) $name: Count,)*
         }
 
-        /// What a scope has done since its start; every number only rises.
+        /// A scope's monotonic counters on this node since it started.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
         #[non_exhaustive]
         pub struct Counters {
@@ -51,29 +51,29 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Broadcasts that began on this node.
+    /// Broadcasts started on this node.
     broadcasts,
-    /// Those of them that this node or its router knew the targets of.
+    /// The subset of `broadcasts` whose target nodes were known to this node or to the router.
     targeted,
-    /// Those of them that went to all connected nodes.
+    /// The subset of `broadcasts` that were flooded to all connected nodes.
     flooded,
-    /// Broadcasts that were refused because a queue was full.
+    /// Broadcasts rejected because a queue was full.
     busy,
-    /// Messages that members of this node have accepted.
+    /// Messages accepted by local members.
     delivered,
-    /// Messages that members of this node had no room for.
+    /// Messages dropped because a local member had no capacity.
     dropped,
-    /// Members that were removed because they took no more.
+    /// Members removed because their subscriber closed or panicked.
     closed_members,
-    /// Panics of subscribers and of the transport.
+    /// Panics caught in subscribers, the transport and the scope's tasks.
     panics,
-    /// Deliveries that took over 10 ms.
+    /// Calls to a subscriber that took more than 10 ms.
     slow_deliveries,
-    /// Frames that came in.
+    /// Frames received from peers.
     frames_in,
-    /// Frames that were not understood: of a newer version, of an unknown kind, or malformed.
+    /// Frames dropped because they had a newer version or an unknown kind, or were malformed.
     frames_ignored,
-    /// Frames that the transport refused as too large.
+    /// Outgoing frames that the transport rejected as too large.
     frames_too_large,
     /// Broadcast frames from peers that could not be decoded; local members may have missed their messages.
     /// They also count as `frames_ignored`.

@@ -243,7 +243,7 @@ impl Driver {
     pub(super) fn refused_as_too_large(&self, peer: &Peer, frame: &Frame) {
         self.stats.frames_too_large.add(1);
         let (bytes, limit) = (frame.len(), self.carrier.max_frame());
-        tracing::error!(%peer, bytes, limit, "the transport cannot carry a frame of the protocol");
+        tracing::error!(%peer, bytes, limit, "protocol message exceeds the transport's frame limit");
     }
 }
 

@@ -17,8 +17,10 @@ const CAPACITY: usize = 1024;
 /// How many conflicts wait for a callback; beyond, the newest are dropped and counted.
 const CONFLICTS: usize = 1 << 16;
 
-/// The events of a cache on this node, from now on. Bounded: 1024 wait at most, a reader that is slower misses the
-/// oldest and is told how many. It ends when the cache does.
+/// A receiver for the events of a cache on this node, starting when the receiver is created.
+///
+/// Up to 1024 events are buffered. If the reader falls further behind, the oldest events are dropped and
+/// counted in [`CacheEvents::missed`]. The events end when the cache closes.
 #[derive(Debug)]
 pub struct CacheEvents {
     receiver: broadcast::Receiver<CacheEvent>,
@@ -26,7 +28,11 @@ pub struct CacheEvents {
 }
 
 impl CacheEvents {
-    /// The next event; `None` after the cache was closed and everything was read. Cancel-safe.
+    /// Receives the next event. Returns `None` once the cache has closed and all events have been read.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If it is used in `tokio::select!` and another branch completes first, no
+    /// event was removed from the buffer.
     pub async fn recv(&mut self) -> Option<CacheEvent> {
         loop {
             match self.receiver.recv().await {
@@ -37,7 +43,7 @@ impl CacheEvents {
         }
     }
 
-    /// The next event if one waits.
+    /// Receives the next event without waiting. Returns `None` if no event is buffered.
     pub fn try_recv(&mut self) -> Option<CacheEvent> {
         loop {
             match self.receiver.try_recv() {
@@ -48,7 +54,7 @@ impl CacheEvents {
         }
     }
 
-    /// How many events this reader has missed so far because it was too slow.
+    /// Returns the number of events that this reader has skipped so far because its buffer overflowed.
     pub fn missed(&self) -> u64 {
         self.missed
     }
@@ -97,7 +103,7 @@ impl CacheHub {
     pub(super) fn publish(&self, stats: &Stats, event: CacheEvent) {
         if let CacheEvent::Disagrees { error } = &event {
             // it may be said before anybody can have asked for events, and it is for an operator
-            tracing::error!(%error, "a node has opened a cache of this name with other options");
+            tracing::error!(%error, "a peer opened this cache with different options");
         }
         let (events, callbacks) = {
             let mut readers = self.readers.lock();

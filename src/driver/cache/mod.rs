@@ -61,13 +61,13 @@ const MAX_CACHES: usize = 1024;
 fn largest_message(config: &CacheConfig, max_frame: usize) -> Result<usize, CacheError> {
     let frame = ("max_frame of the transport", max_frame);
     let room = max_frame.saturating_sub(outbound::FRAME_REST);
-    let why = "a frame has to carry it, with 256 KiB of others that travel with it";
+    let why = "a frame must fit the largest message plus 256 KiB of other messages batched with it";
     at_most(("max_record_len + 256 KiB", config.max_record_len + outbound::FRAME_REST), frame, why)?;
     // names of nodes may be longer than the data
     let chunks = config.chunk_bytes.saturating_mul(2);
     at_most(("2 * chunk_bytes + 256 KiB", chunks + outbound::FRAME_REST), frame, why)?;
-    let pieces = ("the least that a cache needs", BATCH_BYTES + outbound::FRAME_REST);
-    at_most(pieces, frame, "batches travel in pieces of 512 KiB")?;
+    let pieces = ("the minimum frame size of a cache", BATCH_BYTES + outbound::FRAME_REST);
+    at_most(pieces, frame, "batches are sent in chunks of 512 KiB")?;
     Ok(room)
 }
 

@@ -12,14 +12,14 @@ macro_rules! counters {
             $(pub(crate) $name: Count,)*
         }
 
-        /// What a cache has done on this node since it was opened; every number only rises, `pending` apart.
+        /// A cache's counters on this node since it was opened. All fields except `pending` are monotonic.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
         #[non_exhaustive]
         pub struct CacheStats {
             $($(#[doc = $doc])+ pub $name: u64,)*
-            /// Those of the reads that this node answered from its own copy, without waiting.
+            /// The subset of `reads` that the local replica answered without waiting.
             pub reads_at_once: u64,
-            /// Operations that wait for their answer now.
+            /// Operations currently waiting for a result.
             pub pending: u64,
         }
 
@@ -33,27 +33,27 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Reads of one partition that began on this node; one of all partitions counts once for each.
+    /// Reads started on this node. A read of several partitions counts once per partition.
     reads,
-    /// Writes to one partition that began on this node; a batch counts once for each of its partitions.
+    /// Writes started on this node. A batch counts once per partition.
     writes,
-    /// Operations that failed and have changed nothing.
+    /// Operations that failed without being applied.
     failed,
-    /// Operations that failed, and nobody knows whether they were applied.
+    /// Operations that failed and may or may not have been applied.
     unknown,
-    /// Operations that were refused because too many waited.
+    /// Operations rejected with [`CacheError::Busy`].
     busy,
-    /// Frames of this cache that came in.
+    /// Frames received for this cache.
     frames_in,
-    /// Frames of this cache that could not be read.
+    /// Frames for this cache that could not be decoded.
     frames_ignored,
     /// Unknown or malformed messages that were skipped while the rest of their frame was handled.
     messages_skipped,
-    /// Writes that lost when two sides of a split came together, as told by partitions whose primary is here.
+    /// Writes discarded by a merge after a network partition, counted on the node that is primary.
     conflicts,
-    /// Events that a reader or a callback was too slow for.
+    /// Events dropped because a reader or callback was too slow.
     events_missed,
-    /// Panics of callbacks.
+    /// Panics caught in callbacks.
     panics,
 }
 
