@@ -50,7 +50,7 @@ impl Transport for Recorder {
 }
 
 /// Node a with a large group, and the peers b and c.
-struct Hall {
+struct LargeGroup {
     muster: Muster,
     network: Arc<Recorder>,
     /// The numbers that one of the members has heard.
@@ -58,7 +58,7 @@ struct Hall {
     _members: Vec<Membership>,
 }
 
-impl Hall {
+impl LargeGroup {
     async fn open() -> Self {
         Self::with(|_| {}).await
     }
@@ -86,17 +86,17 @@ impl Hall {
     async fn held_up() -> (Self, impl FnOnce()) {
         let ((arrived, middle), (go_on, held)) = (channel(), channel());
         let held = Mutex::new(held);
-        let hall = Hall::with(move |seq| {
+        let fixture = LargeGroup::with(move |seq| {
             if seq == 1 {
                 arrived.send(()).unwrap();
                 held.lock().recv_timeout(PATIENCE).unwrap();
             }
         })
         .await;
-        let driver = hall.muster.driver().clone();
+        let driver = fixture.muster.driver().clone();
         let thread = std::thread::spawn(move || driver.frames(&peer("b"), run(50)));
         middle.recv_timeout(PATIENCE).unwrap();
-        (hall, move || {
+        (fixture, move || {
             go_on.send(()).unwrap();
             thread.join().unwrap();
         })
@@ -172,150 +172,151 @@ fn run(count: usize) -> Vec<Frame> {
 // caught by: a burst that its bringer gives to all members, or a task that does so in one turn
 #[tokio::test(start_paused = true)]
 async fn who_brings_a_burst_for_many_gives_a_piece_of_it() {
-    let hall = Hall::open().await;
-    hall.hear("b", frames(1..=100, 1));
-    hall.hears_in_pieces(100).await;
+    let fixture = LargeGroup::open().await;
+    fixture.hear("b", frames(1..=100, 1));
+    fixture.hears_in_pieces(100).await;
     // and who comes when they are few again gives all at once
-    hall.hear("b", frames(101..=105, 101));
-    assert_eq!(hall.heard().len(), 105);
+    fixture.hear("b", frames(101..=105, 101));
+    assert_eq!(fixture.heard().len(), 105);
 }
 
 // caught by: deliveries that are counted for each call of the transport anew
 #[tokio::test(start_paused = true)]
 async fn a_burst_that_is_reported_frame_by_frame_is_given_in_pieces() {
-    let hall = Hall::open().await;
-    frames(1..=100, 1).into_iter().for_each(|frame| hall.muster.driver().frame(&peer("b"), frame));
-    hall.hears_in_pieces(100).await;
+    let fixture = LargeGroup::open().await;
+    frames(1..=100, 1).into_iter().for_each(|frame| fixture.muster.driver().frame(&peer("b"), frame));
+    fixture.hears_in_pieces(100).await;
 }
 
 // caught by: a run that is given as a whole, or from its beginning again
 #[tokio::test(start_paused = true)]
 async fn a_run_is_given_in_pieces() {
-    let hall = Hall::open().await;
-    hall.hear("b", run(100));
-    hall.hears_in_pieces(100).await;
+    let fixture = LargeGroup::open().await;
+    fixture.hear("b", run(100));
+    fixture.hears_in_pieces(100).await;
 }
 
 // caught by: a second copy, or a frame that cannot be read, that is acknowledged when it comes
 #[tokio::test(start_paused = true)]
 async fn nothing_is_acknowledged_before_the_members_have_it() {
-    let hall = Hall::open().await;
-    hall.hear("b", frames(1..=200, 1));
-    hall.hear("b", vec![Frame::new(Lane::Data, "?", "")]);
-    hall.hear("c", frames(200..=200, 1));
-    hall.watch(|heard| {
-        let hops = (hall.acknowledged("b"), hall.acknowledged("c"));
-        assert!(heard == 200 || (hops.0 <= heard as u64 && hops.1 == 0), "{heard} heard, {hops:?}");
-    })
-    .await;
-    assert_eq!((hall.heard().len(), hall.acknowledged("b"), hall.acknowledged("c")), (200, 201, 1));
+    let fixture = LargeGroup::open().await;
+    fixture.hear("b", frames(1..=200, 1));
+    fixture.hear("b", vec![Frame::new(Lane::Data, "?", "")]);
+    fixture.hear("c", frames(200..=200, 1));
+    fixture
+        .watch(|heard| {
+            let hops = (fixture.acknowledged("b"), fixture.acknowledged("c"));
+            assert!(heard == 200 || (hops.0 <= heard as u64 && hops.1 == 0), "{heard} heard, {hops:?}");
+        })
+        .await;
+    assert_eq!((fixture.heard().len(), fixture.acknowledged("b"), fixture.acknowledged("c")), (200, 201, 1));
 }
 
 // caught by: frames that end with their connection, or are acknowledged in the next one
 #[tokio::test(start_paused = true)]
 async fn the_last_words_of_a_connection_are_given_and_not_acknowledged_in_the_next() {
-    let hall = Hall::open().await;
-    hall.hear("b", frames(1..=100, 1));
-    hall.muster.driver().peer_down(&peer("b"));
-    hall.muster.driver().peer_up(peer("b"));
-    hall.hear("b", frames(101..=200, 1));
-    hall.watch(|heard| assert!(hall.acknowledged("b") <= heard.saturating_sub(100) as u64)).await;
-    assert_eq!((hall.heard(), hall.acknowledged("b")), (Vec::from_iter(1..=200), 100));
+    let fixture = LargeGroup::open().await;
+    fixture.hear("b", frames(1..=100, 1));
+    fixture.muster.driver().peer_down(&peer("b"));
+    fixture.muster.driver().peer_up(peer("b"));
+    fixture.hear("b", frames(101..=200, 1));
+    fixture.watch(|heard| assert!(fixture.acknowledged("b") <= heard.saturating_sub(100) as u64)).await;
+    assert_eq!((fixture.heard(), fixture.acknowledged("b")), (Vec::from_iter(1..=200), 100));
 }
 
 // caught by: a frame that waits before it is routed
 #[tokio::test(start_paused = true)]
 async fn other_nodes_do_not_wait_for_the_members_of_their_router() {
-    let hall = Hall::open().await;
-    hall.hear("b", frames(1..=100, 1));
+    let fixture = LargeGroup::open().await;
+    fixture.hear("b", frames(1..=100, 1));
     let route = DataMessage::Route { cast: cast(101, 101), hash: ViewHash::UNSETTLED, sent_to: None };
-    hall.hear("b", vec![frame(route, "for c")]);
-    assert!(hall.network.sent.lock().iter().any(|(to, frame)| *to == peer("c") && frame.body == "for c"));
-    hall.hears_in_pieces(101).await;
+    fixture.hear("b", vec![frame(route, "for c")]);
+    assert!(fixture.network.sent.lock().iter().any(|(to, frame)| *to == peer("c") && frame.body == "for c"));
+    fixture.hears_in_pieces(101).await;
 }
 
 // caught by: a queue without a bound
 #[tokio::test(start_paused = true)]
 async fn who_brings_more_than_may_wait_helps() {
-    let hall = Hall::open().await;
+    let fixture = LargeGroup::open().await;
     for seq in 1..=200 {
-        hall.hear("b", vec![deliver(cast(seq, seq), vec![0; MOST / 50])]);
-        assert!(seq - (hall.heard().len() as u64) < 50);
+        fixture.hear("b", vec![deliver(cast(seq, seq), vec![0; MOST / 50])]);
+        assert!(seq - (fixture.heard().len() as u64) < 50);
     }
-    hall.watch(|_| {}).await;
-    assert_eq!(hall.heard(), Vec::from_iter(1..=200));
+    fixture.watch(|_| {}).await;
+    assert_eq!(fixture.heard(), Vec::from_iter(1..=200));
 }
 
 // caught by: two givers at a time; a lock in the place of the giver; the rest of a run that is put behind the others
 #[tokio::test(start_paused = true)]
 async fn a_second_thread_neither_waits_for_the_members_nor_overtakes() {
-    let (hall, go_on) = Hall::held_up().await;
-    hall.hear("c", frames(50..=60, 1));
-    hall.watch(|heard| assert_eq!((heard, hall.acknowledged("c")), (0, 0))).await;
+    let (fixture, go_on) = LargeGroup::held_up().await;
+    fixture.hear("c", frames(50..=60, 1));
+    fixture.watch(|heard| assert_eq!((heard, fixture.acknowledged("c")), (0, 0))).await;
     go_on();
-    hall.watch(|_| {}).await;
-    assert_eq!((hall.heard(), hall.acknowledged("c")), (Vec::from_iter(1..=60), 11));
+    fixture.watch(|_| {}).await;
+    assert_eq!((fixture.heard(), fixture.acknowledged("c")), (Vec::from_iter(1..=60), 11));
 }
 
 // caught by: a helper that gives beside the giver, or that nobody wakes
 #[tokio::test(start_paused = true)]
 async fn who_has_to_help_sleeps_until_the_giver_is_done() {
-    let (hall, go_on) = Hall::held_up().await;
-    let (driver, (done, helped)) = (hall.muster.driver().clone(), channel());
+    let (fixture, go_on) = LargeGroup::held_up().await;
+    let (driver, (done, helped)) = (fixture.muster.driver().clone(), channel());
     let helper = std::thread::spawn(move || {
         driver.frame(&peer("c"), deliver(cast(51, 1), vec![0; MOST]));
         done.send(()).unwrap();
     });
-    while hall.muster.driver().crowd.queue.lock().helpers == 0 && !helper.is_finished() {
+    while fixture.muster.driver().crowd.queue.lock().helpers == 0 && !helper.is_finished() {
         std::thread::yield_now();
     }
     go_on();
     helped.recv_timeout(PATIENCE).unwrap();
-    assert_eq!(hall.heard(), Vec::from_iter(1..=51));
+    assert_eq!(fixture.heard(), Vec::from_iter(1..=51));
 }
 
-/// Brings 2000 broadcasts for one member, which passes each on to the hall, and the first one so many times.
-async fn feed(hall: &Hall, first: usize) -> Membership {
+/// Brings 2000 broadcasts for one member, which passes each on to the large group, and the first one so many times.
+async fn feed(fixture: &LargeGroup, first: usize) -> Membership {
     // alone for a moment: joins wait for peers that do not answer
-    let (muster, driver) = (hall.muster.clone(), hall.muster.driver());
+    let (muster, driver) = (fixture.muster.clone(), fixture.muster.driver());
     ["b", "c"].iter().for_each(|name| driver.peer_down(&peer(name)));
     let pass_on = move |message: &Message| {
         for _ in 0..if message.id().seq == 1 { first } else { 1 } {
             muster.broadcast_local("hall", "");
         }
     };
-    let member = hall.muster.join_fn("feed", pass_on).await.unwrap();
+    let member = fixture.muster.join_fn("feed", pass_on).await.unwrap();
     driver.peer_up(peer("b"));
     let frame = |seq| deliver(Cast { group: "feed".into(), ..cast(seq, seq) }, "");
-    hall.hear("b", (1..=2000).map(frame).collect());
+    fixture.hear("b", (1..=2000).map(frame).collect());
     member
 }
 
 // caught by: what members broadcast in a delivery, if it is no part of the piece
 #[tokio::test(start_paused = true)]
 async fn what_one_member_passes_on_to_many_is_given_in_pieces() {
-    let hall = Hall::open().await;
-    let _member = feed(&hall, 1).await;
-    assert_eq!(hall.heard().len(), AT_ONCE);
-    hall.watch(|_| {}).await;
-    assert_eq!(hall.heard().len(), 2000);
+    let fixture = LargeGroup::open().await;
+    let _member = feed(&fixture, 1).await;
+    assert_eq!(fixture.heard().len(), AT_ONCE);
+    fixture.watch(|_| {}).await;
+    assert_eq!(fixture.heard().len(), 2000);
 }
 
 // caught by: a task that makes one of them in a turn, in which a whole piece is brought
 #[tokio::test(start_paused = true)]
 async fn what_was_put_off_keeps_pace_with_what_comes() {
-    let hall = Hall::open().await;
-    let _member = feed(&hall, 201).await;
-    hall.watch(|_| {}).await;
-    assert_eq!(hall.heard().len(), 2200);
+    let fixture = LargeGroup::open().await;
+    let _member = feed(&fixture, 201).await;
+    fixture.watch(|_| {}).await;
+    assert_eq!(fixture.heard().len(), 2200);
 }
 
 // caught by: a queue that stays as long as a handle does
 #[tokio::test(start_paused = true)]
 async fn what_waits_ends_with_the_scope() {
-    let hall = Hall::open().await;
-    hall.hear("b", frames(1..=1000, 1));
-    assert_eq!(hall.muster.summary().backlog, 1000 - AT_ONCE);
-    hall.muster.shutdown().await;
-    assert_eq!(hall.muster.summary().backlog, 0);
+    let fixture = LargeGroup::open().await;
+    fixture.hear("b", frames(1..=1000, 1));
+    assert_eq!(fixture.muster.summary().backlog, 1000 - AT_ONCE);
+    fixture.muster.shutdown().await;
+    assert_eq!(fixture.muster.summary().backlog, 0);
 }
