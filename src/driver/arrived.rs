@@ -128,7 +128,7 @@ mod tests {
         rows
     }
 
-    // caught by: pieces that go into the table as they come, or all in one turn
+    // Catches: pieces that go into the table as they come, or all in one turn
     #[tokio::test]
     async fn nobody_waits_for_more_than_one_piece() {
         let (driver, peer) = with_a_peer().await;
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(rows.last(), Some(&(100 * EACH as usize)));
     }
 
-    // caught by: an end that leaves the pieces to the next session
+    // Catches: an end that leaves the pieces to the next session
     #[tokio::test]
     async fn a_session_that_is_over_leaves_nothing_to_the_next() {
         let (driver, peer) = with_a_peer().await;

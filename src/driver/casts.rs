@@ -655,7 +655,7 @@ const MAX_LOGGED: usize = 32;
 mod tests {
     use super::*;
 
-    // caught by: a queue that takes more after the end: its caller waits for ever
+    // Catches: a queue that takes more after the end: its caller waits for ever
     #[test]
     fn who_is_put_off_while_the_scope_stops_hears_so() {
         let casts = Casts::new();

@@ -265,7 +265,7 @@ mod tests {
         assert_eq!(std::iter::from_fn(|| events.try_recv()).count(), CAPACITY - 1);
     }
 
-    // caught by: events for which the node had no room that are not counted, or as one
+    // Catches: events for which the node had no room that are not counted, or as one
     #[tokio::test]
     async fn what_the_node_had_no_room_for_is_counted_too() {
         let network = crate::transport::memory::Network::new();

@@ -298,7 +298,7 @@ mod tests {
         assert!(out.take(Lane::Bulk).is_none() && out.claim(Lane::Bulk).is_none());
     }
 
-    // caught by: an answer for every name that a peer makes up while it reads none
+    // Catches: an answer for every name that a peer makes up while it reads none
     #[test]
     fn a_peer_hears_once_that_a_cache_is_not_open() {
         let out = Outbound::default();
@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(waiting(), MAX_CACHES + 1);
     }
 
-    // caught by: a queue without a bound
+    // Catches: a queue without a bound
     #[test]
     fn a_peer_that_takes_nothing_is_full_until_it_takes_something() {
         let (out, head) = (Outbound::default(), head("c"));

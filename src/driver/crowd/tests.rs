@@ -169,7 +169,7 @@ fn run(count: usize) -> Vec<Frame> {
     vec![deliver(Cast { lengths: vec![1; count], ..cast(1, 1) }, vec![0; count])]
 }
 
-// caught by: a burst that its bringer gives to all members, or a task that does so in one turn
+// Catches: a burst that its bringer gives to all members, or a task that does so in one turn
 #[tokio::test(start_paused = true)]
 async fn who_brings_a_burst_for_many_gives_a_piece_of_it() {
     let fixture = LargeGroup::open().await;
@@ -180,7 +180,7 @@ async fn who_brings_a_burst_for_many_gives_a_piece_of_it() {
     assert_eq!(fixture.heard().len(), 105);
 }
 
-// caught by: deliveries that are counted for each call of the transport anew
+// Catches: deliveries that are counted for each call of the transport anew
 #[tokio::test(start_paused = true)]
 async fn a_burst_that_is_reported_frame_by_frame_is_given_in_pieces() {
     let fixture = LargeGroup::open().await;
@@ -188,7 +188,7 @@ async fn a_burst_that_is_reported_frame_by_frame_is_given_in_pieces() {
     fixture.hears_in_pieces(100).await;
 }
 
-// caught by: a run that is given as a whole, or from its beginning again
+// Catches: a run that is given as a whole, or from its beginning again
 #[tokio::test(start_paused = true)]
 async fn a_run_is_given_in_pieces() {
     let fixture = LargeGroup::open().await;
@@ -196,7 +196,7 @@ async fn a_run_is_given_in_pieces() {
     fixture.hears_in_pieces(100).await;
 }
 
-// caught by: a second copy, or a frame that cannot be read, that is acknowledged when it comes
+// Catches: a second copy, or a frame that cannot be read, that is acknowledged when it comes
 #[tokio::test(start_paused = true)]
 async fn nothing_is_acknowledged_before_the_members_have_it() {
     let fixture = LargeGroup::open().await;
@@ -212,7 +212,7 @@ async fn nothing_is_acknowledged_before_the_members_have_it() {
     assert_eq!((fixture.heard().len(), fixture.acknowledged("b"), fixture.acknowledged("c")), (200, 201, 1));
 }
 
-// caught by: frames that end with their connection, or are acknowledged in the next one
+// Catches: frames that end with their connection, or are acknowledged in the next one
 #[tokio::test(start_paused = true)]
 async fn the_last_words_of_a_connection_are_given_and_not_acknowledged_in_the_next() {
     let fixture = LargeGroup::open().await;
@@ -224,7 +224,7 @@ async fn the_last_words_of_a_connection_are_given_and_not_acknowledged_in_the_ne
     assert_eq!((fixture.heard(), fixture.acknowledged("b")), (Vec::from_iter(1..=200), 100));
 }
 
-// caught by: a frame that waits before it is routed
+// Catches: a frame that waits before it is routed
 #[tokio::test(start_paused = true)]
 async fn other_nodes_do_not_wait_for_the_members_of_their_router() {
     let fixture = LargeGroup::open().await;
@@ -235,7 +235,7 @@ async fn other_nodes_do_not_wait_for_the_members_of_their_router() {
     fixture.hears_in_pieces(101).await;
 }
 
-// caught by: a queue without a bound
+// Catches: a queue without a bound
 #[tokio::test(start_paused = true)]
 async fn who_brings_more_than_may_wait_helps() {
     let fixture = LargeGroup::open().await;
@@ -247,7 +247,7 @@ async fn who_brings_more_than_may_wait_helps() {
     assert_eq!(fixture.heard(), Vec::from_iter(1..=200));
 }
 
-// caught by: two givers at a time; a lock in the place of the giver; the rest of a run that is put behind the others
+// Catches: two givers at a time; a lock in the place of the giver; the rest of a run that is put behind the others
 #[tokio::test(start_paused = true)]
 async fn a_second_thread_neither_waits_for_the_members_nor_overtakes() {
     let (fixture, go_on) = LargeGroup::held_up().await;
@@ -258,7 +258,7 @@ async fn a_second_thread_neither_waits_for_the_members_nor_overtakes() {
     assert_eq!((fixture.heard(), fixture.acknowledged("c")), (Vec::from_iter(1..=60), 11));
 }
 
-// caught by: a helper that gives beside the giver, or that nobody wakes
+// Catches: a helper that gives beside the giver, or that nobody wakes
 #[tokio::test(start_paused = true)]
 async fn who_has_to_help_sleeps_until_the_giver_is_done() {
     let (fixture, go_on) = LargeGroup::held_up().await;
@@ -292,7 +292,7 @@ async fn feed(fixture: &LargeGroup, first: usize) -> Membership {
     member
 }
 
-// caught by: what members broadcast in a delivery, if it is no part of the piece
+// Catches: what members broadcast in a delivery, if it is no part of the piece
 #[tokio::test(start_paused = true)]
 async fn what_one_member_passes_on_to_many_is_given_in_pieces() {
     let fixture = LargeGroup::open().await;
@@ -302,7 +302,7 @@ async fn what_one_member_passes_on_to_many_is_given_in_pieces() {
     assert_eq!(fixture.heard().len(), 2000);
 }
 
-// caught by: a task that makes one of them in a turn, in which a whole piece is brought
+// Catches: a task that makes one of them in a turn, in which a whole piece is brought
 #[tokio::test(start_paused = true)]
 async fn what_was_put_off_keeps_pace_with_what_comes() {
     let fixture = LargeGroup::open().await;
@@ -311,7 +311,7 @@ async fn what_was_put_off_keeps_pace_with_what_comes() {
     assert_eq!(fixture.heard().len(), 2200);
 }
 
-// caught by: a queue that stays as long as a handle does
+// Catches: a queue that stays as long as a handle does
 #[tokio::test(start_paused = true)]
 async fn what_waits_ends_with_the_scope() {
     let fixture = LargeGroup::open().await;

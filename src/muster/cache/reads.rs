@@ -49,7 +49,7 @@ impl Cache {
         self.get_in(partition, key.clone()).await
     }
 
-    /// Returns the records of `key` in the partition of `partition_term`.
+    /// Returns the records of `key` in the partition of `partition_term`. In a bag, they are in value order.
     ///
     /// # Errors
     /// Returns the same errors as [`Cache::get`].
@@ -80,7 +80,7 @@ impl Cache {
         }
     }
 
-    /// Returns the records of `key`. The key field must also be the partition field.
+    /// Returns the records of `key`, in value order in a bag. The key field must also be the partition field.
     ///
     /// # Errors
     /// Returns [`CacheError::KeyIsNotPartition`] if the cache is partitioned by another field, and otherwise

@@ -1,4 +1,4 @@
-//! The task of one life: gives what arrives to the link layer, carries out what it wants, and writes.
+//! An endpoint's event loop: feeds input to the link layer, runs its effects, and writes its output.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,44 +15,43 @@ use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId, R
 use crate::transport::patience::Patience;
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// How many arrivals are taken before their effects are carried out.
+/// The number of events processed before their effects are run.
 const BATCH: usize = 512;
-/// How long a goodbye may take.
+/// The time limit of a graceful shutdown.
 const GOODBYE: Duration = Duration::from_secs(1);
-/// How many refusals are remembered as logged, and how many of those who were not dialled are logged at all.
+/// Limits on the logged refusals that are remembered, for dialled and for inbound connections.
 const NEWS: usize = 1024;
 const NEWS_OF_STRANGERS: usize = 64;
-/// How many nodes are remembered as tried before it is known whom the start waits for.
+/// The limit on finished dial attempts that are remembered until the initial peers are known.
 const EARLY: usize = 1024;
-/// A timer that is later than this means that nobody has run, so nobody has read either.
+/// A timer that is this late indicates a process pause, during which the readers did not run either.
 const LATE: Duration = Duration::from_millis(50);
 
 pub(super) struct Seat {
     life: Arc<Shared>,
     wires: BTreeMap<RawId, Arc<Connection>>,
-    /// Who has said hello on which connection.
+    /// The name in each connection's `Hello`.
     names: BTreeMap<RawId, NodeId>,
-    /// Whom we have dialled on which connection.
+    /// The target of each outbound connection.
     dialled: BTreeMap<RawId, NodeId>,
     news: News,
-    /// Connections that are gone. Their names are kept until the effects have been carried out.
+    /// Closed connections. Their names are kept until the effects have run.
     closed: Vec<RawId>,
-    /// Connections with frames to write, and no room.
+    /// Connections that have frames to write but no capacity.
     blocked: BTreeSet<RawId>,
     arrived: VecDeque<Event>,
-    /// Room that is given back when the effects have been carried out.
+    /// Inbox permits, released once the effects have run.
     handled: Vec<OwnedSemaphorePermit>,
-    /// Nodes that were there at the start and have not been tried to the end, and how long that may take; `None` until
-    /// they are known.
+    /// The initial peers that start-up still waits for, and its timeout. `None` until those peers are known.
     untried: Option<(BTreeSet<NodeId>, Patience)>,
-    /// Those that were tried before that.
+    /// Nodes whose dial attempt finished before `untried` was set.
     early: BTreeSet<NodeId>,
     longest: Duration,
     tell: watch::Sender<Progress>,
 }
 
 impl Drop for Seat {
-    /// Also when the runtime ends the task, or a report panics.
+    /// Runs on every exit, including cancellation of the task and a panic in an effect.
     fn drop(&mut self) {
         drop(self.life.leave());
     }
@@ -93,7 +92,7 @@ impl Seat {
             self.settle();
             self.write();
             if more {
-                // the others have to run as well
+                // Let other tasks run between batches.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -104,7 +103,7 @@ impl Seat {
         }
     }
 
-    /// Waits for something to do.
+    /// Waits for an event or the next timeout.
     async fn rest(&self) {
         let timeout = self.life.links.lock().poll_timeout().map(|at| self.life.instant(at));
         let starting = *self.tell.borrow() == Progress::Starting;
@@ -120,7 +119,7 @@ impl Seat {
             () = tokio::time::sleep_until(at) => {}
         }
         if Instant::now() >= at + LATE {
-            // those who read have been kept waiting too; what they find now was not late
+            // The readers were paused too. Let them queue pending input before peers are judged silent.
             for _ in 0..3 {
                 tokio::task::yield_now().await;
             }
@@ -128,8 +127,8 @@ impl Seat {
     }
 }
 
-/// Which refusals were logged: of each node that we dial one for each cause; of those who came by themselves a few, since
-/// they may claim one name after the other.
+/// Deduplicates refusal logs: one line per dialled node and cause. Inbound connections can claim any number
+/// of names, so their lines have a fixed total limit.
 #[derive(Default)]
 struct News {
     dialled: BTreeSet<(NodeId, String)>,
@@ -148,9 +147,9 @@ impl News {
     }
 }
 
-// What comes in.
+// Input.
 impl Seat {
-    /// Gives a batch to the link layer; whether there may be more.
+    /// Feeds a batch of events to the link layer, and returns whether more are waiting.
     fn read(&mut self) -> bool {
         let life = self.life.clone();
         let mut links = life.links.lock();
@@ -160,8 +159,8 @@ impl Seat {
             let Some(arrival) = self.arrived.pop_front() else { break };
             self.take(&mut links, arrival, now);
         }
-        // after the input: what has arrived while nobody looked counts as heard; but not so late that peers that never
-        // pause put off everybody's timers
+        // Fire timers after the input, so that a peer whose packets were waiting is not judged silent.
+        // Continuous input may delay the timers by at most `LATE`.
         let more = !self.arrived.is_empty();
         if !more || links.poll_timeout().is_some_and(|due| due + LATE < now) {
             links.handle_timeout(now);
@@ -187,7 +186,7 @@ impl Seat {
                 links.handle_packet(raw, packet, now);
             }
             Event::Malformed(raw) => {
-                // counts it, and closes the connection
+                // An empty packet makes the link layer count the error and close the connection.
                 let nothing = Packet { head: Bytes::new(), body: Bytes::new() };
                 links.handle_packet(raw, nothing, now);
             }
@@ -196,7 +195,7 @@ impl Seat {
                 self.forget(raw);
             }
             Event::Tried(node) => {
-                // another connection to it may be on its way up
+                // Another connection to the node may still be in its handshake.
                 if !links.has_connection(&node) {
                     self.tried(node);
                 }
@@ -216,7 +215,7 @@ impl Seat {
         }
     }
 
-    /// The start does not wait for this node any more.
+    /// Stops waiting for `node` during start-up.
     fn tried(&mut self, node: NodeId) {
         if let Some((untried, _)) = &mut self.untried {
             untried.remove(&node);
@@ -225,10 +224,10 @@ impl Seat {
         }
     }
 
-    /// Whether the first packet may come from who it says.
+    /// Returns `false` if the packet is a `Hello` from a node other than the expected one.
     fn greeted(&mut self, raw: RawId, packet: &Packet) -> bool {
         let Some(wire) = self.wires.get(&raw) else { return true };
-        // what is no hello is for the link layer to judge
+        // The link layer handles any other first packet.
         let Some(node) = packet.hello_sender() else { return true };
         if let Some(expected) = wire.expected.as_ref().filter(|expected| **expected != node) {
             tracing::warn!(me = %self.life.node, %expected, %node, "peer claimed an unexpected name");
@@ -253,7 +252,7 @@ impl Seat {
     }
 }
 
-// What goes out.
+// Effects and output.
 impl Seat {
     fn carry_out(&mut self) {
         loop {
@@ -296,26 +295,26 @@ impl Seat {
                 if self.news.is_news(dialled, node.as_ref(), &refusal) {
                     tracing::warn!(me = %life.node, ?node, %refusal, "link refused");
                 }
-                // a name that was known is taken again, higher
+                // The node will return with a higher incarnation.
                 if matches!(refusal, Refusal::Known { .. }) {
                     return;
                 }
-                // who came by itself may be anybody: only our own attempts say whom not to dial
+                // An inbound connection can claim any name, so only a refused dial triggers the backoff.
                 if let Some(node) = dialled {
                     life.dials.lock().refused(node, life.now());
                 }
-                // but it may also be the one of the two ends that dials: the start does not wait for it
+                // The refused node may be the dialling side of the pair, so start-up must not wait for it.
                 if let Some(node) = node {
                     self.tried(node);
                 }
             }
             Effect::Superseded { live } => self.superseded(live),
-            // the incarnation was settled at once
+            // The incarnation is fixed from the start.
             Effect::Reborn => {}
         }
     }
 
-    /// A live node has our name. Found out after the start, it ends this life.
+    /// Handles another live node with this name: fails the start, or shuts down if already started.
     fn superseded(&mut self, live: Incarnation) {
         let life = &self.life;
         let starting = self.tell.send_if_modified(|progress| {
@@ -333,16 +332,16 @@ impl Seat {
             let mut links = life.links.lock();
             let peers: Vec<Peer> = links.peers().cloned().collect();
             for peer in peers {
-                // reported after this one
+                // The resulting `Down` effects run after the current effect.
                 links.disconnect(&peer, life.now());
             }
         }
-        // the router takes no further part, instead of believing that it is alone
+        // Report the other incarnation, so that the router stops instead of concluding that it is alone.
         life.inbound.peer_up(Peer::new(life.node.clone(), live));
         life.stop(Stop::Graceful);
     }
 
-    /// Reports that all nodes which were there at the start have been tried.
+    /// Reports discovery as settled once each initial peer is linked or tried, or the timeout expires.
     fn settle(&mut self) {
         if *self.tell.borrow() != Progress::Starting {
             return;
@@ -396,14 +395,14 @@ impl Seat {
         }
     }
 
-    /// Leaves in an orderly way: what is queued is still written.
+    /// Shuts down gracefully, writing the queued frames first.
     async fn goodbye(&mut self) {
         let now = self.life.now();
         self.life.links.lock().shutdown(now);
         self.write();
         let written = async {
             while self.life.connections.load(Ordering::Acquire) > 0 {
-                // connections that opened meanwhile
+                // Close connections that opened in the meantime.
                 let mut rest = VecDeque::new();
                 self.life.take(&mut rest);
                 for arrival in self.arrived.drain(..).chain(rest) {

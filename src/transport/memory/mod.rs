@@ -577,7 +577,7 @@ mod tests {
     use crate::testing::conformance::Recorder;
     use crate::transport::Terms;
 
-    // caught by: a `connect` that checks `is_gone`, which lets peers resume sessions with a dead node and
+    // Catches: a `connect` that checks `is_gone`, which lets peers resume sessions with a dead node and
     // keep them forever
     #[test]
     fn a_node_that_is_being_taken_off_does_not_connect_again() {

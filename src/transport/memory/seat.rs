@@ -1,4 +1,4 @@
-//! The task of one end: gives what arrives to the link layer, carries out what it wants, and writes.
+//! An in-memory node's event loop: feeds input to the link layer, runs its effects, and writes its output.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use crate::transport::link::{Effect, Output, RawId, Refusal, Time};
 use crate::transport::patience::Patience;
 use crate::types::NodeId;
 
-/// How many arrivals are taken before their effects are carried out.
+/// The number of arrivals processed before their effects are run.
 const BATCH: usize = 512;
-/// How late timers may be while packets keep coming.
+/// The longest that continuous input may delay timers.
 const LATE: Duration = Duration::from_millis(50);
-/// The first wait before a connection that has not led to a link is tried again; doubled up to a second.
+/// The base of the exponential redial backoff. The first redial is immediate.
 const REDIAL: Duration = Duration::from_millis(5);
 const REDIAL_MAX: Duration = Duration::from_secs(1);
 
@@ -26,26 +26,26 @@ pub(super) struct Seat {
     network: Arc<Shared>,
     end: Arc<NodeState>,
     connections: BTreeMap<RawId, Arc<Connection>>,
-    /// Whose the connections were that are gone; kept until the effects have been carried out.
+    /// The peers of closed connections, kept until the effects have run.
     closed: BTreeMap<RawId, NodeId>,
-    /// Connections with frames to write, and no room.
+    /// Connections that have frames to write but no capacity.
     blocked: BTreeSet<RawId>,
     arrived: VecDeque<Arrival>,
     late: BTreeMap<(Instant, u64), Item>,
     last_late: u64,
-    /// Who is tried again when.
+    /// The time of the next dial to each node.
     redial: BTreeMap<NodeId, Instant>,
     attempts: BTreeMap<NodeId, u32>,
-    /// Who has said no, or was told so.
+    /// Nodes whose handshake was refused by either side. They are not redialled.
     refused: BTreeSet<NodeId>,
-    /// Nodes that were there at the start and have not been tried to the end.
+    /// The initial peers that start-up still waits for.
     untried: BTreeSet<NodeId>,
     patience: Patience,
     settled: watch::Sender<bool>,
 }
 
 impl Drop for Seat {
-    /// Also when the runtime ends the task, or a report panics.
+    /// Runs on every exit, including cancellation of the task and a panic in an effect.
     fn drop(&mut self) {
         self.network.remove(&self.end);
     }
@@ -96,7 +96,7 @@ impl Seat {
             self.redial_due();
             self.write();
             if more {
-                // the others have to run as well
+                // Let other tasks run between batches.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -123,7 +123,7 @@ impl Seat {
         [timeout, late, redial, tried].into_iter().flatten().min()
     }
 
-    /// Gives a batch to the link layer; whether there may be more.
+    /// Feeds a batch of arrivals to the link layer, and returns whether more are waiting.
     fn read(&mut self) -> bool {
         let end = self.end.clone();
         let mut links = end.links.lock();
@@ -145,10 +145,11 @@ impl Seat {
                 None => self.take(&mut links, arrival.item, now),
             }
         }
-        // also if what was late has filled the batch: the bell for the inbox has rung already
+        // Check the inbox even if delayed items filled the batch, because its notification is already
+        // consumed.
         end.take(&mut self.arrived);
-        // after the input: what has arrived while nobody looked counts as heard; but not so late that peers that never
-        // pause put off everybody's timers
+        // Fire timers after the input, so that a peer whose packets were waiting is not judged silent.
+        // Continuous input may delay the timers by at most `LATE`.
         let more = !self.arrived.is_empty();
         if !more || links.poll_timeout().is_some_and(|due| due + LATE < now) {
             links.handle_timeout(now);
@@ -183,7 +184,7 @@ impl Seat {
         connection.other(connection.side(&self.end.peer.node))
     }
 
-    /// A connection is gone; its peer is tried again, soon at first.
+    /// Removes a closed connection and schedules a redial with backoff.
     fn lost(&mut self, raw: RawId) {
         self.blocked.remove(&raw);
         let Some(connection) = self.connections.remove(&raw) else { return };
@@ -210,7 +211,7 @@ impl Seat {
             self.redial.iter().filter(|(_, at)| **at <= now).map(|(node, _)| node.clone()).collect();
         for node in due {
             self.redial.remove(&node);
-            // a cut pair is connected by the network when it heals
+            // The network itself reconnects a partitioned pair when the partition heals.
             if !self.network.connect(&self.end, &node) {
                 self.attempts.remove(&node);
             }
@@ -270,12 +271,12 @@ impl Seat {
                     self.refused.insert(node);
                 }
             }
-            // the network gives each name once, and its incarnations only rise
+            // The network keeps names unique and incarnations increasing, so these cannot occur.
             Effect::Superseded { .. } | Effect::Reborn => {}
         }
     }
 
-    /// Reports that all nodes which were there at the start have been tried.
+    /// Reports discovery as settled once each initial peer is linked or tried, or the timeout expires.
     fn settle(&mut self) {
         if *self.settled.borrow() {
             return;
@@ -337,7 +338,7 @@ impl Seat {
         }
     }
 
-    /// Leaves in an orderly way: what is queued is still written.
+    /// Shuts down gracefully, writing the queued frames first.
     fn goodbye(&mut self) {
         let now = self.end.now();
         self.end.links.lock().shutdown(now);

@@ -1,4 +1,4 @@
-//! The task of one node: gives what comes from NATS to the link layer, carries out what it wants, and writes.
+//! A NATS node's event loop: feeds messages to the link layer, runs its effects, and publishes its output.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -24,18 +24,18 @@ use super::{NatsLimits, Subscriptions, within};
 use crate::transport::link::{Effect, Packet, RawId, Refusal, Time};
 use crate::types::{Incarnation, Peer};
 
-/// How many messages are taken from a subscription at a time.
+/// The number of messages taken from a subscription per poll.
 const BATCH: usize = 64;
-/// How often the state of the client is looked at, in case that it does not report.
+/// The interval for polling the client's connection state, in case the client reports no events.
 const LOOK: Duration = Duration::from_millis(50);
-/// What the link layer puts in front of a frame, and what its own words take at most.
+/// An upper bound in bytes on the link layer's frame prefix and on its control packets.
 const PACKET_EXTRA: usize = 4096;
 
 pub(super) struct Connection {
     pub(super) wire: RawConnection,
-    /// Of the other end, by lane.
+    /// The peer's subjects, by lane.
     pub(super) subjects: [Subject; 3],
-    /// Where the server answers if the other end does not listen.
+    /// The reply subject on which the server reports that the peer has no subscription.
     pub(super) nobody: Subject,
 }
 
@@ -44,11 +44,11 @@ pub(super) struct Seat {
     pub(super) client: Client,
     pub(super) subjects: Subjects,
     pub(super) directory: Directory,
-    /// Where this node is told that a peer is not there.
+    /// The prefix of the connections' reply subjects.
     pub(super) nobody: String,
     pub(super) ears: Subscriptions,
     pub(super) arrived: VecDeque<Message>,
-    /// A subscription has ended: the client is closed.
+    /// Set when a subscription ends, which means that the client was closed.
     pub(super) deaf: bool,
     pub(super) limits: NatsLimits,
     pub(super) longest_packet: usize,
@@ -60,13 +60,13 @@ pub(super) struct Seat {
     pub(super) keys: BTreeMap<Key, RawId>,
     pub(super) lives: BTreeMap<InstanceId, RawId>,
     pub(super) graves: BTreeMap<Key, (Subject, Time)>,
-    /// How much may be on the way to a life at first, where more was too much.
+    /// Reduced initial send windows, in bytes, for instances that dropped messages.
     pub(super) slow: BTreeMap<InstanceId, u32>,
-    /// Connections with something to write, and no room.
+    /// Connections that have output but no capacity.
     pub(super) blocked: BTreeSet<RawId>,
-    /// Connections of which something was taken.
+    /// Connections that have received data and may owe credit.
     pub(super) touched: BTreeSet<RawId>,
-    /// Connections that are no link yet, and when their other ends are asked next.
+    /// Connections whose handshake is incomplete, by the time of their next probe.
     pub(super) unlinked: BTreeSet<(Time, RawId)>,
     pub(super) packets: Vec<Packet>,
     pub(super) outbox: VecDeque<OutboundMessage>,
@@ -77,7 +77,7 @@ pub(super) struct Seat {
 }
 
 impl Drop for Seat {
-    /// Also when the runtime ends the task, or a report panics.
+    /// Runs on every exit, including cancellation of the task and a panic in an effect.
     fn drop(&mut self) {
         self.end.leave();
     }
@@ -157,7 +157,7 @@ impl Seat {
             self.attend();
             self.write();
             if more {
-                // the others have to run as well
+                // Let other tasks run between batches.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -165,7 +165,7 @@ impl Seat {
         }
     }
 
-    /// Why a start cannot come to its end, if that is so.
+    /// Returns the reason why start-up cannot complete, if any.
     fn hopeless(&self) -> Option<&'static str> {
         if *self.progress.borrow() != Progress::Starting {
             return None;
@@ -184,7 +184,7 @@ impl Seat {
         due.map_or(look, |at| self.end.instant(at).min(look))
     }
 
-    /// Until something comes, is to be written, or is due.
+    /// Waits for network progress, a wake-up, or `until`.
     async fn wait(&mut self, until: Instant) {
         let end = self.end.clone();
         tokio::select! {
@@ -195,7 +195,7 @@ impl Seat {
         }
     }
 
-    /// Takes what has come, and hands the client what it takes.
+    /// Sends queued messages and receives new ones. Ready if either made progress.
     fn poll_network(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let sent = self.push(context);
         let mut heard = false;
@@ -207,14 +207,14 @@ impl Seat {
         if sent || heard { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Hands messages to the client until it is full; whether any.
+    /// Passes messages to the client until it is full, and returns whether the outbox shrank.
     fn push(&mut self, context: &mut Context<'_>) -> bool {
         let mut any = false;
         while !self.outbox.is_empty() {
             match Pin::new(&mut self.client).poll_ready(context) {
                 Poll::Pending => return any,
                 Poll::Ready(Err(_)) => {
-                    // closed for good
+                    // The client is permanently closed.
                     self.outbox.clear();
                     self.outbox_bytes = 0;
                     return true;
@@ -231,7 +231,7 @@ impl Seat {
                     count(&counters.messages_out, 1);
                     count(&counters.bytes_out, len);
                 }
-                // the server has become smaller: the other end finds a gap
+                // The server's payload limit has shrunk. The peer will detect the gap.
                 Err(_) => count(&counters.errors, 1),
             }
         }
@@ -263,9 +263,9 @@ fn listen(
     heard
 }
 
-// What follows from what has come.
+// Effects and timers.
 impl Seat {
-    /// Looks whether NATS is there.
+    /// Detects a lost or restored connection to NATS.
     fn look(&mut self) {
         let connected = self.client.connection_state() == State::Connected && !self.deaf;
         let connects = self.client.statistics().connects.load(Ordering::Relaxed);
@@ -273,7 +273,7 @@ impl Seat {
             self.online = false;
             count(&self.end.signals.counters.disconnects, 1);
             tracing::warn!(node = %self.end.links.lock().me(), "the connection to NATS was lost");
-            // what is on its way may come, or not
+            // Messages in flight may have been lost, so close all raw connections.
             for raw in self.connections.keys().copied().collect::<Vec<_>>() {
                 self.close(raw, false);
             }
@@ -292,7 +292,7 @@ impl Seat {
         self.end.signals.counters.connected.store(self.online, Ordering::Relaxed);
     }
 
-    /// Says to all that this node is there, or that it is not.
+    /// Publishes this node's presence or departure to all nodes.
     pub(super) fn announce(&mut self, word: PresenceKind) {
         let presence = self.directory.presence(word, self.linked());
         self.publish(self.subjects.presence(), Envelope::Presence(presence).encode());
@@ -350,13 +350,13 @@ impl Seat {
         count(&self.end.signals.counters.refused, 1);
         let Some(connection) = self.connections.get(&raw) else { return };
         tracing::warn!(node = %connection.wire.node, %refusal, "link refused");
-        // after that one it comes back under a higher incarnation
+        // After `Known`, the node returns with a higher incarnation.
         if !matches!(refusal, Refusal::Known { .. }) {
             self.directory.refused(connection.wire.instance);
         }
     }
 
-    /// What time has made necessary.
+    /// Sends the announcements, dials and probes that are due, and completes start-up.
     fn attend(&mut self) {
         let now = self.end.now();
         if !self.online {
@@ -377,14 +377,14 @@ impl Seat {
             self.announce(PresenceKind::Beat);
         }
         if self.directory.settled(now) {
-            // from now on others know it in this life
+            // Peers now rely on this incarnation, so it must not change again.
             self.end.links.lock().settle();
             self.end.inbound.discovery_settled();
             self.progress.send_replace(Progress::Started);
         }
     }
 
-    /// Another node has the name: nothing of this one is left, as far as the others are concerned.
+    /// Shuts down because another live node has this name.
     async fn give_up(&mut self, live: Incarnation) {
         if *self.progress.borrow() == Progress::Starting {
             self.progress.send_replace(Progress::Superseded(live));
@@ -394,13 +394,13 @@ impl Seat {
         let (me, peers) = {
             let mut links = self.end.links.lock();
             let peers = links.peers().cloned().collect::<Vec<Peer>>();
-            // from here on nothing is taken any more; the goodbyes are written below
+            // Reject further frames. `goodbye` writes the closing packets.
             links.shutdown(self.end.now());
             (links.me().node.clone(), peers)
         };
-        // before the goodbye, which may take long
+        // Inform the router first, because `goodbye` can be slow.
         if *self.progress.borrow() == Progress::Started {
-            // the router takes no further part, instead of believing that it is alone
+            // Report the other incarnation, so that the router stops instead of concluding that it is alone.
             self.end.inbound.peer_up(Peer::new(me, live));
         }
         for peer in peers {
@@ -410,7 +410,7 @@ impl Seat {
         self.goodbye().await;
     }
 
-    /// Leaves in an orderly way: what is queued is still written, as long as the others take it.
+    /// Shuts down gracefully, writing the queued frames for up to `shutdown_timeout`.
     async fn goodbye(&mut self) {
         self.leaving = true;
         self.end.links.lock().shutdown(self.end.now());
@@ -435,7 +435,7 @@ impl Seat {
                 if self.outbox.is_empty() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
-            // the name is free before anyone can ask for it
+            // Unsubscribe before the flush, so that the name is free when shutdown returns.
             let ears = [&mut self.ears.name, &mut self.ears.inbox, &mut self.ears.presence];
             for ear in ears {
                 ear.unsubscribe().await.ok();

@@ -277,7 +277,7 @@ impl Shared {
 mod tests {
     use super::*;
 
-    // caught by: letting a panic in the callback end the client's event task
+    // Catches: letting a panic in the callback end the client's event task
     #[test]
     fn a_callback_that_panics_keeps_nobody_from_hearing() {
         let on_event: OnEvent = Arc::new(|_| panic!("in a callback"));

@@ -1,9 +1,11 @@
-//! One life of a node on the mesh: the links under their lock, and the one rule about threads.
+//! The shared state of one running TCP transport: the link layer behind a lock, and the rule for running its
+//! effects.
 //!
-//! Any task may bring input. Whoever brings it carries out what follows, if nobody is doing so; otherwise the
-//! one who does takes it along. So reports have an order and never overlap, no frame waits for another task, and
-//! the lock is free while the router is told. While reports are being made nothing is written: a packet that
-//! says "my router knows" must not leave before the router knows.
+//! Any task may feed input to the link layer. That task then runs the resulting effects, unless another task
+//! is already running effects and will pick them up (a combining lock). Calls to the router are therefore
+//! ordered and never overlap, a frame needs no hand-off to another task, and the lock is not held during a
+//! call. Nothing is written while effects run, because an acknowledgement must not be sent before the router
+//! has received the frame.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -27,15 +29,14 @@ use crate::transport::rooms::Rooms;
 use crate::transport::{Frame, Inbound, SendError, TransportError};
 use crate::types::{Incarnation, NodeId, Peer};
 
-/// How much is taken from the links at once for one connection, in bytes: what comes after it waits no longer
-/// than this takes to write.
+/// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
 const OUTPUT_BYTES: usize = 128 << 10;
-/// And in frames.
+/// The frames taken from the link layer per write.
 const OUTPUT_PACKETS: usize = 1024;
-/// How many messages of the mesh may wait for its task; more are dropped and counted.
+/// The limit on discovery messages queued for the mesh task. Further ones are dropped and counted.
 const MAX_MESSAGES: usize = 1024;
 
-/// How far a life has come. Its sender is gone when all tasks have ended.
+/// The transport's lifecycle phase. The channel closes when all tasks have ended.
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
     Starting,
@@ -44,16 +45,16 @@ pub(super) enum Phase {
     Superseded(Incarnation),
 }
 
-/// Held by every task of a life.
+/// Held by each of the transport's tasks.
 pub(super) type Alive = Arc<watch::Sender<Phase>>;
 
-/// Something for the task of the mesh.
+/// An input for the mesh task.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The node may have got or lost its connection.
+    /// The node's connection state may have changed.
     Check(NodeId),
     Message(NodeId, Bytes),
-    /// The incarnation is higher than before.
+    /// The local incarnation was raised.
     Reborn,
 }
 
@@ -62,34 +63,34 @@ pub(super) struct State {
     pub(super) connections: BTreeMap<RawId, Arc<Connection>>,
     pub(super) events: Vec<Event>,
     messages: usize,
-    /// Somebody carries out effects. If nobody does, there are none.
+    /// True while a task is running effects. If false, no effects are pending.
     running: bool,
-    /// Connections that wanted to write while effects were carried out.
+    /// Connections that tried to write while effects were running.
     hungry: BTreeSet<RawId>,
     last_raw: u64,
-    /// When the task of the mesh wakes by itself.
+    /// The time at which the mesh task's timer fires.
     pub(super) alarm: Option<Time>,
-    /// The name is lost: everybody is reported down, then this life ends.
+    /// The incarnation that took this node's name. All peers are reported down, then the transport stops.
     expelled: Option<Incarnation>,
 }
 
-/// See the module.
+/// The state shared by the transport's tasks.
 pub(super) struct Mesh {
     pub(super) settings: Arc<Settings>,
     pub(super) inbound: Inbound,
     pub(super) counters: Arc<Counters>,
     pub(super) state: Mutex<State>,
-    /// Wakes the task of the mesh.
+    /// Wakes the mesh task.
     pub(super) wake: Notify,
-    /// Who is known, as discovery has it.
+    /// The members known to discovery.
     pub(super) members: Mutex<Arc<[MemberInfo]>>,
-    /// Told when reports have come to an end.
+    /// Notified when all pending effects have run.
     quiet: Notify,
     pub(super) stop: watch::Sender<bool>,
     pub(super) phase: watch::Receiver<Phase>,
     pub(super) local: OnceLock<SocketAddr>,
     pub(super) rooms: Rooms,
-    /// A report has panicked.
+    /// Set if an effect panicked.
     broken: AtomicBool,
     epoch: Instant,
 }
@@ -141,7 +142,7 @@ impl Mesh {
         self.epoch + at
     }
 
-    /// Asks all tasks to end, with a goodbye.
+    /// Asks all tasks to shut down gracefully.
     pub(super) fn stop(&self) {
         self.stop.send_replace(true);
     }
@@ -155,18 +156,19 @@ impl Mesh {
         self.phase.has_changed().is_err()
     }
 
-    /// Returns when this life was asked to end.
+    /// Waits until a stop is requested.
     pub(super) async fn stopped(&self) {
         let mut stop = self.stop.subscribe();
-        // the sender is in `self`
+        // This cannot fail, because `self` owns the sender.
         let _ = stop.wait_for(|stop| *stop).await;
     }
 }
 
-// Inputs, and what follows.
+// Inputs and effects.
 impl Mesh {
-    /// Gives input to the links and carries out what follows, unless somebody else is doing so already: then
-    /// they do. Must not be called by who was called by the router.
+    /// Feeds input to the link layer and runs the effects, unless another task is already running effects.
+    ///
+    /// Must not be called from `send` or `try_send`, because the effects would re-enter the router.
     pub(super) fn input<T>(&self, give: impl FnOnce(&mut State, Time) -> T) -> T {
         let mut state = self.state.lock();
         let given = give(&mut state, self.now());
@@ -174,8 +176,8 @@ impl Mesh {
         given
     }
 
-    /// The same, and returns when all that follows has been reported, so that the one who reads waits for the
-    /// router and what has been read does not pile up.
+    /// Like [`Mesh::input`], but waits until the effects have run. This applies backpressure from the router
+    /// to the reading task.
     pub(super) async fn input_and_wait(&self, give: impl FnOnce(&mut State, Time)) {
         let quiet = {
             let mut state = self.state.lock();
@@ -184,7 +186,7 @@ impl Mesh {
                 self.carry_out(state);
                 return;
             }
-            // under the lock, so that the end of the reports is not missed
+            // Register under the lock, so that the notification cannot be missed.
             self.quiet.notified()
         };
         quiet.await;
@@ -220,7 +222,7 @@ impl Mesh {
         }
     }
 
-    /// In order; frames that one peer sent in a row are reported together.
+    /// Runs effects in order. Consecutive frames from one peer are delivered as a batch.
     fn effects(&self, effects: VecDeque<Effect>) {
         let mut effects = effects.into_iter().peekable();
         while let Some(effect) = effects.next() {
@@ -295,37 +297,37 @@ impl Mesh {
         let now = self.now();
         let peers: Vec<Peer> = state.links.peers().cloned().collect();
         for peer in peers {
-            // reported after this one
+            // The resulting `Down` effects run after the current effect.
             state.links.disconnect(&peer, now);
         }
         let me = state.links.me().node.clone();
         drop(state);
-        // the router takes no further part, instead of believing that it is alone
+        // Report the other incarnation, so that the router stops instead of concluding that it is alone.
         self.inbound.peer_up(Peer::new(me, live));
         tracing::error!(me = %self.settings.node, %live, "another live node has this name; shutting down");
         self.wake.notify_one();
     }
 
-    /// To whom this life has lost its name.
+    /// Returns the incarnation that took this node's name, if any.
     pub(super) fn expelled(&self) -> Option<Incarnation> {
         self.state.lock().expelled
     }
 }
 
-/// On the way out of a report, also when the router has panicked in it.
+/// Stops the transport if an effect panics.
 struct Ended<'a>(&'a Mesh);
 
 impl Drop for Ended<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // this life cannot tell what was reported: it ends
+            // It is unknown which effects reached the router, so the transport cannot continue.
             self.0.broken.store(true, Ordering::Release);
             self.0.stop();
         }
     }
 }
 
-/// The connections with something to write whose writers are to be woken: those that are not awake for it already.
+/// Returns the connections that have output and whose writers have not been woken yet.
 fn dirty(state: &mut State) -> SmallVec<[Arc<Connection>; 4]> {
     let mut dirty = SmallVec::new();
     while let Some(raw) = state.links.poll_dirty() {
@@ -342,7 +344,7 @@ fn dirty(state: &mut State) -> SmallVec<[Arc<Connection>; 4]> {
     dirty
 }
 
-/// Whether the task of the mesh would sleep too long.
+/// Returns `true` if the link layer's next timeout is due before the mesh task's timer.
 fn is_early(state: &State) -> bool {
     match (state.links.poll_timeout(), state.alarm) {
         (Some(due), Some(alarm)) => due < alarm,
@@ -353,14 +355,14 @@ fn is_early(state: &State) -> bool {
 
 // Connections.
 impl Mesh {
-    /// From now on the incarnation stays; who this node is.
+    /// Fixes the local incarnation and returns the local peer.
     pub(super) fn settle(&self) -> Peer {
         let mut state = self.state.lock();
         state.links.settle();
         state.links.me().clone()
     }
 
-    /// A connection whose other end has proved to be `node`; `None` if there may be no more of them.
+    /// Registers a connection that has authenticated as `node`. Returns `None` at the connection limit.
     pub(super) fn open(&self, node: NodeId, advertise: SocketAddr) -> Option<Arc<Connection>> {
         self.input(|state, now| {
             if state.connections.len() >= self.settings.limits.connections {
@@ -375,7 +377,7 @@ impl Mesh {
         })
     }
 
-    /// It is gone.
+    /// Removes a closed connection.
     pub(super) fn closed(&self, connection: &Connection) {
         self.input(|state, now| {
             state.links.handle_closed(connection.raw, now);
@@ -385,8 +387,8 @@ impl Mesh {
         connection.end_now();
     }
 
-    /// What a connection has brought. The messages of the mesh come after what the packets have led to: the first
-    /// ones of a link are often read together with the packet that makes it one.
+    /// Handles one read. Discovery messages are queued after the packets' effects have run, because a link's
+    /// first messages often arrive in the same read as the packet that completes its handshake.
     pub(super) async fn received(&self, connection: &Connection, read: &mut Read) {
         if !read.packets.is_empty() {
             self.input_and_wait(|state, now| {
@@ -412,7 +414,7 @@ impl Mesh {
         self.wake.notify_one();
     }
 
-    /// Takes what is to be written. It comes in the order of urgency, and not too much at once.
+    /// Moves a bounded amount of output into `into`, most urgent first.
     pub(super) fn output(&self, connection: &Connection, into: &mut Batch) -> Polled {
         let mut state = self.state.lock();
         connection.woken.store(false, Ordering::Relaxed);
@@ -420,7 +422,7 @@ impl Mesh {
             state.hungry.insert(connection.raw);
             return Polled::Later;
         }
-        // the link's own words are few, and come before the frames
+        // Link control packets are few and precede the frames.
         loop {
             match state.links.poll_output(connection.raw, false) {
                 Output::Packet(packet) => into.packet(packet),
@@ -445,7 +447,7 @@ impl Mesh {
         if into.is_empty() { Polled::Idle } else { Polled::More }
     }
 
-    /// Says goodbye to everybody: what is queued is still written, within bounds of time.
+    /// Shuts down all links. Queued frames are still written, within a time limit.
     pub(super) fn goodbye(&self) {
         if self.broken.load(Ordering::Acquire) {
             let mut state = self.state.lock();
@@ -460,7 +462,7 @@ impl Mesh {
         self.rooms.close();
     }
 
-    /// Gives a message of the mesh to the connection of a node; lost if there is none.
+    /// Queues a discovery message for `node`. The message is lost if there is no connection.
     pub(super) fn tell(&self, node: &NodeId, message: Bytes) {
         let connection = {
             let state = self.state.lock();
@@ -478,23 +480,23 @@ impl Mesh {
     }
 }
 
-/// What one look at a connection has brought.
+/// The records decoded from one read of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Read {
     pub(super) packets: Vec<Packet>,
     pub(super) messages: VecDeque<Bytes>,
 }
 
-/// What [`Mesh::output`] has to say besides packets.
+/// The writer's next step after [`Mesh::output`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Polled {
-    /// Write, then ask again.
+    /// Write the batch, then poll again.
     More,
-    /// Nothing; the connection is woken when there is.
+    /// There is no output. The writer is woken when there is.
     Idle,
-    /// Reports are being made; the connection is woken when they are done.
+    /// Effects are running. The writer is woken when they have finished.
     Later,
-    /// Write what is there, then close.
+    /// Write the batch, then close the connection.
     Closed,
 }
 
@@ -504,7 +506,7 @@ impl Mesh {
         let mut state = self.state.lock();
         state.links.try_send_at(to, frame, || self.now())?;
         if state.running {
-            // whoever carries out effects lets it be written afterwards
+            // The task that is running effects wakes the writers when it has finished.
             return Ok(());
         }
         let writers = dirty(&mut state);
@@ -519,7 +521,7 @@ impl Mesh {
         Ok(())
     }
 
-    /// The failure of a start, in words.
+    /// Returns the error for a failed start.
     pub(super) fn failure(&self) -> TransportError {
         let node = self.settings.node.clone();
         match self.phase.borrow().clone() {
