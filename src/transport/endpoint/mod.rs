@@ -20,7 +20,7 @@
 
 mod connection;
 mod dials;
-mod seat;
+mod event_loop;
 mod shared;
 
 use std::fmt;
@@ -136,7 +136,7 @@ impl Endpoint {
                 progress.clone(),
                 self.max_connections,
             ));
-            runtime.spawn(seat::Seat::new(shared.clone(), &self.config, progress_tx).run());
+            runtime.spawn(event_loop::EventLoop::new(shared.clone(), &self.config, progress_tx).run());
             current.shared = Some(shared.clone());
             (shared, progress)
         };

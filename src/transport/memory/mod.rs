@@ -21,8 +21,8 @@
 //! Requires a Tokio runtime of either flavour with the time driver enabled. A paused clock is supported.
 
 mod connection;
+mod event_loop;
 mod faults;
-mod seat;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -522,7 +522,7 @@ impl Transport for MemoryTransport {
             }
             let (end, untried) = shared.add(&node, inbound, settled.clone())?;
             *running = Some(end.clone());
-            runtime.spawn(seat::Seat::new(shared.clone(), end.clone(), untried, settle).run());
+            runtime.spawn(event_loop::EventLoop::new(shared.clone(), end.clone(), untried, settle).run());
             end
         };
         let mut guard = StartGuard(shared, Some(end.clone()));

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::builder::{Settings, Source};
 use super::directory::{Directory, DirectoryConfig};
 use super::envelope::{Envelope, Key, Presence, PresenceKind};
-use super::seat::Seat;
+use super::event_loop::EventLoop;
 use super::shared::{Progress, Shared, Signals};
 use super::subject::{InstanceId, Subjects};
 use super::{Inner, Subscriptions, connection, envelope, failed, within};
@@ -71,12 +71,19 @@ impl Inner {
         let (started, progress) = watch::channel(Progress::Starting);
         let end = Arc::new(Shared::new(links, inbound, signals, progress));
         let subscriptions = Subscriptions { inbox, presence, name };
-        let seat =
-            Seat::new(end.clone(), client, subjects, (directory, instance), subscriptions, limits, started);
-        let mut seat = seat.longest_packet(link.max_frame);
-        seat.arrived = early;
+        let event_loop = EventLoop::new(
+            end.clone(),
+            client,
+            subjects,
+            (directory, instance),
+            subscriptions,
+            limits,
+            started,
+        );
+        let mut event_loop = event_loop.longest_packet(link.max_frame);
+        event_loop.arrived = early;
         self.running.lock().end = Some(end.clone());
-        tokio::spawn(seat.run());
+        tokio::spawn(event_loop.run());
         Ok(end)
     }
 

@@ -50,10 +50,10 @@ mod builder;
 mod connection;
 mod directory;
 mod envelope;
+mod event_loop;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod join;
-mod seat;
 mod shared;
 mod subject;
 mod traffic;

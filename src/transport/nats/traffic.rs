@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::connection::{Broken, MIN_MESSAGE, PROBE, RawConnection};
 use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, PresenceKind};
-use super::seat::{Connection, Seat};
+use super::event_loop::{Connection, EventLoop};
 use super::shared::{Progress, count};
 use super::subject::{InstanceId, connection_of_reply};
 use crate::transport::Lane;
@@ -40,7 +40,7 @@ enum Filled {
 }
 
 // Input.
-impl Seat {
+impl EventLoop {
     /// Processes a batch of received messages, and returns whether more are waiting.
     pub(super) fn read(&mut self) -> bool {
         for _ in 0..BATCH {
@@ -121,7 +121,7 @@ impl Seat {
 
     /// Closes the instance's connection if it dates from before `epoch`.
     fn close_old(&mut self, instance: InstanceId, epoch: u64) {
-        let Some(raw) = self.lives.get(&instance).copied() else { return };
+        let Some(raw) = self.instances.get(&instance).copied() else { return };
         if self.connections.get(&raw).is_some_and(|connection| connection.wire.epoch < epoch) {
             self.forget(raw);
             self.end.links.lock().handle_closed(raw, self.end.now());
@@ -162,7 +162,7 @@ impl Seat {
         if !self.directory.knows(from.instance) {
             return;
         }
-        if let Some(old) = self.lives.get(&from.instance).copied() {
+        if let Some(old) = self.instances.get(&from.instance).copied() {
             if self.connections.get(&old).is_some_and(|old| old.wire.key.dialer == dialer) {
                 return;
             }
@@ -218,7 +218,7 @@ impl Seat {
 }
 
 // Connections.
-impl Seat {
+impl EventLoop {
     fn connection(&mut self, key: Key) -> Option<&mut Connection> {
         self.connections.get_mut(self.keys.get(&key)?)
     }
@@ -234,9 +234,9 @@ impl Seat {
         wire.windows(ours, max_window, window);
         self.directory.opened(instance);
         self.keys.insert(key, raw);
-        self.lives.insert(instance, raw);
-        let nobody = format!("{}{}", self.nobody, raw.0).into();
-        self.connections.insert(raw, Connection { wire, subjects, nobody });
+        self.instances.insert(instance, raw);
+        let reply_to = format!("{}{}", self.reply_to, raw.0).into();
+        self.connections.insert(raw, Connection { wire, subjects, reply_to });
         self.unlinked.insert((self.end.now() + PROBE, raw));
         self.end.links.lock().handle_opened(raw, self.end.now());
     }
@@ -271,11 +271,12 @@ impl Seat {
     fn send_close(&mut self, raw: RawId) {
         let Some(connection) = self.connections.get(&raw) else { return };
         let (key, [to, ..]) = (connection.wire.key, connection.subjects.clone());
-        if self.graves.len() >= MAX_CLOSED {
-            let oldest = self.graves.iter().min_by_key(|(_, (_, sent_at))| *sent_at).map(|(key, _)| *key);
-            oldest.and_then(|oldest| self.graves.remove(&oldest));
+        if self.recently_closed.len() >= MAX_CLOSED {
+            let oldest =
+                self.recently_closed.iter().min_by_key(|(_, (_, sent_at))| *sent_at).map(|(key, _)| *key);
+            oldest.and_then(|oldest| self.recently_closed.remove(&oldest));
         }
-        self.graves.insert(key, (to.clone(), self.end.now()));
+        self.recently_closed.insert(key, (to.clone(), self.end.now()));
         self.publish(to, Envelope::Close { key }.encode());
     }
 
@@ -283,7 +284,7 @@ impl Seat {
     fn repeat_close(&mut self, key: Key) {
         let now = self.end.now();
         let Some((to, sent_at)) =
-            self.graves.get_mut(&key).filter(|(_, sent_at)| now >= *sent_at + CLOSE_REPEAT_INTERVAL)
+            self.recently_closed.get_mut(&key).filter(|(_, sent_at)| now >= *sent_at + CLOSE_REPEAT_INTERVAL)
         else {
             return;
         };
@@ -295,8 +296,8 @@ impl Seat {
     fn forget(&mut self, raw: RawId) {
         let Some(Connection { wire, .. }) = self.connections.remove(&raw) else { return };
         self.keys.remove(&wire.key);
-        if self.lives.get(&wire.instance) == Some(&raw) {
-            self.lives.remove(&wire.instance);
+        if self.instances.get(&wire.instance) == Some(&raw) {
+            self.instances.remove(&wire.instance);
         }
         self.blocked.remove(&raw);
         self.touched.remove(&raw);
@@ -305,7 +306,7 @@ impl Seat {
 }
 
 // Output.
-impl Seat {
+impl EventLoop {
     pub(super) fn publish(&mut self, subject: Subject, payload: Bytes) {
         self.publish_with(subject, None, payload);
     }
@@ -347,9 +348,9 @@ impl Seat {
             }
             drop(links);
             self.unlinked.insert((now + PROBE, raw));
-            let (probe, nobody) = (connection.wire.probe_message(), connection.nobody.clone());
+            let (probe, reply_to) = (connection.wire.probe_message(), connection.reply_to.clone());
             let [to, ..] = connection.subjects.clone();
-            self.publish_with(to, Some(nobody), probe);
+            self.publish_with(to, Some(reply_to), probe);
         }
     }
 
@@ -358,8 +359,8 @@ impl Seat {
         let now = self.end.now();
         let Some(connection) = self.connections.get_mut(&raw) else { return };
         if let Some(probe) = connection.wire.probe(now) {
-            let ([to, ..], nobody) = (connection.subjects.clone(), connection.nobody.clone());
-            self.publish_with(to, Some(nobody), probe);
+            let ([to, ..], reply_to) = (connection.subjects.clone(), connection.reply_to.clone());
+            self.publish_with(to, Some(reply_to), probe);
         }
     }
 
@@ -382,7 +383,7 @@ impl Seat {
             while let Some(next) = connection.wire.next_message(message, closed) {
                 messages.push(next);
             }
-            let (subjects, nobody) = (connection.subjects.clone(), connection.nobody.clone());
+            let (subjects, reply_to) = (connection.subjects.clone(), connection.reply_to.clone());
             let waits = connection.wire.pending() > 0 || !connection.wire.has_capacity(message);
             for (lane, bytes) in messages {
                 let [control, data, bulk] = &subjects;
@@ -391,7 +392,7 @@ impl Seat {
                     Lane::Data => data,
                     Lane::Bulk => bulk,
                 };
-                self.publish_with(to.clone(), Some(nobody.clone()), bytes);
+                self.publish_with(to.clone(), Some(reply_to.clone()), bytes);
             }
             match filled {
                 Filled::Closed => {

@@ -66,7 +66,7 @@ pub(super) struct State {
     /// True while a task is running effects. If false, no effects are pending.
     running: bool,
     /// Connections that tried to write while effects were running.
-    hungry: BTreeSet<RawId>,
+    waiting_writers: BTreeSet<RawId>,
     last_raw: u64,
     /// The time at which the mesh task's timer fires.
     pub(super) alarm: Option<Time>,
@@ -111,7 +111,7 @@ impl Mesh {
             events: Vec::new(),
             messages: 0,
             running: false,
-            hungry: BTreeSet::new(),
+            waiting_writers: BTreeSet::new(),
             last_raw: 0,
             alarm: None,
             expelled: None,
@@ -169,19 +169,19 @@ impl Mesh {
     /// Feeds input to the link layer and runs the effects, unless another task is already running effects.
     ///
     /// Must not be called from `send` or `try_send`, because the effects would re-enter the router.
-    pub(super) fn input<T>(&self, give: impl FnOnce(&mut State, Time) -> T) -> T {
+    pub(super) fn input<T>(&self, apply: impl FnOnce(&mut State, Time) -> T) -> T {
         let mut state = self.state.lock();
-        let given = give(&mut state, self.now());
+        let result = apply(&mut state, self.now());
         self.carry_out(state);
-        given
+        result
     }
 
     /// Like [`Mesh::input`], but waits until the effects have run. This applies backpressure from the router
     /// to the reading task.
-    pub(super) async fn input_and_wait(&self, give: impl FnOnce(&mut State, Time)) {
+    pub(super) async fn input_and_wait(&self, apply: impl FnOnce(&mut State, Time)) {
         let quiet = {
             let mut state = self.state.lock();
-            give(&mut state, self.now());
+            apply(&mut state, self.now());
             if !state.running {
                 self.carry_out(state);
                 return;
@@ -197,7 +197,7 @@ impl Mesh {
             return;
         }
         state.running = true;
-        let _ended = Ended(self);
+        let _guard = PanicGuard(self);
         loop {
             let effects = state.links.take_effects();
             if effects.is_empty() {
@@ -209,8 +209,8 @@ impl Mesh {
         }
         state.running = false;
         let mut writers = dirty(&mut state);
-        let hungry = std::mem::take(&mut state.hungry);
-        writers.extend(hungry.iter().filter_map(|raw| state.connections.get(raw).cloned()));
+        let waiting_writers = std::mem::take(&mut state.waiting_writers);
+        writers.extend(waiting_writers.iter().filter_map(|raw| state.connections.get(raw).cloned()));
         let alarm = is_early(&state) || !state.events.is_empty();
         drop(state);
         self.quiet.notify_waiters();
@@ -315,9 +315,9 @@ impl Mesh {
 }
 
 /// Stops the transport if an effect panics.
-struct Ended<'a>(&'a Mesh);
+struct PanicGuard<'a>(&'a Mesh);
 
-impl Drop for Ended<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             // It is unknown which effects reached the router, so the transport cannot continue.
@@ -419,7 +419,7 @@ impl Mesh {
         let mut state = self.state.lock();
         connection.woken.store(false, Ordering::Relaxed);
         if state.running {
-            state.hungry.insert(connection.raw);
+            state.waiting_writers.insert(connection.raw);
             return Polled::Later;
         }
         // Link control packets are few and precede the frames.

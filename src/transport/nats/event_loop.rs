@@ -27,7 +27,7 @@ use crate::types::{Incarnation, Peer};
 /// The number of messages taken from a subscription per poll.
 const BATCH: usize = 64;
 /// The interval for polling the client's connection state, in case the client reports no events.
-const LOOK: Duration = Duration::from_millis(50);
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An upper bound in bytes on the link layer's frame prefix and on its control packets.
 const PACKET_EXTRA: usize = 4096;
 
@@ -36,20 +36,20 @@ pub(super) struct Connection {
     /// The peer's subjects, by lane.
     pub(super) subjects: [Subject; 3],
     /// The reply subject on which the server reports that the peer has no subscription.
-    pub(super) nobody: Subject,
+    pub(super) reply_to: Subject,
 }
 
-pub(super) struct Seat {
+pub(super) struct EventLoop {
     pub(super) end: Arc<Shared>,
     pub(super) client: Client,
     pub(super) subjects: Subjects,
     pub(super) directory: Directory,
     /// The prefix of the connections' reply subjects.
-    pub(super) nobody: String,
-    pub(super) ears: Subscriptions,
+    pub(super) reply_to: String,
+    pub(super) subscriptions: Subscriptions,
     pub(super) arrived: VecDeque<Message>,
     /// Set when a subscription ends, which means that the client was closed.
-    pub(super) deaf: bool,
+    pub(super) client_closed: bool,
     pub(super) limits: NatsLimits,
     pub(super) longest_packet: usize,
     pub(super) progress: watch::Sender<Progress>,
@@ -58,8 +58,8 @@ pub(super) struct Seat {
     pub(super) last_raw: u64,
     pub(super) connections: BTreeMap<RawId, Connection>,
     pub(super) keys: BTreeMap<Key, RawId>,
-    pub(super) lives: BTreeMap<InstanceId, RawId>,
-    pub(super) graves: BTreeMap<Key, (Subject, Time)>,
+    pub(super) instances: BTreeMap<InstanceId, RawId>,
+    pub(super) recently_closed: BTreeMap<Key, (Subject, Time)>,
     /// Reduced initial send windows, in bytes, for instances that dropped messages.
     pub(super) slow: BTreeMap<InstanceId, u32>,
     /// Connections that have output but no capacity.
@@ -76,7 +76,7 @@ pub(super) struct Seat {
     pub(super) superseded: Option<Incarnation>,
 }
 
-impl Drop for Seat {
+impl Drop for EventLoop {
     /// Runs on every exit, including cancellation of the task and a panic in an effect.
     fn drop(&mut self) {
         self.end.leave();
@@ -84,26 +84,26 @@ impl Drop for Seat {
 }
 
 // The loop.
-impl Seat {
+impl EventLoop {
     pub(super) fn new(
         end: Arc<Shared>,
         client: Client,
         subjects: Subjects,
-        (directory, life): (Directory, InstanceId),
-        ears: Subscriptions,
+        (directory, instance): (Directory, InstanceId),
+        subscriptions: Subscriptions,
         limits: &NatsLimits,
         progress: watch::Sender<Progress>,
     ) -> Self {
-        let nobody = subjects.reply_prefix(&end.links.lock().me().node, life);
+        let reply_to = subjects.reply_prefix(&end.links.lock().me().node, instance);
         Self {
             end,
             client,
             subjects,
             directory,
-            nobody,
-            ears,
+            reply_to,
+            subscriptions,
             arrived: VecDeque::new(),
-            deaf: false,
+            client_closed: false,
             limits: limits.clone(),
             longest_packet: usize::MAX,
             progress,
@@ -112,8 +112,8 @@ impl Seat {
             last_raw: 0,
             connections: BTreeMap::new(),
             keys: BTreeMap::new(),
-            lives: BTreeMap::new(),
-            graves: BTreeMap::new(),
+            instances: BTreeMap::new(),
+            recently_closed: BTreeMap::new(),
             slow: BTreeMap::new(),
             blocked: BTreeSet::new(),
             touched: BTreeSet::new(),
@@ -134,7 +134,7 @@ impl Seat {
 
     pub(super) async fn run(mut self) {
         self.connects = self.client.statistics().connects.load(Ordering::Relaxed);
-        self.look();
+        self.check_connection();
         loop {
             if self.end.crashed.load(Ordering::Acquire) {
                 return;
@@ -144,17 +144,17 @@ impl Seat {
                 return;
             }
             let more = self.read();
-            self.look();
+            self.check_connection();
             self.carry_out();
             if let Some(live) = self.superseded {
                 self.give_up(live).await;
                 return;
             }
-            if let Some(reason) = self.hopeless() {
+            if let Some(reason) = self.start_failure() {
                 self.progress.send_replace(Progress::Failed(reason));
                 return;
             }
-            self.attend();
+            self.handle_due();
             self.write();
             if more {
                 // Let other tasks run between batches.
@@ -166,11 +166,11 @@ impl Seat {
     }
 
     /// Returns the reason why start-up cannot complete, if any.
-    fn hopeless(&self) -> Option<&'static str> {
+    fn start_failure(&self) -> Option<&'static str> {
         if *self.progress.borrow() != Progress::Starting {
             return None;
         }
-        if self.deaf {
+        if self.client_closed {
             return Some("the NATS client was closed during start-up");
         }
         let stranded = self.directory.start_timed_out(self.end.now());
@@ -180,8 +180,8 @@ impl Seat {
     fn deadline(&self) -> Instant {
         let timeout = self.end.links.lock().poll_timeout();
         let due = [timeout, self.directory.timeout()].into_iter().flatten().min();
-        let look = Instant::now() + LOOK;
-        due.map_or(look, |at| self.end.instant(at).min(look))
+        let poll_at = Instant::now() + STATE_POLL_INTERVAL;
+        due.map_or(poll_at, |at| self.end.instant(at).min(poll_at))
     }
 
     /// Waits for network progress, a wake-up, or `until`.
@@ -198,13 +198,17 @@ impl Seat {
     /// Sends queued messages and receives new ones. Ready if either made progress.
     fn poll_network(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let sent = self.push(context);
-        let mut heard = false;
-        if !self.deaf {
-            for ear in [&mut self.ears.inbox, &mut self.ears.name, &mut self.ears.presence] {
-                heard |= listen(ear, context, &mut self.arrived, &mut self.deaf);
+        let mut received = false;
+        if !self.client_closed {
+            for subscription in [
+                &mut self.subscriptions.inbox,
+                &mut self.subscriptions.name,
+                &mut self.subscriptions.presence,
+            ] {
+                received |= listen(subscription, context, &mut self.arrived, &mut self.client_closed);
             }
         }
-        if sent || heard { Poll::Ready(()) } else { Poll::Pending }
+        if sent || received { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Passes messages to the client until it is full, and returns whether the outbox shrank.
@@ -240,34 +244,34 @@ impl Seat {
 }
 
 fn listen(
-    ear: &mut Subscriber,
+    subscription: &mut Subscriber,
     context: &mut Context<'_>,
     into: &mut VecDeque<Message>,
-    deaf: &mut bool,
+    client_closed: &mut bool,
 ) -> bool {
-    let mut heard = false;
+    let mut received = false;
     for _ in 0..BATCH {
-        match Pin::new(&mut *ear).poll_next(context) {
+        match Pin::new(&mut *subscription).poll_next(context) {
             Poll::Ready(Some(message)) => {
                 into.push_back(message);
-                heard = true;
+                received = true;
             }
             Poll::Ready(None) => {
                 tracing::error!("the NATS client was closed; this node can no longer reach its peers");
-                *deaf = true;
+                *client_closed = true;
                 return true;
             }
-            Poll::Pending => return heard,
+            Poll::Pending => return received,
         }
     }
-    heard
+    received
 }
 
 // Effects and timers.
-impl Seat {
+impl EventLoop {
     /// Detects a lost or restored connection to NATS.
-    fn look(&mut self) {
-        let connected = self.client.connection_state() == State::Connected && !self.deaf;
+    fn check_connection(&mut self) {
+        let connected = self.client.connection_state() == State::Connected && !self.client_closed;
         let connects = self.client.statistics().connects.load(Ordering::Relaxed);
         if self.online && (!connected || connects != self.connects) {
             self.online = false;
@@ -293,8 +297,8 @@ impl Seat {
     }
 
     /// Publishes this node's presence or departure to all nodes.
-    pub(super) fn announce(&mut self, word: PresenceKind) {
-        let presence = self.directory.presence(word, self.linked());
+    pub(super) fn announce(&mut self, kind: PresenceKind) {
+        let presence = self.directory.presence(kind, self.linked());
         self.publish(self.subjects.presence(), Envelope::Presence(presence).encode());
     }
 
@@ -357,7 +361,7 @@ impl Seat {
     }
 
     /// Sends the announcements, dials and probes that are due, and completes start-up.
-    fn attend(&mut self) {
+    fn handle_due(&mut self) {
         let now = self.end.now();
         if !self.online {
             return;
@@ -365,11 +369,11 @@ impl Seat {
         if !std::mem::replace(&mut self.greeted, true) {
             self.announce(PresenceKind::Hello);
         }
-        while let Some((node, life, dialer)) = self.directory.due(now) {
+        while let Some((node, instance, dialer)) = self.directory.due(now) {
             count(&self.end.signals.counters.dials, 1);
             let from = self.directory.presence(PresenceKind::Beat, self.linked());
-            let (window, _) = self.window(life);
-            let [to, ..] = self.subjects.lanes(&node, life);
+            let (window, _) = self.window(instance);
+            let [to, ..] = self.subjects.lanes(&node, instance);
             self.publish(to, Envelope::Open { from, dialer, window }.encode());
         }
         self.probe_unlinked(now);
@@ -417,32 +421,36 @@ impl Seat {
         let until = Instant::now() + self.limits.shutdown_timeout;
         loop {
             self.read();
-            self.look();
+            self.check_connection();
             self.write();
             let written = self.connections.is_empty() && self.outbox.is_empty();
-            if written || !self.online || self.deaf || Instant::now() >= until {
+            if written || !self.online || self.client_closed || Instant::now() >= until {
                 break;
             }
-            self.wait(until.min(Instant::now() + LOOK)).await;
+            self.wait(until.min(Instant::now() + STATE_POLL_INTERVAL)).await;
         }
-        if !self.online || self.deaf {
+        if !self.online || self.client_closed {
             return;
         }
         self.announce(PresenceKind::Leaving);
-        let said = within(self.limits.shutdown_timeout, async {
+        let flushed = within(self.limits.shutdown_timeout, async {
             std::future::poll_fn(|context| {
                 self.push(context);
                 if self.outbox.is_empty() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
             // Unsubscribe before the flush, so that the name is free when shutdown returns.
-            let ears = [&mut self.ears.name, &mut self.ears.inbox, &mut self.ears.presence];
-            for ear in ears {
-                ear.unsubscribe().await.ok();
+            let subscriptions = [
+                &mut self.subscriptions.name,
+                &mut self.subscriptions.inbox,
+                &mut self.subscriptions.presence,
+            ];
+            for subscription in subscriptions {
+                subscription.unsubscribe().await.ok();
             }
             self.client.flush().await.ok();
         });
-        if said.await.is_none() {
+        if flushed.await.is_none() {
             tracing::warn!("timed out flushing the departure announcement to NATS");
         }
     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Shared;
 use super::connection::{Arrival, Connection, Item, NodeState};
 use crate::transport::link::{Effect, Output, RawId, Refusal, Time};
-use crate::transport::patience::Patience;
+use crate::transport::settle_timer::Patience;
 use crate::types::NodeId;
 
 /// The number of arrivals processed before their effects are run.
@@ -22,7 +22,7 @@ const LATE: Duration = Duration::from_millis(50);
 const REDIAL: Duration = Duration::from_millis(5);
 const REDIAL_MAX: Duration = Duration::from_secs(1);
 
-pub(super) struct Seat {
+pub(super) struct EventLoop {
     network: Arc<Shared>,
     end: Arc<NodeState>,
     connections: BTreeMap<RawId, Arc<Connection>>,
@@ -40,25 +40,25 @@ pub(super) struct Seat {
     refused: BTreeSet<NodeId>,
     /// The initial peers that start-up still waits for.
     untried: BTreeSet<NodeId>,
-    patience: Patience,
+    settle_timer: Patience,
     settled: watch::Sender<bool>,
 }
 
-impl Drop for Seat {
+impl Drop for EventLoop {
     /// Runs on every exit, including cancellation of the task and a panic in an effect.
     fn drop(&mut self) {
         self.network.remove(&self.end);
     }
 }
 
-impl Seat {
+impl EventLoop {
     pub(super) fn new(
         network: Arc<Shared>,
         end: Arc<NodeState>,
         untried: BTreeSet<NodeId>,
         settled: watch::Sender<bool>,
     ) -> Self {
-        let patience = Patience::new(end.now(), network.config.suspect_after);
+        let settle_timer = Patience::new(end.now(), network.config.suspect_after);
         Self {
             network,
             end,
@@ -72,7 +72,7 @@ impl Seat {
             attempts: BTreeMap::new(),
             refused: BTreeSet::new(),
             untried,
-            patience,
+            settle_timer,
             settled,
         }
     }
@@ -119,7 +119,7 @@ impl Seat {
         let late = self.late.keys().next().map(|(at, _)| *at);
         let redial = self.redial.values().min().copied();
         let settled = *self.settled.borrow();
-        let tried = self.patience.next().filter(|_| !settled).map(|at| self.end.instant(at));
+        let tried = self.settle_timer.next().filter(|_| !settled).map(|at| self.end.instant(at));
         [timeout, late, redial, tried].into_iter().flatten().min()
     }
 
@@ -285,7 +285,7 @@ impl Seat {
             let links = self.end.links.lock();
             self.untried.retain(|node| !links.is_linked(node));
         }
-        if self.untried.is_empty() || self.patience.look(self.end.now()) {
+        if self.untried.is_empty() || self.settle_timer.look(self.end.now()) {
             self.end.inbound.discovery_settled();
             self.settled.send_replace(true);
         }

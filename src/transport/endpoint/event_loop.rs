@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::connection::Connection;
 use super::shared::{Event, Progress, Shared, Stop};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId, Refusal, Time};
-use crate::transport::patience::Patience;
+use crate::transport::settle_timer::Patience;
 use crate::types::{Incarnation, NodeId, Peer};
 
 /// The number of events processed before their effects are run.
@@ -20,21 +20,21 @@ const BATCH: usize = 512;
 /// The time limit of a graceful shutdown.
 const GOODBYE: Duration = Duration::from_secs(1);
 /// Limits on the logged refusals that are remembered, for dialled and for inbound connections.
-const NEWS: usize = 1024;
-const NEWS_OF_STRANGERS: usize = 64;
+const MAX_LOGGED_DIALLED: usize = 1024;
+const MAX_LOGGED_INBOUND: usize = 64;
 /// The limit on finished dial attempts that are remembered until the initial peers are known.
 const EARLY: usize = 1024;
 /// A timer that is this late indicates a process pause, during which the readers did not run either.
 const LATE: Duration = Duration::from_millis(50);
 
-pub(super) struct Seat {
-    life: Arc<Shared>,
+pub(super) struct EventLoop {
+    shared: Arc<Shared>,
     wires: BTreeMap<RawId, Arc<Connection>>,
     /// The name in each connection's `Hello`.
     names: BTreeMap<RawId, NodeId>,
     /// The target of each outbound connection.
     dialled: BTreeMap<RawId, NodeId>,
-    news: News,
+    refusal_log: RefusalLog,
     /// Closed connections. Their names are kept until the effects have run.
     closed: Vec<RawId>,
     /// Connections that have frames to write but no capacity.
@@ -47,24 +47,24 @@ pub(super) struct Seat {
     /// Nodes whose dial attempt finished before `untried` was set.
     early: BTreeSet<NodeId>,
     longest: Duration,
-    tell: watch::Sender<Progress>,
+    progress: watch::Sender<Progress>,
 }
 
-impl Drop for Seat {
+impl Drop for EventLoop {
     /// Runs on every exit, including cancellation of the task and a panic in an effect.
     fn drop(&mut self) {
-        drop(self.life.leave());
+        drop(self.shared.leave());
     }
 }
 
-impl Seat {
-    pub(super) fn new(life: Arc<Shared>, config: &LinkConfig, tell: watch::Sender<Progress>) -> Self {
+impl EventLoop {
+    pub(super) fn new(shared: Arc<Shared>, config: &LinkConfig, progress: watch::Sender<Progress>) -> Self {
         Self {
-            life,
+            shared,
             wires: BTreeMap::new(),
             names: BTreeMap::new(),
             dialled: BTreeMap::new(),
-            news: News::default(),
+            refusal_log: RefusalLog::default(),
             closed: Vec::new(),
             blocked: BTreeSet::new(),
             arrived: VecDeque::new(),
@@ -72,13 +72,13 @@ impl Seat {
             untried: None,
             early: BTreeSet::new(),
             longest: config.handshake_timeout.min(Duration::from_secs(3600)),
-            tell,
+            progress,
         }
     }
 
     pub(super) async fn run(mut self) {
         loop {
-            match self.life.stopping() {
+            match self.shared.stopping() {
                 Some(Stop::Abort) => break,
                 Some(Stop::Graceful) => {
                     self.goodbye().await;
@@ -98,24 +98,24 @@ impl Seat {
             }
             self.rest().await;
         }
-        if let Some(mut tasks) = self.life.leave() {
+        if let Some(mut tasks) = self.shared.leave() {
             tasks.shutdown().await;
         }
     }
 
     /// Waits for an event or the next timeout.
     async fn rest(&self) {
-        let timeout = self.life.links.lock().poll_timeout().map(|at| self.life.instant(at));
-        let starting = *self.tell.borrow() == Progress::Starting;
-        let patience = self.untried.as_ref().filter(|_| starting).map(|(_, patience)| patience);
-        let tried = patience.and_then(Patience::next).map(|at| self.life.instant(at));
+        let timeout = self.shared.links.lock().poll_timeout().map(|at| self.shared.instant(at));
+        let starting = *self.progress.borrow() == Progress::Starting;
+        let settle_timer = self.untried.as_ref().filter(|_| starting).map(|(_, settle_timer)| settle_timer);
+        let tried = settle_timer.and_then(Patience::next).map(|at| self.shared.instant(at));
         let Some(at) = [timeout, tried].into_iter().flatten().min() else {
-            self.life.wake.notified().await;
+            self.shared.wake.notified().await;
             return;
         };
         tokio::select! {
             biased;
-            () = self.life.wake.notified() => {}
+            () = self.shared.wake.notified() => {}
             () = tokio::time::sleep_until(at) => {}
         }
         if Instant::now() >= at + LATE {
@@ -130,32 +130,32 @@ impl Seat {
 /// Deduplicates refusal logs: one line per dialled node and cause. Inbound connections can claim any number
 /// of names, so their lines have a fixed total limit.
 #[derive(Default)]
-struct News {
+struct RefusalLog {
     dialled: BTreeSet<(NodeId, String)>,
-    strangers: BTreeSet<String>,
+    inbound: BTreeSet<String>,
 }
 
-impl News {
-    fn is_news(&mut self, dialled: Option<&NodeId>, claimed: Option<&NodeId>, refusal: &Refusal) -> bool {
+impl RefusalLog {
+    fn should_log(&mut self, dialled: Option<&NodeId>, claimed: Option<&NodeId>, refusal: &Refusal) -> bool {
         if let Some(node) = dialled {
-            if self.dialled.len() >= NEWS {
+            if self.dialled.len() >= MAX_LOGGED_DIALLED {
                 self.dialled.clear();
             }
             return self.dialled.insert((node.clone(), refusal.to_string()));
         }
-        self.strangers.len() < NEWS_OF_STRANGERS && self.strangers.insert(format!("{claimed:?}: {refusal}"))
+        self.inbound.len() < MAX_LOGGED_INBOUND && self.inbound.insert(format!("{claimed:?}: {refusal}"))
     }
 }
 
 // Input.
-impl Seat {
+impl EventLoop {
     /// Feeds a batch of events to the link layer, and returns whether more are waiting.
     fn read(&mut self) -> bool {
-        let life = self.life.clone();
-        let mut links = life.links.lock();
-        let now = life.now();
+        let shared = self.shared.clone();
+        let mut links = shared.links.lock();
+        let now = shared.now();
         for _ in 0..BATCH {
-            life.take(&mut self.arrived);
+            shared.take(&mut self.arrived);
             let Some(arrival) = self.arrived.pop_front() else { break };
             self.take(&mut links, arrival, now);
         }
@@ -203,7 +203,7 @@ impl Seat {
             Event::Expect(mut nodes) => {
                 let early = std::mem::take(&mut self.early);
                 nodes.retain(|node| !early.contains(node));
-                self.untried = Some((nodes, Patience::new(self.life.now(), self.longest)));
+                self.untried = Some((nodes, Patience::new(self.shared.now(), self.longest)));
             }
             Event::Break(node) => {
                 for (raw, _) in self.names.iter().filter(|(_, name)| **name == node) {
@@ -230,7 +230,7 @@ impl Seat {
         // The link layer handles any other first packet.
         let Some(node) = packet.hello_sender() else { return true };
         if let Some(expected) = wire.expected.as_ref().filter(|expected| **expected != node) {
-            tracing::warn!(me = %self.life.node, %expected, %node, "peer claimed an unexpected name");
+            tracing::warn!(me = %self.shared.node, %expected, %node, "peer claimed an unexpected name");
             return false;
         }
         self.names.insert(raw, node);
@@ -253,10 +253,10 @@ impl Seat {
 }
 
 // Effects and output.
-impl Seat {
+impl EventLoop {
     fn carry_out(&mut self) {
         loop {
-            let effects = self.life.links.lock().take_effects();
+            let effects = self.shared.links.lock().take_effects();
             if effects.is_empty() {
                 break;
             }
@@ -271,29 +271,29 @@ impl Seat {
     }
 
     fn effect(&mut self, effect: Effect) {
-        let (life, inbound) = (&self.life, &self.life.inbound);
+        let (shared, inbound) = (&self.shared, &self.shared.inbound);
         match effect {
             Effect::Frame(peer, frame) => inbound.frame(&peer, frame),
             Effect::Up(peer) => {
-                life.dials.lock().linked(&peer.node);
+                shared.dials.lock().linked(&peer.node);
                 inbound.peer_up(peer);
             }
             Effect::Suspect(peer) => inbound.peer_suspect(&peer),
             Effect::Resumed(peer) => {
-                life.dials.lock().linked(&peer.node);
+                shared.dials.lock().linked(&peer.node);
                 inbound.peer_resumed(&peer);
             }
             Effect::Down(peer, reason) => {
-                tracing::debug!(me = %life.node, %peer, %reason, "peer down");
+                tracing::debug!(me = %shared.node, %peer, %reason, "peer down");
                 inbound.peer_down(&peer);
-                life.waiters.forget(&peer);
+                shared.waiters.forget(&peer);
             }
-            Effect::Room(peer) => life.waiters.wake(&peer),
+            Effect::Room(peer) => shared.waiters.wake(&peer),
             Effect::Refused { raw, node, refusal } => {
                 let node = node.or_else(|| self.names.get(&raw).cloned());
                 let dialled = self.dialled.get(&raw);
-                if self.news.is_news(dialled, node.as_ref(), &refusal) {
-                    tracing::warn!(me = %life.node, ?node, %refusal, "link refused");
+                if self.refusal_log.should_log(dialled, node.as_ref(), &refusal) {
+                    tracing::warn!(me = %shared.node, ?node, %refusal, "link refused");
                 }
                 // The node will return with a higher incarnation.
                 if matches!(refusal, Refusal::Known { .. }) {
@@ -301,7 +301,7 @@ impl Seat {
                 }
                 // An inbound connection can claim any name, so only a refused dial triggers the backoff.
                 if let Some(node) = dialled {
-                    life.dials.lock().refused(node, life.now());
+                    shared.dials.lock().refused(node, shared.now());
                 }
                 // The refused node may be the dialling side of the pair, so start-up must not wait for it.
                 if let Some(node) = node {
@@ -316,44 +316,45 @@ impl Seat {
 
     /// Handles another live node with this name: fails the start, or shuts down if already started.
     fn superseded(&mut self, live: Incarnation) {
-        let life = &self.life;
-        let starting = self.tell.send_if_modified(|progress| {
+        let shared = &self.shared;
+        let starting = self.progress.send_if_modified(|progress| {
             let starting = *progress == Progress::Starting;
             if starting {
                 *progress = Progress::Superseded(live);
             }
             starting
         });
-        if starting || !matches!(*self.tell.borrow(), Progress::Settled(_)) || life.stopping().is_some() {
+        if starting || !matches!(*self.progress.borrow(), Progress::Settled(_)) || shared.stopping().is_some()
+        {
             return;
         }
-        tracing::error!(me = %life.node, %live, "another live node has this name; shutting down");
+        tracing::error!(me = %shared.node, %live, "another live node has this name; shutting down");
         {
-            let mut links = life.links.lock();
+            let mut links = shared.links.lock();
             let peers: Vec<Peer> = links.peers().cloned().collect();
             for peer in peers {
                 // The resulting `Down` effects run after the current effect.
-                links.disconnect(&peer, life.now());
+                links.disconnect(&peer, shared.now());
             }
         }
         // Report the other incarnation, so that the router stops instead of concluding that it is alone.
-        life.inbound.peer_up(Peer::new(life.node.clone(), live));
-        life.stop(Stop::Graceful);
+        shared.inbound.peer_up(Peer::new(shared.node.clone(), live));
+        shared.stop(Stop::Graceful);
     }
 
     /// Reports discovery as settled once each initial peer is linked or tried, or the timeout expires.
     fn settle(&mut self) {
-        if *self.tell.borrow() != Progress::Starting {
+        if *self.progress.borrow() != Progress::Starting {
             return;
         }
-        let Some((untried, patience)) = &mut self.untried else { return };
-        let links = self.life.links.lock();
+        let Some((untried, settle_timer)) = &mut self.untried else { return };
+        let links = self.shared.links.lock();
         untried.retain(|node| !links.is_linked(node));
-        if untried.is_empty() || patience.look(self.life.now()) {
+        if untried.is_empty() || settle_timer.look(self.shared.now()) {
             let me = links.me().clone();
             drop(links);
-            self.life.inbound.discovery_settled();
-            self.tell.send_replace(Progress::Settled(me));
+            self.shared.inbound.discovery_settled();
+            self.progress.send_replace(Progress::Settled(me));
         }
     }
 
@@ -362,15 +363,15 @@ impl Seat {
             self.write_one(raw);
         }
         loop {
-            let Some(raw) = self.life.links.lock().poll_dirty() else { return };
+            let Some(raw) = self.shared.links.lock().poll_dirty() else { return };
             self.write_one(raw);
         }
     }
 
     fn write_one(&mut self, raw: RawId) {
         let Some(wire) = self.wires.get(&raw).cloned() else { return };
-        let stopping = self.life.stopping().is_some();
-        let mut links = self.life.links.lock();
+        let stopping = self.shared.stopping().is_some();
+        let mut links = self.shared.links.lock();
         loop {
             let room = stopping || wire.has_capacity();
             if !room && wire.is_at_hard_limit() {
@@ -397,23 +398,23 @@ impl Seat {
 
     /// Shuts down gracefully, writing the queued frames first.
     async fn goodbye(&mut self) {
-        let now = self.life.now();
-        self.life.links.lock().shutdown(now);
+        let now = self.shared.now();
+        self.shared.links.lock().shutdown(now);
         self.write();
         let written = async {
-            while self.life.connections.load(Ordering::Acquire) > 0 {
+            while self.shared.connections.load(Ordering::Acquire) > 0 {
                 // Close connections that opened in the meantime.
                 let mut rest = VecDeque::new();
-                self.life.take(&mut rest);
+                self.shared.take(&mut rest);
                 for arrival in self.arrived.drain(..).chain(rest) {
                     if let Event::Opened(wire) = arrival {
                         wire.close();
                     }
                 }
-                if self.life.stopping() == Some(Stop::Abort) {
+                if self.shared.stopping() == Some(Stop::Abort) {
                     return;
                 }
-                self.life.wake.notified().await;
+                self.shared.wake.notified().await;
             }
         };
         let _ = tokio::time::timeout(GOODBYE, written).await;
@@ -426,19 +427,22 @@ mod tests {
 
     #[test]
     fn a_refusal_is_news_once_and_strangers_soon_no_more() {
-        let mut news = News::default();
+        let mut refusal_log = RefusalLog::default();
         let node = |name: &str| NodeId::new(name).unwrap();
         let refusal = |theirs| Refusal::Vnodes { theirs, ours: 1 };
-        assert!(news.is_news(Some(&node("b")), Some(&node("b")), &refusal(2)));
-        assert!(!news.is_news(Some(&node("b")), Some(&node("b")), &refusal(2)));
-        assert!(news.is_news(Some(&node("b")), None, &refusal(3)), "another cause");
+        assert!(refusal_log.should_log(Some(&node("b")), Some(&node("b")), &refusal(2)));
+        assert!(!refusal_log.should_log(Some(&node("b")), Some(&node("b")), &refusal(2)));
+        assert!(refusal_log.should_log(Some(&node("b")), None, &refusal(3)), "another cause");
         let logged = (0..10_000)
-            .filter(|number| news.is_news(None, Some(&node(&format!("n{number}"))), &refusal(2)))
+            .filter(|number| refusal_log.should_log(None, Some(&node(&format!("n{number}"))), &refusal(2)))
             .count();
-        assert_eq!(logged, NEWS_OF_STRANGERS);
-        for number in 0..2 * NEWS {
-            assert!(news.is_news(Some(&node(&format!("n{number}"))), None, &refusal(2)), "a node of ours");
+        assert_eq!(logged, MAX_LOGGED_INBOUND);
+        for number in 0..2 * MAX_LOGGED_DIALLED {
+            assert!(
+                refusal_log.should_log(Some(&node(&format!("n{number}"))), None, &refusal(2)),
+                "a node of ours"
+            );
         }
-        assert!(news.dialled.len() <= NEWS);
+        assert!(refusal_log.dialled.len() <= MAX_LOGGED_DIALLED);
     }
 }
