@@ -18,10 +18,10 @@ pub mod link;
 pub mod memory;
 #[cfg(feature = "nats")]
 pub mod nats;
-mod patience;
-pub(crate) mod rooms;
 #[cfg(feature = "tcp")]
 pub mod tcp;
+mod tick_timeout;
+pub(crate) mod waiters;
 pub(crate) mod wire;
 
 use std::fmt;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::connection::Connection;
 use super::shared::{Event, Progress, Shared, Stop};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId, Refusal, Time};
-use crate::transport::settle_timer::Patience;
+use crate::transport::settle_timer::TickTimeout;
 use crate::types::{Incarnation, NodeId, Peer};
 
 /// The number of events processed before their effects are run.
@@ -43,7 +43,7 @@ pub(super) struct EventLoop {
     /// Inbox permits, released once the effects have run.
     handled: Vec<OwnedSemaphorePermit>,
     /// The initial peers that start-up still waits for, and its timeout. `None` until those peers are known.
-    untried: Option<(BTreeSet<NodeId>, Patience)>,
+    untried: Option<(BTreeSet<NodeId>, TickTimeout)>,
     /// Nodes whose dial attempt finished before `untried` was set.
     early: BTreeSet<NodeId>,
     longest: Duration,
@@ -108,7 +108,7 @@ impl EventLoop {
         let timeout = self.shared.links.lock().poll_timeout().map(|at| self.shared.instant(at));
         let starting = *self.progress.borrow() == Progress::Starting;
         let settle_timer = self.untried.as_ref().filter(|_| starting).map(|(_, settle_timer)| settle_timer);
-        let tried = settle_timer.and_then(Patience::next).map(|at| self.shared.instant(at));
+        let tried = settle_timer.and_then(TickTimeout::next_tick).map(|at| self.shared.instant(at));
         let Some(at) = [timeout, tried].into_iter().flatten().min() else {
             self.shared.wake.notified().await;
             return;
@@ -203,7 +203,7 @@ impl EventLoop {
             Event::Expect(mut nodes) => {
                 let early = std::mem::take(&mut self.early);
                 nodes.retain(|node| !early.contains(node));
-                self.untried = Some((nodes, Patience::new(self.shared.now(), self.longest)));
+                self.untried = Some((nodes, TickTimeout::new(self.shared.now(), self.longest)));
             }
             Event::Break(node) => {
                 for (raw, _) in self.names.iter().filter(|(_, name)| **name == node) {
@@ -350,7 +350,7 @@ impl EventLoop {
         let Some((untried, settle_timer)) = &mut self.untried else { return };
         let links = self.shared.links.lock();
         untried.retain(|node| !links.is_linked(node));
-        if untried.is_empty() || settle_timer.look(self.shared.now()) {
+        if untried.is_empty() || settle_timer.poll(self.shared.now()) {
             let me = links.me().clone();
             drop(links);
             self.shared.inbound.discovery_settled();

@@ -18,7 +18,7 @@ use super::connection::Connection;
 use super::dials::Dials;
 use crate::sync::Mutex;
 use crate::transport::link::{Links, Packet, RawId, Time};
-use crate::transport::rooms::Rooms;
+use crate::transport::waiters::SendWaiters;
 use crate::transport::{Frame, Inbound, SendError};
 use crate::types::{Incarnation, NodeId, Peer};
 
@@ -76,7 +76,7 @@ pub(super) struct Shared {
     seed: u64,
     runtime: Handle,
     inbox: Mutex<VecDeque<Event>>,
-    pub(super) waiters: Rooms,
+    pub(super) waiters: SendWaiters,
     /// The transport's tasks, or `None` once the incarnation has stopped.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
@@ -107,7 +107,7 @@ impl Shared {
             epoch: Instant::now(),
             runtime,
             inbox: Mutex::default(),
-            waiters: Rooms::default(),
+            waiters: SendWaiters::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
         }
     }

@@ -102,10 +102,10 @@
 //! it, which is before the driver takes its [`Effect::Down`]. One input can replace a session with another to
 //! the same peer, but a frame that the router meant for the old session never enters the new one.
 
+pub(crate) mod chunks;
 mod dirty;
 mod log_once;
 pub(crate) mod packet;
-pub(crate) mod pieces;
 mod rules;
 mod session;
 
@@ -119,11 +119,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 
+use chunks::Chunk;
 use dirty::Dirty;
 use log_once::LogOnce;
 pub use packet::Packet;
 use packet::{ControlMessage, Decoded, Hello, LINK_VERSION, PacketError, PerLane};
-use pieces::Piece;
 pub use rules::{LinkMutation, LinkRules};
 use session::{Due, Session};
 
@@ -596,7 +596,7 @@ impl Links {
             return;
         }
         match packet::decode(packet, self.config.max_frame) {
-            Ok(Decoded::Piece { number, piece }) => self.on_piece(raw, number, piece),
+            Ok(Decoded::Chunk { number, chunk }) => self.on_chunk(raw, number, chunk),
             Ok(Decoded::Control(message)) => self.on_control(raw, message),
             Err(error @ PacketError::UnknownKind(_)) => {
                 self.stats.unknown += 1;
@@ -730,9 +730,9 @@ impl Links {
                     .push_back(packet::encode_control(&ControlMessage::Ack { received: session.received }));
             }
             while session.confirmed
-                && let Some((number, piece)) = session.next_piece()
+                && let Some((number, chunk)) = session.next_chunk()
             {
-                raw.out.push_back(packet::encode_piece(number, piece, &mut self.scratch));
+                raw.out.push_back(packet::encode_chunk(number, chunk, &mut self.scratch));
             }
             raw.out.push_back(packet::encode_control(&ControlMessage::Down));
         }
@@ -842,13 +842,13 @@ impl Links {
     /// This lets a driver encode chunks in place, without a [`Packet`] for each. Drain the control messages
     /// first, with `frames: false`.
     #[cfg(feature = "tcp")]
-    pub(crate) fn poll_pieces(&mut self, raw: RawId, mut write: impl FnMut(u64, &Piece) -> bool) {
+    pub(crate) fn poll_chunks(&mut self, raw: RawId, mut write: impl FnMut(u64, &Chunk) -> bool) {
         if self.raws.get(&raw).is_none_or(|state| state.phase != Phase::Live) {
             return;
         }
         let Some(session) = self.session_on(raw).filter(|session| session.confirmed) else { return };
-        while let Some((number, piece)) = session.next_piece() {
-            if !write(number, piece) {
+        while let Some((number, chunk)) = session.next_chunk() {
+            if !write(number, chunk) {
                 return;
             }
         }
@@ -870,8 +870,8 @@ impl Links {
         if !frames || !session.confirmed {
             return Output::Idle;
         }
-        match session.next_piece() {
-            Some((number, piece)) => Output::Packet(packet::encode_piece(number, piece, &mut self.scratch)),
+        match session.next_chunk() {
+            Some((number, chunk)) => Output::Packet(packet::encode_chunk(number, chunk, &mut self.scratch)),
             None => Output::Idle,
         }
     }
@@ -1314,7 +1314,7 @@ impl Links {
         }
     }
 
-    fn on_piece(&mut self, raw: RawId, number: u64, piece: Piece) {
+    fn on_chunk(&mut self, raw: RawId, number: u64, chunk: Chunk) {
         let (max_frame, rules) = (self.config.max_frame, self.rules);
         let now = self.now;
         let Some(state) = self.raws.get(&raw).filter(|state| state.phase == Phase::Live) else {
@@ -1324,12 +1324,12 @@ impl Links {
         let session = state.peer.as_ref().and_then(|peer| self.sessions.get_mut(&peer.node));
         let Some(session) = session.filter(|session| session.raw == Some(raw)) else { return };
         session.record_received(now);
-        let lane = piece.part.lane.index();
+        let lane = chunk.part.lane.index();
         let expected = session.received[lane] + 1;
         let again = number < expected && rules.breaks(LinkMutation::GivesTwice);
         let behind = number > expected && rules.breaks(LinkMutation::TakesBehindGap);
         if number == expected || again || behind {
-            let Ok(frame) = session.incoming[lane].add(piece, max_frame) else {
+            let Ok(frame) = session.incoming[lane].add(chunk, max_frame) else {
                 // A retransmission would be too long as well, so a reconnect cannot help.
                 let node = session.peer.node.clone();
                 self.stats.malformed += 1;

@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::Refusal;
-use super::pieces::Piece;
+use super::chunks::Chunk;
 use crate::transport::{Frame, Lane, Terms};
 use crate::types::{NodeId, Peer};
 
@@ -28,7 +28,7 @@ const ACK: u8 = 6;
 const CONTROL_KINDS: u8 = 11;
 const FRAME: u8 = 0xf0;
 /// The kind of every chunk of a split frame except the last.
-const PIECE: u8 = 0xf1;
+const CHUNK: u8 = 0xf1;
 /// The length of the kind, lane and sequence number that precede a frame's head.
 pub(crate) const FRAME_PREFIX: usize = 10;
 
@@ -55,7 +55,7 @@ impl Packet {
     /// Returns the lane of the frame or chunk in this packet, or `None` for a control message.
     pub fn lane(&self) -> Option<Lane> {
         match self.head.get(..2) {
-            Some(&[FRAME | PIECE, lane]) => Lane::ALL.get(usize::from(lane)).copied(),
+            Some(&[FRAME | CHUNK, lane]) => Lane::ALL.get(usize::from(lane)).copied(),
             _ => None,
         }
     }
@@ -141,7 +141,7 @@ pub(crate) enum ControlMessage {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Decoded {
     Control(ControlMessage),
-    Piece { number: u64, piece: Piece },
+    Chunk { number: u64, chunk: Chunk },
 }
 
 /// The reason why a packet could not be decoded.
@@ -174,20 +174,20 @@ pub(crate) fn encode_control(message: &ControlMessage) -> Packet {
 }
 
 /// Returns the link header that precedes the head of a frame or chunk.
-pub(crate) fn piece_prefix(number: u64, piece: &Piece) -> [u8; FRAME_PREFIX] {
-    let kind = if piece.more { PIECE } else { FRAME };
+pub(crate) fn chunk_prefix(number: u64, chunk: &Chunk) -> [u8; FRAME_PREFIX] {
+    let kind = if chunk.more { CHUNK } else { FRAME };
     let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
-    [kind, piece.part.lane.index() as u8, a, b, c, d, e, f, g, h]
+    [kind, chunk.part.lane.index() as u8, a, b, c, d, e, f, g, h]
 }
 
 /// Encodes a frame or chunk. The head is allocated from `scratch`, so many packets share one allocation.
-pub(crate) fn encode_piece(number: u64, piece: &Piece, scratch: &mut BytesMut) -> Packet {
-    let frame = &piece.part;
+pub(crate) fn encode_chunk(number: u64, chunk: &Chunk, scratch: &mut BytesMut) -> Packet {
+    let frame = &chunk.part;
     let needed = FRAME_PREFIX + frame.head.len();
     if scratch.capacity() < needed {
         scratch.reserve(needed.max(16 << 10));
     }
-    scratch.extend_from_slice(&piece_prefix(number, piece));
+    scratch.extend_from_slice(&chunk_prefix(number, chunk));
     scratch.extend_from_slice(&frame.head);
     Packet { head: scratch.split().freeze(), body: frame.body.clone() }
 }
@@ -199,21 +199,21 @@ pub(crate) fn decode(packet: Packet, max_frame: usize) -> Result<Decoded, Packet
         return Err(PacketError::TooLarge);
     }
     match kind {
-        FRAME | PIECE => decode_piece(packet, kind == PIECE),
+        FRAME | CHUNK => decode_chunk(packet, kind == CHUNK),
         HELLO => decode_hello(&packet.head),
         kind if kind < CONTROL_KINDS => fields(&packet.head).map(Decoded::Control),
         kind => Err(PacketError::UnknownKind(kind)),
     }
 }
 
-fn decode_piece(mut packet: Packet, more: bool) -> Result<Decoded, PacketError> {
+fn decode_chunk(mut packet: Packet, more: bool) -> Result<Decoded, PacketError> {
     let Some((&[_, lane, number @ ..], _)) = packet.head.split_first_chunk::<FRAME_PREFIX>() else {
         return Err(PacketError::Malformed);
     };
     let Some(&lane) = Lane::ALL.get(usize::from(lane)) else { return Err(PacketError::Malformed) };
     packet.head.advance(FRAME_PREFIX);
     let part = Frame { lane, head: packet.head, body: packet.body };
-    Ok(Decoded::Piece { number: u64::from_le_bytes(number), piece: Piece { part, more } })
+    Ok(Decoded::Chunk { number: u64::from_le_bytes(number), chunk: Chunk { part, more } })
 }
 
 fn decode_hello(head: &[u8]) -> Result<Decoded, PacketError> {
@@ -287,11 +287,11 @@ mod tests {
         assert_eq!(messages().len(), usize::from(CONTROL_KINDS));
         let frame = Frame::new(Lane::Bulk, "head", "body");
         for (more, kind) in [(false, "f0"), (true, "f1")] {
-            let piece = Piece { part: frame.clone(), more };
-            let packet = encode_piece(258, &piece, &mut BytesMut::new());
+            let chunk = Chunk { part: frame.clone(), more };
+            let packet = encode_chunk(258, &chunk, &mut BytesMut::new());
             assert_eq!(hex(&packet.head), format!("{kind}02020100000000000068656164"));
             assert_eq!(packet.lane(), Some(Lane::Bulk));
-            assert_eq!(decode(packet, 100), Ok(Decoded::Piece { number: 258, piece }));
+            assert_eq!(decode(packet, 100), Ok(Decoded::Chunk { number: 258, chunk }));
         }
     }
 
@@ -310,7 +310,7 @@ mod tests {
         assert_eq!(decode(head(&[0, b'H', b'T', b'T', b'P', 1]), 100), Err(PacketError::Malformed));
         assert_eq!(decode(head(&[FRAME, 3, 0, 0, 0, 0, 0, 0, 0, 0]), 100), Err(PacketError::Malformed));
         let part = Frame::new(Lane::Data, vec![0; 50], vec![0; 51]);
-        let large = encode_piece(1, &Piece { part, more: false }, &mut BytesMut::new());
+        let large = encode_chunk(1, &Chunk { part, more: false }, &mut BytesMut::new());
         assert_eq!(decode(large.clone(), 100), Err(PacketError::TooLarge));
         assert!(decode(large, 101).is_ok());
     }
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn a_packet_is_one_message_and_back() {
         for frame in [Frame::new(Lane::Data, "head", "body"), Frame::new(Lane::Control, "", "")] {
-            let packet = encode_piece(1, &Piece { part: frame, more: false }, &mut BytesMut::new());
+            let packet = encode_chunk(1, &Chunk { part: frame, more: false }, &mut BytesMut::new());
             let bytes = packet.to_bytes();
             assert_eq!(Packet::from_bytes(bytes.clone()), Some(packet.clone()));
             for end in 0..4 + packet.head.len() {

@@ -10,8 +10,8 @@
 
 use std::collections::VecDeque;
 
+use super::chunks::{Chunk, Reassembler, split};
 use super::packet::PerLane;
-use super::pieces::{Piece, Reassembler, split};
 use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
 use crate::transport::{Frame, Lane};
 use crate::types::Peer;
@@ -24,7 +24,7 @@ const MAX_OVERTAKES: u32 = 64;
 #[cfg_attr(feature = "testing", derive(Clone))]
 struct SendQueue {
     /// The unacknowledged chunks, numbered from `acked + 1`.
-    frames: VecDeque<Piece>,
+    frames: VecDeque<Chunk>,
     acked: u64,
     /// How many of `frames` have been written on the current connection.
     written: usize,
@@ -145,7 +145,7 @@ impl Session {
         }
         lane.bytes += frame.len();
         if frame.len() <= config.piece_bytes {
-            lane.frames.push_back(Piece { part: frame, more: false });
+            lane.frames.push_back(Chunk { part: frame, more: false });
         } else {
             lane.frames.extend(split(frame, config.piece_bytes));
         }
@@ -156,16 +156,16 @@ impl Session {
     }
 
     /// Returns all unacknowledged chunks. Only for [`LinkMutation::QueueOutlives`].
-    pub(crate) fn unacked(&self) -> Vec<Piece> {
+    pub(crate) fn unacked(&self) -> Vec<Chunk> {
         self.out.iter().flat_map(|lane| lane.frames.iter().cloned()).collect()
     }
 
     /// Queues the chunks of an earlier session. Only for [`LinkMutation::QueueOutlives`].
-    pub(crate) fn inherit(&mut self, unacked: Vec<Piece>) {
-        for piece in unacked {
-            let lane = &mut self.out[piece.part.lane.index()];
-            lane.bytes += piece.part.len();
-            lane.frames.push_back(piece);
+    pub(crate) fn inherit(&mut self, unacked: Vec<Chunk>) {
+        for chunk in unacked {
+            let lane = &mut self.out[chunk.part.lane.index()];
+            lane.bytes += chunk.part.len();
+            lane.frames.push_back(chunk);
         }
     }
 
@@ -173,7 +173,7 @@ impl Session {
     ///
     /// The control lane has strict priority. Data precedes bulk, but yields to it after [`MAX_OVERTAKES`]
     /// chunks.
-    pub(crate) fn next_piece(&mut self) -> Option<(u64, &Piece)> {
+    pub(crate) fn next_chunk(&mut self) -> Option<(u64, &Chunk)> {
         let mut waiting = self.out.iter().enumerate().filter(|(_, lane)| lane.written < lane.frames.len());
         let first = waiting.next()?.0;
         let second = waiting.next().map(|(index, _)| index);
@@ -183,9 +183,9 @@ impl Session {
         };
         self.overtakes = if second.is_some() && index == first { self.overtakes + 1 } else { 0 };
         let lane = &mut self.out[index];
-        let piece = lane.frames.get(lane.written)?;
+        let chunk = lane.frames.get(lane.written)?;
         lane.written += 1;
-        Some((lane.acked + lane.written as u64, piece))
+        Some((lane.acked + lane.written as u64, chunk))
     }
 
     /// Applies a cumulative acknowledgement, and returns whether it covered any new chunk.
@@ -364,7 +364,7 @@ mod tests {
             }
         }
         let lanes: Vec<Lane> =
-            std::iter::from_fn(|| s.next_piece().map(|(_, piece)| piece.part.lane)).collect();
+            std::iter::from_fn(|| s.next_chunk().map(|(_, chunk)| chunk.part.lane)).collect();
         assert!(lanes[..200].iter().all(|lane| *lane == Lane::Control));
         let bulk_before_the_last_data = lanes[200..].iter().take(200).filter(|l| **l == Lane::Bulk).count();
         assert!((1..20).contains(&bulk_before_the_last_data), "{bulk_before_the_last_data}");
@@ -388,7 +388,7 @@ mod tests {
         let (mut s, config) = (session(), LinkConfig::default());
         s.push(frame(Lane::Data, 1), &config, Time::ZERO).unwrap();
         assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Err(InvalidAck), "not written yet");
-        assert_eq!(s.next_piece().map(|(n, _)| n), Some(1));
+        assert_eq!(s.next_chunk().map(|(n, _)| n), Some(1));
         assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Ok(true));
         assert_eq!(s.acknowledge([0, 1, 0], Time::ZERO), Ok(false), "a repeated acknowledgement is a no-op");
         assert_eq!(

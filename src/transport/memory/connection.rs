@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::sync::Mutex;
 use crate::transport::link::{Links, Packet, RawId, Time};
-use crate::transport::rooms::Rooms;
+use crate::transport::waiters::SendWaiters;
 use crate::transport::{Frame, SendError};
 use crate::transport::{Inbound, Lane};
 use crate::types::{NodeId, Peer};
@@ -38,7 +38,7 @@ pub(super) struct NodeState {
     pub(super) settled: watch::Receiver<bool>,
     epoch: Instant,
     inbox: Mutex<VecDeque<Arrival>>,
-    pub(super) waiters: Rooms,
+    pub(super) waiters: SendWaiters,
 }
 
 /// An input for a node's event loop.
@@ -81,7 +81,7 @@ impl NodeState {
             settled,
             epoch: Instant::now(),
             inbox: Mutex::default(),
-            waiters: Rooms::default(),
+            waiters: SendWaiters::default(),
         }
     }
 

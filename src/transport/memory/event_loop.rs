@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Shared;
 use super::connection::{Arrival, Connection, Item, NodeState};
 use crate::transport::link::{Effect, Output, RawId, Refusal, Time};
-use crate::transport::settle_timer::Patience;
+use crate::transport::settle_timer::TickTimeout;
 use crate::types::NodeId;
 
 /// The number of arrivals processed before their effects are run.
@@ -40,7 +40,7 @@ pub(super) struct EventLoop {
     refused: BTreeSet<NodeId>,
     /// The initial peers that start-up still waits for.
     untried: BTreeSet<NodeId>,
-    settle_timer: Patience,
+    settle_timer: TickTimeout,
     settled: watch::Sender<bool>,
 }
 
@@ -58,7 +58,7 @@ impl EventLoop {
         untried: BTreeSet<NodeId>,
         settled: watch::Sender<bool>,
     ) -> Self {
-        let settle_timer = Patience::new(end.now(), network.config.suspect_after);
+        let settle_timer = TickTimeout::new(end.now(), network.config.suspect_after);
         Self {
             network,
             end,
@@ -119,7 +119,7 @@ impl EventLoop {
         let late = self.late.keys().next().map(|(at, _)| *at);
         let redial = self.redial.values().min().copied();
         let settled = *self.settled.borrow();
-        let tried = self.settle_timer.next().filter(|_| !settled).map(|at| self.end.instant(at));
+        let tried = self.settle_timer.next_tick().filter(|_| !settled).map(|at| self.end.instant(at));
         [timeout, late, redial, tried].into_iter().flatten().min()
     }
 
@@ -285,7 +285,7 @@ impl EventLoop {
             let links = self.end.links.lock();
             self.untried.retain(|node| !links.is_linked(node));
         }
-        if self.untried.is_empty() || self.settle_timer.look(self.end.now()) {
+        if self.untried.is_empty() || self.settle_timer.poll(self.end.now()) {
             self.end.inbound.discovery_settled();
             self.settled.send_replace(true);
         }

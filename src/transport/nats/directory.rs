@@ -26,7 +26,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use super::envelope::{Presence, PresenceKind};
 use super::subject::InstanceId;
 use crate::transport::link::Time;
-use crate::transport::patience::Patience;
+use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 
 /// The base of the backoff. The first retry is immediate, and retry `n + 1` waits `REDIAL * 2^n`, up to
@@ -80,7 +80,7 @@ struct RemoteInstance {
     /// True once the instance has been linked or refused, so that the start no longer waits for it.
     tried: bool,
     /// Bounds the start's wait for this instance.
-    link_wait: Patience,
+    link_wait: TickTimeout,
     /// When the local node last answered this instance.
     answered_at: Option<Time>,
 }
@@ -113,7 +113,7 @@ pub(super) struct Directory {
     lost_at: Time,
     next_beat: Time,
     /// Bounds the start's wait for answers.
-    answer_wait: Patience,
+    answer_wait: TickTimeout,
     /// The largest cluster size that any answer has reported.
     expected: usize,
     settled: bool,
@@ -126,7 +126,7 @@ impl Directory {
             me,
             instance,
             epoch: 0,
-            answer_wait: Patience::new(now, config.window),
+            answer_wait: TickTimeout::new(now, config.window),
             config,
             rng: SplitMix64::seed_from_u64(seed),
             known: BTreeMap::new(),
@@ -170,7 +170,7 @@ impl Directory {
             dial_timeout: DIAL_TIMEOUT,
             refused: false,
             tried: false,
-            link_wait: Patience::new(now, self.config.link_timeout),
+            link_wait: TickTimeout::new(now, self.config.link_timeout),
             answered_at: None,
         });
         let heartbeat_interval = Duration::from_millis(u64::from(presence.every_ms)).min(LONGEST_BEAT);
@@ -317,10 +317,10 @@ impl Directory {
         if self.settled || !self.online {
             return false;
         }
-        let over = self.answer_wait.look(now);
+        let over = self.answer_wait.poll(now);
         // Do not short-circuit: every timeout must be polled in order to advance.
         let waits = self.known.values_mut().fold(false, |waits, known| {
-            let over = known.link_wait.look(now);
+            let over = known.link_wait.poll(now);
             waits || !(over || known.tried)
         });
         let nodes: BTreeSet<&NodeId> = self.known.values().map(|known| &known.node).collect();

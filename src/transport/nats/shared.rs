@@ -13,7 +13,7 @@ use crate::panics::{Panicked, catch};
 use crate::sync::Mutex;
 use crate::transport::Inbound;
 use crate::transport::link::{LinkStats, Links, Time};
-use crate::transport::rooms::Rooms;
+use crate::transport::waiters::SendWaiters;
 use crate::transport::{Frame, SendError};
 use crate::types::{Incarnation, Peer};
 
@@ -167,7 +167,7 @@ pub(super) struct Shared {
     /// The event loop drops the sender when it exits.
     pub(super) progress: watch::Receiver<Progress>,
     epoch: Instant,
-    pub(super) waiters: Rooms,
+    pub(super) waiters: SendWaiters,
 }
 
 impl Shared {
@@ -186,7 +186,7 @@ impl Shared {
             gone: AtomicBool::new(false),
             progress,
             epoch: Instant::now(),
-            waiters: Rooms::default(),
+            waiters: SendWaiters::default(),
         }
     }
 

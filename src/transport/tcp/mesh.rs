@@ -25,7 +25,7 @@ use super::record::Batch;
 use super::stats::Counters;
 use crate::sync::{Mutex, MutexGuard};
 use crate::transport::link::{Effect, Links, Output, Packet, RawId, Refusal, Time};
-use crate::transport::rooms::Rooms;
+use crate::transport::waiters::SendWaiters;
 use crate::transport::{Frame, Inbound, SendError, TransportError};
 use crate::types::{Incarnation, NodeId, Peer};
 
@@ -89,7 +89,7 @@ pub(super) struct Mesh {
     pub(super) stop: watch::Sender<bool>,
     pub(super) phase: watch::Receiver<Phase>,
     pub(super) local: OnceLock<SocketAddr>,
-    pub(super) rooms: Rooms,
+    pub(super) waiters: SendWaiters,
     /// Set if an effect panicked.
     broken: AtomicBool,
     epoch: Instant,
@@ -127,7 +127,7 @@ impl Mesh {
             stop: watch::Sender::new(false),
             phase,
             local: OnceLock::new(),
-            rooms: Rooms::default(),
+            waiters: SendWaiters::default(),
             broken: AtomicBool::new(false),
             epoch: Instant::now(),
         };
@@ -267,10 +267,10 @@ impl Mesh {
             Effect::Down(peer, reason) => {
                 tracing::debug!(me = %self.settings.node, %peer, %reason, "peer down");
                 self.inbound.peer_down(&peer);
-                self.rooms.forget(&peer);
+                self.waiters.forget(&peer);
                 self.event(Event::Check(peer.node));
             }
-            Effect::Room(peer) => self.rooms.wake(&peer),
+            Effect::Room(peer) => self.waiters.wake(&peer),
             Effect::Refused { node, refusal, .. } => self.refused(node.as_ref(), &refusal),
             Effect::Superseded { live } => self.superseded(live),
             Effect::Reborn => self.event(Event::Reborn),
@@ -438,9 +438,9 @@ impl Mesh {
             }
         }
         let (mut bytes, mut count) = (0, 0);
-        state.links.poll_pieces(connection.raw, |number, piece| {
-            into.piece(number, piece);
-            bytes += piece.part.len();
+        state.links.poll_chunks(connection.raw, |number, chunk| {
+            into.chunk(number, chunk);
+            bytes += chunk.part.len();
             count += 1;
             bytes < OUTPUT_BYTES && count < OUTPUT_PACKETS
         });
@@ -459,7 +459,7 @@ impl Mesh {
             self.quiet.notify_waiters();
         }
         self.input(|state, now| state.links.shutdown(now));
-        self.rooms.close();
+        self.waiters.close();
     }
 
     /// Queues a discovery message for `node`. The message is lost if there is no connection.

@@ -234,7 +234,7 @@ impl Transport for TcpTransport {
     /// This method is cancel safe: if the future is dropped before it completes, the frame was not queued.
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let Some(mesh) = self.mesh() else { return Err(SendError::NoLink(frame)) };
-        mesh.rooms.send(to, frame, |to, frame| mesh.try_send(to, frame)).await
+        mesh.waiters.send(to, frame, |to, frame| mesh.try_send(to, frame)).await
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {

@@ -16,8 +16,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::transport::Frame;
 use crate::transport::link::Packet;
-use crate::transport::link::packet::{FRAME_PREFIX, piece_prefix};
-use crate::transport::link::pieces::Piece;
+use crate::transport::link::chunks::Chunk;
+use crate::transport::link::packet::{FRAME_PREFIX, chunk_prefix};
 
 const LENGTH: usize = 4;
 const PACKET: u8 = 0;
@@ -125,11 +125,11 @@ impl Batch {
     }
 
     /// Appends a frame fragment. The bytes are the same as for its encoded [`Packet`], which is not built.
-    pub(super) fn piece(&mut self, number: u64, piece: &Piece) {
-        let Frame { head, body, .. } = &piece.part;
+    pub(super) fn chunk(&mut self, number: u64, chunk: &Chunk) {
+        let Frame { head, body, .. } = &chunk.part;
         if self.packet_prefix(FRAME_PREFIX + head.len(), body.len()) {
             self.reserve(FRAME_PREFIX);
-            self.tail.extend_from_slice(&piece_prefix(number, piece));
+            self.tail.extend_from_slice(&chunk_prefix(number, chunk));
             self.part(head);
             self.part(body);
         }
@@ -212,7 +212,7 @@ mod tests {
 
     use super::*;
     use crate::transport::Lane;
-    use crate::transport::link::packet::encode_piece;
+    use crate::transport::link::packet::encode_chunk;
     use proptest::prelude::*;
 
     const MAX: usize = 1 << 20;
@@ -258,10 +258,10 @@ mod tests {
     #[test]
     fn a_piece_is_written_as_its_packet() {
         for (more, body) in [(false, 3), (true, 3), (false, COPY_BELOW)] {
-            let piece = Piece { part: Frame::new(Lane::Data, "head", vec![7; body]), more };
+            let chunk = Chunk { part: Frame::new(Lane::Data, "head", vec![7; body]), more };
             let (mut direct, mut packed) = (Batch::default(), Batch::default());
-            direct.piece(300, &piece);
-            packed.packet(encode_piece(300, &piece, &mut BytesMut::new()));
+            direct.chunk(300, &chunk);
+            packed.packet(encode_chunk(300, &chunk, &mut BytesMut::new()));
             assert_eq!(written(&mut direct, usize::MAX), written(&mut packed, usize::MAX));
         }
     }

@@ -56,7 +56,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::transport::patience::Patience;
+use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 use exchange::{Ignored, MAX_NOTICE_ENTRIES, Message, Notice};
 use gossip::Gossip;
@@ -222,7 +222,7 @@ pub(crate) struct AddressBook {
     random: Random,
     now: Time,
     /// The timeout of initial discovery; `None` until the first `handle_timeout`.
-    settle_timer: Option<Patience>,
+    settle_timer: Option<TickTimeout>,
     settled: bool,
     sources: Vec<Source>,
     entries: BTreeMap<SocketAddr, Entry>,
@@ -545,7 +545,7 @@ impl AddressBook {
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
         if self.settle_timer.is_none() {
-            self.settle_timer = Some(Patience::new(self.now, self.options.settle_within));
+            self.settle_timer = Some(TickTimeout::new(self.now, self.options.settle_within));
             self.entries.values_mut().for_each(|entry| entry.due = now);
             self.sources.iter_mut().for_each(|source| source.due = Some(now));
         } else if self.wake.is_none_or(|wake| wake > self.now) {
@@ -828,12 +828,12 @@ impl AddressBook {
         wake = earliest(wake, self.notice_due);
         if !self.settled {
             let tried = self.all_tried();
-            let over = self.settle_timer.as_mut().is_some_and(|settle_timer| settle_timer.look(self.now));
+            let over = self.settle_timer.as_mut().is_some_and(|settle_timer| settle_timer.poll(self.now));
             if tried || over {
                 self.settled = true;
                 self.actions.push_back(Action::Settled);
             } else {
-                wake = earliest(wake, self.settle_timer.as_ref().and_then(Patience::next));
+                wake = earliest(wake, self.settle_timer.as_ref().and_then(TickTimeout::next_tick));
             }
         }
         self.wake = wake;

@@ -18,7 +18,7 @@ use crate::types::Peer;
 /// A notifier stays in the map until the session ends. If a wake-up removed it, a sender that had just looked
 /// it up would wait on a notifier that is never signalled again.
 #[derive(Debug, Default)]
-pub(crate) struct Rooms(Mutex<BTreeMap<Peer, Arc<Notifier>>>);
+pub(crate) struct SendWaiters(Mutex<BTreeMap<Peer, Arc<Notifier>>>);
 
 #[derive(Debug, Default)]
 struct Notifier {
@@ -35,7 +35,7 @@ impl Notifier {
     }
 }
 
-impl Rooms {
+impl SendWaiters {
     fn notifier(&self, peer: &Peer) -> Arc<Notifier> {
         self.0.lock().entry(peer.clone()).or_default().clone()
     }
@@ -129,51 +129,51 @@ mod tests {
     /// The next wake-up must still reach that sender.
     #[tokio::test]
     async fn a_bell_that_rang_before_anyone_listened_rings_again() {
-        let rooms = Rooms::default();
-        let notifier = rooms.notifier(&peer());
-        rooms.wake(&peer());
+        let waiters = SendWaiters::default();
+        let notifier = waiters.notifier(&peer());
+        waiters.wake(&peer());
         let mut notified = std::pin::pin!(notifier.capacity.notified());
         assert!(!notified.as_mut().enable());
-        rooms.wake(&peer());
+        waiters.wake(&peer());
         assert!(notified.as_mut().enable(), "the second wake-up was lost");
         let mut notified = std::pin::pin!(notifier.capacity.notified());
         notified.as_mut().enable();
-        rooms.forget(&peer());
+        waiters.forget(&peer());
         assert!(notified.as_mut().enable(), "the end of the session woke no waiter");
     }
 
     /// The peer goes down and comes up again before the waiting sender runs.
     #[tokio::test]
     async fn who_waits_for_room_does_not_get_into_the_next_session() {
-        let rooms = Rooms::default();
+        let waiters = SendWaiters::default();
         let full = std::sync::atomic::AtomicBool::new(true);
         let try_send = |_: &Peer, frame: Frame| match full.load(Ordering::SeqCst) {
             true => Err(SendError::Busy(frame)),
             false => Ok(()),
         };
         let to = peer();
-        let mut sending = std::pin::pin!(rooms.send(&to, Frame::new(Lane::Data, "", "x"), try_send));
+        let mut sending = std::pin::pin!(waiters.send(&to, Frame::new(Lane::Data, "", "x"), try_send));
         assert!(futures_util::poll!(&mut sending).is_pending());
-        rooms.forget(&to);
+        waiters.forget(&to);
         full.store(false, Ordering::SeqCst);
         assert!(matches!(sending.await, Err(SendError::NoLink(_))));
-        assert!(rooms.send(&to, Frame::new(Lane::Data, "", "y"), try_send).await.is_ok());
-        assert!(rooms.0.lock().is_empty());
+        assert!(waiters.send(&to, Frame::new(Lane::Data, "", "y"), try_send).await.is_ok());
+        assert!(waiters.0.lock().is_empty());
     }
 
     #[tokio::test]
     async fn no_bell_stays_of_a_peer_that_is_down() {
-        let rooms = Rooms::default();
+        let waiters = SendWaiters::default();
         let tries = AtomicUsize::new(0);
         let try_send = |to: &Peer, frame: Frame| match tries.fetch_add(1, Ordering::SeqCst) {
             0 => {
-                rooms.forget(to);
+                waiters.forget(to);
                 Err(SendError::Busy(frame))
             }
             _ => Err(SendError::NoLink(frame)),
         };
-        let sent = rooms.send(&peer(), Frame::new(Lane::Data, "", "x"), try_send).await;
+        let sent = waiters.send(&peer(), Frame::new(Lane::Data, "", "x"), try_send).await;
         assert!(matches!(sent, Err(SendError::NoLink(_))));
-        assert!(rooms.0.lock().is_empty());
+        assert!(waiters.0.lock().is_empty());
     }
 }

@@ -11,14 +11,14 @@ use crate::transport::{Frame, Lane};
 
 /// A chunk of a frame, or a whole frame that was not split.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Piece {
+pub(crate) struct Chunk {
     pub(crate) part: Frame,
     /// True if more chunks of the same frame follow.
     pub(crate) more: bool,
 }
 
 /// Splits a frame into chunks of at most `max_len` bytes, without copying.
-pub(crate) fn split(frame: Frame, max_len: usize) -> impl Iterator<Item = Piece> {
+pub(crate) fn split(frame: Frame, max_len: usize) -> impl Iterator<Item = Chunk> {
     let max_len = max_len.max(1);
     let mut rest = Some(frame);
     std::iter::from_fn(move || {
@@ -31,7 +31,7 @@ pub(crate) fn split(frame: Frame, max_len: usize) -> impl Iterator<Item = Piece>
         };
         let more = !head.is_empty() || !body.is_empty();
         rest = more.then_some(Frame { lane, head, body });
-        Some(Piece { part, more })
+        Some(Chunk { part, more })
     })
 }
 
@@ -51,8 +51,8 @@ pub(crate) struct TooLong;
 impl Reassembler {
     /// Appends the next chunk, and returns the frame if it is complete. A frame that was not split is
     /// returned without copying.
-    pub(crate) fn add(&mut self, piece: Piece, max_frame: usize) -> Result<Option<Frame>, TooLong> {
-        let Piece { part, more } = piece;
+    pub(crate) fn add(&mut self, chunk: Chunk, max_frame: usize) -> Result<Option<Frame>, TooLong> {
+        let Chunk { part, more } = chunk;
         if !self.begun && !more {
             return Ok(Some(part));
         }
@@ -81,13 +81,13 @@ mod tests {
         #[test]
         fn what_is_cut_comes_together_again(head in 0usize..50, body in 0usize..200, max_len in 0usize..60) {
             let frame = Frame::new(Lane::Bulk, vec![1; head], (0..body).map(|n| n as u8).collect::<Vec<u8>>());
-            let pieces: Vec<Piece> = split(frame.clone(), max_len).collect();
+            let chunks: Vec<Chunk> = split(frame.clone(), max_len).collect();
             let wanted = frame.len().div_ceil(max_len.max(1)).max(1);
-            prop_assert_eq!(pieces.len(), wanted);
-            prop_assert!(pieces.iter().all(|piece| piece.part.len() <= max_len.max(1)));
+            prop_assert_eq!(chunks.len(), wanted);
+            prop_assert!(chunks.iter().all(|chunk| chunk.part.len() <= max_len.max(1)));
             let mut reassembler = Reassembler::default();
-            for (place, piece) in pieces.into_iter().enumerate() {
-                let whole = reassembler.add(piece, frame.len()).expect("not too long");
+            for (place, chunk) in chunks.into_iter().enumerate() {
+                let whole = reassembler.add(chunk, frame.len()).expect("not too long");
                 prop_assert_eq!(whole.is_some(), place + 1 == wanted);
                 if let Some(whole) = whole {
                     prop_assert_eq!(&whole, &frame);
@@ -99,8 +99,8 @@ mod tests {
     #[test]
     fn hazard_22_pieces_without_end_are_refused() {
         let mut reassembler = Reassembler::default();
-        let piece = || Piece { part: Frame::new(Lane::Data, "", vec![0; 60]), more: true };
-        assert_eq!(reassembler.add(piece(), 100), Ok(None));
-        assert_eq!(reassembler.add(piece(), 100), Err(TooLong));
+        let chunk = || Chunk { part: Frame::new(Lane::Data, "", vec![0; 60]), more: true };
+        assert_eq!(reassembler.add(chunk(), 100), Ok(None));
+        assert_eq!(reassembler.add(chunk(), 100), Err(TooLong));
     }
 }

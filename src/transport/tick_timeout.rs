@@ -12,7 +12,7 @@ const TICKS: u32 = 10;
 
 /// A timeout that expires once its duration has passed and each of its [`TICKS`] ticks has been polled.
 #[derive(Clone, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct TickTimeout {
     step: Duration,
     /// When the next tick is due.
     next: Duration,
@@ -20,7 +20,7 @@ pub(crate) struct Patience {
     ticks: u32,
 }
 
-impl Patience {
+impl TickTimeout {
     /// Starts a timeout at `now`. A zero `length` has already expired.
     pub(crate) fn new(now: Duration, length: Duration) -> Self {
         let step = length / TICKS;
@@ -30,8 +30,8 @@ impl Patience {
 
     /// Consumes one tick if it is due, and returns whether the timeout has expired.
     ///
-    /// Call this at [`Patience::next`], after processing the input that has arrived by then.
-    pub(crate) fn look(&mut self, now: Duration) -> bool {
+    /// Call this at [`TickTimeout::next_tick`], after processing the input that has arrived by then.
+    pub(crate) fn poll(&mut self, now: Duration) -> bool {
         if self.ticks > 0 && now >= self.next {
             self.ticks -= 1;
             let on_time = self.next.saturating_add(self.step);
@@ -41,7 +41,7 @@ impl Patience {
     }
 
     /// Returns when the next tick is due, or `None` once the timeout has expired.
-    pub(crate) fn next(&self) -> Option<Duration> {
+    pub(crate) fn next_tick(&self) -> Option<Duration> {
         (self.ticks > 0).then_some(self.next)
     }
 }
@@ -55,29 +55,33 @@ mod tests {
 
     #[test]
     fn it_is_over_after_its_time() {
-        let mut patience = Patience::new(SEC * 3, SEC * 10);
+        let mut timeout = TickTimeout::new(SEC * 3, SEC * 10);
         let mut ticks = 0;
         let mut now = SEC * 3;
-        while !patience.look(now) {
-            now = patience.next().unwrap() + SEC / 10;
+        while !timeout.poll(now) {
+            now = timeout.next_tick().unwrap() + SEC / 10;
             ticks += 1;
         }
         assert!(now >= SEC * 13 && now <= SEC * 13 + SEC / 5, "{now:?}");
         assert_eq!(ticks, 10);
-        assert!(patience.look(now), "an expired timeout stays expired");
-        assert_eq!(patience.next(), None);
+        assert!(timeout.poll(now), "an expired timeout stays expired");
+        assert_eq!(timeout.next_tick(), None);
     }
 
     #[test]
     fn it_does_not_end_while_nobody_looks() {
-        let mut patience = Patience::new(SEC, SEC);
-        assert!(!patience.look(SEC * 100));
-        assert!(!patience.look(SEC * 100), "two polls at the same time consume one tick");
+        let mut timeout = TickTimeout::new(SEC, SEC);
+        assert!(!timeout.poll(SEC * 100));
+        assert!(!timeout.poll(SEC * 100), "two polls at the same time consume one tick");
         let mut now = SEC * 100;
-        while !patience.look(now) {
-            now = patience.next().unwrap();
+        while !timeout.poll(now) {
+            now = timeout.next_tick().unwrap();
         }
         assert!(now >= SEC * 100 + SEC * 8 / 10 && now <= SEC * 101, "{now:?}");
-        assert_eq!(Patience::new(Duration::MAX, SEC).next(), Some(Duration::MAX), "the deadline saturates");
+        assert_eq!(
+            TickTimeout::new(Duration::MAX, SEC).next_tick(),
+            Some(Duration::MAX),
+            "the deadline saturates"
+        );
     }
 }
