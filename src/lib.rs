@@ -53,6 +53,7 @@
 //! stays, gets none twice, and in a quiet cluster gets one caller's broadcasts in order. What is not: anything
 //! about nodes that crash with their members, and order across a change of the cluster.
 
+mod bounded_yield;
 #[cfg(feature = "cache")]
 pub mod cache;
 mod config;
@@ -67,7 +68,6 @@ mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod transport;
-mod turn;
 mod types;
 mod view;
 

@@ -46,7 +46,7 @@ impl<T> Mutex<T> {
     }
 
     /// Reads the mutex to prefetch its cache line before it is locked. The return value is meaningless.
-    pub(crate) fn look_ahead(&self) -> bool {
+    pub(crate) fn prefetch(&self) -> bool {
         self.0.is_poisoned()
     }
 }

@@ -4,7 +4,7 @@
 //! versions and broadcast numbers are scoped to one incarnation, so they can restart from 1 without
 //! persistent state and are never confused with those of an earlier incarnation.
 
-pub(crate) mod known;
+pub(crate) mod intern;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -94,7 +94,7 @@ impl NodeId {
     }
 
     /// A placeholder for use where no valid name is available.
-    pub(crate) fn unnamed() -> Self {
+    pub(crate) fn placeholder() -> Self {
         Self("?".into())
     }
 
@@ -119,7 +119,7 @@ impl<'de> Deserialize<'de> for NodeId {
                 f.write_str("a node id")
             }
             fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<NodeId, E> {
-                known::node_of(name).map_err(E::custom)
+                intern::intern_node_id(name).map_err(E::custom)
             }
         }
         deserializer.deserialize_str(Visitor)

@@ -441,11 +441,11 @@ impl CacheConfig {
     /// * [`CacheError::Term`] if the record contains NaN or is nested too deeply.
     /// * [`CacheError::TooLarge`] if its encoding is longer than `max_record_len`.
     pub fn check_record(&self, record: &Record) -> Result<(), CacheError> {
-        self.place_record(record).map(drop)
+        self.checked_partition(record).map(drop)
     }
 
     /// Validates a record as [`Self::check_record`] does and returns its partition.
-    pub(crate) fn place_record(&self, record: &Record) -> Result<PartitionId, CacheError> {
+    pub(crate) fn checked_partition(&self, record: &Record) -> Result<PartitionId, CacheError> {
         let (_, partition) = self.key_and_partition(record)?;
         if let Some(allowed) = self.arity.filter(|arity| *arity != record.len()) {
             return Err(CacheError::Arity { given: record.len(), allowed });

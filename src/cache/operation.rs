@@ -145,11 +145,11 @@ impl WriteOp {
     ///
     /// # Errors
     /// Returns [`CacheError::TooLarge`] if the limit would be exceeded.
-    pub(crate) fn check_room(&self, store: &Store, max: u64) -> Result<(), CacheError> {
+    pub(crate) fn check_capacity(&self, store: &Store, max: u64) -> Result<(), CacheError> {
         let given = match self {
-            WriteOp::Put(records) => store.bytes_with(records, max),
+            WriteOp::Put(records) => store.bytes_after_put(records, max),
             WriteOp::DeleteKeys(keys) if store.bytes() > max / 2 => {
-                store.bytes_with_deletes(keys).unwrap_or(0)
+                store.bytes_after_deletes(keys).unwrap_or(0)
             }
             WriteOp::DeleteKeys(_) | WriteOp::DeleteMatch(_) | WriteOp::DeleteAll => 0,
         };
@@ -242,7 +242,7 @@ impl Operation {
             | Operation::Write(WriteOp::DeleteMatch(pattern)) => pattern_fits(pattern),
             Operation::Write(WriteOp::Put(records)) => {
                 check_batch_len(records.len(), config)?;
-                records.iter().try_for_each(|record| belongs(config.place_record(record)?))
+                records.iter().try_for_each(|record| belongs(config.checked_partition(record)?))
             }
             Operation::Write(WriteOp::DeleteKeys(keys)) => {
                 check_batch_len(keys.len(), config)?;

@@ -301,7 +301,7 @@ impl Store {
 
     /// Estimates [`Self::bytes`] after putting `records`. Replaced records are looked up and subtracted only
     /// if the total would otherwise exceed `max`.
-    pub(crate) fn bytes_with(&self, records: &[Record], max: u64) -> u64 {
+    pub(crate) fn bytes_after_put(&self, records: &[Record], max: u64) -> u64 {
         let each = |record: &Record| record.encoded_len() as u64 + OVERHEAD;
         let all = self.bytes() + records.iter().map(each).sum::<u64>();
         if all <= max {
@@ -318,7 +318,7 @@ impl Store {
 
     /// Returns [`Self::bytes`] after adding tombstones for `keys`, or `None` if any of the keys already has a
     /// record or a tombstone.
-    pub(crate) fn bytes_with_deletes(&self, keys: &[Term]) -> Option<u64> {
+    pub(crate) fn bytes_after_deletes(&self, keys: &[Term]) -> Option<u64> {
         let each = |key: &Term| key.encoded_len() as u64 + OVERHEAD;
         let absent = |key: &Term| self.slots.get(key).is_none_or(Slot::is_empty);
         let all = self.bytes() + keys.iter().map(each).sum::<u64>();

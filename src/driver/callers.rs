@@ -15,10 +15,10 @@ use tokio::sync::{Notify, oneshot};
 use super::Driver;
 use super::casts::Attempt;
 use super::crowd::PIECE;
+use crate::bounded_yield::BoundedYield;
 use crate::error::BroadcastError;
 use crate::node::relay::NewCast;
 use crate::sync::Mutex;
-use crate::turn::Turn;
 use crate::types::Group;
 
 /// A group with fewer members here costs its caller too little to be counted, or to wait.
@@ -189,10 +189,10 @@ impl Driver {
 
 /// Begins what waits, and lets others run in between.
 pub(super) async fn begin(driver: Arc<Driver>) {
-    let mut turn = Turn::new();
+    let mut turn = BoundedYield::new();
     loop {
         while driver.callers.is_busy() {
-            turn.give_way().await;
+            turn.yield_now().await;
             driver.begin_piece();
         }
         driver.callers.wake.notified().await;

@@ -197,7 +197,7 @@ impl Driver {
     fn begin(self: &Arc<Self>, cast: NewCast) -> Result<BroadcastId, NotBegun> {
         let (group, body, headers) = (cast.group.clone(), cast.body.clone(), cast.headers.clone());
         let except = self.own_number(cast.except.as_ref());
-        let (begun, effects) = self.node.begin(cast, &mut Out(self));
+        let (begun, effects) = self.node.broadcast_with_effects(cast, &mut Out(self));
         if effects {
             self.pump();
         }

@@ -18,11 +18,11 @@ use super::arrived::Arrived;
 use super::casts::Out;
 use super::message::Message;
 use super::{Driver, nesting};
+use crate::bounded_yield::BoundedYield;
 use crate::node::Time;
 use crate::node::relay::LocalDelivery;
 use crate::sync::Mutex;
 use crate::transport::{Frame, wire};
-use crate::turn::Turn;
 use crate::types::{BroadcastId, Peer};
 
 /// So many deliveries are made at once: about a millisecond's. One broadcast is never cut, and counts as one at least.
@@ -294,11 +294,11 @@ impl Driver {
 
 /// Gives what waits, and lets others run in between.
 pub(super) async fn give(driver: Arc<Driver>) {
-    let mut turn = Turn::new();
+    let mut turn = BoundedYield::new();
     loop {
         while let Some(giver) = driver.crowd.next_piece() {
             driver.give_piece(giver);
-            turn.give_way().await;
+            turn.yield_now().await;
         }
         driver.crowd.wake.notified().await;
     }

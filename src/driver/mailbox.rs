@@ -98,9 +98,9 @@ impl Mailbox {
         Self { state: Mutex::default(), options }
     }
 
-    /// Reads both ends of it, and nothing that says anything; see [`Member::look_ahead`](super::member::Member::look_ahead).
-    pub(crate) fn look_ahead(&self) -> usize {
-        self.options.capacity + usize::from(self.state.look_ahead())
+    /// Reads both ends of it, and nothing that says anything; see [`Member::prefetch`](super::member::Member::prefetch).
+    pub(crate) fn prefetch(&self) -> usize {
+        self.options.capacity + usize::from(self.state.prefetch())
     }
 
     /// Takes a message without ever waiting. What falls out and the waker are used after the unlock: a payload's

@@ -110,9 +110,9 @@ impl Member {
     /// Looks at what a delivery will need first. One takes a lock, and no processor reads ahead over that: in a large group
     /// it would wait for the memory of one member after the other.
     #[inline]
-    pub(crate) fn look_ahead(&self) {
+    pub(crate) fn prefetch(&self) {
         let seen = match &self.0.target {
-            Some(Target::Mailbox(mailbox)) => mailbox.look_ahead(),
+            Some(Target::Mailbox(mailbox)) => mailbox.prefetch(),
             Some(Target::Channel(channel)) => channel.capacity(),
             Some(Target::User { .. }) | None => 0,
         };

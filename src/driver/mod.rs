@@ -400,7 +400,7 @@ impl Driver {
         let (mut accepted, mut dropped, mut addressed) = (0, 0, 0);
         nesting::inside(|| {
             for some in members.slices().flat_map(|members| members.chunks(AHEAD)) {
-                some.iter().for_each(|member| member.handle.look_ahead());
+                some.iter().for_each(|member| member.handle.prefetch());
                 for member in some.iter().filter(|member| Some(member.number) != except) {
                     addressed += 1;
                     match member.handle.give(message, last) {

@@ -17,11 +17,11 @@ use super::crowd::PIECE;
 use super::member::report_panic;
 use super::port::Port;
 use super::{Driver, Phase};
+use crate::bounded_yield::BoundedYield;
 use crate::panics::catch_future;
 use crate::sync::Mutex;
 use crate::transport::capabilities::Capabilities;
 use crate::transport::{Frame, Lane, SendError, wire};
-use crate::turn::Turn;
 use crate::types::Peer;
 
 /// How long a sender waits before it tries again at a peer that is up here and unknown to the transport.
@@ -208,7 +208,7 @@ async fn sender(driver: Arc<Driver>, peer: Peer, lane: Lane, state: Arc<LaneStat
 /// Sends what many callers have to say to one peer of their caches, once for all who are ready to.
 #[cfg(feature = "cache")]
 async fn gather(driver: Arc<Driver>, peer: Peer, caches: Arc<super::cache::Outbound>) {
-    let mut turn = Turn::new();
+    let mut turn = BoundedYield::new();
     loop {
         caches.gathered(&mut turn).await;
         caches.flush(&driver, &peer);
@@ -287,10 +287,10 @@ async fn put_off(driver: Arc<Driver>) {
 
 /// Sends the broadcasts that are held back, when those who were ready to run have run: they may have had more.
 async fn held(driver: Arc<Driver>) {
-    let mut turn = Turn::new();
+    let mut turn = BoundedYield::new();
     loop {
         driver.casts.held.notified().await;
-        turn.give_way().await;
+        turn.yield_now().await;
         driver.send_held();
     }
 }

@@ -515,12 +515,12 @@ impl<M: Clone> Node<M> {
 
     /// Starts a broadcast; see [`Relay::broadcast`].
     pub fn broadcast(&self, cast: NewCast, wire: &mut impl Wire) -> Begun {
-        self.begin(cast, wire).0
+        self.broadcast_with_effects(cast, wire).0
     }
 
     /// Like [`Node::broadcast`], but also returns whether the relay has pending effects. It usually has none,
     /// and the caller can skip polling.
-    pub(crate) fn begin(&self, cast: NewCast, wire: &mut impl Wire) -> (Begun, bool) {
+    pub(crate) fn broadcast_with_effects(&self, cast: NewCast, wire: &mut impl Wire) -> (Begun, bool) {
         self.relay.with(|relay| (relay.broadcast(cast, self, wire), relay.effects() > 0))
     }
 

@@ -36,7 +36,7 @@ struct HeldLease {
 pub(crate) struct Leases {
     granted: BTreeMap<Peer, Duration>,
     held: BTreeMap<Peer, VecDeque<HeldLease>>,
-    next_ask: Option<Duration>,
+    next_renewal: Option<Duration>,
 }
 
 impl Leases {
@@ -57,7 +57,7 @@ impl Leases {
     // ---- as holder
 
     /// Records a grant for the request sent at `asked`. `applied_index` is the grantor's applied Raft index.
-    pub(crate) fn granted(&mut self, by: &Peer, asked: Duration, applied_index: u64, now: Duration) {
+    pub(crate) fn handle_grant(&mut self, by: &Peer, asked: Duration, applied_index: u64, now: Duration) {
         if asked > now {
             // This node cannot have sent that request.
             return;
@@ -78,22 +78,22 @@ impl Leases {
     }
 
     /// Records that requests were sent, and schedules the next ones.
-    pub(crate) fn asked(&mut self, now: Duration) {
-        self.next_ask = Some(now + RENEW_INTERVAL);
+    pub(crate) fn schedule_renewal(&mut self, now: Duration) {
+        self.next_renewal = Some(now + RENEW_INTERVAL);
     }
 
     /// Returns when to send the next requests; `None` until some have been scheduled.
-    pub(crate) fn next_ask(&self) -> Option<Duration> {
-        self.next_ask
+    pub(crate) fn next_renewal(&self) -> Option<Duration> {
+        self.next_renewal
     }
 
     /// Makes the next requests due now, because a link came up or a config was proposed or decided.
-    pub(crate) fn hurry(&mut self, now: Duration) {
-        self.next_ask = Some(now);
+    pub(crate) fn renew_now(&mut self, now: Duration) {
+        self.next_renewal = Some(now);
     }
 
     /// Removes expired leases.
-    pub(crate) fn clean(&mut self, now: Duration) {
+    pub(crate) fn remove_expired(&mut self, now: Duration) {
         self.granted.retain(|_, until| *until > now);
         self.held.retain(|_, held| held.back().is_some_and(|lease| lease.until > now));
     }
@@ -116,13 +116,13 @@ mod tests {
         let (mut holder, mut grantor) = (Leases::default(), Leases::default());
         // Requested at 100 ms, granted at 150 ms, received at 700 ms.
         grantor.grant(&peer, ms(150));
-        holder.granted(&peer, ms(100), 7, ms(700));
+        holder.handle_grant(&peer, ms(100), 7, ms(700));
         let bound = grantor.granted_until(&peer).unwrap();
         let over = (0..3000).map(ms).find(|now| *now >= ms(700) && !holder.holds(&peer, 7, *now)).unwrap();
         assert!(over < bound, "{over:?} {bound:?}");
         assert_eq!(over, ms(100) + LEASE_DURATION);
         assert!(!holder.holds(&peer, 6, ms(800)), "the holder has not applied the grantor's index");
-        holder.granted(&peer, ms(900), 9, ms(950));
+        holder.handle_grant(&peer, ms(900), 9, ms(950));
         assert!(holder.holds(&peer, 7, ms(960)), "the older grant is still valid");
     }
 }

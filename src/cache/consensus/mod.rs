@@ -103,7 +103,7 @@ use group::{Group, Progress};
 pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
 pub use replication::CopyMessage;
-pub(crate) use replication::{CopyEffect, StrongContext, StrongCopy};
+pub(crate) use replication::{StrongContext, StrongEffect, StrongReplica};
 pub use state::{Change, Decided, Member, Role};
 
 /// The interval of the Raft library's logical clock.

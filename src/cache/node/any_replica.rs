@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::cache::config::WriteMode;
 #[cfg(feature = "consensus")]
-use crate::cache::consensus::{Change, CopyEffect, CopyMessage, StrongContext, StrongCopy};
+use crate::cache::consensus::{Change, CopyMessage, StrongContext, StrongEffect, StrongReplica};
 use crate::cache::error::CacheError;
 use crate::cache::operation::{Reply, WriteOp};
 use crate::cache::partition::PartitionId;
@@ -62,7 +62,7 @@ pub(super) enum AnyEffect {
 pub(super) enum Replica {
     Plain(replica::Replica),
     #[cfg(feature = "consensus")]
-    Strong(Box<StrongCopy>),
+    Strong(Box<StrongReplica>),
 }
 
 #[cfg(feature = "consensus")]
@@ -107,7 +107,7 @@ impl Replica {
     pub(super) fn new(id: PartitionId, ctx: Context<'_>) -> Self {
         match ctx.config.write_mode {
             #[cfg(feature = "consensus")]
-            WriteMode::Strong => Self::Strong(Box::new(StrongCopy::new(id, ctx))),
+            WriteMode::Strong => Self::Strong(Box::new(StrongReplica::new(id, ctx))),
             _ => Self::Plain(replica::Replica::new(id, ctx)),
         }
     }
@@ -156,8 +156,8 @@ impl Replica {
         either!(self, replica => replica.end())
     }
 
-    pub(super) fn behind(&self) -> Option<Vec<(Peer, u64)>> {
-        either!(self, replica => replica.behind())
+    pub(super) fn lagging_owners(&self) -> Option<Vec<(Peer, u64)>> {
+        either!(self, replica => replica.lagging_owners())
     }
 
     pub(super) fn covers(&self, at_least: &Version) -> Coverage {
@@ -165,13 +165,15 @@ impl Replica {
     }
 
     /// Returns `true` if `write`, which this replica lacks, is certainly lost rather than delayed.
-    pub(super) fn would_know(&self, write: &Version, context: InputContext<'_>) -> bool {
+    pub(super) fn can_prove_lost(&self, write: &Version, context: InputContext<'_>) -> bool {
         #[cfg(not(feature = "consensus"))]
         let _ = (write, context);
         match self {
             Replica::Plain(_) => false,
             #[cfg(feature = "consensus")]
-            Replica::Strong(replica) => context.strong().is_some_and(|ctx| replica.would_know(write, ctx)),
+            Replica::Strong(replica) => {
+                context.strong().is_some_and(|ctx| replica.can_prove_lost(write, ctx))
+            }
         }
     }
 
@@ -220,9 +222,9 @@ impl Replica {
     }
 
     /// Handles a read repair request for a lagging owner.
-    pub(super) fn handle_nudge(&mut self, owner: &Peer, context: InputContext<'_>) {
+    pub(super) fn probe_owner(&mut self, owner: &Peer, context: InputContext<'_>) {
         match self {
-            Replica::Plain(replica) => replica.handle_nudge(owner, context.base),
+            Replica::Plain(replica) => replica.probe_owner(owner, context.base),
             // A `Strong` cache has no quorum reads.
             #[cfg(feature = "consensus")]
             Replica::Strong(_) => {}
@@ -282,14 +284,14 @@ impl Replica {
             }),
             #[cfg(feature = "consensus")]
             Replica::Strong(replica) => replica.poll_effect().map(|effect| match effect {
-                CopyEffect::Send { to, lane, message } => {
+                StrongEffect::Send { to, lane, message } => {
                     AnyEffect::Send { to, lane, message: AnyMessage::Strong(message) }
                 }
-                CopyEffect::Propose(change) => AnyEffect::Propose(change),
-                CopyEffect::Withdraw(change) => AnyEffect::Withdraw(change),
-                CopyEffect::Written { ticket, result } => AnyEffect::Written { ticket, result },
-                CopyEffect::Event(event) => AnyEffect::Event(event),
-                CopyEffect::Changed => AnyEffect::Changed,
+                StrongEffect::Propose(change) => AnyEffect::Propose(change),
+                StrongEffect::Withdraw(change) => AnyEffect::Withdraw(change),
+                StrongEffect::Written { ticket, result } => AnyEffect::Written { ticket, result },
+                StrongEffect::Event(event) => AnyEffect::Event(event),
+                StrongEffect::Changed => AnyEffect::Changed,
             }),
         }
     }

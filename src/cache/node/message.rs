@@ -107,7 +107,7 @@ pub enum CacheMessage {
 impl CacheMessage {
     /// Returns the approximate bytes of operation or result data, for the driver's send queue limit.
     /// Replication messages count as zero, because their own flow control windows bound them.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn payload_len(&self) -> usize {
         match self {
             CacheMessage::Forward { operation, .. } => operation.wire_len(),
             CacheMessage::Answer { result: Ok(reply), .. } | CacheMessage::Copy { result: Ok(reply), .. } => {
@@ -119,7 +119,7 @@ impl CacheMessage {
 
     /// Sheds load for a congested peer by replacing a read result with [`CacheError::Busy`]. The response to
     /// a write is kept: it is small, and the write has already been executed.
-    pub(crate) fn shorten(&mut self) {
+    pub(crate) fn shed_read_result(&mut self) {
         if let CacheMessage::Answer { result, .. } | CacheMessage::Copy { result, .. } = self
             && let Ok(Reply { outcome: Outcome::Records(_) | Outcome::Bindings(_), .. }) = result
         {

@@ -322,7 +322,7 @@ impl CacheNode {
         now: Duration,
     ) -> Option<(Coverage, &'a Version)> {
         match self.covers(replica, writes)? {
-            (Coverage::NotYet, write) if replica.would_know(write, self.context(now)) => {
+            (Coverage::NotYet, write) if replica.can_prove_lost(write, self.context(now)) => {
                 Some((Coverage::Lost, write))
             }
             known => Some(known),

@@ -172,7 +172,7 @@ impl CacheNode {
     /// Tells the local replica, if it is the primary, to catch up `owner`.
     pub(super) fn catch_up(&mut self, partition: PartitionId, owner: &Peer, now: Duration) {
         if let Some(index) = self.index_of(partition) {
-            self.with_replica(index, now, |replica, context| replica.handle_nudge(owner, context));
+            self.with_replica(index, now, |replica, context| replica.probe_owner(owner, context));
         }
     }
 

@@ -107,7 +107,7 @@ impl CacheNode {
         if let Some(strong) = &mut self.strong {
             strong.touched = true;
             strong.consensus.handle_peer_up(peer, now);
-            strong.leases.hurry(now);
+            strong.leases.renew_now(now);
         }
     }
 
@@ -128,7 +128,7 @@ impl CacheNode {
             StrongMessage::Ask { asked } => self.handle_ask(from, asked, now),
             StrongMessage::Grant { asked, heard } => {
                 let heard = if self.rules.breaks(Mutation::LeaseUnheard) { 0 } else { heard };
-                strong.leases.granted(from, Duration::from_micros(asked), heard, now);
+                strong.leases.handle_grant(from, Duration::from_micros(asked), heard, now);
                 // The lease may unblock waiting reads.
                 self.ready.extend(self.pending.waiting());
             }
@@ -170,7 +170,7 @@ impl CacheNode {
             strong.touched = true;
             strong.consensus.handle_timeout(now);
         }
-        if strong.leases.next_ask().is_some_and(|at| at <= now) {
+        if strong.leases.next_renewal().is_some_and(|at| at <= now) {
             self.ask_for_leases(now);
         }
     }
@@ -189,8 +189,8 @@ impl CacheNode {
         let asked: BTreeSet<Peer> =
             owners.chain(proposed).filter(|owner| **owner != self.me).cloned().collect();
         let Some(strong) = &mut self.strong else { return };
-        strong.leases.clean(now);
-        strong.leases.asked(now);
+        strong.leases.remove_expired(now);
+        strong.leases.schedule_renewal(now);
         for owner in asked {
             self.send_strong(owner, Lane::Control, StrongMessage::Ask { asked: micros(now) });
         }
@@ -199,7 +199,7 @@ impl CacheNode {
     pub(super) fn propose(&mut self, change: Change, now: Duration) {
         if let Some(strong) = &mut self.strong {
             strong.consensus.propose(change, now);
-            strong.leases.hurry(now);
+            strong.leases.renew_now(now);
         }
     }
 
@@ -229,7 +229,7 @@ impl CacheNode {
                     self.with_replica(index, now, |replica, context| replica.handle_decided(context));
                 }
                 if let Some(strong) = &mut self.strong {
-                    strong.leases.hurry(now);
+                    strong.leases.renew_now(now);
                 }
             }
         }
@@ -238,6 +238,6 @@ impl CacheNode {
 
     pub(super) fn strong_wake(&self) -> Option<Duration> {
         let strong = self.strong.as_ref()?;
-        strong.consensus.poll_timeout().into_iter().chain(strong.leases.next_ask()).min()
+        strong.consensus.poll_timeout().into_iter().chain(strong.leases.next_renewal()).min()
     }
 }

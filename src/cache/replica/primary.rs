@@ -399,7 +399,7 @@ impl Replica {
         ctx: Context<'_>,
     ) -> Result<Option<Reply>, CacheError> {
         self.check_write(mode, ctx)?;
-        op.check_room(&self.store, ctx.config.max_partition_bytes)?;
+        op.check_capacity(&self.store, ctx.config.max_partition_bytes)?;
         let writes = op.plan(&self.store)?;
         let mut removed = 0;
         for write in writes {

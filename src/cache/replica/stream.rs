@@ -422,7 +422,7 @@ impl Replica {
 impl Replica {
     /// Probes an owner that a reader found to be behind. The missing writes are usually in flight. The probe
     /// follows them in stream order, so if any were lost, the owner detects the gap and reports its position.
-    pub(crate) fn handle_nudge(&mut self, owner: &Peer, ctx: Context<'_>) {
+    pub(crate) fn probe_owner(&mut self, owner: &Peer, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let stream = leading.streams.get_mut(owner).filter(|stream| stream.phase == Phase::Open);
         let Some(stream) = stream.filter(|stream| stream.counts()) else { return };
@@ -432,7 +432,7 @@ impl Replica {
 
     /// Returns each lagging owner with its number of unacknowledged writes; `None` if this node is not the
     /// primary.
-    pub(crate) fn behind(&self) -> Option<Vec<(Peer, u64)>> {
+    pub(crate) fn lagging_owners(&self) -> Option<Vec<(Peer, u64)>> {
         let Role::Leading(leading) = &self.role else { return None };
         let end = self.store.applied().map_or(0, |end| end.seq);
         let others = leading.config.owners.iter().filter(|owner| **owner != leading.config.epoch.primary);

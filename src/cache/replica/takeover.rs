@@ -428,8 +428,8 @@ impl Replica {
             None => ctx.rules.breaks(Mutation::BirthUnasked),
             Some(_) => ctx.rules.breaks(Mutation::QuorumCountsSilence),
         };
-        let everybody = all && ctx.members.complete;
-        if !everybody && !skip_checks {
+        let all_reported = all && ctx.members.complete;
+        if !all_reported && !skip_checks {
             return;
         }
         match self.known.clone() {

@@ -267,7 +267,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a little-endian `u64`.
-    pub(crate) fn eight(&mut self) -> Result<u64, TermError> {
+    pub(crate) fn u64_le(&mut self) -> Result<u64, TermError> {
         let (bytes, rest) = self.0.split_first_chunk::<8>().ok_or(TermError::Truncated)?;
         self.0 = rest;
         Ok(u64::from_le_bytes(*bytes))

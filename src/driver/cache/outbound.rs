@@ -12,13 +12,13 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::MAX_CACHES;
+use crate::bounded_yield::BoundedYield;
 use crate::cache::node::codec::body::BodyWriter;
 use crate::cache::node::{CacheMessage, codec};
 use crate::driver::Driver;
 use crate::sync::Mutex;
 use crate::transport::wire::{self, CacheHead};
 use crate::transport::{Frame, Lane, SendError};
-use crate::turn::Turn;
 use crate::types::Peer;
 
 /// No further message goes into a frame that has so many bytes.
@@ -37,7 +37,7 @@ const KEPT_ROOM: usize = 128;
 struct Filling {
     head: Bytes,
     body: BodyWriter,
-    /// See [`CacheMessage::weight`].
+    /// See [`CacheMessage::payload_len`].
     weight: usize,
 }
 
@@ -92,7 +92,7 @@ impl Outbound {
 
     /// Writes a message down behind what waits, for the frame with this head if there is room in it.
     pub(super) fn push(&self, lane: Lane, head: &Bytes, shard: u8, message: &CacheMessage) {
-        let weight = message.weight();
+        let weight = message.payload_len();
         let mut queue = self.queue(lane).lock();
         if queue.over {
             return;
@@ -151,9 +151,9 @@ impl Outbound {
     }
 
     /// Returns when something was to be sent soon, and it is time; [`Outbound::flush`] has to follow.
-    pub(in crate::driver) async fn gathered(&self, turn: &mut Turn) {
+    pub(in crate::driver) async fn gathered(&self, turn: &mut BoundedYield) {
         self.gather.notified().await;
-        turn.give_way().await;
+        turn.yield_now().await;
         // before the flush: what is said from here on is sent by it, or calls again
         self.gathers.swap(false, Ordering::AcqRel);
     }

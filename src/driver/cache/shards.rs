@@ -152,7 +152,7 @@ impl ShardState {
                             self.node.not_sent(&to, request, driver.now());
                             continue;
                         }
-                        message.shorten();
+                        message.shed_read_result();
                     }
                     link.push(lane, &hosted.head, shard, &message);
                     if !after.sends.iter().any(|(peer, _)| *peer == to) {

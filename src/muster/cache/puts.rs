@@ -36,7 +36,7 @@ impl Cache {
     /// # }
     /// ```
     pub async fn put(&self, record: Record) -> Result<(), CacheError> {
-        let partition = self.config().place_record(&record)?;
+        let partition = self.config().checked_partition(&record)?;
         self.call(partition, Operation::Write(WriteOp::Put(vec![record]))).await.map(drop)
     }
 
@@ -83,7 +83,7 @@ impl Cache {
         let mut refused = Vec::new();
         let mut groups: BTreeMap<PartitionId, Vec<Record>> = BTreeMap::new();
         for (index, record) in (0..).zip(records) {
-            match config.place_record(&record) {
+            match config.checked_partition(&record) {
                 Ok(partition) => groups.entry(partition).or_default().push(record),
                 Err(error) => refused.push((index, error)),
             }

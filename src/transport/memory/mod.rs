@@ -493,10 +493,10 @@ impl Drop for StartGuard<'_> {
 impl Transport for MemoryTransport {
     /// Returns the node's name, or `"?"` if the given name is invalid.
     fn node(&self) -> &NodeId {
-        static UNNAMED: std::sync::OnceLock<NodeId> = std::sync::OnceLock::new();
+        static PLACEHOLDER: std::sync::OnceLock<NodeId> = std::sync::OnceLock::new();
         match &self.0.node {
             Ok(node) => node,
-            Err(_) => UNNAMED.get_or_init(NodeId::unnamed),
+            Err(_) => PLACEHOLDER.get_or_init(NodeId::placeholder),
         }
     }
 

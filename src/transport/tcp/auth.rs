@@ -616,7 +616,7 @@ impl Handshake {
         let us = self.ours.preamble.node.clone();
         let (node, address) = match self.claimed() {
             Some(peer) => (peer.node.clone(), peer.advertise.clone()),
-            None => (NodeId::unnamed(), String::new()),
+            None => (NodeId::placeholder(), String::new()),
         };
         Err(Reject::Secret { node, address, us })
     }

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use super::mesh::{Alive, Mesh, Polled, Read};
 use super::record::{self, Batch, Record};
+use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
 use crate::transport::link::RawId;
-use crate::turn::Turn;
 use crate::types::NodeId;
 
 /// Minimum free space in the buffer before each read, in bytes.
@@ -229,7 +229,7 @@ impl Writer {
 
     async fn write_all(&mut self, deadline: &mut watch::Receiver<Option<Instant>>) -> io::Result<()> {
         let mut batch = Batch::default();
-        let mut turn = Turn::new();
+        let mut yielder = BoundedYield::new();
         loop {
             // take the messages before polling the link but write them after its output, so that none
             // overtakes the packet that establishes the link
@@ -261,7 +261,7 @@ impl Writer {
                     }
                     if rest.elapsed() < BUSY_THRESHOLD {
                         // other tasks are likely to queue more frames; yield so that they share one write
-                        turn.give_way().await;
+                        yielder.yield_now().await;
                     }
                 }
             }

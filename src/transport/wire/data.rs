@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::WireError;
 use crate::node::message::{Cast, DataMessage, PeersMark, Turn};
-use crate::types::known::node_of;
+use crate::types::intern::intern_node_id;
 use crate::types::{BroadcastId, Group, Incarnation, MemberId, Peer};
 use crate::view::ViewHash;
 
@@ -175,7 +175,7 @@ fn read_headers(rest: &mut &[u8]) -> Result<Vec<(String, Bytes)>, WireError> {
 }
 
 fn read_peer(rest: &mut &[u8]) -> Result<Peer, WireError> {
-    let node = node_of(read_text(rest)?).map_err(|_| WireError::Malformed)?;
+    let node = intern_node_id(read_text(rest)?).map_err(|_| WireError::Malformed)?;
     let incarnation = Incarnation::new(read_varint(rest)?).ok_or(WireError::Malformed)?;
     Ok(Peer::new(node, incarnation))
 }

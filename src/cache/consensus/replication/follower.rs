@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::data::ReplicaData;
-use super::{CopyEffect, CopyMessage, Decided, StrongContext, StrongCopy};
+use super::{CopyMessage, Decided, StrongContext, StrongEffect, StrongReplica};
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::Version;
 use crate::transport::Lane;
@@ -23,13 +23,13 @@ pub(super) struct FollowerState {
     verified: Option<u64>,
 }
 
-impl StrongCopy {
+impl StrongReplica {
     pub(super) fn follows(&self, from: &Peer, stream: u64) -> bool {
         self.follow.as_ref().is_some_and(|follow| follow.primary == *from && follow.stream == stream)
     }
 
     fn reply(&mut self, to: &Peer, message: CopyMessage) {
-        self.effects.push_back(CopyEffect::Send { to: to.clone(), lane: Lane::Control, message });
+        self.effects.push_back(StrongEffect::Send { to: to.clone(), lane: Lane::Control, message });
     }
 
     pub(super) fn handle_open(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {

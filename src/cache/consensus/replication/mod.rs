@@ -78,7 +78,7 @@ pub(crate) struct StrongContext<'a> {
 
 /// An action for the replica's caller to execute, in the order of emission.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum CopyEffect {
+pub(crate) enum StrongEffect {
     /// Send `message` to the peer `to`.
     Send { to: Peer, lane: Lane, message: CopyMessage },
     /// Submit the change to the Raft group.
@@ -96,7 +96,7 @@ pub(crate) enum CopyEffect {
 /// The state machine of one `Strong` partition on one node; see the [module](self). Methods are grouped:
 /// getters, inputs, commands, outputs.
 #[derive(Debug)]
-pub(crate) struct StrongCopy {
+pub(crate) struct StrongReplica {
     id: PartitionId,
     /// Returned by [`Self::store`] while there is no data.
     empty: Store,
@@ -120,11 +120,11 @@ pub(crate) struct StrongCopy {
     reported_state: OwnerState,
     /// The epoch counter for which `Stalled` was last emitted.
     stalled: Option<u64>,
-    effects: VecDeque<CopyEffect>,
+    effects: VecDeque<StrongEffect>,
 }
 
 // Getters.
-impl StrongCopy {
+impl StrongReplica {
     pub(crate) fn new(id: PartitionId, ctx: Context<'_>) -> Self {
         Self {
             id,
@@ -199,7 +199,7 @@ impl StrongCopy {
     /// While the leases hold, no owner has taken over, and this primary has every committed write. Only an
     /// operator's `accept_loss` overrides leases, and a node that is cut off from the deciding side learns of
     /// it late. So the write's primary must also be absent from the view, and the group must have a leader.
-    pub(crate) fn would_know(&self, write: &Version, ctx: StrongContext<'_>) -> bool {
+    pub(crate) fn can_prove_lost(&self, write: &Version, ctx: StrongContext<'_>) -> bool {
         let alive = ctx.base.members.live.contains(&write.epoch.primary);
         !alive && ctx.consensus.can_decide() && self.may_read(ctx)
     }
@@ -222,7 +222,7 @@ impl StrongCopy {
 }
 
 // Inputs.
-impl StrongCopy {
+impl StrongReplica {
     pub(crate) fn handle_members(&mut self, wanted: &[Peer], ctx: StrongContext<'_>) {
         self.wanted = wanted.to_vec();
         self.reconcile(ctx);
@@ -326,7 +326,7 @@ impl StrongCopy {
             self.follow = None;
             self.start_leading(ctx);
         }
-        self.effects.push_back(CopyEffect::Changed);
+        self.effects.push_back(StrongEffect::Changed);
     }
 
     /// Takes the next step for this node's role, and arms the retry timer if anything remains pending.
@@ -355,7 +355,7 @@ impl StrongCopy {
         if ctx.consensus.can_decide() && !self.has_available_owner(ctx) {
             return true;
         }
-        self.effects.push_back(CopyEffect::Withdraw(proposal.clone()));
+        self.effects.push_back(StrongEffect::Withdraw(proposal.clone()));
         false
     }
 
@@ -372,7 +372,7 @@ impl StrongCopy {
         let expect = self.config.as_ref().map(|config| config.epoch.clone());
         let change = Change { partition: self.id, expect, by: ctx.base.me.clone(), config };
         if ctx.consensus.wish(self.id) != Some(&change) {
-            self.effects.push_back(CopyEffect::Propose(change));
+            self.effects.push_back(StrongEffect::Propose(change));
         }
     }
 
@@ -454,7 +454,7 @@ impl StrongCopy {
         let counter = self.config.as_ref().map(|config| config.epoch.counter);
         if self.stalled != counter {
             self.stalled = counter;
-            self.effects.push_back(CopyEffect::Event(CacheEvent::Stalled {
+            self.effects.push_back(StrongEffect::Event(CacheEvent::Stalled {
                 partition: self.id,
                 got: 0,
                 need: 1,
@@ -479,14 +479,14 @@ impl StrongCopy {
         };
         if state != self.reported_state {
             self.reported_state = state;
-            self.effects.push_back(CopyEffect::Event(CacheEvent::State { partition: self.id, state }));
-            self.effects.push_back(CopyEffect::Changed);
+            self.effects.push_back(StrongEffect::Event(CacheEvent::State { partition: self.id, state }));
+            self.effects.push_back(StrongEffect::Changed);
         }
     }
 }
 
 // Commands.
-impl StrongCopy {
+impl StrongReplica {
     /// Proposes to restart the partition empty on this node, if no owner is available. Otherwise does
     /// nothing.
     ///
@@ -512,8 +512,8 @@ impl StrongCopy {
 }
 
 // Outputs.
-impl StrongCopy {
-    pub(crate) fn poll_effect(&mut self) -> Option<CopyEffect> {
+impl StrongReplica {
+    pub(crate) fn poll_effect(&mut self) -> Option<StrongEffect> {
         self.effects.pop_front()
     }
 

@@ -12,8 +12,8 @@
 
 use super::data::{OVERHEAD_BYTES, write_len};
 use super::{
-    BTreeMap, BTreeSet, CopyEffect, CopyMessage, Duration, Epoch, Peer, StrongContext, StrongCopy, VecDeque,
-    Version, WriteOp,
+    BTreeMap, BTreeSet, CopyMessage, Duration, Epoch, Peer, StrongContext, StrongEffect, StrongReplica,
+    VecDeque, Version, WriteOp,
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::operation::Reply;
@@ -170,7 +170,7 @@ fn op_len(op: &WriteOp) -> usize {
 }
 
 // Starting and ending leadership.
-impl StrongCopy {
+impl StrongReplica {
     /// Becomes primary, and logs the empty entry whose commit also commits all inherited entries.
     pub(super) fn start_leading(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(data)) = (&self.config, &mut self.data) else { return };
@@ -204,17 +204,17 @@ impl StrongCopy {
         for ticket in lead.running.into_iter().filter_map(|op| op.ticket) {
             // The outcome is unknown: the next primary may have logged the write, and would then commit it.
             let result = Err(CacheError::NotEnoughAcks { got: 1, need });
-            self.effects.push_back(CopyEffect::Written { ticket, result });
+            self.effects.push_back(StrongEffect::Written { ticket, result });
         }
         for ticket in lead.queue.writes.into_iter().filter_map(|op| op.ticket) {
             let result = Err(CacheError::NotActive { partition: self.id });
-            self.effects.push_back(CopyEffect::Written { ticket, result });
+            self.effects.push_back(StrongEffect::Written { ticket, result });
         }
     }
 }
 
 // Reconfiguration.
-impl StrongCopy {
+impl StrongReplica {
     /// Proposes the next change of the owners, in this order of priority: remove those that have left the
     /// view, add a wanted node that has caught up, hand over to the ring's first owner, remove surplus
     /// owners. Returns true if work remains.
@@ -267,7 +267,7 @@ impl StrongCopy {
                 if let Some(next) = self.next_config(&successor, owners) {
                     self.propose(next, ctx);
                 }
-                self.effects.push_back(CopyEffect::Changed);
+                self.effects.push_back(StrongEffect::Changed);
             }
             return true;
         }
@@ -301,7 +301,7 @@ impl StrongCopy {
         for peer in unneeded {
             let Some(stream) = lead.streams.remove(&peer) else { continue };
             let message = CopyMessage::Drop { stream: stream.number };
-            self.effects.push_back(CopyEffect::Send { to: peer, lane: Lane::Bulk, message });
+            self.effects.push_back(StrongEffect::Send { to: peer, lane: Lane::Bulk, message });
         }
         let missing: Vec<_> =
             desired.into_iter().filter(|p| up.contains(*p) && !lead.streams.contains_key(*p)).collect();
@@ -312,7 +312,7 @@ impl StrongCopy {
                 Stream { number, phase: Phase::AwaitingPosition, sent: 0, logged: 0, sent_commit: None };
             lead.streams.insert(peer.clone(), stream);
             let message = CopyMessage::Open { stream: number, config: config.clone() };
-            self.effects.push_back(CopyEffect::Send { to: peer.clone(), lane: Lane::Bulk, message });
+            self.effects.push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message });
         }
     }
 }
@@ -322,7 +322,7 @@ fn has_undecided_proposal(lead: Option<&PrimaryState>) -> bool {
 }
 
 // Streams.
-impl StrongCopy {
+impl StrongReplica {
     fn stream(&mut self, peer: &Peer, number: u64) -> Option<&mut Stream> {
         self.lead.as_mut()?.streams.get_mut(peer).filter(|stream| stream.number == number)
     }
@@ -351,7 +351,7 @@ impl StrongCopy {
                 Phase::SendingSnapshot { cursor: None, chunk_in_flight: false, done: false, slot: None };
             (stream.sent, stream.logged) = (base, base);
             let message = CopyMessage::Snapshot { stream: number, header };
-            self.effects.push_back(CopyEffect::Send { to: from.clone(), lane: Lane::Bulk, message });
+            self.effects.push_back(StrongEffect::Send { to: from.clone(), lane: Lane::Bulk, message });
         }
         self.advance(ctx);
         self.reconcile(ctx);
@@ -401,7 +401,7 @@ impl StrongCopy {
 
     /// Returns each lagging owner with its number of unacknowledged writes; `None` if this node is not the
     /// primary.
-    pub(crate) fn behind(&self) -> Option<Vec<(Peer, u64)>> {
+    pub(crate) fn lagging_owners(&self) -> Option<Vec<(Peer, u64)>> {
         let (config, lead, data) = (self.config.as_ref()?, self.lead.as_ref()?, self.data.as_ref()?);
         let primary = &config.epoch.primary;
         let logged = |owner: &Peer| match lead.streams.get(owner) {
@@ -448,14 +448,14 @@ impl StrongCopy {
                     true => Err(CacheError::NotEnoughAcks { got, need }),
                     false => Ok(Reply { outcome: done.op.outcome(done.removed), version: Some(version) }),
                 };
-                self.effects.extend(done.ticket.map(|ticket| CopyEffect::Written { ticket, result }));
+                self.effects.extend(done.ticket.map(|ticket| StrongEffect::Written { ticket, result }));
             }
         }
         if !lead.effective && data.applied() >= lead.first_seq {
             lead.effective = true;
             let (partition, epoch) = (self.id, config.epoch.clone());
-            self.effects.push_back(CopyEffect::Event(CacheEvent::Primary { partition, epoch }));
-            self.effects.push_back(CopyEffect::Changed);
+            self.effects.push_back(StrongEffect::Event(CacheEvent::Primary { partition, epoch }));
+            self.effects.push_back(StrongEffect::Changed);
             // Streams to learners can be opened now.
             self.reconcile_at = Some(ctx.base.now);
         }
@@ -468,7 +468,7 @@ impl StrongCopy {
         let (end, commit, now) = (data.end(), data.applied(), ctx.base.now);
         for (peer, stream) in &mut lead.streams {
             let mut send = |message| {
-                self.effects.push_back(CopyEffect::Send { to: peer.clone(), lane: Lane::Bulk, message })
+                self.effects.push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message })
             };
             match &mut stream.phase {
                 Phase::AwaitingPosition => continue,
@@ -518,8 +518,8 @@ impl StrongCopy {
 }
 
 // Writes.
-impl StrongCopy {
-    /// Queues a write. The result follows as [`CopyEffect::Written`].
+impl StrongReplica {
+    /// Queues a write. The result follows as [`StrongEffect::Written`].
     ///
     /// # Errors
     /// In each case the write has not been applied:
@@ -548,9 +548,9 @@ impl StrongCopy {
         }
         let (pending_bytes, bytes) = (data.tail_bytes() + lead.queue.bytes, op_len(op));
         let max = ctx.base.config.max_partition_bytes;
-        op.check_room(&data.store, max)?;
+        op.check_capacity(&data.store, max)?;
         if let WriteOp::Put(records) = op {
-            let given = data.store.bytes_with(records, max);
+            let given = data.store.bytes_after_put(records, max);
             if pending_bytes > 0 && given.saturating_add(pending_bytes as u64) > max {
                 return Err(CacheError::Busy);
             }
@@ -590,7 +590,7 @@ impl StrongCopy {
             let writes = match plan {
                 Ok(writes) => writes,
                 Err(error) => {
-                    let written = ticket.map(|ticket| CopyEffect::Written { ticket, result: Err(error) });
+                    let written = ticket.map(|ticket| StrongEffect::Written { ticket, result: Err(error) });
                     self.effects.extend(written);
                     continue;
                 }
@@ -634,7 +634,7 @@ impl StrongCopy {
             ended.extend(op.ticket.take().map(|ticket| (ticket, CacheError::NotEnoughAcks { got, need })));
         }
         self.effects.extend(
-            ended.into_iter().map(|(ticket, error)| CopyEffect::Written { ticket, result: Err(error) }),
+            ended.into_iter().map(|(ticket, error)| StrongEffect::Written { ticket, result: Err(error) }),
         );
     }
 }

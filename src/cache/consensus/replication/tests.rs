@@ -26,7 +26,7 @@ struct Net {
     group: Consensus,
     /// A member without a group, which never decides.
     leaderless: Consensus,
-    copies: Vec<StrongCopy>,
+    copies: Vec<StrongReplica>,
     members: Vec<Members>,
     frozen: BTreeSet<usize>,
     /// The nodes that use `leaderless` instead of `group`.
@@ -69,7 +69,7 @@ impl Net {
             let (config, members, budget) = (&net.config, &net.members[node], &net.budget);
             let rules = Rules::default();
             let me = &peer(node);
-            net.copies.push(StrongCopy::new(id(), Context { me, config, now, members, rules, budget }));
+            net.copies.push(StrongReplica::new(id(), Context { me, config, now, members, rules, budget }));
         }
         net.wait(2000);
         assert!(net.group.can_decide());
@@ -78,11 +78,13 @@ impl Net {
         net.wait(5000);
         let decided = net.group.config(id()).unwrap();
         assert_eq!(decided.owners, wanted);
-        assert!(net.copies[0].serving().is_some() && net.copies[..owners].iter().all(StrongCopy::is_active));
+        assert!(
+            net.copies[0].serving().is_some() && net.copies[..owners].iter().all(StrongReplica::is_active)
+        );
         net
     }
 
-    fn with<R>(&mut self, node: usize, input: impl FnOnce(&mut StrongCopy, StrongContext<'_>) -> R) -> R {
+    fn with<R>(&mut self, node: usize, input: impl FnOnce(&mut StrongReplica, StrongContext<'_>) -> R) -> R {
         let (me, rules) = (&peer(node), Rules::default());
         let (config, members, budget) = (&self.config, &self.members[node], &self.budget);
         let base = Context { me, config, now: self.now, members, rules, budget };
@@ -98,18 +100,18 @@ impl Net {
             let group =
                 if self.without_leader.contains(&node) { &mut self.leaderless } else { &mut self.group };
             match effect {
-                CopyEffect::Send { to, message, .. } => {
+                StrongEffect::Send { to, message, .. } => {
                     if self.members[node].up.contains(&to) {
                         self.in_flight.push_back((node, to, message));
                     }
                 }
-                CopyEffect::Propose(change) if self.stuck => {
+                StrongEffect::Propose(change) if self.stuck => {
                     group.proposals.insert(id(), Proposal { change, retry_at: Duration::MAX });
                 }
-                CopyEffect::Propose(change) => group.propose(change, self.now),
-                CopyEffect::Withdraw(change) => group.withdraw(&change),
-                CopyEffect::Written { ticket, result } => self.written.push((ticket, result)),
-                CopyEffect::Event(_) | CopyEffect::Changed => {}
+                StrongEffect::Propose(change) => group.propose(change, self.now),
+                StrongEffect::Withdraw(change) => group.withdraw(&change),
+                StrongEffect::Written { ticket, result } => self.written.push((ticket, result)),
+                StrongEffect::Event(_) | StrongEffect::Changed => {}
             }
         }
     }
@@ -121,7 +123,7 @@ impl Net {
                 if matches!(effect, ConsensusEffect::Decided(_)) {
                     let recipients: Vec<_> =
                         (0..self.copies.len()).filter(|node| !self.without_leader.contains(node)).collect();
-                    recipients.into_iter().for_each(|node| self.with(node, StrongCopy::handle_decided));
+                    recipients.into_iter().for_each(|node| self.with(node, StrongReplica::handle_decided));
                 }
             } else if let Some((from, to, message)) = self.in_flight.pop_front() {
                 let to = (0..self.copies.len()).find(|node| peer(*node) == to).unwrap();
@@ -141,7 +143,7 @@ impl Net {
             self.group.handle_timeout(self.now);
             for node in 0..self.copies.len() {
                 if self.copies[node].poll_timeout().is_some_and(|at| at <= self.now) {
-                    self.with(node, StrongCopy::handle_timeout);
+                    self.with(node, StrongReplica::handle_timeout);
                 }
             }
             self.settle();
@@ -240,8 +242,8 @@ fn numbers_that_nobody_counts_to_are_refused() {
                 net.with(node, |copy, ctx| copy.handle_message(&from, message.clone(), ctx));
             }
         }
-        net.with(2, StrongCopy::handle_timeout);
-        let _ = net.with(2, StrongCopy::accept_loss);
+        net.with(2, StrongReplica::handle_timeout);
+        let _ = net.with(2, StrongReplica::accept_loss);
         net.wait(1000);
         assert_eq!(net.copies[2].config().unwrap().epoch, *net.copies[0].serving().unwrap());
         // Incrementing the highest accepted counter does not overflow either.
@@ -249,7 +251,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
             copy.handle_message(&from, CopyMessage::Open { stream: 9, config: config(u64::MAX / 2) }, ctx);
         });
         net.set_view(2, &[2]);
-        let _ = net.with(2, StrongCopy::accept_loss);
+        let _ = net.with(2, StrongReplica::accept_loss);
         net.wait(1000);
     }
 }
@@ -263,13 +265,13 @@ fn an_accepted_loss_is_decided_at_once_or_never() {
     let before = net.group.config(id()).cloned();
     // Without a leader the call is refused, and leaves no proposal behind.
     net.without_leader.insert(2);
-    let refused = net.with(2, StrongCopy::accept_loss);
+    let refused = net.with(2, StrongReplica::accept_loss);
     assert!(matches!(refused, Err(CacheError::NoQuorum { .. })), "{refused:?}");
     assert_eq!(net.leaderless.wish(id()), None);
     net.without_leader.clear();
     net.stuck = true;
     let accept_loss = |net: &mut Net| {
-        net.with(2, StrongCopy::accept_loss).unwrap();
+        net.with(2, StrongReplica::accept_loss).unwrap();
         net.wait(3000);
         net.group.wish(id()).expect("the proposal stays pending").clone()
     };
@@ -290,7 +292,7 @@ fn an_accepted_loss_is_decided_at_once_or_never() {
     net.without_leader.clear();
     net.stuck = false;
     net.group.proposals.clear();
-    net.with(2, StrongCopy::accept_loss).unwrap();
+    net.with(2, StrongReplica::accept_loss).unwrap();
     net.wait(1000);
     let config = net.group.config(id()).unwrap();
     assert_eq!((&config.owners[..], config.born), (&[peer(2)][..], config.epoch.counter));
@@ -391,7 +393,7 @@ fn a_session_is_told_that_an_accepted_loss_took_its_write() {
     net.write(1, &put(1)).unwrap();
     let write = last(&net, 0);
     net.set_view(2, &[2]);
-    net.with(2, StrongCopy::accept_loss).unwrap();
+    net.with(2, StrongReplica::accept_loss).unwrap();
     net.wait(1000);
     let deadline = net.now + Duration::from_secs(60);
     net.with(2, |copy, ctx| copy.write(2, &put(2), deadline, ctx)).unwrap();
@@ -419,14 +421,15 @@ fn a_primary_that_may_read_knows_every_write_there_is() {
     // One epoch from before the partition's creation, and one later than the current epoch.
     assert_eq!(net.copies[0].covers(&old(0, &dead)), Coverage::Lost);
     assert_eq!(net.copies[0].covers(&old(90, &dead)), Coverage::NotYet);
-    let would_know = |net: &mut Net, write: &Version| net.with(0, |copy, ctx| copy.would_know(write, ctx));
-    assert!(!would_know(&mut net, &old(90, &dead)), "no lease is held");
+    let can_prove_lost =
+        |net: &mut Net, write: &Version| net.with(0, |copy, ctx| copy.can_prove_lost(write, ctx));
+    assert!(!can_prove_lost(&mut net, &old(90, &dead)), "no lease is held");
     let now = net.now;
-    net.leases.granted(&peer(1), now, 0, now);
-    assert!(would_know(&mut net, &old(90, &dead)));
-    assert!(!would_know(&mut net, &old(90, &peer(2))), "a live node may have accepted a loss");
+    net.leases.handle_grant(&peer(1), now, 0, now);
+    assert!(can_prove_lost(&mut net, &old(90, &dead)));
+    assert!(!can_prove_lost(&mut net, &old(90, &peer(2))), "a live node may have accepted a loss");
     net.without_leader.insert(0);
-    assert!(!would_know(&mut net, &old(90, &dead)), "without a leader, decisions may be missed");
+    assert!(!can_prove_lost(&mut net, &old(90, &dead)), "without a leader, decisions may be missed");
 }
 
 fn large(key: u64, bytes: usize) -> WriteOp {

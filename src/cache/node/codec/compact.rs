@@ -25,7 +25,7 @@ use crate::cache::replica::{ReplicaMessage, Writes};
 use crate::cache::store::Write;
 use crate::cache::term::{MAX_TERM_DEPTH, Reader, Record, TermError, write_term, write_tuple, write_varint};
 use crate::cache::version::{Epoch, Version};
-use crate::types::{Incarnation, Peer, known};
+use crate::types::{Incarnation, Peer, intern};
 
 const FORWARD: u8 = 0x40;
 const ANSWER: u8 = 0x41;
@@ -355,10 +355,11 @@ fn read_u32(reader: &mut Reader<'_>) -> Result<u32, TermError> {
 }
 
 fn read_epoch(reader: &mut Reader<'_>) -> Result<Epoch, TermError> {
-    let counter = reader.eight()?;
+    let counter = reader.u64_le()?;
     let incarnation =
-        Incarnation::new(reader.eight()?).ok_or_else(|| TermError::malformed("incarnation is zero"))?;
-    let node = known::node_of(reader.text()?).map_err(|error| TermError::malformed(&error.to_string()))?;
+        Incarnation::new(reader.u64_le()?).ok_or_else(|| TermError::malformed("incarnation is zero"))?;
+    let node =
+        intern::intern_node_id(reader.text()?).map_err(|error| TermError::malformed(&error.to_string()))?;
     Ok(Epoch::new(counter, Peer::new(node, incarnation)))
 }
 

@@ -27,7 +27,7 @@ impl Net {
     }
 
     fn lag(&self, primary: &Peer) -> u64 {
-        self.nodes[primary].replica.behind().unwrap().iter().map(|(_, writes)| *writes).sum()
+        self.nodes[primary].replica.lagging_owners().unwrap().iter().map(|(_, writes)| *writes).sum()
     }
 }
 

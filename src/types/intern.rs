@@ -17,7 +17,7 @@ thread_local! {
 }
 
 /// Like [`NodeId::new`], but reuses the cached allocation for `name` if there is one.
-pub(crate) fn node_of(name: &str) -> Result<NodeId, NameError> {
+pub(crate) fn intern_node_id(name: &str) -> Result<NodeId, NameError> {
     let known = CACHE.try_with(|known| {
         let Ok(mut known) = known.try_borrow_mut() else { return NodeId::new(name) };
         let slot = xxh3_64(name.as_bytes()) as usize % SLOTS;
@@ -40,11 +40,11 @@ mod tests {
     fn names_that_meet_at_one_place_do_not_mix() {
         let names: Vec<String> = (0..SLOTS * 4).map(|number| format!("node-{number}")).collect();
         for name in names.iter().chain(names.iter().rev()) {
-            assert_eq!(node_of(name).unwrap().as_str(), name);
+            assert_eq!(intern_node_id(name).unwrap().as_str(), name);
         }
-        assert_eq!(node_of("").err(), NodeId::new("").err());
+        assert_eq!(intern_node_id("").err(), NodeId::new("").err());
         let long = "n".repeat(256);
-        assert_eq!(node_of(&long).err(), NodeId::new(long).err());
-        assert!(node_of("").is_err());
+        assert_eq!(intern_node_id(&long).err(), NodeId::new(long).err());
+        assert!(intern_node_id("").is_err());
     }
 }

@@ -13,9 +13,9 @@ use tokio::time::{Instant, Sleep};
 const MAX_DELAY: Duration = Duration::from_millis(1);
 
 /// A reusable yield point that owns its fallback timer.
-pub(crate) struct Turn(Pin<Box<Sleep>>);
+pub(crate) struct BoundedYield(Pin<Box<Sleep>>);
 
-impl Turn {
+impl BoundedYield {
     /// Must be called within a Tokio runtime.
     pub(crate) fn new() -> Self {
         Self(Box::pin(tokio::time::sleep(MAX_DELAY)))
@@ -25,7 +25,7 @@ impl Turn {
     ///
     /// # Cancel safety
     /// Cancel-safe: the only state is the timer, which the next call reuses.
-    pub(crate) async fn give_way(&mut self) {
+    pub(crate) async fn yield_now(&mut self) {
         // Reuse a timer that is still armed. It may fire early, which is harmless and cheaper than resetting
         // it on every call.
         if self.0.is_elapsed() {
@@ -49,8 +49,8 @@ mod tests {
     /// Measures a yield on a worker that then blocks for `blocks`, while another worker is free.
     async fn beside_a_blocker(blocks: Duration) -> Duration {
         let yielding = async move {
-            let mut turn = Turn::new();
-            turn.give_way().await;
+            let mut yielder = BoundedYield::new();
+            yielder.yield_now().await;
             // A task spawned from here runs next on this worker.
             let (blocking, blocked) = tokio::sync::oneshot::channel();
             tokio::spawn(async move {
@@ -58,7 +58,7 @@ mod tests {
                 std::thread::sleep(blocks);
             });
             let since = std::time::Instant::now();
-            turn.give_way().await;
+            yielder.yield_now().await;
             let took = since.elapsed();
             blocked.await.expect("the blocking task must have started");
             took
