@@ -108,7 +108,7 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, NodeId};
 
-    // caught by: counting a lease from the reply; using it before applying the grantor's Raft index
+    // Catches: counting a lease from the reply; using it before applying the grantor's Raft index
     #[test]
     fn a_lease_ends_at_its_holder_first() {
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);

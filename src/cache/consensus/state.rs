@@ -177,7 +177,7 @@ mod tests {
         Change { partition: PartitionId::new(0), expect, by: peer(by), config }
     }
 
-    // caught by: skipping the epoch comparison; a takeover by a non-owner; a follower that adds owners
+    // Catches: skipping the epoch comparison; a takeover by a non-owner; a follower that adds owners
     #[test]
     fn only_what_follows_from_the_current_config_is_decided() {
         let mut state = State::default();

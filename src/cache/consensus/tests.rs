@@ -230,7 +230,7 @@ fn a_group_is_founded_when_all_expected_nodes_are_together_and_decides() {
     assert!(cluster.nodes.iter().flatten().all(|machine| machine.wishes().next().is_none()));
 }
 
-// caught by: founding with only a majority of the expected nodes, or before every founder has joined
+// Catches: founding with only a majority of the expected nodes, or before every founder has joined
 #[test]
 fn two_sides_of_a_split_never_both_begin() {
     for seed in 0..20 {
@@ -254,7 +254,7 @@ fn two_sides_of_a_split_never_both_begin() {
     }
 }
 
-// caught by: a restarted voter that reuses its Raft ID; a lost voter that is never replaced
+// Catches: a restarted voter that reuses its Raft ID; a lost voter that is never replaced
 #[test]
 fn a_restarted_voter_is_a_new_member_and_the_group_outlives_all_its_first_voters() {
     let mut cluster = Cluster::new(3, 3, 2, 5);
@@ -325,7 +325,7 @@ fn without_a_majority_of_voters_nothing_is_decided() {
     cluster.assert_agreed(9);
 }
 
-// caught by: a snapshot that predates the learner that receives it; a log that is never compacted
+// Catches: a snapshot that predates the learner that receives it; a log that is never compacted
 #[test]
 fn a_long_log_is_cut_and_a_newcomer_gets_a_snapshot() {
     let mut cluster = Cluster::new(3, 3, 2, 11);
@@ -427,7 +427,7 @@ fn changed_messages_do_no_harm_to_the_library() {
     assert!(taken > 500, "{taken}");
 }
 
-// caught by: accepting an attempt, term or index from the network that overflows when incremented
+// Catches: accepting an attempt, term or index from the network that overflows when incremented
 #[test]
 fn numbers_that_nobody_counts_to_are_refused() {
     for number in [u64::MAX / 2 + 1, u64::MAX - 1, u64::MAX] {

@@ -69,7 +69,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    // caught by: a separate budget for each clone; reservations that are never refunded
+    // Catches: a separate budget for each clone; reservations that are never refunded
     #[test]
     fn all_that_share_it_go_one_after_the_other_at_the_rate() {
         let (budget, now) = (Budget::default(), ms(1000));

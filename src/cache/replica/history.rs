@@ -76,7 +76,7 @@ mod tests {
         assert!((1..20).all(|owners| quorum(owners) + majority(owners) > owners));
     }
 
-    // caught by: assuming that a truncated lineage contains every older write
+    // Catches: assuming that a truncated lineage contains every older write
     #[test]
     fn what_is_older_than_a_history_may_be_another_side() {
         let mut lineage = Lineage::default();

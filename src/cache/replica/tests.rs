@@ -548,7 +548,7 @@ fn joins_and_drains_move_the_partition_without_a_loss() {
     }
 }
 
-// caught by: committing a waiting write with a majority of the remaining owners, below `min_copies`
+// Catches: committing a waiting write with a majority of the remaining owners, below `min_copies`
 #[test]
 fn cache_06_owners_that_go_do_not_make_a_write_need_fewer_copies() {
     let mut net = Net::new(1, &NAMES[..2], config(2).min_copies(2));

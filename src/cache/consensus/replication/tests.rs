@@ -175,7 +175,7 @@ fn put(key: i64) -> WriteOp {
     WriteOp::Put(vec![record![key, "value"]])
 }
 
-// caught by: checking `min_copies` against the owners at the start of a write, not against those at its
+// Catches: checking `min_copies` against the owners at the start of a write, not against those at its
 // commit
 #[test]
 fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
@@ -199,7 +199,7 @@ fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
     assert_eq!(net.write(4, &put(4)), Err(refused));
 }
 
-// caught by: accepting an epoch counter or sequence number from the network that overflows when incremented
+// Catches: accepting an epoch counter or sequence number from the network that overflows when incremented
 #[test]
 fn numbers_that_nobody_counts_to_are_refused() {
     for number in [u64::MAX / 2 + 1, u64::MAX] {
@@ -256,7 +256,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
     }
 }
 
-// caught by: an `accept_loss` that stays pending until the owners return, and then discards their data
+// Catches: an `accept_loss` that stays pending until the owners return, and then discards their data
 #[test]
 fn an_accepted_loss_is_decided_at_once_or_never() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
@@ -299,7 +299,7 @@ fn an_accepted_loss_is_decided_at_once_or_never() {
     assert!(net.copies[2].serving().is_some() && net.copies[2].store().is_empty());
 }
 
-// caught by: purging tombstones only on writes, which a partition full of tombstones refuses
+// Catches: purging tombstones only on writes, which a partition full of tombstones refuses
 #[test]
 fn deletes_are_forgotten_by_time() {
     let ttl = Duration::from_secs(20);
@@ -330,7 +330,7 @@ fn deletes_are_forgotten_by_time() {
     assert!(net.copies.iter().all(|copy| copy.poll_timeout().is_none_or(|at| at > net.now + ttl)), "idle");
 }
 
-// caught by: accepting any stream from the current primary, however old its config
+// Catches: accepting any stream from the current primary, however old its config
 #[test]
 fn a_stream_from_before_another_primary_took_over_is_refused() {
     let mut net = Net::new(3, 3, CacheConfig::new("c"));
@@ -365,7 +365,7 @@ fn hand_back_and_forth(net: &mut Net, pair: [usize; 2]) {
     assert_eq!(net.copies[pair[0]].store().lineage().entries().len(), MAX_LINEAGE);
 }
 
-// caught by: treating every write older than the lineage as lost; a takeover that does not continue the
+// Catches: treating every write older than the lineage as lost; a takeover that does not continue the
 // lineage
 #[test]
 fn a_session_has_its_write_through_takeovers_and_hand_overs_without_number() {
@@ -385,7 +385,7 @@ fn a_session_has_its_write_through_takeovers_and_hand_overs_without_number() {
     }
 }
 
-// caught by: treating every epoch before the lineage's first as contained, before or after the lineage is
+// Catches: treating every epoch before the lineage's first as contained, before or after the lineage is
 // truncated
 #[test]
 fn a_session_is_told_that_an_accepted_loss_took_its_write() {
@@ -410,7 +410,7 @@ fn a_session_is_told_that_an_accepted_loss_took_its_write() {
     }
 }
 
-// caught by: waiting until the deadline on a token from a defunct cluster; declaring a write lost although
+// Catches: waiting until the deadline on a token from a defunct cluster; declaring a write lost although
 // its primary is in the view and may be ahead, or this node may merely be cut off
 #[test]
 fn a_primary_that_may_read_knows_every_write_there_is() {
@@ -442,7 +442,7 @@ fn fill(net: &mut Net, bytes: usize) -> (u64, CacheError) {
     (1..4096).find_map(&mut refused).expect("a byte limit applies before the count limit")
 }
 
-// caught by: bounding the queue only by count, although a write may have 512 KiB, or more if it comes from a
+// Catches: bounding the queue only by count, although a write may have 512 KiB, or more if it comes from a
 // peer
 #[test]
 fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
@@ -463,7 +463,7 @@ fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
     assert_eq!(net.write(9003, &put(2)), Ok(()), "the queue has drained");
 }
 
-// caught by: leaving pending writes out of the size check, so that a partition grows to several times its
+// Catches: leaving pending writes out of the size check, so that a partition grows to several times its
 // limit
 #[test]
 fn what_waits_does_not_fill_a_partition_beyond_its_size() {

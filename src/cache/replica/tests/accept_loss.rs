@@ -24,7 +24,7 @@ fn commits_alone(accepted_before: bool, accepted_since: bool) -> bool {
     net.is_acknowledged(ticket)
 }
 
-// caught by: remembering an `accept_loss` until the partition next stalls
+// Catches: remembering an `accept_loss` until the partition next stalls
 #[test]
 fn what_an_operator_accepts_of_a_partition_that_is_well_is_not_kept() {
     assert!(!commits_alone(false, false));
@@ -41,7 +41,7 @@ fn healthy() -> (Net, Peer, Peer) {
     (net, primary, follower)
 }
 
-// caught by: acting on `AcceptLoss` at any node that receives it (simulation seed 9001349)
+// Catches: acting on `AcceptLoss` at any node that receives it (simulation seed 9001349)
 #[test]
 fn an_operators_word_that_comes_to_a_follower_does_not_disturb_the_primary() {
     let (mut net, primary, follower) = healthy();
@@ -52,7 +52,7 @@ fn an_operators_word_that_comes_to_a_follower_does_not_disturb_the_primary() {
     assert_eq!((net.primaries.len(), net.primary()), (epochs, Some(primary)));
 }
 
-// caught by: keeping a nomination after the primary has refused the inquiry (simulation seed 9001349)
+// Catches: keeping a nomination after the primary has refused the inquiry (simulation seed 9001349)
 #[test]
 fn a_nominee_that_the_primary_refuses_asks_once() {
     let (mut net, primary, follower) = healthy();

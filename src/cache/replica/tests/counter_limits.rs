@@ -32,7 +32,7 @@ fn takes_over(make_message: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
     false
 }
 
-// caught by: rejecting only the highest possible counter
+// Catches: rejecting only the highest possible counter
 #[test]
 fn a_number_that_nobody_counts_to_keeps_nobody_from_taking_over() {
     let half = u64::MAX / 2;
@@ -89,7 +89,7 @@ fn a_number_that_nobody_counts_to_keeps_nobody_from_taking_over() {
     }
 }
 
-// caught by: checking the range only of numbers that are incremented directly
+// Catches: checking the range only of numbers that are incremented directly
 #[test]
 fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
     let me = peer("a", 1);
@@ -145,7 +145,7 @@ fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
     }
 }
 
-// caught by: using the incarnation as the initial epoch counter without bounding it
+// Catches: using the incarnation as the initial epoch counter without bounding it
 #[test]
 fn nodes_whose_incarnations_are_no_time_count_in_range() {
     let mut net = Net::new(1, &[], config(2));

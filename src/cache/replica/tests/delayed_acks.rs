@@ -31,7 +31,7 @@ impl Net {
     }
 }
 
-// caught by: acknowledging each write separately; never acknowledging
+// Catches: acknowledging each write separately; never acknowledging
 #[test]
 fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
     let (mut net, primary, follower) = Net::pair();
@@ -47,7 +47,7 @@ fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
     assert_eq!(net.lag(&primary), 0);
 }
 
-// caught by: delaying an acknowledgement that the primary is waiting for
+// Catches: delaying an acknowledgement that the primary is waiting for
 #[test]
 fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() {
     let (mut net, primary, follower) = Net::pair();
@@ -59,7 +59,7 @@ fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() 
     assert_eq!(net.lag(&primary), 0);
 }
 
-// caught by: a hand-over that blocks writes while it waits for a delayed acknowledgement
+// Catches: a hand-over that blocks writes while it waits for a delayed acknowledgement
 #[test]
 fn a_hand_over_asks_how_far_the_copy_is() {
     let (mut net, primary, follower) = Net::pair();
@@ -85,7 +85,7 @@ fn put_1kb(net: &mut Net, primary: &Peer, key: i64) {
     assert!(net.with(primary, write).unwrap().is_some());
 }
 
-// caught by: a window that fills up while the follower delays its acknowledgement
+// Catches: a window that fills up while the follower delays its acknowledgement
 #[test]
 fn many_bytes_are_acknowledged_before_the_window_is_full() {
     let (mut net, primary, follower) = Net::pair();
@@ -97,7 +97,7 @@ fn many_bytes_are_acknowledged_before_the_window_is_full() {
     }
 }
 
-// caught by: retaining acknowledged log entries as long as unacknowledged ones
+// Catches: retaining acknowledged log entries as long as unacknowledged ones
 #[test]
 fn of_what_all_owners_have_little_is_kept() {
     let (mut net, primary, follower) = Net::pair();
@@ -117,7 +117,7 @@ fn of_what_all_owners_have_little_is_kept() {
     assert_eq!(after, Some(lacks as usize));
 }
 
-// caught by: a large write that does not fit the window behind small ones whose acknowledgement is delayed
+// Catches: a large write that does not fit the window behind small ones whose acknowledgement is delayed
 #[test]
 fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
     let (mut net, primary, follower) = Net::pair();
@@ -132,7 +132,7 @@ fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
     assert_eq!(net.nodes[&follower].replica.end(), net.nodes[&primary].replica.end(), "sent without delay");
 }
 
-// caught by: retaining log entries for owners but not for learners
+// Catches: retaining log entries for owners but not for learners
 #[test]
 fn what_a_learner_lacks_is_kept() {
     let mut net = Net::new(1, &["a"], CacheConfig::new("c").replicas(2));
@@ -149,7 +149,7 @@ fn what_a_learner_lacks_is_kept() {
     assert_eq!(net.nodes[&primary].replica.log.after(end.as_ref()).map(Iterator::count), Some(1500));
 }
 
-// caught by: retaining log entries that no node can need
+// Catches: retaining log entries that no node can need
 #[test]
 fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
     let (mut net, primary, follower) = Net::pair();
@@ -164,7 +164,7 @@ fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
     }
 }
 
-// caught by: evicting all that the remaining owners have, just after an owner has left
+// Catches: evicting all that the remaining owners have, just after an owner has left
 #[test]
 fn what_is_written_while_an_owner_is_away_is_kept_for_a_while() {
     let (mut net, primary, follower) = Net::pair();

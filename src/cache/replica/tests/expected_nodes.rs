@@ -2,7 +2,7 @@
 
 use super::*;
 
-// caught by: reporting the count of owners ("2 of 2") when it is nodes that are missing
+// Catches: reporting the count of owners ("2 of 2") when it is nodes that are missing
 #[test]
 fn a_write_that_owners_confirm_and_too_few_nodes_are_there_for_says_how_many_nodes() {
     // Three of the four nodes are required. The split leaves the two owners on their own.

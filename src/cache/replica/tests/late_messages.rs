@@ -9,7 +9,7 @@ impl Net {
     }
 }
 
-// caught by: ignoring an acknowledgement for a closed stream
+// Catches: ignoring an acknowledgement for a closed stream
 #[test]
 fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
@@ -34,7 +34,7 @@ fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
     net.check();
 }
 
-// caught by: attributing the position of an earlier stream to the new one
+// Catches: attributing the position of an earlier stream to the new one
 #[test]
 fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
@@ -75,7 +75,7 @@ fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
     net.check();
 }
 
-// caught by: not announcing again to a node whose stream is closed, because it got an announcement before it
+// Catches: not announcing again to a node whose stream is closed, because it got an announcement before it
 // had a replica
 #[test]
 fn a_node_whose_stream_ends_between_two_pieces_is_told_anew_who_keeps_the_partition() {

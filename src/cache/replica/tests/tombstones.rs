@@ -47,7 +47,7 @@ fn split_for_long(expected_nodes: usize) -> (Net, u64) {
     (net, ticket)
 }
 
-// caught by: a minority side that purges tombstones, so that the merge discards the majority's replica
+// Catches: a minority side that purges tombstones, so that the merge discards the majority's replica
 #[test]
 fn a_side_without_the_expected_nodes_forgets_no_deletes_that_the_other_has_missed() {
     let (net, _) = split_for_long(3);
