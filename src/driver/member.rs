@@ -151,7 +151,10 @@ impl Member {
             if let Some(driver) = self.0.driver.upgrade() {
                 driver.stats.slow_deliveries.add(1);
             }
-            tracing::warn!(member = %self.0.id, group = %self.0.group, ?took, "slow subscriber is delaying deliveries");
+            tracing::warn!(
+                member = %self.0.id, group = %self.0.group, ?took,
+                "slow subscriber is delaying deliveries"
+            );
         }
         delivered
     }
@@ -163,7 +166,10 @@ impl Member {
 
     #[cold]
     fn end_by(&self, panicked: Panicked) -> Delivered {
-        tracing::error!(member = %self.0.id, group = %self.0.group, "subscriber panicked; removing the member");
+        tracing::error!(
+            member = %self.0.id, group = %self.0.group,
+            "subscriber panicked; removing the member"
+        );
         report_panic(self.0.driver.upgrade().as_deref(), "deliver", panicked);
         Delivered::Closed
     }

@@ -1,6 +1,6 @@
 //! The encoding of cache messages.
 //!
-//! The four messages of every put and get have a compact hand-written form (`compact`); all others use postcard.
+//! The four messages of every put and get have a hand-written encoding (`compact`); all others use postcard.
 //! Messages are concatenated without a length, so that one frame carries the traffic of many partitions (`body`).
 //! The format is frozen: variants travel by position, so no message is ever extended or reordered.
 //!

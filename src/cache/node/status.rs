@@ -19,7 +19,7 @@ impl CacheNode {
         let state = replica.map_or(OwnerState::Absent, Replica::state);
         let held = replica.filter(|_| state != OwnerState::Absent).map(Replica::store);
         let serving = replica.is_some_and(|replica| replica.serving().is_some());
-        let behind = replica.and_then(Replica::behind);
+        let behind = replica.and_then(Replica::lagging_owners);
         PartitionStatus {
             partition,
             state,

@@ -3,7 +3,7 @@
 //! version or epoch in the same message, so an epoch is normally written only once.
 //!
 //! ```text
-//! forward 40  request partition attempt timeout_ms modes (epoch)  count at_least*   put 0 records | get 1 key
+//! forward 40  request partition attempt timeout_ms modes (epoch) count at_least* put 0 records | get 1 key
 //! answer  41  request attempt   version   written 0 count | removed 1 count | records 2 records
 //! append  42  partition session   epoch all_have prev   awaited count (version record)*
 //! ack     43  partition session   epoch end whole
