@@ -4,7 +4,7 @@
 //! chat bridge would. When the node goes, it does what the page does: another node, the same rooms, and what was
 //! not confirmed again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 
 use super::client::{self, Sink, Stream};
 use super::trace::{self, Kind, node_of};
-use crate::server::Failure;
 use crate::server::cluster::Cluster;
 use crate::server::wire::Command;
+use crate::server::{Failure, spawn};
 
 /// What one gateway is to do.
 enum Act {
@@ -91,7 +91,7 @@ struct Gateway {
     home: usize,
     addresses: Vec<SocketAddr>,
     /// Who is in which room.
-    seats: BTreeSet<(Arc<str>, Arc<str>)>,
+    seats: HashSet<(Arc<str>, Arc<str>)>,
     /// What was said and not confirmed, by `re`.
     open: BTreeMap<u64, String>,
     next: u64,
@@ -106,8 +106,8 @@ struct Answer<'a> {
 impl Gateway {
     fn start(home: usize, addresses: Vec<SocketAddr>) -> mpsc::UnboundedSender<Act> {
         let (sender, acts) = mpsc::unbounded_channel();
-        let gateway = Self { home, addresses, seats: BTreeSet::new(), open: BTreeMap::new(), next: 1 };
-        tokio::spawn(gateway.run(acts));
+        let gateway = Self { home, addresses, seats: HashSet::new(), open: BTreeMap::new(), next: 1 };
+        spawn(gateway.run(acts));
         sender
     }
 
@@ -192,7 +192,7 @@ impl Gateway {
 
     /// Whether the node is about to stop.
     fn hear(&mut self, text: &str) -> bool {
-        let Ok(answers) = serde_json::from_str::<Vec<Answer<'_>>>(text) else { return false };
+        let Ok(answers) = serde_json::from_slice::<Vec<Answer<'_>>>(text.as_bytes()) else { return false };
         for answer in &answers {
             if let ("sent", Some(re)) = (answer.is, answer.re) {
                 self.open.remove(&re);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio_tungstenite::tungstenite::Message as Frame;
@@ -22,9 +22,9 @@ use super::client::{self, Sink, Stream};
 use super::ledger::Row;
 use super::scenario::Report;
 use super::trace::{self, Kind, Room, Step, node_of};
-use crate::server::Failure;
 use crate::server::cluster::Cluster;
 use crate::server::wire::{Compact, MAX_FRAME};
+use crate::server::{Failure, spawn};
 
 /// Websockets to each node.
 const SOCKETS: usize = 16;
@@ -147,8 +147,8 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
             let (sink, stream) = client::connect(address).await?;
             let (sender, commands) = mpsc::unbounded_channel();
             senders.push(sender);
-            tokio::spawn(write(sink, commands));
-            tokio::spawn(read(stream, node, places.clone()));
+            spawn(write(sink, commands));
+            spawn(read(stream, node, places.clone()));
         }
     }
     let rooms = Arc::new(rooms);
@@ -156,12 +156,13 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
     for number in 0..rooms.len() {
         let (rooms, places) = (rooms.clone(), places.clone());
         let senders = sockets[number % SOCKETS].clone();
-        playing.spawn(async move {
+        let task = async move {
             let place = &places[number];
             if let Err(what) = play(&rooms[number], place, &senders).await {
                 place.seen.lock().trouble.push(format!("room {}: {what}", rooms[number].name));
             }
-        });
+        };
+        playing.spawn(task.boxed());
     }
     let mut tick = tokio::time::interval(Duration::from_secs(5));
     tick.tick().await;

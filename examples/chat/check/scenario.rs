@@ -21,9 +21,9 @@ use super::client::{self, Sink, Stream};
 use super::ledger::{Account, Ledger, Row};
 use super::seeded;
 use super::stage::{Place, Stage};
-use crate::server::Failure;
 use crate::server::cluster::Stop;
 use crate::server::wire::Command;
+use crate::server::{Failure, spawn};
 
 /// What does not happen in this time does not happen.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -416,7 +416,7 @@ impl Client {
             let heard = tokio::time::timeout(PATIENCE, hearing.recv()).await?;
             client.hear(heard.ok_or("no connection")?).await?;
         }
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             if let Err(error) = client.live(&mut hearing, &mut ordered).await {
                 client.shared.ledger.lock().trouble(format!("{}: {error}", client.user));
             }
@@ -490,7 +490,7 @@ impl Client {
             };
             let id = self.next;
             self.next += 1;
-            let reader = tokio::spawn(read(id, stream, self.heard.clone()));
+            let reader = spawn(read(id, stream, self.heard.clone()));
             let connection = Connection {
                 node,
                 sink,
@@ -591,7 +591,7 @@ impl Client {
 
     async fn hear(&mut self, (id, text): Heard) -> Result<(), Failure> {
         let Some(text) = text else { return self.closed(id).await };
-        for event in serde_json::from_str::<Vec<Read>>(&text)? {
+        for event in serde_json::from_slice::<Vec<Read>>(text.as_bytes())? {
             match event {
                 Read::Ok { re } => self.answered(id, re).await?,
                 Read::Sent { re, decision } => {

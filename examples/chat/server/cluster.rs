@@ -227,7 +227,7 @@ impl Cluster {
                 life: Mutex::new(Life::Down),
                 door: door.clone(),
             });
-            accepting.push(tokio::spawn(accept(listener, door)));
+            accepting.push(super::spawn(accept(listener, door)));
         }
         let cluster = Arc::new(Self { network, slots, accepting: Mutex::new(accepting) });
         futures_util::future::try_join_all((0..count).map(|index| cluster.start_slot(index))).await?;
@@ -477,11 +477,13 @@ impl Cluster {
             Route::Flood(_) => None,
         };
         let running = self.running();
-        let holders = running
-            .iter()
-            .map(|node| (node.name.clone(), node.muster.local_member_count(&group)))
-            .filter(|(_, members)| *members > 0)
-            .collect();
+        let mut holders = BTreeMap::new();
+        for node in &running {
+            let members = node.muster.local_member_count(&group);
+            if members > 0 {
+                holders.insert(node.name.clone(), members);
+            }
+        }
         let table = running
             .iter()
             .find(|node| Some(&*node.name) == router.as_deref())

@@ -38,9 +38,9 @@ pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>
         // An error means that the node is gone, which is an end, too.
         let _end = phase.wait_for(|phase| matches!(phase, Phase::Closed | Phase::Crashed)).await;
     };
-    tokio::spawn(
-        async move { axum::serve(Handed { handed, address }, app).with_graceful_shutdown(ended).await },
-    );
+    super::spawn(async move {
+        let _never_fails = axum::serve(Handed { handed, address }, app).with_graceful_shutdown(ended).await;
+    });
     streams
 }
 

@@ -6,7 +6,7 @@
 //! no harm. A hub that starts asks for the lists of the others; they answer with their history, too. A node
 //! that is no longer connected takes its list along.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ struct Local {
     /// The people of this node by session and handle, with their names.
     here: BTreeMap<(u64, Arc<str>), Here>,
     /// Sessions that have not been told anything yet.
-    fresh: BTreeSet<u64>,
+    fresh: HashSet<u64>,
     /// What all know, as it was last told to the sessions.
     told: Vec<Person>,
     past: VecDeque<Past>,
@@ -100,7 +100,7 @@ impl Hubs {
                 number: 0,
                 new: true,
             };
-            tokio::spawn(task.run(self.rooms.clone(), self.phase.clone()));
+            super::spawn(task.run(self.rooms.clone(), self.phase.clone()));
             hub
         });
         let mut local = hub.people.lock();
@@ -271,7 +271,7 @@ impl Task {
             connected.iter().any(|peer| peer.node == *node && peer.incarnation.get() == other.life)
         });
         let mut local = self.hub.people.lock();
-        let mut people = BTreeMap::new();
+        let mut people = HashMap::new();
         for (node, other) in &self.others {
             let node: Arc<str> = node.as_str().into();
             people
@@ -286,7 +286,7 @@ impl Task {
         people.sort();
         let changed = people != local.told;
         let fresh = std::mem::take(&mut local.fresh);
-        let mut done = BTreeSet::new();
+        let mut done = HashSet::new();
         for ((session, _), (_, outbox)) in &local.here {
             if !done.insert(*session) {
                 continue;
@@ -303,7 +303,7 @@ impl Task {
 }
 
 fn list(local: &Local) -> Vec<(Arc<str>, Arc<str>)> {
-    let unique: BTreeMap<_, _> =
+    let unique: HashMap<_, _> =
         local.here.iter().map(|((_, user), (name, _))| (user.clone(), name.clone())).collect();
     unique.into_iter().collect()
 }

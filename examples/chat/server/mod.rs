@@ -21,3 +21,9 @@ pub(crate) mod wire;
 
 /// What stops the program, in words for whoever started it.
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Like [`tokio::spawn`], but boxes the future. Tokio's task code is compiled again for every future type, so
+/// a single type shortens the build.
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(futures_util::FutureExt::boxed(task))
+}

@@ -79,7 +79,7 @@ pub(crate) async fn run(socket: WebSocket, node: Arc<Node>, cluster: Weak<Cluste
         pictured: None,
     };
     session.welcome();
-    let mut writer = tokio::spawn(async move { outbox.write_to(sink).await });
+    let mut writer = super::spawn(async move { outbox.write_to(sink).await });
     let crashed = tokio::select! {
         crashed = session.serve(&mut stream) => crashed,
         _ = &mut writer => false,
@@ -156,7 +156,7 @@ impl Session {
     }
 
     fn text(&mut self, text: &str) {
-        match serde_json::from_str::<Command>(text) {
+        match serde_json::from_slice::<Command>(text.as_bytes()) {
             Ok(command) => self.command(command),
             Err(error) => self.failed(None, format!("invalid command: {error}")),
         }
@@ -233,7 +233,7 @@ impl Session {
         F: Future<Output = Result<(), super::Failure>> + Send + 'static,
     {
         let Some(cluster) = self.cluster.upgrade() else { return };
-        let task = tokio::spawn(work(cluster));
+        let task = tokio::spawn(work(cluster).boxed());
         self.begin(async move {
             let result = match task.await {
                 Ok(result) => result.map_err(|error| error.to_string()),
