@@ -1,57 +1,79 @@
-//! A pub/sub broadcast router for clusters, as an embeddable library: members join groups on any node, and a
-//! broadcast from any node reaches every member, each once, **also while nodes come and go**.
+//! Pub/sub broadcast routing for clusters, embedded in a Tokio application.
+//!
+//! Members join groups on any node, and a broadcast from any node reaches the members of its group. A
+//! consistent-hash ring assigns each group a *router*, a node that tracks which nodes have members of it.
+//! While the cluster changes, broadcasts bypass the routers and go to every connected node.
 //!
 //! ```text
-//!    caller's node            router of the group          nodes with members
-//!   ┌─────────────┐   route   ┌──────────────────┐ deliver ┌──────────────────┐
-//!   │ broadcast() │ ────────▶ │ table: who holds │ ──────▶ │ members: deliver │──▶ Subscriber
-//!   └─────────────┘           │ group "room:42"  │ ──────▶ └──────────────────┘
-//!      ▲    a ring says       └──────────────────┘   only to nodes that hold it
-//!      └─── who routes what           │ acknowledged when all of them have it
-//!      └──────────────────────────────┘
-//!    While the cluster changes nobody trusts a table: the broadcast goes to every connected node.
+//!        origin                     router of the group              nodes with members
+//!   ┌─────────────┐    route    ┌─────────────────────────┐ deliver ┌───────────────┐
+//!   │ broadcast() │ ──────────▶ │ table: group -> holders │ ──────▶ │ local members │ ──▶ Subscriber
+//!   └─────────────┘ ◀────────── └─────────────────────────┘ ◀────── └───────────────┘
+//!                     receipt                                 ack
 //! ```
 //!
-//! # In one screen
+//! # Example
 //!
 //! ```
+//! use std::time::Duration;
 //! use muster_router::{Muster, transport::memory::Network};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let network = Network::new();                                  // embedded: no server, no port
+//! let network = Network::new(); // an in-process network
 //! let a = Muster::builder("rooms").transport(network.node("a")).start().await?;
 //! let b = Muster::builder("rooms").transport(network.node("b")).start().await?;
+//! // A broadcast that is sent before the nodes have met reaches no other node.
+//! a.until_ready(Duration::from_secs(10)).await?;
+//! b.until_ready(Duration::from_secs(10)).await?;
 //!
-//! let mut inbox = b.subscribe("room:42").await?;                 // a Stream of Message; leaves on drop
-//! let receipt = a.broadcast("room:42", "hello").await?;          // caller -> router -> sources -> members
-//! assert_eq!(inbox.recv().await.unwrap().payload(), "hello");
+//! let mut inbox = b.subscribe("room:42").await?; // leaves the group when dropped
+//! let receipt = a.broadcast("room:42", "hello").await?;
+//! assert_eq!(inbox.recv().await.ok_or("closed")?.payload(), "hello");
 //! # assert_eq!(receipt.id.origin.node.as_str(), "a");
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # What is where
+//! # Guarantees
 //!
-//! * [`Muster`] is a scope on a node: [`join`](Muster::join) and [`subscribe`](Muster::subscribe) make members,
-//!   [`broadcast`](Muster::broadcast) reaches them, [`router`](Muster::router), [`targets`](Muster::targets) and
-//!   [`local_members`](Muster::local_members) are the three hops for those who wire them by themselves.
-//! * [`Subscriber`] is what gets messages: a channel, a closure, a type of yours. A [`Subscription`] is a bounded
-//!   mailbox that says what it missed.
-//! * [`Config`] has every option, with its meaning and how to choose it.
-//! * [`transport`] moves frames: [`transport::memory`] inside one process, or one of your own by
+//! With the default [`Delivery`], a member receives every broadcast that begins after its join has returned,
+//! provided that it stays in the group and that its node and the sender stay up and connected. It never
+//! receives a broadcast twice. In a stable cluster, one caller's broadcasts to a group arrive in order.
+//!
+//! Nothing is stored. A node whose link is down for longer than the reconnect grace misses broadcasts, and a
+//! full mailbox drops them. Order can break during a membership change. [`guide::protocol`] has the exact
+//! conditions.
+//!
+//! # Overview
+//!
+//! * [`Muster`] is the handle of one node in one *scope* (a named cluster). [`subscribe`](Muster::subscribe)
+//!   and [`join`](Muster::join) add members, and [`broadcast`](Muster::broadcast) sends to them.
+//! * A [`Subscription`] is a bounded mailbox that counts the messages it drops. A [`Subscriber`] is any other
+//!   recipient: a channel, a closure or your own type.
+//! * [`Config`] holds the options of a scope.
+//! * [`transport`] connects the nodes: in one process, over TCP or NATS, or over your own network with
 //!   [`transport::endpoint`].
 #![cfg_attr(
     feature = "cache",
-    doc = "* [`cache`] is a partitioned, replicated cache on the same ring; [`Muster::cache`] opens one."
+    doc = "* [`cache`] is a partitioned, replicated cache on the same ring. [`Muster::cache`] opens one."
 )]
-//! * [`node`] decides: sans-IO, so that what is checked is what ships.
-//! * [`Ring`], [`View`] and [`ViewHash`] are the pure parts.
-//! * [`guide`] explains the protocol, with what is promised and which test watches over it, and simulation.
+//! * [`Muster::router`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
+//!   applications that carry payloads themselves. [`Ring`], [`View`] and [`ViewHash`] are their inputs.
+//! * [`guide`] is the manual. [`guide::architecture`] has the glossary.
 //!
-//! What is promised: a member whose join has returned misses no broadcast that begins on a connected node while it
-//! stays, gets none twice, and in a quiet cluster gets one caller's broadcasts in order. What is not: anything
-//! about nodes that crash with their members, and order across a change of the cluster.
+//! # Cargo features
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `cache` (default) | the replicated cache |
+//! | `tcp` | a TCP mesh, with TLS or a shared secret |
+//! | `gossip` | SWIM failure detection for the TCP mesh |
+//! | `nats` | a transport over an existing NATS cluster |
+//! | `consensus` | the cache's `Strong` write mode; needs `protoc` 3.x where the `raft` crate bundles none |
+//! | `testing` | the simulator and the transport conformance suite |
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod bounded_yield;
 #[cfg(feature = "cache")]
@@ -61,6 +83,7 @@ mod driver;
 mod error;
 pub mod guide;
 mod muster;
+#[doc(hidden)]
 pub mod node;
 mod panics;
 mod ring;
@@ -84,6 +107,7 @@ pub use muster::{
     BroadcastOptions, Decision, Delivery, Dump, LocalMembers, MAX_HEADERS_LEN, MemberRef, Membership, Muster,
     MusterBuilder, NotReady, Receipt, Subscription, Summary,
 };
+#[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};
 pub use ring::{Ring, RingConfig, key_hash};
 pub use transport::capabilities::Capabilities;
@@ -92,7 +116,7 @@ pub use types::{
 };
 pub use view::{Standing, View, ViewHash};
 
-/// The README's example compiles and runs.
-#[cfg(doctest)]
+/// Runs the README's examples as doc tests.
+#[cfg(all(doctest, feature = "cache"))]
 #[doc = include_str!("../README.md")]
 struct Readme;

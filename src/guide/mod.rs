@@ -1,53 +1,37 @@
-//! Guides: how the library works and how to use it well. Their examples are compiled and run as tests.
+//! The manual, one topic per page. Its examples are doc tests.
 //!
-//! * [`protocol`]: how a broadcast reaches every member while the cluster changes, what is promised, and which
-//!   test watches over each promise.
-//! * [`growth`]: what a cluster costs as it grows, in messages, bytes and time.
-//! * [`cost`]: what one broadcast and one put cost the processor, by part.
-//! * [`own_transport`]: bring the network that you have.
-//! * [`regions`]: several clusters, one audience.
-//! * [`discovery`]: how the nodes of a TCP mesh find each other, and what to choose.
-#![cfg_attr(
-    feature = "cache",
-    doc = "* [`cache`]: the partitioned cache: what each mode promises, and what it does not."
-)]
-#![cfg_attr(feature = "nats", doc = "* [`nats`]: over the NATS that your team runs already.")]
-#![cfg_attr(
-    feature = "testing",
-    doc = "* [`simulation`]: simulate your own server, and check your own transport."
-)]
-#![cfg_attr(
-    feature = "tcp",
-    doc = "* [`security`]: who gets a link over TCP; secrets, certificates, and how to change them."
-)]
+//! * [`protocol`]: how broadcasts are routed while the cluster changes, and the exact guarantees.
+#![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
+//! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
+#![cfg_attr(feature = "tcp", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]
+#![cfg_attr(feature = "nats", doc = "* [`nats`]: running over an existing NATS cluster.")]
+//! * [`own_transport`]: running over another network.
+//! * [`regions`]: broadcasting across several clusters.
+//! * [`upgrade`]: compatibility between releases, and rolling upgrades.
+//! * [`growth`]: formulas for messages, bytes and memory by cluster size.
+//! * [`performance`]: measurements, with their commands and hardware.
+#![cfg_attr(feature = "testing", doc = "* [`simulation`]: testing your server or transport under faults.")]
+//! * [`architecture`]: the source layout for contributors, and the glossary.
+
+pub mod architecture {
+    #![doc = include_str!("architecture.md")]
+}
 
 #[cfg(feature = "cache")]
 pub mod cache {
     #![doc = include_str!("cache.md")]
 }
 
+/// The former name of [`performance`], kept because module paths are public API.
+#[doc(hidden)]
+pub mod cost {}
+
 pub mod discovery {
     #![doc = include_str!("discovery.md")]
 }
 
-pub mod protocol {
-    #![doc = include_str!("protocol.md")]
-}
-
 pub mod growth {
     #![doc = include_str!("growth.md")]
-}
-
-pub mod cost {
-    #![doc = include_str!("cost.md")]
-}
-
-pub mod own_transport {
-    #![doc = include_str!("own_transport.md")]
-}
-
-pub mod regions {
-    #![doc = include_str!("regions.md")]
 }
 
 #[cfg(feature = "nats")]
@@ -55,12 +39,32 @@ pub mod nats {
     #![doc = include_str!("nats.md")]
 }
 
-#[cfg(feature = "testing")]
-pub mod simulation {
-    #![doc = include_str!("simulation.md")]
+pub mod own_transport {
+    #![doc = include_str!("own_transport.md")]
+}
+
+pub mod performance {
+    #![doc = include_str!("performance.md")]
+}
+
+pub mod protocol {
+    #![doc = include_str!("protocol.md")]
+}
+
+pub mod regions {
+    #![doc = include_str!("regions.md")]
 }
 
 #[cfg(feature = "tcp")]
 pub mod security {
     #![doc = include_str!("security.md")]
+}
+
+#[cfg(feature = "testing")]
+pub mod simulation {
+    #![doc = include_str!("simulation.md")]
+}
+
+pub mod upgrade {
+    #![doc = include_str!("upgrade.md")]
 }

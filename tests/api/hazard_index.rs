@@ -1,34 +1,33 @@
-//! The tables of the guide name tests that exist, and every hazard has one.
+//! Checks the index in `tests/README.md`: every test that it names exists, and every hazard has a test.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-const GUIDE: &str = include_str!("../../src/guide/protocol.md");
-const CACHE: &str = include_str!("../../src/guide/cache.md");
+const INDEX: &str = include_str!("../README.md");
 
-/// The names of all tests under a folder, this file apart.
+/// Collects the names of all tests under `folder`, except those in this file.
 fn tests_below(folder: &Path, into: &mut BTreeSet<String>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             tests_below(&path, into);
-        } else if path.extension().is_some_and(|e| e == "rs") && !path.ends_with("tests/guide.rs") {
+        } else if path.extension().is_some_and(|e| e == "rs") && !path.ends_with("hazard_index.rs") {
             tests_in(&std::fs::read_to_string(&path).unwrap(), into);
         }
     }
 }
 
-/// The functions with an attribute that makes a test of them (inside `proptest!` too), and the rules that the
-/// conformance suite turns into tests.
+/// Collects the functions that have a test attribute, also inside `proptest!`, and the rules from which the
+/// conformance suite generates tests.
 fn tests_in(text: &str, into: &mut BTreeSet<String>) {
     let mut attributed = false;
     for line in text.lines().map(str::trim) {
         if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
             attributed = true;
         } else if line.starts_with("#[") || line.starts_with("//") || line.ends_with(")]") {
-            // between the attribute and its function
+            // Other attributes and comments may separate a test attribute from its function.
         } else {
             let function = line.strip_prefix("async ").unwrap_or(line).strip_prefix("fn ");
             if let Some((name, _)) = function.filter(|_| attributed).and_then(|rest| rest.split_once('(')) {
@@ -50,14 +49,10 @@ fn sources() -> BTreeSet<String> {
     all
 }
 
-/// The rows of the tables after the heading: the first cell, and the last one.
+/// Returns the first and last cell of each row of the table under `heading`.
 fn rows(heading: &str) -> Vec<(&'static str, &'static str)> {
-    rows_of(GUIDE, heading)
-}
-
-fn rows_of(guide: &'static str, heading: &str) -> Vec<(&'static str, &'static str)> {
-    let (_, table) = guide.split_once(heading).unwrap();
-    let table = table.split("\n# ").next().unwrap();
+    let (_, table) = INDEX.split_once(heading).unwrap();
+    let table = table.split("\n## ").next().unwrap();
     let cells = |line: &'static str| {
         let mut cells = line.trim_matches('|').split('|').map(str::trim);
         Some((cells.next()?, cells.next_back()?))
@@ -65,7 +60,7 @@ fn rows_of(guide: &'static str, heading: &str) -> Vec<(&'static str, &'static st
     table.lines().filter(|line| line.starts_with("| ")).filter_map(cells).skip(1).collect()
 }
 
-/// What is in backquotes and may be the name of a test.
+/// Returns the code spans of `cell` that look like test names.
 fn named(cell: &str) -> impl Iterator<Item = &str> {
     cell.split('`').skip(1).step_by(2).filter(|name| name.contains('_'))
 }
@@ -73,8 +68,8 @@ fn named(cell: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn every_test_that_the_guide_names_exists() {
     let sources = sources();
-    let hazards = rows("# Hazards and their tests");
-    let cases = rows("# Public cases and their tests");
+    let hazards = rows("## Hazards and their tests");
+    let cases = rows("## Public cases and their tests");
     assert_eq!(cases.len(), 50);
     for (row, cell) in hazards.iter().chain(&cases) {
         assert!(
@@ -90,7 +85,7 @@ fn every_test_that_the_guide_names_exists() {
 #[test]
 fn every_measured_fault_of_a_cache_has_a_test_that_exists() {
     let sources = sources();
-    let faults = rows_of(CACHE, "# Faults of comparable systems and their tests");
+    let faults = rows("## Measured cache faults and their tests");
     assert_eq!(faults.len(), 10);
     for (fault, cell) in faults {
         assert!(named(cell).any(|name| name.starts_with("measured_")), "{fault}");
@@ -112,7 +107,7 @@ fn only_tests_count_as_tests() {
 
 #[test]
 fn every_hazard_has_a_row_with_a_test() {
-    let hazards = rows("# Hazards and their tests");
+    let hazards = rows("## Hazards and their tests");
     let numbers: Vec<String> = hazards.iter().map(|(number, _)| number.to_string()).collect();
     assert_eq!(numbers, (1..=32).map(|n| n.to_string()).collect::<Vec<_>>());
     for (number, cell) in hazards {
