@@ -51,6 +51,19 @@ struct LaneState {
     caches: Arc<super::cache::Outbound>,
 }
 
+impl LaneState {
+    /// Polls `future` under the session's lock, so that it sends nothing after the session's end. Returns `None`
+    /// once the session has ended.
+    async fn while_open<F: Future>(&self, future: F) -> Option<F::Output> {
+        let mut future = pin!(future);
+        poll_fn(|context| {
+            let over = self.over.lock();
+            if *over { Poll::Ready(None) } else { future.as_mut().poll(context).map(Some) }
+        })
+        .await
+    }
+}
+
 impl Link {
     /// There is something to send.
     pub(super) fn wake(&self) {
@@ -144,10 +157,10 @@ impl Driver {
                 move |driver| gather(driver, peer.clone(), caches.clone())
             }),
             self.spawn_sender(peer, Lane::Control, control),
-            self.spawn_sender(peer, Lane::Bulk, bulk),
+            self.spawn_sender(peer, Lane::Bulk, bulk.clone()),
             self.spawn_lasting("capabilities", {
                 let (peer, learned) = (peer.clone(), capabilities.clone());
-                move |driver| super::capabilities::learn(driver, peer.clone(), learned.clone())
+                move |driver| learn_capabilities(driver, peer.clone(), bulk.clone(), learned.clone())
             }),
         ];
         let earlier = self.links.lock().insert(peer.clone(), Link { arrived, capabilities, lanes, tasks });
@@ -205,6 +218,18 @@ async fn sender(driver: Arc<Driver>, peer: Peer, lane: Lane, state: Arc<LaneStat
     }
 }
 
+async fn learn_capabilities(
+    driver: Arc<Driver>,
+    peer: Peer,
+    state: Arc<LaneState>,
+    learned: Arc<OnceLock<Capabilities>>,
+) {
+    if let Some(capabilities) = state.while_open(driver.ask_capabilities(&peer)).await {
+        tracing::debug!(%peer, ?capabilities, "learned the peer's capabilities");
+        learned.get_or_init(|| capabilities);
+    }
+}
+
 /// Sends what many callers have to say to one peer of their caches, once for all who are ready to.
 #[cfg(feature = "cache")]
 async fn gather(driver: Arc<Driver>, peer: Peer, caches: Arc<super::cache::Outbound>) {
@@ -219,12 +244,7 @@ async fn gather(driver: Arc<Driver>, peer: Peer, caches: Arc<super::cache::Outbo
 /// it is still up.
 async fn deliver_frame(driver: &Driver, peer: &Peer, mut frame: Frame, state: &LaneState) -> bool {
     loop {
-        let mut sending = pin!(driver.send(peer, frame));
-        let sent = poll_fn(|context| {
-            let over = state.over.lock();
-            if *over { Poll::Ready(None) } else { sending.as_mut().poll(context).map(Some) }
-        });
-        match sent.await {
+        match state.while_open(driver.send(peer, frame)).await {
             None => return false,
             Some(Ok(())) => return true,
             Some(Err(SendError::TooLarge(frame))) => {
