@@ -1,6 +1,6 @@
 //! What a broadcast or a put costs the processor, in a shape that profilers like: all nodes on one thread, over TCP on
 //! loopback, as many operations as it is told, so that the difference of two runs is the cost of the operations alone.
-//! The guide `guide::cost` shows what it says.
+//! The guide `guide::performance` shows what it says.
 //!
 //! ```text
 //! cargo build --release --features tcp --example cost

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::connection::Connection;
 use super::shared::{Event, Progress, Shared, Stop};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId, Refusal, Time};
-use crate::transport::settle_timer::TickTimeout;
+use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{Incarnation, NodeId, Peer};
 
 /// The number of events processed before their effects are run.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Shared;
 use super::connection::{Arrival, Connection, Item, NodeState};
 use crate::transport::link::{Effect, Output, RawId, Refusal, Time};
-use crate::transport::settle_timer::TickTimeout;
+use crate::transport::tick_timeout::TickTimeout;
 use crate::types::NodeId;
 
 /// The number of arrivals processed before their effects are run.

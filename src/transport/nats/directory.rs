@@ -351,8 +351,8 @@ impl Directory {
             Dial::Due(_) | Dial::Idle | Dial::Connected => None,
         });
         let tries =
-            self.known.values().filter(|known| !known.tried).filter_map(|known| known.link_wait.next());
-        let unsettled = tries.chain(self.answer_wait.next()).filter(|_| !self.settled);
+            self.known.values().filter(|known| !known.tried).filter_map(|known| known.link_wait.next_tick());
+        let unsettled = tries.chain(self.answer_wait.next_tick()).filter(|_| !self.settled);
         dials.chain([self.next_beat]).chain(unsettled).min()
     }
 
