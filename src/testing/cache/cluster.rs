@@ -11,6 +11,7 @@ mod judge;
 mod steps;
 mod time;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,6 +125,8 @@ pub(super) struct Cluster {
     loss_accepted: BTreeSet<u32>,
     pub(super) healing: bool,
     log: Option<Vec<String>>,
+    /// Rings by the places on them. Building one costs more than most steps do.
+    rings: RefCell<BTreeMap<Vec<usize>, Ring>>,
 }
 
 fn broken(promise: &'static str, what: String) -> Checked {
@@ -173,6 +176,7 @@ impl Cluster {
             loss_accepted: BTreeSet::new(),
             healing: false,
             log: None,
+            rings: RefCell::default(),
             setup,
         }
     }
@@ -298,7 +302,10 @@ impl Cluster {
     fn wanted(&self, partition: PartitionId) -> Vec<usize> {
         let takes_part = |place: &usize| self.is_open(*place) && !self.slots[*place].draining;
         let places: Vec<usize> = (0..self.len()).filter(takes_part).collect();
-        let ring = Ring::of(places.iter().map(|p| self.slots[*p].id.clone()), RingConfig::default());
+        let mut rings = self.rings.borrow_mut();
+        let ring = rings.entry(places).or_insert_with_key(|places| {
+            Ring::of(places.iter().map(|p| self.slots[*p].id.clone()), RingConfig::default())
+        });
         let key = partition.ring_key(&self.setup.config.name);
         let owners = ring.owners(key, self.setup.config.replicas);
         let place = |id: &NodeId| self.slots.iter().position(|slot| slot.id == *id);
