@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use muster_router::testing::cache::{Failure, Kind, Options, Report, Tally, run};
 
-use crate::runner::{self, Failed, Passed, Seeded, number};
+use crate::runner::{self, Failed, Passed, Seeded, number, sized};
 
 impl Seeded for Options {
     type Report = Report;
@@ -40,8 +40,7 @@ fn with_log(failure: &Failure) -> String {
 
 #[test]
 fn no_schedule_breaks_a_promise() {
-    let steps = if cfg!(debug_assertions) { 60_000 } else { 1_000_000 };
-    let reports = runner::sweep("cache::no_schedule", steps, 1, options);
+    let reports = runner::sweep("cache::no_schedule", sized(15_000, 1_000_000), 1, options);
     let mut tally = Tally::default();
     let mut kinds: BTreeMap<Kind, u64> = BTreeMap::new();
     for report in &reports {

@@ -13,6 +13,8 @@ use muster_router::testing::sim::{CastKind, Cluster, Place, Step};
 use muster_router::transport::Lane;
 use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, ViewHash, key_hash};
 
+use crate::runner::sized;
+
 const SECOND: Duration = Duration::from_secs(1);
 
 fn settings() -> Settings {
@@ -555,7 +557,7 @@ fn hazard_15_both_sides_of_a_split_claim_and_retract_and_merge() {
 
 #[test]
 fn hazard_16_all_at_once_one_by_one_and_rolling() {
-    let many = 50;
+    let (many, rolling) = sized((22, 10), (50, 20));
     let mut small = settings();
     small.ring.vnodes = 1;
     small.shards = 1;
@@ -569,25 +571,25 @@ fn hazard_16_all_at_once_one_by_one_and_rolling() {
     }
     c.run().unwrap();
     assert!(c.is_ready());
-    let mut c = Cluster::new(20, 3, small);
-    c.start_all(0..20).unwrap();
+    let mut c = Cluster::new(rolling, 3, small);
+    c.start_all(0..rolling).unwrap();
     c.run().unwrap();
     assert!(c.is_ready());
-    (0..20).for_each(|place| {
+    (0..rolling).for_each(|place| {
         joined(&mut c, place, place % 3);
     });
     // rolling
-    for place in 0..20 {
+    for place in 0..rolling {
         c.kill(place).unwrap();
         c.start_all([place]).unwrap();
         c.run().unwrap();
         assert!(c.is_ready());
         joined(&mut c, place, place % 3);
-        cast(&mut c, (place + 1) % 20, place % 3);
+        cast(&mut c, (place + 1) % rolling, place % 3);
     }
     // all
-    (0..20).for_each(|place| c.kill(place).unwrap());
-    c.start_all(0..20).unwrap();
+    (0..rolling).for_each(|place| c.kill(place).unwrap());
+    c.start_all(0..rolling).unwrap();
     settle(&mut c);
 }
 
@@ -717,7 +719,7 @@ fn hazard_26_an_announcement_withheld_for_owed_data_goes_out_on_the_acknowledgem
 /// Debug builds take a twentieth of the groups.
 #[test]
 fn hazard_28_a_snapshot_of_a_million_groups_takes_longer_than_any_timeout() {
-    let count = if cfg!(debug_assertions) { 50_000 } else { 1_000_000 };
+    let count = sized(50_000, 1_000_000);
     let mut big = Settings::from(&Config::default());
     big.shards = 8;
     let limit = (big.work_step, big.rpc_timeout, big.chunk_groups);
@@ -1097,7 +1099,7 @@ fn bc_03_empty_group_still_listed() {
         let mut c = Cluster::new(2, 0, big);
         c.start_all(0..2).unwrap();
         c.run().unwrap();
-        let count = if cfg!(debug_assertions) { 2_000 } else { 10_000 };
+        let count = sized(2_000, 10_000);
         for i in 0..count {
             let group = c.group(&format!("e{i}"));
             c.join(1, group).unwrap();
@@ -1122,7 +1124,7 @@ fn bc_04_topic_map_leak() {
     let mut c = Cluster::new(2, 0, quick);
     c.start_all(0..2).unwrap();
     c.run().unwrap();
-    let count = if cfg!(debug_assertions) { 4_000 } else { 100_000 };
+    let count = sized(4_000, 100_000);
     let mut most = 0;
     for i in 0..count {
         let group = Group::from(format!("once{i}"));
@@ -1172,7 +1174,7 @@ fn bc_08_unsub_lost_leaves_stale_interest() {
 
 #[test]
 fn bc_09_mass_resubscribe_after_outage() {
-    let count = if cfg!(debug_assertions) { 5_000 } else { 100_000 };
+    let count = sized(5_000, 100_000);
     let mut big = Settings::from(&Config::default());
     (big.shards, big.ring.vnodes) = (4, 16);
     let mut c = Cluster::new(3, 0, big);
@@ -1290,7 +1292,7 @@ fn tr_06_swap_two_fields() {
             });
         }
         let other = c.peer(1);
-        for round in 0..2_000 {
+        for round in 0..sized(200, 2_000) {
             let now = c.now();
             node.handle_peer_down(&other, &mut Nowhere, now);
             let peer = Peer::new(NodeId::new(format!("x{}", round % 3)).unwrap(), Incarnation::MIN);

@@ -26,12 +26,12 @@ use self::survive::survive;
 use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
 
-use crate::runner::{number, profile};
+use crate::runner::{number, profile, sized};
 
-/// Fewer in a debug build, which is slow.
-const STRONG: (u64, usize) = if cfg!(debug_assertions) { (5, 600) } else { (100, 2200) };
-const SYNC: (u64, usize) = if cfg!(debug_assertions) { (3, 600) } else { (20, 2000) };
-const SURVIVE: (u64, usize) = if cfg!(debug_assertions) { (1, 6) } else { (6, 20) };
+/// The number of seeds, and the operations (or crash rounds) per seed.
+const STRONG: (u64, usize) = sized((2, 600), (100, 2200));
+const SYNC: (u64, usize) = sized((2, 600), (20, 2000));
+const SURVIVE: (u64, usize) = sized((1, 6), (6, 20));
 
 fn command(name: &str, seed: u64) -> String {
     let profile = profile();

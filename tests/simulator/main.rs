@@ -1,4 +1,7 @@
 //! The sans-IO cores in virtual time: simulations, model checks, mutations and fuzz corpora.
+//!
+//! Without environment variables, every test uses fixed seeds and a fixed amount of work. A debug build runs
+//! the short form of each test and a release build the long form.
 
 #[cfg(feature = "cache")]
 mod cache;

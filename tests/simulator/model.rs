@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use muster_router::transport::Lane;
 use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, RingConfig};
 use stateright::{Checker, Model, Property};
 
+use crate::runner::{number, sized};
 use Sight::*;
 
 /// The length of every timer that is not to go off by itself.
@@ -132,6 +133,10 @@ struct Seen {
     counts: [AtomicU64; Sight::ALL.len()],
     /// Clusters that were found to come to rest, by the hash of their nodes.
     rested: Mutex<BTreeSet<u64>>,
+    /// The number of states whose successors the checker has asked for.
+    expanded: AtomicU64,
+    /// Set after the search, when stateright asks for successors again to rebuild the path of a discovery.
+    finished: AtomicBool,
 }
 
 impl Seen {
@@ -168,6 +173,8 @@ struct Cluster {
     roles: Option<[usize; 3]>,
     /// What has to occur.
     expected: &'static [Sight],
+    /// The number of states after which the search is cut off.
+    max_expanded: u64,
     seen: Arc<Seen>,
 }
 
@@ -336,6 +343,7 @@ impl Cluster {
             runs: false,
             roles: None,
             expected: &[],
+            max_expanded: u64::MAX,
             seen: Arc::default(),
         }
     }
@@ -845,6 +853,11 @@ impl Model for Cluster {
     }
 
     fn actions(&self, s: &State, out: &mut Vec<Act>) {
+        // stateright checks its own limit only once per 1,500 states, which is too coarse for a debug build.
+        let expanded = self.seen.expanded.fetch_add(1, Ordering::Relaxed);
+        if expanded >= self.max_expanded && !self.seen.finished.load(Ordering::Relaxed) {
+            return;
+        }
         if s.broken.is_some() {
             return;
         }
@@ -1130,13 +1143,17 @@ fn told(seen: &Seen) -> String {
 /// Checks a configuration; the violation and its shortest run, if there is one.
 fn check(what: &str, cluster: Cluster, limit: Option<Duration>) -> Result<usize, String> {
     let start = std::time::Instant::now();
-    let mut builder = cluster.clone().checker().threads(2);
+    // With one thread, a search that is cut off by a count visits the same states every time.
+    let threads = if cluster.max_expanded == u64::MAX { 2 } else { 1 };
+    let mut builder = cluster.clone().checker().threads(threads);
     if let Some(limit) = limit {
         builder = builder.timeout(limit);
     }
     let checker = builder.spawn_bfs().join();
+    let cut_off = cluster.seen.expanded.load(Ordering::Relaxed) > cluster.max_expanded;
+    cluster.seen.finished.store(true, Ordering::Relaxed);
     let broken = checker.discovery("what the protocol promises");
-    let whole = checker.is_done() && limit.is_none_or(|l| start.elapsed() < l);
+    let whole = checker.is_done() && !cut_off && limit.is_none_or(|l| start.elapsed() < l);
     let exhausted = match (&broken, whole) {
         (Some(_), _) => "violated",
         (None, true) => "exhausted",
@@ -1172,12 +1189,9 @@ fn holds(what: &str, cluster: Cluster) {
     }
 }
 
-/// A large configuration: whole in a release build, for a few seconds in a debug build.
+/// Checks a large configuration: exhaustively in a release build, and its first states in a debug build.
 fn holds_large(what: &str, cluster: Cluster) {
-    let limit = cfg!(debug_assertions).then(|| Duration::from_secs(5));
-    if let Err(broken) = check(what, cluster, limit) {
-        panic!("{broken}");
-    }
+    holds(what, Cluster { max_expanded: sized(120, u64::MAX), ..cluster });
 }
 
 const NOTHING: Budget = Budget {
@@ -1201,7 +1215,7 @@ fn two_nodes_meet() {
     let budget = Budget { connects: 1, joins: 1, casts: 1, idle_casts: 1, ..NOTHING };
     let cluster = Cluster::new(2, 0, &[&[1, 0]], budget);
     let expected = &[JoinAnswered, Snapshot, Flood, CastToNobody, CastToOwn, Rested];
-    holds("two nodes meet", cluster.sees(expected));
+    holds_large("two nodes meet", cluster.sees(expected));
 }
 
 #[test]
@@ -1233,13 +1247,16 @@ fn two_nodes_leave_and_join_again() {
 fn two_nodes_talk_where_nobody_listens() {
     let budget = Budget { joins: 1, leaves: 1, casts: 1, idle_casts: 1, ..NOTHING };
     let cluster = Cluster::new(2, 2, &[&[1, 0], &[0, 1]], budget);
-    holds("two nodes, groups that nobody else holds", cluster.sees(&[CastToNobody, CastToOwn, Targeted]));
+    holds_large(
+        "two nodes, groups that nobody else holds",
+        cluster.sees(&[CastToNobody, CastToOwn, Targeted]),
+    );
 }
 
 #[test]
 fn three_nodes_lose_a_link() {
     let cluster = Cluster::new(3, 3, &[&[0, 1, 2]], Budget { connects: 0, ..A_CUT });
-    holds("three nodes, a cut", cluster.sees(&[JoinAnswered, OneEndFirst, Flood, Targeted]));
+    holds_large("three nodes, a cut", cluster.sees(&[JoinAnswered, OneEndFirst, Flood, Targeted]));
 }
 
 #[test]
@@ -1272,13 +1289,13 @@ fn two_nodes_and_a_restart_under_the_same_name() {
 #[test]
 fn two_nodes_with_gathers_cut_short() {
     let cluster = Cluster { slow: true, ..Cluster::new(2, 2, &[&[1, 0]], Budget { connects: 2, ..A_CUT }) };
-    holds("two nodes, gathers as steps", cluster.sees(&[CutGather, Snapshot]));
+    holds_large("two nodes, gathers as steps", cluster.sees(&[CutGather, Snapshot]));
 }
 
 #[test]
 fn three_nodes_and_two_groups_lose_a_link() {
     let cluster = Cluster::new(3, 3, &[&[0, 1, 2], &[1, 2, 0]], Budget { connects: 0, ..A_CUT });
-    holds(
+    holds_large(
         "three nodes, two groups, a cut",
         cluster.sees(&[JoinAnswered, OneEndFirst, Delta, Flood, Targeted]),
     );
@@ -1302,7 +1319,7 @@ fn three_nodes_and_a_round_that_is_cancelled() {
 fn four_nodes_and_a_router_that_falls_silent() {
     let budget = Budget { joins: 1, casts: 1, suspects: 1, ..NOTHING };
     let cluster = Cluster::new(4, 4, &[&[3, 2, 1, 0]], budget);
-    holds("four nodes, a suspect", cluster.sees(&[JoinAnswered, Flood, Targeted, Rested]));
+    holds_large("four nodes, a suspect", cluster.sees(&[JoinAnswered, Flood, Targeted, Rested]));
 }
 
 #[test]
@@ -1412,8 +1429,7 @@ fn broken_rules_are_found() {
         let orders: &[&[usize]] = if nodes == 3 { &[&[0, 1, 2]] } else { &[&[1, 0]] };
         let hot = matches!(mutation, Mutation::HotNotChecked | Mutation::HotOvertakes);
         let cluster = Cluster { mutation: Some(mutation), hot, ..Cluster::new(nodes, start, orders, budget) };
-        let limit = Some(Duration::from_secs(20));
-        match check(&format!("{mutation:?}"), cluster, limit) {
+        match check(&format!("{mutation:?}"), Cluster { max_expanded: 100_000, ..cluster }, None) {
             Ok(states) => panic!("{mutation:?} survived {states} states"),
             Err(run) => println!("{run}"),
         }
@@ -1445,7 +1461,7 @@ fn a_missing_row_a_row_too_many_and_a_lost_member_are_found() {
 /// Larger ones, for `MODEL_DEPTH` seconds each.
 #[test]
 fn larger_clusters_for_as_long_as_asked() {
-    let Some(seconds) = std::env::var("MODEL_DEPTH").ok().and_then(|depth| depth.parse().ok()) else {
+    let Some(seconds) = number("MODEL_DEPTH") else {
         println!("skipped: MODEL_DEPTH=n looks at the larger clusters for n seconds each");
         return;
     };

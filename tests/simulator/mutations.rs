@@ -23,10 +23,10 @@ use muster_router::transport::Lane;
 use muster_router::transport::link::{LinkMutation, LinkRules};
 use muster_router::{Config, Ring};
 
-use crate::runner::{Seeded, number};
+use crate::runner::{Seeded, number, sized};
 
 /// How many runs of the simulator a mutation may survive; few in debug builds, which are slow.
-const RUNS: u64 = if cfg!(debug_assertions) { 40 } else { 3_000 };
+const RUNS: u64 = sized(40, 3_000);
 
 /// The seeds that found a mutation.
 const FOUND: &[(Mutation, u64)] = &[
@@ -59,7 +59,7 @@ const FOUND: &[(Mutation, u64)] = &[
 
 /// The same for the link layer, whose mutations only the runs with link layers can show.
 const FOUND_IN_LINKS: &[(LinkMutation, u64)] = &[
-    (LinkMutation::TakesUnreported, 2),
+    (LinkMutation::TakesUnreported, 1),
     (LinkMutation::WritesUntold, 1),
     (LinkMutation::WritesNothingAgain, 1),
     (LinkMutation::WrittenIsReceived, 1),
@@ -67,7 +67,7 @@ const FOUND_IN_LINKS: &[(LinkMutation, u64)] = &[
     (LinkMutation::GivesTwice, 2),
     (LinkMutation::TakesBehindGap, 6),
     (LinkMutation::ReplacesInSilence, 1),
-    (LinkMutation::QueueOutlives, 2),
+    (LinkMutation::QueueOutlives, 1),
 ];
 
 #[test]
@@ -134,8 +134,13 @@ fn seeds<M: PartialEq>(found: &[(M, u64)], mutation: M, first: u64, runs: u64) -
     known.chain(first..first + number("MUTATION_RUNS").unwrap_or(runs))
 }
 
-/// Finds the first seed that fails under the `broken` rules, and checks that it passes under the `intact`
-/// ones, so that the failure is due to the mutation.
+/// True if a seed that catches a mutation must also pass without it, which shows that the failure is due to
+/// the mutation. This control run takes most of the time, so the short form omits it.
+fn runs_control() -> bool {
+    sized(false, true) || std::env::var_os("MUTATION").is_some()
+}
+
+/// Finds the first seed that fails under the `broken` rules. The control run uses the `intact` ones.
 fn by_seed<O: Seeded, R: Copy>(
     mut seeds: impl Iterator<Item = u64>,
     options: impl Fn(u64, R) -> O,
@@ -149,7 +154,9 @@ fn by_seed<O: Seeded, R: Copy>(
         if promise.as_ref().is_some_and(|only| only != failed.violation.promise) {
             return None;
         }
-        if let Err(failed) = options(seed, intact).run(false) {
+        if runs_control()
+            && let Err(failed) = options(seed, intact).run(false)
+        {
             panic!("seed {seed} fails without a mutation: {}", failed.violation);
         }
         if shrink {

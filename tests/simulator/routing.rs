@@ -7,7 +7,7 @@ use muster_router::testing::oracle::Tally;
 use muster_router::testing::sim::{LinkTally, Options, Report, run};
 use muster_router::transport::link::LinkRules;
 
-use crate::runner::{self, Failed, Passed, Seeded, number};
+use crate::runner::{self, Failed, Passed, Seeded, number, sized};
 
 impl Seeded for Options {
     type Report = Report;
@@ -33,7 +33,7 @@ fn options(seed: u64) -> Options {
 
 #[test]
 fn no_schedule_breaks_a_promise() {
-    let reports = runner::sweep("routing::no_schedule_breaks", 250_000, 1, options);
+    let reports = runner::sweep("routing::no_schedule_breaks", sized(60_000, 250_000), 1, options);
     let mut tally = Tally::default();
     reports.iter().for_each(|report| tally.add(&report.tally));
     println!("broadcasts checked {} of {} begun", tally.checked, tally.broadcasts);
@@ -65,7 +65,7 @@ fn no_schedule_of_connections_breaks_a_promise() {
     // A tenth of the node inputs, because most steps of these runs happen below the nodes.
     let options = |seed| options(seed).links(LinkRules::all());
     let (mut tally, mut links) = (Tally::default(), LinkTally::default());
-    for report in runner::sweep("routing::no_schedule_of_connections", 300_000, 10, options) {
+    for report in runner::sweep("routing::no_schedule_of_connections", sized(200_000, 300_000), 10, options) {
         tally.add(&report.tally);
         links.add(&report.links);
     }

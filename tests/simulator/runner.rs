@@ -48,6 +48,11 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|error| panic!("{name}={value}: {error}")))
 }
 
+/// Selects the amount of work: `short` in a debug build, which every change runs, and `long` in a release build.
+pub(crate) const fn sized<T: Copy>(short: T, long: T) -> T {
+    if cfg!(debug_assertions) { short } else { long }
+}
+
 /// Runs `act` without printing this thread's panics. The simulators catch a node's panic and report it once,
 /// but shrinking repeats it thousands of times.
 pub(crate) fn quietly<T>(act: impl FnOnce() -> T) -> T {
@@ -104,7 +109,7 @@ pub(crate) fn sweep<O: Seeded>(
 
 /// Returns the cargo flag that selects the profile of this build.
 pub(crate) fn profile() -> &'static str {
-    if cfg!(debug_assertions) { "" } else { "--release " }
+    sized("", "--release ")
 }
 
 /// Formats the median, the 99th percentile and the maximum of `values`, which must not be empty.

@@ -7,16 +7,17 @@ use muster_router::cache::replica::{Mutation, Rules};
 use muster_router::testing::cache::{Options, written_behind_a_promise};
 
 use super::{by_seed, catch_all, seeds};
+use crate::runner::sized;
 
 /// How many runs a mutation may survive; few in debug builds, which are slow.
-const RUNS: u64 = if cfg!(debug_assertions) { 40 } else { 2_000 };
+const RUNS: u64 = sized(40, 2_000);
 
 /// The seeds that found a mutation.
 const FOUND: &[(Mutation, u64)] = &[
     (Mutation::BlindExecution, 16),
     (Mutation::PutsOnly, 1),
     (Mutation::OutOfOrder, 24),
-    (Mutation::QuorumCountsSilence, 632),
+    (Mutation::QuorumCountsSilence, 7),
     (Mutation::TombstoneDroppedEarly, 1),
     (Mutation::ServeBeforeActive, 3),
     (Mutation::AckBeforeMajority, 10),
