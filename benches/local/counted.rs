@@ -1,5 +1,5 @@
 //! Instructions of one call, counted by callgrind: figures that no busy machine changes. This program is started again
-//! under it, once for so many calls of a case and once for twice as many. `tests/instructions.rs` holds the same counts
+//! under it, once for so many calls of a case and once for twice as many. `tests/footprint/instructions.rs` holds the same counts
 //! against bounds.
 #![allow(
     unreachable_pub,
@@ -62,7 +62,11 @@ pub fn instructions(case: &str, calls: u64) -> f64 {
 fn collected(case: &str, calls: u64) -> f64 {
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]);
-    valgrind.arg(std::env::current_exe().unwrap()).env(ASKED, format!("{case} {calls}"));
+    // In the test binary, the filter keeps other tests out of the count. The bench ignores it.
+    valgrind
+        .arg(std::env::current_exe().unwrap())
+        .arg("instructions::")
+        .env(ASKED, format!("{case} {calls}"));
     let said = String::from_utf8(valgrind.output().unwrap().stderr).unwrap();
     let collected = said.lines().find_map(|line| line.split_once("Collected : "));
     let (_, count) = collected.unwrap_or_else(|| panic!("{said}"));

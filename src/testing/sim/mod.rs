@@ -1,4 +1,4 @@
-//! Deterministic simulation of the routing protocol: the production [`Node`](crate::node::Node)s on one
+//! Deterministic simulation of the routing protocol: the production `Node`s on one
 //! thread in virtual time, with a faulty network and an [oracle](super::oracle).
 //!
 //! [`run`] draws a schedule from a seed and runs it in two phases. The first injects faults and checks safety

@@ -87,8 +87,7 @@ impl Node {
         let open = async |config: CacheConfig| {
             muster.cache(config.partitions(16)).await.unwrap().keyvalue("k").unwrap()
         };
-        let strong =
-            CacheConfig::new("strong").write_mode(WriteMode::Strong).replicas(3).expected_nodes(Some(3));
+        let strong = CacheConfig::new("strong").write_mode(WriteMode::Strong).expected_nodes(Some(3));
         let caches = [open(CacheConfig::new("sync")).await, open(strong).await];
         println!("\n= {}", transport.local_addr().unwrap());
         let (progress, received) = Default::default();
