@@ -12,7 +12,7 @@ use muster_router::Peer;
 use muster_router::testing::conformance::{Harness, Recorder, Seen, Unsupported};
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
-use muster_router::transport::nats::{NatsConfigError, NatsLimits, NatsTransport, async_nats};
+use muster_router::transport::nats::{NatsBuilder, NatsConfigError, NatsLimits, NatsTransport, async_nats};
 use muster_router::transport::{Frame, Lane, Transport, TransportError};
 use parking_lot::Mutex;
 
@@ -60,6 +60,15 @@ fn limits() -> NatsLimits {
     }
 }
 
+/// The client's default connection timeout of five seconds does not survive a stall.
+fn connect_options() -> async_nats::ConnectOptions {
+    NatsTransport::connect_options().connection_timeout(WATCHDOG)
+}
+
+fn builder(node: &str) -> NatsBuilder {
+    NatsTransport::builder(node).options(connect_options()).link(links()).limits(limits())
+}
+
 #[async_trait]
 impl Harness for Nats {
     async fn new() -> Self {
@@ -69,12 +78,7 @@ impl Harness for Nats {
     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
         let Some(server) = &self.server else { return Arc::new(self.fallback.node(node)) };
         let proxy = Arc::new(Proxy::to(server.address()).await);
-        let transport = NatsTransport::builder(node)
-            .servers(proxy.url())
-            .link(links())
-            .limits(limits())
-            .build()
-            .expect("valid");
+        let transport = builder(node).servers(proxy.url()).build().expect("valid");
         self.nodes.lock().push((node.to_owned(), proxy, transport.clone()));
         Arc::new(transport)
     }
@@ -130,7 +134,7 @@ impl Node {
 }
 
 fn transport_on(server: &NatsServer, node: &str) -> NatsTransport {
-    NatsTransport::builder(node).servers(server.url()).link(links()).limits(limits()).build().expect("valid")
+    builder(node).servers(server.url()).build().expect("valid")
 }
 
 /// Any client with publish rights can send arbitrary bytes.
@@ -143,7 +147,7 @@ async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
     let a = Node::start(transport_on(&server, "a"), "s").await.expect("starts");
     let b = Node::start(transport_on(&server, "b"), "s").await.expect("starts");
     a.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
-    let outsider = async_nats::connect(server.url()).await.expect("connects");
+    let outsider = connect_options().connect(server.url()).await.expect("connects");
     let mut spy = outsider.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
     outsider.flush().await.expect("flushes");
     // Learns a's inbox subject from a frame that b sends.
@@ -207,18 +211,18 @@ async fn credentials_are_the_clients_own() {
     }
     let server = NatsServer::start_with(&["--user", "chat", "--pass", "secret"]);
     let build = |options| builder_with(&server, options).build().expect("valid");
-    let wrong = NatsTransport::connect_options().user_and_password("chat".into(), "guess".into());
+    let wrong = connect_options().user_and_password("chat".into(), "guess".into());
     let error = Node::start(build(wrong), "s").await.err().expect("refused");
     assert!(
         matches!(&error, TransportError::Failed { reason } if reason.contains("authorization")),
         "{error}"
     );
     assert!(!error.to_string().contains("guess"), "{error}");
-    let right = || NatsTransport::connect_options().user_and_password("chat".into(), "secret".into());
+    let right = || connect_options().user_and_password("chat".into(), "secret".into());
     let a = Node::start(build(right()), "s").await.expect("starts");
     // With a client that the caller supplies.
     let client = right().connect(server.url()).await.expect("connects");
-    let b = NatsTransport::builder("b").client(client.clone()).limits(limits()).link(links());
+    let b = NatsTransport::builder("b").link(links()).limits(limits()).client(client.clone());
     let b = Node::start(b.build().expect("valid"), "s").await.expect("starts");
     a.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
     b.transport.shutdown().await;
@@ -240,10 +244,9 @@ async fn credentials_in_a_url_are_used_at_every_server() {
     let server = NatsServer::start_with(&["--user", "chat", "--pass", "a,b@c"]);
     let refusing = refusing_address();
     let servers = |login: &str| format!("nats://{login}@{refusing},{}", server.address());
-    let build = |node: &str, login: &str| {
-        let builder = NatsTransport::builder(node).servers(servers(login)).limits(limits()).link(links());
-        builder.build().expect("valid")
-    };
+    // Credentials in a URL exclude connect options.
+    let builder = |node: &str| NatsTransport::builder(node).link(links()).limits(limits());
+    let build = |node: &str, login: &str| builder(node).servers(servers(login)).build().expect("valid");
     let wrong = Node::start(build("a", "chat:hush"), "s").await.err().expect("refused").to_string();
     assert!(!wrong.contains("hush"), "{wrong}");
     let a = Node::start(build("a", "chat:a%2Cb%40c"), "s").await.expect("starts");
@@ -251,7 +254,7 @@ async fn credentials_in_a_url_are_used_at_every_server() {
 
     let server = NatsServer::start_with(&["--auth", "s3cret"]);
     let token = format!("nats://s3cret@{}", server.address());
-    let token = NatsTransport::builder("a").servers(token).limits(limits()).link(links()).build();
+    let token = builder("a").servers(token).build();
     let a = Node::start(token.expect("valid"), "s").await.expect("starts");
     a.transport.shutdown().await;
 }
@@ -278,8 +281,8 @@ async fn an_account_without_rights_does_not_start() {
     let users: String =
         cases.iter().map(|(name, rights, _)| (*name, *rights)).chain([("all", all)]).map(user).collect();
     let server = NatsServer::start_configured(&format!("authorization {{ users = [\n{users}] }}\n"));
-    let options = |name: &str| NatsTransport::connect_options().user_and_password(name.into(), "pw".into());
-    let build = |node: &str| NatsTransport::builder(node).prefix("m").limits(limits()).link(links());
+    let options = |name: &str| connect_options().user_and_password(name.into(), "pw".into());
+    let build = |node: &str| builder(node).prefix("m");
     // A supplied client does not pass on the server's errors, so missing permissions are detected by this
     // timeout.
     let short_links = LinkConfig { handshake_timeout: Duration::from_secs(1), ..links() };
@@ -287,7 +290,12 @@ async fn an_account_without_rights_does_not_start() {
     for (name, _, subject) in cases {
         let own = build("a").servers(server.url()).options(options(name)).build().expect("valid");
         let client = options(name).connect(server.url()).await.expect("connects");
-        let given = build("a").client(client).limits(short_limits.clone()).link(short_links.clone()).build();
+        let given = NatsTransport::builder("a")
+            .prefix("m")
+            .client(client)
+            .limits(short_limits.clone())
+            .link(short_links.clone())
+            .build();
         // After a stall the short timeout may expire on an earlier, permitted subject, which the error then
         // names.
         for (transport, exact) in [(own, true), (given.expect("valid"), timing_checks())] {
@@ -325,9 +333,9 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     let bounds = NatsLimits { peers: 4, ..limits() };
     // No handshake times out during the test.
     let link = LinkConfig { handshake_timeout: Duration::from_secs(60), ..links() };
-    let m = NatsTransport::builder("m").servers(server.url()).limits(bounds).link(link).build();
+    let m = builder("m").servers(server.url()).limits(bounds).link(link).build();
     let m = Node::start(m.expect("valid"), "s").await.expect("starts");
-    let outsider = async_nats::connect(server.url()).await.expect("connects");
+    let outsider = connect_options().connect(server.url()).await.expect("connects");
     // Without a subscriber, the server would answer "no responders".
     let _there = outsider.subscribe("muster.s.node.a.*.*").await.expect("subscribes");
     let inbox = {
@@ -364,17 +372,13 @@ async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
     m.transport.shutdown().await;
 }
 
-fn builder_with(
-    server: &NatsServer,
-    options: async_nats::ConnectOptions,
-) -> muster_router::transport::nats::NatsBuilder {
-    NatsTransport::builder("a").servers(server.url()).options(options).limits(limits()).link(links())
+fn builder_with(server: &NatsServer, options: async_nats::ConnectOptions) -> NatsBuilder {
+    builder("a").servers(server.url()).options(options)
 }
 
 #[tokio::test]
 async fn without_a_server_the_start_says_so() {
-    let transport =
-        NatsTransport::builder("a").servers(format!("nats://{}", refusing_address())).build().expect("valid");
+    let transport = builder("a").servers(format!("nats://{}", refusing_address())).build().expect("valid");
     let error = Node::start(transport.clone(), "s").await.err().expect("no server is listening");
     assert!(matches!(error, TransportError::Failed { .. }), "{error}");
     // The failed start leaves no state behind.
@@ -414,12 +418,12 @@ async fn a_start_whose_client_is_closed_fails() {
         return;
     }
     let server = NatsServer::start();
-    let others = async_nats::connect(server.url()).await.expect("connects");
+    let others = connect_options().connect(server.url()).await.expect("connects");
     let mut spy = others.subscribe("muster.s.presence").await.expect("subscribes");
     others.flush().await.expect("flushes");
-    let client = async_nats::connect(server.url()).await.expect("connects");
+    let client = connect_options().connect(server.url()).await.expect("connects");
     let slow = NatsLimits { discovery_window: Duration::from_secs(60), ..limits() };
-    let a = NatsTransport::builder("a").client(client.clone()).limits(slow).link(links()).build();
+    let a = NatsTransport::builder("a").link(links()).client(client.clone()).limits(slow).build();
     let start = tokio::spawn(Node::start(a.expect("valid"), "s"));
     // After the permission probe and the hello, the node waits for answers.
     for _ in 0..2 {
@@ -440,14 +444,14 @@ async fn bc_23_a_holder_that_is_cut_off_does_not_keep_its_name() {
     }
     let server = NatsServer::start();
     let proxy = Proxy::to(server.address()).await;
-    let zombie = NatsTransport::builder("a").servers(proxy.url()).limits(limits()).link(links()).build();
+    let zombie = builder("a").servers(proxy.url()).build();
     let zombie = Node::start(zombie.expect("valid"), "s").await.expect("starts");
     let b = Node::start(transport_on(&server, "b"), "s").await.expect("starts");
     zombie.recorder.until("b up", |log| log.is_up(&b.peer)).await.unwrap();
     // The connection stays open, so the server still lists the old holder as a subscriber.
     proxy.freeze();
     let short_claim = NatsLimits { claim_timeout: Duration::from_secs(1), ..limits() };
-    let a = NatsTransport::builder("a").servers(server.url()).limits(short_claim).link(links()).build();
+    let a = builder("a").servers(server.url()).limits(short_claim).build();
     let a = Node::start(a.expect("valid"), "s").await.expect("starts");
     b.recorder.until("the new incarnation up", |log| log.is_up(&a.peer)).await.unwrap();
     b.transport.send(&a.peer, Frame::new(Lane::Data, "for the new one", "")).await.expect("a link");
