@@ -1,5 +1,5 @@
 // Every fuzz target: its name, which is also its folder in `corpus/`, the number of seeded mutations that
-// `tests/simulator/corpora.rs` tries, and its body. That test and `main.rs` each define the macro.
+// `tests/simulator/corpora.rs` tries, and its body. That test and `fuzzer.rs` each define the macro.
 targets! {
     wire, 120_000, fuzz::wire;
     link, 20_000, fuzz::link;
