@@ -102,7 +102,8 @@ fn transport(options: &ArgMatches) -> Result<TcpTransport, Failure> {
 
 fn main() -> ExitCode {
     let options = command().get_matches();
-    logging::init();
+    // A rejected peer is logged as a warning, and must be visible without `RUST_LOG`.
+    logging::init(logging::LevelFilter::WARN);
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::from);
     match runtime.and_then(|runtime| runtime.block_on(run(&options))) {
         Ok(()) => ExitCode::SUCCESS,

@@ -21,7 +21,8 @@ use server::one;
 
 fn main() -> ExitCode {
     let options = cli::parse(std::env::args().skip(1)).unwrap_or_else(|error| error.exit());
-    logging::init();
+    // A rejected peer is logged as a warning, and must be visible without `RUST_LOG`.
+    logging::init(logging::LevelFilter::WARN);
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -36,7 +36,7 @@ fn a_node_process() {
 }
 
 async fn run() {
-    crate::logging::init();
+    crate::logging::init(crate::logging::LevelFilter::ERROR);
     let (said, saying) = mpsc::channel::<Word>();
     std::thread::spawn(move || write(&saying));
     let (commands, mut coming) = tokio::sync::mpsc::unbounded_channel();
