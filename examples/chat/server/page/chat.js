@@ -378,7 +378,7 @@ function showCluster() {
     facts.push(fact('Router', room.router ? chip(room.router, 'good') : chip('none (flooding)', 'warn')));
     const holders = Object.entries(room.holders);
     facts.push(fact('Members on', ...(holders.length ? holders.map(([node]) => chip(node)) : [chip('none')])));
-    facts.push(fact('Routing table', ...(room.table.length ? room.table.map((node) => chip(node)) : [chip(room.router ? 'no remote nodes' : '–')])));
+    facts.push(fact('Routing table', ...(room.table.length ? room.table.map((node) => chip(node)) : [chip(room.router ? 'empty' : '–')])));
   }
   if (lastReceipt) {
     facts.push(fact('Last message', chip(lastReceipt.decision, lastReceipt.decision === 'targeted' ? 'good' : 'warn'), ...(lastReceipt.nodes == null ? [] : [chip(nodes(lastReceipt.nodes))])));
