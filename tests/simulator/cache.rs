@@ -60,20 +60,20 @@ fn no_schedule_breaks_a_promise() {
     assert_eq!(
         tally.operations,
         tally.acknowledged + tally.reads + tally.refused + tally.unknown,
-        "every operation has one end"
+        "every operation must have exactly one outcome"
     );
     println!("crashes {}, cuts {}", tally.crashes, tally.cuts);
     println!("acknowledged writes lost {}, resurrected keys {}", tally.lost, tally.resurrected);
     println!(
-        "conflicts reported {}, lost by more crashes than promised {}, sessions told so {}, copies compared {}",
+        "conflicts reported {}, permitted losses {}, WriteLost responses {}, replicas checked {}",
         tally.conflicts, tally.excused, tally.write_lost, tally.copies_judged
     );
     let seconds = runner::percentiles(reports.iter().map(|report| report.heal_to_whole.as_secs_f64()));
     println!("heal to full replication in seconds: {seconds}");
     assert_eq!((tally.lost, tally.resurrected), (0, 0));
-    // a simulation in which nothing happens shows nothing
+    // Guard against a vacuous pass.
     assert!(tally.crashes > 0 && tally.cuts > 0 && tally.conflicts > 0);
-    assert!(tally.acknowledged * 4 > tally.operations, "most writes get through");
+    assert!(tally.acknowledged * 4 > tally.operations, "too few operations were acknowledged writes");
 }
 
 /// Runs `SIM_RUNS` seeds from `SIM_SEED` and lists the failing ones by violated guarantee.

@@ -1,9 +1,11 @@
-//! What a cluster costs as it grows: the shipped cores, driven by hand in virtual time, with every message counted
-//! as it would be on the wire, and each count held against the formula in the guide (`guide::growth`), as are the bytes.
+//! Checks the message counts and sizes of the routing core against the formulas in `guide::growth`.
 //!
-//! `cargo test --release --test simulator growth:: -- --nocapture` prints the table, up to 1000 nodes, and a million groups.
-//! `GROWTH="50x20000"` (nodes x groups) looks at one size.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
+//! Real nodes run in virtual time over a lossless network with a fixed latency. Each message is encoded and
+//! counted at its size on TCP. The expected values are computed from the ring, independently of the nodes.
+//!
+//! `cargo test --release --test simulator growth:: -- --nocapture` prints tables for up to 1,000 nodes and up
+//! to a million groups. `GROWTH=50x20000` (nodes x groups) selects one size.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -16,27 +18,27 @@ use muster_router::testing::{control_head, data_head};
 use muster_router::*;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// How long a message is on its way.
+/// The one-way latency of every message.
 const HOP: Duration = Duration::from_micros(500);
-/// What a frame costs on a TCP connection beside its head and body: lengths, lane and number.
+/// The bytes that TCP framing adds to a frame's head and body: lengths, lane and sequence number.
 const ON_TCP: usize = 19;
-/// What every message takes: that, the envelope and its kind.
+/// The size of a message without fields: framing, envelope and message kind.
 const BARE: usize = ON_TCP + 4;
-/// With one number: a round, a version.
+/// The size of a message with one single-byte counter, such as a round or a version.
 const SMALL: usize = BARE + 1;
-/// The groups that all is about are named so: `g0000001`.
+/// The length in bytes of a generated group name, such as `g0000001`.
 const NAME: usize = 8;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cost {
     messages: usize,
     bytes: usize,
-    /// How many of the bytes are there because a running number takes more than one.
+    /// The part of `bytes` that is due to counters longer than one byte. The formulas omit it.
     long: usize,
 }
 
 impl Cost {
-    /// So many messages of one size.
+    /// Returns the cost of `messages` messages of `each` bytes.
     fn of(messages: usize, each: usize) -> Self {
         Self { messages, bytes: messages * each, long: 0 }
     }
@@ -46,12 +48,12 @@ impl Cost {
     }
 }
 
-/// How many bytes a number takes on the wire.
+/// Returns the length of `number` as a varint.
 fn width(number: u64) -> usize {
     (64 - number.leading_zeros() as usize).div_ceil(7).max(1)
 }
 
-/// What running numbers take beyond one byte each: they are longer the more their node has said before.
+/// Returns the bytes that a message's counters take beyond one each. Counters grow with a node's history.
 fn long(what: &What) -> usize {
     let all = |numbers: &[u64]| numbers.iter().map(|number| width(*number) - 1).sum();
     let cast = |cast: &Cast| all(&[cast.hop, cast.id.seq, cast.floor]);
@@ -139,12 +141,12 @@ struct Cluster {
     joined: usize,
     settled: Vec<usize>,
     delivered: usize,
-    /// Payload that each node has sent, in bytes.
+    /// The payload bytes that each node has sent.
     sent: Vec<u64>,
 }
 
 impl Cluster {
-    /// `count` nodes that meet all at once, and a place for one more.
+    /// Creates `count` nodes that all connect at once, and an empty slot for one more.
     fn new(count: usize, vnodes: u32) -> Self {
         Self::with(count, Settings::from(&Config::default().vnodes(vnodes)))
     }
@@ -206,7 +208,7 @@ impl Cluster {
         }
     }
 
-    /// Does all that a node can do now; what it says is on its way.
+    /// Runs a node until it is idle, and counts and enqueues the messages that it sends.
     fn step(&mut self, at: usize) {
         loop {
             let node = self.nodes[at].as_ref().unwrap();
@@ -250,8 +252,8 @@ impl Cluster {
         }
     }
 
-    /// Carries messages, all of a round at once, until nobody has anything to say. Says after how many rounds all
-    /// nodes were `Ready`, and at the latest at the end they are.
+    /// Delivers messages hop by hop until none is in flight. Returns the number of hops after which all nodes
+    /// stayed `Ready`, and panics if they are not `Ready` at the end.
     fn run(&mut self) -> Option<u32> {
         self.alive().for_each(|at| self.step(at));
         let (mut rounds, mut ready) = (0, self.is_ready().then_some(0));
@@ -260,11 +262,11 @@ impl Cluster {
             self.round();
             ready = if self.is_ready() { ready.or(Some(rounds)) } else { None };
         }
-        assert!(ready.is_some(), "not all are Ready");
+        assert!(ready.is_some(), "the cluster is idle but not Ready");
         ready
     }
 
-    /// All that is on its way arrives.
+    /// Advances time by one hop and delivers every message in flight.
     fn round(&mut self) {
         self.now += HOP;
         for (from, to, what) in std::mem::take(&mut self.on_the_way) {
@@ -288,7 +290,7 @@ impl Cluster {
         self.alive().all(|at| self.node(at).with_published(|p| p.status) == Status::Ready)
     }
 
-    /// Lets time go by in one step.
+    /// Advances time in one step, fires the timers that are due and runs the cluster until it is idle.
     fn pass(&mut self, time: Duration) {
         self.now += time;
         for at in self.alive() {
@@ -306,7 +308,7 @@ impl Cluster {
         self.node(0).with_published(|p| p.ring.clone())
     }
 
-    /// What the hash of the view that all have takes.
+    /// Returns the encoded length of the current view hash.
     fn hash(&self) -> usize {
         width(self.node(0).with_published(|p| p.hash.get()))
     }
@@ -317,8 +319,8 @@ impl Cluster {
     }
 }
 
-/// Messages and bytes held against what they should be, with running numbers of one byte; kinds that are not named
-/// must not occur.
+/// Asserts the number and size of the messages of each kind, taking each counter as one byte. Kinds that
+/// `expected` omits must not occur.
 #[track_caller]
 fn exactly(counts: &Counts, expected: &[(&str, Cost)]) {
     for (kind, cost) in expected {
@@ -330,7 +332,7 @@ fn exactly(counts: &Counts, expected: &[(&str, Cost)]) {
     assert_eq!(unexpected, None, "{counts:?}");
 }
 
-/// A row of the table. Cost per node, or per whatever the row is about.
+/// Prints a table row. `per` is the number of nodes or operations over which the cost is averaged.
 fn row(what: &str, counts: &Counts, hops: Option<u32>, per: usize) {
     let (messages, bytes) = counts.values().fold((0, 0), |(m, b), cost| (m + cost.messages, b + cost.bytes));
     let kinds: Vec<String> = counts.iter().map(|(kind, cost)| format!("{} {kind}", cost.messages)).collect();
@@ -351,11 +353,12 @@ fn resident() -> String {
     kilobytes.map_or("unknown".into(), |kb| format!("{:.1} GB", kb as f64 / 1e6))
 }
 
-/// How many groups each node holds for each router, by the ring and without the nodes' help: `[source][router]`.
+/// The expected number of rows, indexed by `[source][router]` and computed from the ring alone.
 struct Held(Vec<Vec<u32>>);
 
 impl Held {
-    /// Group `n` has one member, on node `n % sources`. With `moved_from`: only groups that had another router there.
+    /// Group `n` has one member, on node `n % sources`. With `moved_from`, counts only the groups that have a
+    /// different router on that ring.
     fn count(names: &[Group], sources: usize, ring: &Ring, moved_from: Option<&Ring>) -> Self {
         let places: Vec<usize> = ring.nodes().iter().map(place_of_node).collect();
         let mut held = vec![vec![0; places.iter().max().unwrap() + 1]; sources];
@@ -369,13 +372,13 @@ impl Held {
         Self(held)
     }
 
-    /// Messages that take so many groups each; how many groups are in each of them.
+    /// Splits the groups of each source and router into batches of at most `size`, and yields their lengths.
     fn batches(&self, size: usize) -> impl Iterator<Item = usize> {
         let counts = self.0.iter().flatten().map(|count| *count as usize);
         counts.flat_map(move |count| (0..count).step_by(size).map(move |from| size.min(count - from)))
     }
 
-    /// What such messages cost, with so much in each besides the groups and their number, and for each group.
+    /// Returns the cost of one message per batch: `head` bytes, the group count, and `group` bytes per group.
     fn cost(&self, size: usize, head: usize, group: usize) -> Cost {
         self.batches(size).fold(Cost::default(), |cost, groups| {
             let bytes = head + width(groups as u64) + groups * group;
@@ -383,8 +386,8 @@ impl Held {
         })
     }
 
-    /// What moves them to their routers: a round, what it is, which piece of it, whether it is the last, and their names.
-    /// The last piece of each pair has the view as well.
+    /// Returns the cost of the transfers. A chunk holds the round, the kind, its index, an end marker and the
+    /// group names. The last chunk of each transfer also holds the view hash, of `hash` bytes.
     fn data(&self, hash: usize) -> Cost {
         self.cost(1000, SMALL + 3, 1 + NAME).plus(self.pairs() * hash)
     }
@@ -393,13 +396,13 @@ impl Held {
         Cost::of(self.batches(16 * 1000).count(), SMALL + 2)
     }
 
-    /// Pairs of a source and a router that it has something for.
+    /// Returns the number of source and router pairs with at least one row.
     fn pairs(&self) -> usize {
         self.0.iter().flatten().filter(|count| **count > 0).count()
     }
 
-    /// Until all are `Ready`: three, and a round trip for every further 16 pieces of the largest transfer, which
-    /// wait for the acknowledgement of the first.
+    /// Returns the hops until all nodes are `Ready`: three, plus a round trip for each further window of 16
+    /// chunks in the largest transfer, because a window waits for the acknowledgement of the previous one.
     fn hops(&self) -> u32 {
         let largest = self.0.iter().flatten().map(|count| count.div_ceil(16 * 1000)).max().unwrap_or(0);
         3 + 2 * largest.saturating_sub(1)
@@ -414,7 +417,7 @@ fn place_of_node(node: &NodeId) -> usize {
     node.as_str()[5..].parse().unwrap()
 }
 
-/// Every group is in the table of its router, under its one source, and nothing else is in any table.
+/// Asserts the total number of rows, and that each group in a sample is routed to exactly its one source.
 fn assert_tables(c: &Cluster, names: &[Group], sources: usize) {
     let ring = c.ring();
     let rows: usize = c.alive().map(|at| c.node(at).counts().rows).sum();
@@ -427,7 +430,8 @@ fn assert_tables(c: &Cluster, names: &[Group], sources: usize) {
     }
 }
 
-/// A group that all nodes hold and talk to without a pause: how much payload the router sends, in that of another node.
+/// Has every node hold one group and broadcast to it continuously. Returns the ratio of the payload bytes
+/// that the router sends to those that another node sends.
 fn share_of_the_router(hot_from: usize) -> f64 {
     const NODES: usize = 10;
     let settings = Settings { hot_from, ..Settings::from(&Config::default().vnodes(16)) };
@@ -439,7 +443,7 @@ fn share_of_the_router(hot_from: usize) -> f64 {
     let mut begun = 0;
     for round in 0..60 {
         if round == 20 {
-            // by now everybody knows who holds it
+            // Discard the warm-up, in which the origins learn the holders.
             c.sent.fill(0);
         }
         for at in 0..NODES {
@@ -452,7 +456,7 @@ fn share_of_the_router(hot_from: usize) -> f64 {
         c.round();
     }
     c.run();
-    assert_eq!(c.delivered, begun * (NODES - 1), "the callers have given it to their own members");
+    assert_eq!(c.delivered, begun * (NODES - 1), "each broadcast must reach every other node once");
     assert_eq!(c.settled, vec![NODES; begun]);
     let other = (router + 1) % NODES;
     c.sent[router] as f64 / c.sent[other] as f64
@@ -461,9 +465,7 @@ fn share_of_the_router(hot_from: usize) -> f64 {
 #[test]
 fn a_hot_group_costs_its_router_no_more_than_any_holder() {
     let (hot, cold) = (share_of_the_router(16), share_of_the_router(usize::MAX));
-    println!(
-        "payload that the router of a hot group sends, in that of another node: {hot:.2}; by the router {cold:.1}"
-    );
+    println!("payload sent by the router relative to another node: {hot:.2} if hot, {cold:.1} otherwise");
     assert!(hot < 1.01 && cold > 70.0, "{hot} {cold}");
 }
 
@@ -479,10 +481,12 @@ fn messages_and_bytes_grow_as_the_guide_says() {
 
 fn grow(n: usize, groups: usize) {
     let begin = std::time::Instant::now();
-    // each simulated node has a ring of its own, and 1000 of the usual size would fill the memory
+    // Each node builds its own ring, and 1,000 rings of the default size would exhaust memory.
     let vnodes = if n > 100 { 16 } else { 128 };
-    println!("\n{n} nodes, {groups} groups with one member each, {vnodes} tokens a node\n");
-    println!("| what | messages | per node or piece | bytes per node or piece | all `Ready` after | |");
+    println!("\n{n} nodes, {groups} groups with one member each, {vnodes} tokens per node\n");
+    println!(
+        "| operation | messages | per node or item | bytes per node or item | all `Ready` after | kinds |"
+    );
     println!("|---|---|---|---|---|---|");
 
     let mut c = Cluster::new(n, vnodes);
@@ -506,7 +510,7 @@ fn grow(n: usize, groups: usize) {
 
 fn first_joins(c: &mut Cluster, n: usize, names: &[Group]) {
     let (mut claims, mut acknowledgements, mut waited) = (Cost::default(), 0, 0);
-    // a join that waits takes memory: not all of them at the same moment
+    // Pending joins take memory, so limit their number.
     for part in names.chunks(n * (2_500_000 / n).max(1)) {
         for (number, name) in part.iter().enumerate() {
             c.join(number % n, name);
@@ -519,15 +523,15 @@ fn first_joins(c: &mut Cluster, n: usize, names: &[Group]) {
         waited += held.groups();
     }
     let counts = c.take();
-    row("first joins, many at once, a group", &counts, None, names.len());
-    // an acknowledgement names the messages that it is for
+    row("concurrent first joins, per group", &counts, None, names.len());
+    // An acknowledgement lists the call number of each message that it covers.
     let acknowledged = Cost::of(acknowledgements, SMALL).plus(claims.messages);
     exactly(&counts, &[("Claims", claims), ("ClaimsAck", acknowledged)]);
-    assert_eq!(c.joined, waited, "all others are routed by their own node");
+    assert_eq!(c.joined, waited, "exactly the joins with a remote router must wait");
     assert_tables(c, names, n);
 }
 
-/// The life of a group with three holders, from its first join to its retraction.
+/// Measures a group with up to three holders, from its first join to its retraction.
 fn one_group(c: &mut Cluster, n: usize) {
     let ring = c.ring();
     let (router, caller) = (1, 0);
@@ -585,17 +589,18 @@ fn cast(group: &Group) -> NewCast {
     }
 }
 
-/// By a caller that is neither router nor holder.
+/// Measures one broadcast from an origin that is neither router nor holder.
 fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
     let (node, out) = (c.nodes[caller].as_ref().unwrap(), &mut c.out[caller]);
     assert!(matches!(node.broadcast(cast(name), out), Begun::Sent { .. }));
     (c.delivered, c.settled) = (0, Vec::new());
     c.run();
     let counts = c.take();
-    row(&format!("a broadcast of 100 B to {holders} holders, alone"), &counts, None, 1);
-    // the first one of them has two members
+    row(&format!("a single broadcast of 100 B to {holders} holders"), &counts, None, 1);
+    // The first holder has two members.
     assert_eq!((c.delivered, c.settled.as_slice()), (holders + 1, &[holders][..]));
-    // hop, number and floor, its origin with an incarnation, the group, and a byte for each of five things that it lacks
+    // Hop, sequence number and low watermark; the origin with its incarnation; the group; one byte for each
+    // of five empty fields; the payload.
     let cast =
         BARE + 3 + (1 + c.peers[caller].node.as_str().len() + 1) + (1 + name.as_bytes().len()) + 5 + 100;
     exactly(
@@ -603,14 +608,15 @@ fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
         &[
             ("Route", Cost::of(1, cast + c.hash() + 1)),
             ("Deliver", Cost::of(holders, cast + 1)),
-            // one of them says what the router did: of which broadcast, how, and for how many nodes
+            // One of them carries the router's result: sequence number, outcome, holder count and two empty
+            // lists.
             ("Progress", Cost::of(holders + 2, SMALL + 1).plus(5)),
         ],
     );
 }
 
-/// How long the digests are that all nodes have for each other: how many buckets, and for each that is not empty its place,
-/// how many groups are in it, and the sum of their hashes.
+/// Returns the total size of the digests between all pairs of nodes. A digest holds a bucket count and, for
+/// each non-empty bucket, its index, its number of groups and the XOR of their hashes.
 fn digests(names: &[Group], n: usize, ring: &Ring) -> usize {
     let mut buckets: HashMap<(usize, usize, u8), (u64, u64)> = HashMap::new();
     for (number, name) in names.iter().enumerate() {
@@ -629,10 +635,10 @@ fn digests(names: &[Group], n: usize, ring: &Ring) -> usize {
 
 fn heartbeats(c: &mut Cluster, n: usize, names: &[Group]) {
     let messages = n * (n - 1).min(c.settings.beat_peers);
-    // the version, the view, whether the sender drains
+    // The version, the view hash, the draining flag and the mean digest.
     let each = (SMALL + c.hash() + 1) as f64 + digests(names, n, &c.ring()) as f64 / (n * (n - 1)) as f64;
     let expected = messages as f64 * each;
-    // where they take turns, not all digests are among them
+    // If heartbeats rotate among the peers, one interval carries only a sample of the digests.
     let tolerance = if messages == n * (n - 1) { 0.5 } else { expected * 0.03 };
     for _ in 0..2 {
         c.pass(c.settings.heartbeat_interval);
@@ -640,13 +646,13 @@ fn heartbeats(c: &mut Cluster, n: usize, names: &[Group]) {
         assert_eq!(counts.keys().collect::<Vec<_>>(), [&"Heartbeat"]);
         let Cost { messages: counted, bytes, long } = counts["Heartbeat"];
         assert_eq!(counted, messages);
-        assert!(((bytes - long) as f64 - expected).abs() < tolerance, "{bytes} - {long}, not {expected}");
+        assert!(((bytes - long) as f64 - expected).abs() < tolerance, "{bytes} - {long} != {expected}");
     }
     c.pass(c.settings.heartbeat_interval);
     row("a heartbeat", &c.take(), None, n);
 }
 
-/// A node joins, drains, ends; another one dies.
+/// Measures view changes: a node joins, drains and stops, and then another node crashes.
 fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     let before = c.ring();
     c.start(n);
@@ -672,8 +678,8 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     let ready = c.run();
     let counts = c.take();
     let moved = Held::count(names, n, &c.ring(), Some(&before));
-    row("it drains", &counts, ready, n);
-    assert_eq!(ready, Some(moved.hops() + 1), "it has to be said first");
+    row("a node drains", &counts, ready, n);
+    assert_eq!(ready, Some(moved.hops() + 1), "the Draining message adds one hop");
     exactly(
         &counts,
         &[
@@ -690,13 +696,13 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     c.end(n);
     let ready = c.run();
     let counts = c.take();
-    row("and ends", &counts, ready, n);
+    row("the drained node stops", &counts, ready, n);
     assert_eq!(ready, Some(3));
     let small = Cost::of(n * (n - 1), SMALL);
     let announced = Cost::of(n * (n - 1), SMALL + c.hash());
     exactly(&counts, &[("Leaving", small), ("LeavingAck", small), ("Announce", announced)]);
 
-    // one that holds groups itself: they are gone with it
+    // This node is also a source, so its groups disappear with it.
     let (before, last) = (c.ring(), n - 1);
     c.end(last);
     let ready = c.run();
@@ -708,7 +714,7 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
         .map(|(_, name)| name.clone())
         .collect();
     let moved = Held::count(&kept, last, &c.ring(), Some(&before));
-    row("a node dies", &counts, ready, last);
+    row("a node crashes", &counts, ready, last);
     assert_eq!(ready, Some(moved.hops()));
     exactly(
         &counts,

@@ -1,7 +1,11 @@
-//! The hazards of the protocol page (section 7) at the level of whole nodes, each by hand: the test decides
-//! which message arrives when. Below them, cases that broke other systems, under their names.
+//! Scripted schedules for the routing core, in which the test decides when each message arrives.
+//!
+//! `tests/README.md` lists the numbered hazards (`hazard_*`) and the bugs reported against other systems
+//! (`mem_*`, `bc_*`, `tr_*`). The `found_*` tests are regressions for bugs that the simulator found. In
+//! comments and messages, a bare number is a node's index in the cluster, which the simulator calls its
+//! place.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "helpers of tests")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "test helpers")]
 
 use std::time::Duration;
 
@@ -26,7 +30,7 @@ fn settings() -> Settings {
     settings
 }
 
-/// So many places, the first `running` of them connected and `Ready`.
+/// Creates a cluster with `places` node slots, of which the first `running` are connected and `Ready`.
 fn cluster(places: usize, running: usize) -> Cluster {
     let mut cluster = Cluster::new(places, 0, settings());
     cluster.start_all(0..running).unwrap();
@@ -35,7 +39,7 @@ fn cluster(places: usize, running: usize) -> Cluster {
     cluster
 }
 
-/// The `nth` group that `router` routes among these places.
+/// Returns the `nth` group that `router` routes on the ring of the nodes `among`.
 fn routed(cluster: &mut Cluster, among: &[usize], router: usize, nth: usize) -> usize {
     let ring = ring(cluster, among);
     let id = cluster.peer(router).node;
@@ -47,7 +51,7 @@ fn routed(cluster: &mut Cluster, among: &[usize], router: usize, nth: usize) -> 
     cluster.group(&name)
 }
 
-/// A group that moves from one router to another when the cluster changes.
+/// Returns a group that changes its router. `before` and `after` each give a ring's nodes and the router.
 fn moving(cluster: &mut Cluster, before: (&[usize], usize), after: (&[usize], usize)) -> usize {
     let (old, new) = (ring(cluster, before.0), ring(cluster, after.0));
     let (from, to) = (cluster.peer(before.1).node, cluster.peer(after.1).node);
@@ -62,11 +66,11 @@ fn ring(cluster: &Cluster, among: &[usize]) -> Ring {
     Ring::of(among.iter().map(|place| cluster.peer(*place).node), cluster.settings().ring)
 }
 
-/// Joins and waits for the answer.
+/// Joins a group, runs the cluster until the join has completed, and returns the member number.
 fn joined(cluster: &mut Cluster, place: usize, group: usize) -> u64 {
     let number = cluster.join(place, group).unwrap().unwrap();
     cluster.run().unwrap();
-    assert!(is_member(cluster, place, group, number), "joined");
+    assert!(is_member(cluster, place, group, number), "the join did not complete");
     number
 }
 
@@ -74,14 +78,14 @@ fn is_member(cluster: &Cluster, place: usize, group: usize, number: u64) -> bool
     cluster.oracle().members(group).contains(&Joined { at: cluster.life(place), number })
 }
 
-/// A broadcast and everything that follows; the oracle says if somebody is missed.
+/// Broadcasts, runs the cluster until it is idle, and checks that no member missed the broadcast.
 fn cast(cluster: &mut Cluster, place: usize, group: usize) {
-    cluster.cast(place, group, CastKind::All).unwrap().expect("room");
+    cluster.cast(place, group, CastKind::All).unwrap().expect("the send window has capacity");
     cluster.run().unwrap();
     cluster.judge().unwrap();
 }
 
-/// Ready at once and every table exact, after its times.
+/// Checks that the cluster becomes `Ready` without a timer, and that every table is exact a minute later.
 fn settle(cluster: &mut Cluster) {
     cluster.run().unwrap();
     assert!(cluster.is_ready(), "{}", cluster.describe());
@@ -105,7 +109,7 @@ fn has_row(cluster: &Cluster, at: usize, group: usize, source: usize) -> bool {
     rows(cluster, at).contains(&(cluster.group_name(group).clone(), cluster.peer(source)))
 }
 
-/// The claims on their way.
+/// Returns the `Claims` messages in flight from `from` to `to`.
 fn claims_on_the_way(cluster: &Cluster, from: usize, to: usize) -> Vec<Message> {
     let all = cluster.on_the_way(from, to, Lane::Control).into_iter();
     all.filter(|message| matches!(message, Message::Claims { .. })).collect()
@@ -119,6 +123,7 @@ fn hold_all(cluster: &mut Cluster, from: usize, to: usize, held: bool) {
     Lane::ALL.into_iter().for_each(|lane| cluster.hold(from, to, lane, held));
 }
 
+/// A [`Wire`] that accepts and discards every frame.
 struct Nowhere;
 
 impl Wire for Nowhere {
@@ -143,7 +148,7 @@ fn hazard_01_a_late_retraction_arrives_after_the_source_has_claimed_again() {
     let source = c.peer(1);
     c.inject(&source, 0, claim).unwrap();
     c.inject(&source, 0, retract).unwrap();
-    assert!(has_row(&c, 0, g, 1), "the claim is newer");
+    assert!(has_row(&c, 0, g, 1), "an older retraction removed the row");
     c.hold(1, 0, Lane::Control, false);
     c.run().unwrap();
     assert!(is_member(&c, 1, g, again));
@@ -166,17 +171,17 @@ fn hazard_02_a_late_claim_arrives_after_the_source_has_retracted() {
     c.pass_time(40 * SECOND).unwrap();
     let source = c.peer(1);
     c.inject(&source, 0, claim.clone()).unwrap();
-    assert!(!has_row(&c, 0, g, 1), "the tombstone stands");
-    // the ring goes there and back
+    assert!(!has_row(&c, 0, g, 1), "a late claim overwrote the tombstone");
+    // The group moves to 2 and back.
     c.start_all([2]).unwrap();
     c.run().unwrap();
     c.kill(2).unwrap();
     c.run().unwrap();
     c.inject(&source, 0, claim.clone()).unwrap();
-    assert!(!has_row(&c, 0, g, 1), "it stands after the ring went there and back");
+    assert!(!has_row(&c, 0, g, 1), "a late claim restored the row after two view changes");
     c.pass_time(4 * SECOND).unwrap();
     c.inject(&source, 0, claim).unwrap();
-    assert!(!has_row(&c, 0, g, 1), "and after a sweep");
+    assert!(!has_row(&c, 0, g, 1), "a late claim restored the row after a further delay");
     settle(&mut c);
 }
 
@@ -187,9 +192,9 @@ fn hazard_03_a_claim_timed_out_at_the_source_and_landed_at_the_router() {
     c.hold(0, 1, Lane::Control, true);
     let number = c.join(1, g).unwrap().unwrap();
     c.run().unwrap();
-    assert!(has_row(&c, 0, g, 1), "it landed");
+    assert!(has_row(&c, 0, g, 1), "the router did not apply the claim");
     c.pass_time(31 * SECOND).unwrap();
-    assert_eq!(c.waiting_joins(), 0, "and timed out");
+    assert_eq!(c.waiting_joins(), 0, "the join did not time out");
     assert!(!is_member(&c, 1, g, number));
     c.hold(0, 1, Lane::Control, false);
     settle(&mut c);
@@ -207,13 +212,13 @@ fn hazard_04_a_new_view_between_the_check_and_the_read_is_no_decision() {
     assert_eq!(c.node(0).unwrap().targets(&name, hash).unwrap().len(), 1);
     c.start(2).unwrap();
     c.tell_up(0, 2).unwrap();
-    assert_eq!(status(&c, 0), Status::Rebalancing, "synchronously");
+    assert_eq!(status(&c, 0), Status::Rebalancing, "the status must change within peer_up");
     assert!(c.node(0).unwrap().targets(&name, hash).is_err());
     c.tell_up(2, 0).unwrap();
     c.connect(1, 2).unwrap();
     c.settle(2).unwrap();
     settle(&mut c);
-    assert!(c.node(0).unwrap().targets(&name, hash).is_err(), "nor for the hash of the former view");
+    assert!(c.node(0).unwrap().targets(&name, hash).is_err(), "the old view hash was accepted");
 }
 
 #[test]
@@ -241,7 +246,7 @@ fn hazard_06_a_member_joins_in_a_bigger_view_that_the_router_has_not_seen() {
     c.settle(3).unwrap();
     c.connect(1, 3).unwrap();
     for _ in 0..40 {
-        // all but what 1 says after its Leaving
+        // Let 1 complete its round, but withhold its later messages from 0 and 2.
         for step in [Step::Work(1), Step::Work(3), Step::Send(1, 3), Step::Send(3, 1), Step::Send(0, 1)] {
             c.apply(step).unwrap();
         }
@@ -253,8 +258,8 @@ fn hazard_06_a_member_joins_in_a_bigger_view_that_the_router_has_not_seen() {
         }
         send(&mut c, 2, 1);
     }
-    assert_eq!(c.node(1).unwrap().with_published(|p| p.view.len()), 4, "1 has moved on");
-    assert_ne!(status(&c, 0), Status::Ready, "0 has acknowledged and trusts 1 no more");
+    assert_eq!(c.node(1).unwrap().with_published(|p| p.view.len()), 4, "1 has not committed");
+    assert_ne!(status(&c, 0), Status::Ready, "0 is Ready after acknowledging the round of 1");
     c.join(1, g).unwrap();
     for _ in 0..4 {
         for step in [Step::Send(1, 3), Step::Send(3, 1)] {
@@ -263,7 +268,7 @@ fn hazard_06_a_member_joins_in_a_bigger_view_that_the_router_has_not_seen() {
         Lane::ALL.into_iter().for_each(|lane| c.deliver(1, 3, lane).unwrap());
         Lane::ALL.into_iter().for_each(|lane| c.deliver(3, 1, lane).unwrap());
     }
-    assert_eq!(c.oracle().members(g).len(), 1, "3 has the claim");
+    assert_eq!(c.oracle().members(g).len(), 1, "3 did not acknowledge the claim");
     cast(&mut c, 2, g);
     cast(&mut c, 0, g);
     c.heal().unwrap();
@@ -277,11 +282,11 @@ fn hazard_07_a_prepared_peer_leaves_before_the_commit() {
     c.hold(0, 1, Lane::Control, true);
     c.connect(1, 3).unwrap();
     c.run().unwrap();
-    assert_eq!(status(&c, 1), Status::Rebalancing, "the round waits for 0");
+    assert_eq!(status(&c, 1), Status::Rebalancing, "the round must wait for 0");
     c.kill(3).unwrap();
     c.hold(0, 1, Lane::Control, false);
     c.run().unwrap();
-    assert!(c.is_ready(), "announced again, without any timer: {}", c.describe());
+    assert!(c.is_ready(), "not Ready without a timer: {}", c.describe());
     settle(&mut c);
 }
 
@@ -296,7 +301,7 @@ fn hazard_08_data_owed_from_an_earlier_round_keeps_agreement_back() {
     assert_ne!(status(&c, 2), Status::Ready);
     c.start_all([3]).unwrap();
     c.run().unwrap();
-    assert_ne!(status(&c, 2), Status::Ready, "round 1 is still owed, whatever round 2 moves");
+    assert_ne!(status(&c, 2), Status::Ready, "Ready without the first round's transfer");
     cast(&mut c, 0, g);
     c.hold(1, 2, Lane::Bulk, false);
     settle(&mut c);
@@ -334,23 +339,23 @@ fn hazard_10_a_peer_is_reborn_before_others_notice_that_it_died() {
     c.crash(2).unwrap();
     c.start(2).unwrap();
     c.settle(2).unwrap();
-    // both know the new life before they hear of the old one's end; 0 hears nothing of it at all
+    // 0 and 1 see the new incarnation come up before the old one is reported down.
     c.tell_up(2, 0).unwrap();
     c.tell_up(0, 2).unwrap();
-    assert!(!has_row(&c, 0, g, 2), "rows of the old life are gone");
+    assert!(!has_row(&c, 0, g, 2), "a row of the old incarnation remains");
     c.tell_up(2, 1).unwrap();
     c.tell_up(1, 2).unwrap();
     c.run().unwrap();
     let h = routed(&mut c, &[0, 1, 2], 0, 1);
     joined(&mut c, 2, h);
-    // the old life's end, and its data, come last
+    // The old incarnation's `peer_down` and one of its claims arrive last.
     let now = c.now();
     c.node(0).unwrap().handle_peer_down(&old, &mut Nowhere, now);
     let claim = Message::Claims { call: 1, claims: vec![(c.group_name(g).clone(), 99)] };
     c.inject(&old, 0, claim).unwrap();
-    assert!(has_row(&c, 0, h, 2), "the new life's row stays");
+    assert!(has_row(&c, 0, h, 2), "the new incarnation's row was removed");
     assert!(!has_row(&c, 0, g, 2));
-    // a life from a clock that went backwards is older than the one that is connected
+    // A lower incarnation, as after a clock was set back, must not replace the connected one.
     let (_, earlier) = (c.peer(2), Peer::new(old.node.clone(), Incarnation::MIN));
     c.node(0).unwrap().handle_peer_up(earlier.clone(), &mut Nowhere, now);
     assert!(c.node(0).unwrap().with_published(|p| p.view.peer_of(&earlier.node) != Some(&earlier)));
@@ -369,16 +374,16 @@ fn hazard_11_two_live_nodes_use_one_name() {
     assert!(node.with_published(|p| p.superseded));
     let start = node.join(Group::from("g"), 1, 1, Ticket(u64::MAX), c.now());
     assert_eq!(start, JoinStart::Refused(JoinRefused::Superseded));
-    assert_ne!(status(&c, 0), Status::Ready, "it takes no part any more");
+    assert_ne!(status(&c, 0), Status::Ready, "a superseded node is Ready");
 }
 
-/// The name of a group's claim state at this place.
+/// Returns the name of the group's claim state at `place`.
 fn claim_state(c: &Cluster, place: usize, group: usize) -> &'static str {
     let claims = c.node(place).unwrap().claims();
     claims.iter().find(|(name, ..)| name == c.group_name(group)).map_or("Vacant", |(_, state, _)| *state)
 }
 
-/// Five groups that 2 routes when it is there and `router` when it is not.
+/// Returns five groups that 2 routes while it is in the view, and `router` otherwise.
 fn five_that_move(c: &mut Cluster, router: usize) -> [usize; 5] {
     let (old, new) = (ring(c, &[0, 1]), ring(c, &[0, 1, 2]));
     let (from, to) = (c.peer(router).node, c.peer(2).node);
@@ -388,7 +393,8 @@ fn five_that_move(c: &mut Cluster, router: usize) -> [usize; 5] {
     std::array::from_fn(|nth| c.group(&names[nth]))
 }
 
-/// At 1, one of these groups in each state, with nothing coming from their router; the member that waits.
+/// Puts the groups at node 1 into five different claim states, by holding the control lane from `router`.
+/// Returns the member number of the pending join.
 fn every_claim_state(c: &mut Cluster, groups: [usize; 5], router: usize) -> u64 {
     let [_, cooling, flushing, held, claiming] = groups;
     let member = joined(c, 1, flushing);
@@ -396,7 +402,7 @@ fn every_claim_state(c: &mut Cluster, groups: [usize; 5], router: usize) -> u64 
     joined(c, 1, held);
     c.leave(1, flushing, member).unwrap();
     c.hold(router, 1, Lane::Control, true);
-    // its cooldown, and a flush
+    // Wait for the cooldown and one flush.
     c.pass_time(36 * SECOND).unwrap();
     c.leave(1, cooling, last).unwrap();
     let waiting = c.join(1, claiming).unwrap().unwrap();
@@ -409,27 +415,28 @@ fn every_claim_state(c: &mut Cluster, groups: [usize; 5], router: usize) -> u64 
 #[test]
 fn hazard_12_a_group_moves_away_and_back_in_every_state() {
     let mut c = cluster(3, 2);
-    // from 0 to 2: the states are those of the commit, so that of 0's answers only the one to the round arrives
+    // The groups move from 0 to 2. Of the replies from 0, only the round's acknowledgement is delivered, so
+    // the commit finds the claim states unchanged.
     let groups = five_that_move(&mut c, 0);
     let [_, cooling, flushing, held, claiming] = groups;
     let waiting = every_claim_state(&mut c, groups, 0);
     c.start_all([2]).unwrap();
     c.run().unwrap();
-    assert_eq!(c.node(1).unwrap().with_published(|p| p.view.len()), 2, "1 waits for 0");
+    assert_eq!(c.node(1).unwrap().with_published(|p| p.view.len()), 2, "1 must wait for 0");
     let acks = c.on_the_way(0, 1, Lane::Control).into_iter();
-    let ack = acks.filter(|m| matches!(m, Message::LeavingAck { .. })).last().expect("0 has acknowledged");
+    let ack = acks.filter(|m| matches!(m, Message::LeavingAck { .. })).last().expect("a LeavingAck from 0");
     let router = c.peer(0);
     c.inject(&router, 1, ack).unwrap();
-    assert_eq!(c.node(1).unwrap().with_published(|p| p.view.len()), 3, "1 has committed");
+    assert_eq!(c.node(1).unwrap().with_published(|p| p.view.len()), 3, "1 has not committed");
     let states = groups.map(|g| claim_state(&c, 1, g));
-    assert_eq!(states, ["Vacant", "Cooldown", "Retracting", "Held", "Claiming"], "taken back once more");
+    assert_eq!(states, ["Vacant", "Cooldown", "Retracting", "Held", "Claiming"], "after the commit");
     c.run().unwrap();
-    assert!(is_member(&c, 1, claiming, waiting), "2 has answered, 0 has not");
+    assert!(is_member(&c, 1, claiming, waiting), "the new router did not complete the join");
     c.hold(0, 1, Lane::Control, false);
     c.run().unwrap();
     c.check_quiet().unwrap();
     cast(&mut c, 0, held);
-    // and back, with the retraction on its way to 2
+    // The groups move back while the retraction sent to 2 is unacknowledged.
     c.hold(2, 1, Lane::Control, true);
     c.pass_time(6 * SECOND).unwrap();
     assert_eq!([cooling, flushing].map(|g| claim_state(&c, 1, g)), ["Cooldown", "Flushing"]);
@@ -444,7 +451,7 @@ fn hazard_12_a_group_moves_away_and_back_in_every_state() {
     }
     settle(&mut c);
 
-    // from 2 to 1 itself: what was to be told needs no telling any more
+    // The groups move from 2 to their source, 1, so its pending claims and retractions complete locally.
     let mut c = cluster(3, 3);
     let groups = five_that_move(&mut c, 1);
     let waiting = every_claim_state(&mut c, groups, 2);
@@ -470,17 +477,17 @@ fn hazard_13_the_router_dies_with_a_broadcast_with_claims_and_within_a_snapshot(
     let mut c = cluster(3, 3);
     let g = routed(&mut c, &[0, 1, 2], 2, 0);
     joined(&mut c, 1, g);
-    c.cast(0, g, CastKind::All).unwrap().expect("room");
+    c.cast(0, g, CastKind::All).unwrap().expect("the send window has capacity");
     let waiting = routed(&mut c, &[0, 1, 2], 2, 1);
     c.hold(1, 2, Lane::Control, true);
     let number = c.join(1, waiting).unwrap().unwrap();
     send(&mut c, 1, 2);
-    assert_eq!(c.data_on_the_way(0, 2).len(), 1, "the router never saw it");
+    assert_eq!(c.data_on_the_way(0, 2).len(), 1, "the broadcast must still be in flight");
     c.kill(2).unwrap();
     c.run().unwrap();
     c.judge().unwrap();
-    assert!(is_member(&c, 1, waiting, number), "the claim goes to the next router");
-    // within a chunked snapshot
+    assert!(is_member(&c, 1, waiting, number), "the claim did not reach the next router");
+    // The router crashes between two chunks of a snapshot.
     (0..30).for_each(|nth| {
         let group = routed(&mut c, &[0, 1, 2], 2, nth);
         joined(&mut c, 1, group);
@@ -505,13 +512,13 @@ fn hazard_14_two_nodes_are_cut_and_both_see_a_third() {
     let g = routed(&mut c, &[0, 1, 2], 2, 0);
     joined(&mut c, 1, g);
     joined(&mut c, 2, g);
-    // seen by one end first, for a short time
+    // A short break that one end detects first.
     c.tell_down(0, 1, true).unwrap();
     cast(&mut c, 0, g);
     c.tell_down(1, 0, true).unwrap();
     c.connect(0, 1).unwrap();
     settle(&mut c);
-    // for a long time
+    // A long break.
     c.cut(0, 1).unwrap();
     c.pass_time(60 * SECOND).unwrap();
     assert!(!c.is_ready());
@@ -519,7 +526,7 @@ fn hazard_14_two_nodes_are_cut_and_both_see_a_third() {
     cast(&mut c, 2, g);
     c.connect(0, 1).unwrap();
     settle(&mut c);
-    // broken and back within one prepare round
+    // A break that heals within one round.
     c.hold(2, 0, Lane::Control, true);
     c.tell_down(0, 1, true).unwrap();
     c.run().unwrap();
@@ -578,7 +585,7 @@ fn hazard_16_all_at_once_one_by_one_and_rolling() {
     (0..rolling).for_each(|place| {
         joined(&mut c, place, place % 3);
     });
-    // rolling
+    // A rolling restart.
     for place in 0..rolling {
         c.kill(place).unwrap();
         c.start_all([place]).unwrap();
@@ -587,7 +594,7 @@ fn hazard_16_all_at_once_one_by_one_and_rolling() {
         joined(&mut c, place, place % 3);
         cast(&mut c, (place + 1) % rolling, place % 3);
     }
-    // all
+    // A simultaneous restart of all nodes.
     (0..rolling).for_each(|place| c.kill(place).unwrap());
     c.start_all(0..rolling).unwrap();
     settle(&mut c);
@@ -603,12 +610,12 @@ fn hazard_17_the_last_member_leaves_and_joins_within_the_cooldown_at_its_end_and
         c.leave(1, g, again).unwrap();
         c.pass_time(wait * SECOND).unwrap();
         again = c.join(1, g).unwrap().unwrap();
-        assert!(is_member(&c, 1, g, again), "at once, without a message, after {wait} s");
+        assert!(is_member(&c, 1, g, again), "the join was not immediate after {wait} s");
         send(&mut c, 1, 0);
         assert!(claims_on_the_way(&c, 1, 0).is_empty());
         cast(&mut c, 0, g);
     }
-    // at its very end: Retracting, and while the retraction is on its way
+    // Join at the end of the cooldown (`Retracting`), and while the retraction is in flight.
     for wait in [30, 36] {
         c.leave(1, g, again).unwrap();
         c.hold(1, 0, Lane::Control, true);
@@ -616,7 +623,7 @@ fn hazard_17_the_last_member_leaves_and_joins_within_the_cooldown_at_its_end_and
         again = c.join(1, g).unwrap().unwrap();
         c.hold(1, 0, Lane::Control, false);
         c.run().unwrap();
-        assert!(is_member(&c, 1, g, again), "after {wait} s");
+        assert!(is_member(&c, 1, g, again), "the join did not complete after {wait} s");
         cast(&mut c, 0, g);
     }
     settle(&mut c);
@@ -634,7 +641,7 @@ fn hazard_19_ten_thousand_first_joins_of_one_group_and_of_ten_thousand_groups() 
         c.join(1, g).unwrap();
     });
     send(&mut c, 1, 0);
-    assert_eq!(claims_on_the_way(&c, 1, 0).len(), 1, "one message for all");
+    assert_eq!(claims_on_the_way(&c, 1, 0).len(), 1, "the joins must share one claim");
     c.run().unwrap();
     assert_eq!(c.node(1).unwrap().local_members(c.group_name(g).as_bytes()).len(), 10_000);
     assert_eq!(c.waiting_joins(), 0);
@@ -643,7 +650,7 @@ fn hazard_19_ten_thousand_first_joins_of_one_group_and_of_ten_thousand_groups() 
         c.join(1, group).unwrap();
     }
     send(&mut c, 1, 0);
-    assert!(claims_on_the_way(&c, 1, 0).len() <= 40, "claims travel together");
+    assert!(claims_on_the_way(&c, 1, 0).len() <= 40, "claims were not batched");
     c.run().unwrap();
     assert_eq!(c.waiting_joins(), 0);
     assert_eq!(c.node(1).unwrap().counts().groups, 10_001);
@@ -672,7 +679,7 @@ fn hazard_23_nodes_with_different_rings_never_agree() {
         c.join(place, 0).unwrap();
     });
     c.run().unwrap();
-    assert_eq!(c.oracle().members(0).len(), 2, "they flood, and nobody is missed");
+    assert_eq!(c.oracle().members(0).len(), 2, "both joins must complete without agreement");
     (0..2).for_each(|place| cast(&mut c, place, 0));
 }
 
@@ -687,13 +694,13 @@ fn hazard_24_nobody_to_flood_to_no_member_anywhere_and_the_caller_is_all() {
     cast(&mut c, 0, 0);
     joined(&mut c, 0, 1);
     cast(&mut c, 0, 1);
-    assert_eq!(c.tally().seen, 1, "router, caller and only source in one");
+    assert_eq!(c.tally().seen, 1, "the origin must deliver to its own member");
     let node = c.node(0).unwrap();
     let hash = node.with_published(|p| p.sender_hash());
     let router = c.group_name(1).as_bytes().to_vec();
     assert_eq!(node.router(&router), Route::Router(NodeId::new("n0").unwrap()));
     assert_eq!(node.targets(&router, hash).unwrap().as_slice(), [NodeId::new("n0").unwrap()]);
-    assert_eq!(c.awaited_receipts(), 0, "every receipt came at once");
+    assert_eq!(c.awaited_receipts(), 0, "a receipt is still pending");
 }
 
 #[test]
@@ -704,19 +711,19 @@ fn hazard_26_an_announcement_withheld_for_owed_data_goes_out_on_the_acknowledgem
     c.start_all([2]).unwrap();
     c.hold(1, 2, Lane::Bulk, true);
     c.run().unwrap();
-    // the second change commits while the first one's data is on its way
+    // The second round commits while the first round's transfer is in flight.
     c.start_all([3]).unwrap();
     c.run().unwrap();
     assert!(!c.is_ready());
     let before = c.now();
     c.hold(1, 2, Lane::Bulk, false);
     c.run().unwrap();
-    assert!(c.is_ready(), "with the acknowledgement: {}", c.describe());
-    assert_eq!(c.now(), before, "no timer was needed");
+    assert!(c.is_ready(), "not Ready after the acknowledgement: {}", c.describe());
+    assert_eq!(c.now(), before, "convergence needed a timer");
     settle(&mut c);
 }
 
-/// Debug builds take a twentieth of the groups.
+/// A debug build uses 50,000 groups.
 #[test]
 fn hazard_28_a_snapshot_of_a_million_groups_takes_longer_than_any_timeout() {
     let count = sized(50_000, 1_000_000);
@@ -746,7 +753,7 @@ fn hazard_28_a_snapshot_of_a_million_groups_takes_longer_than_any_timeout() {
     }
     println!("{steps} steps of background work, the longest took {longest:?}");
     c.run().unwrap();
-    // one chunk a while, so that all of it takes far longer than a request may
+    // Deliver one chunk per 3/4 of `rpc_timeout`, so that the whole transfer takes many timeouts.
     c.hold(0, 1, Lane::Bulk, false);
     let mut next = 0;
     let mut chunks = 0;
@@ -763,7 +770,7 @@ fn hazard_28_a_snapshot_of_a_million_groups_takes_longer_than_any_timeout() {
             c.hold(0, 1, Lane::Bulk, false);
             continue;
         };
-        assert_eq!(index, next, "nothing is sent twice");
+        assert_eq!(index, next, "a chunk was resent or skipped");
         assert!(groups.len() <= limit.2);
         next = index + 1;
         chunks += 1;
@@ -805,7 +812,8 @@ fn hazard_31_a_gather_cut_short_a_repair_that_meets_a_claim_and_frames_of_a_clos
     c.run().unwrap();
     c.check_quiet().unwrap();
     settle(&mut c);
-    // a row goes missing and another one is a phantom, both of a version that their source has given
+    // Corrupt the table of 0: remove one row and add a phantom row, both at a version that the source has
+    // used.
     let among = [0, 1, 2, 3];
     let g = routed(&mut c, &among, 0, 0);
     joined(&mut c, 1, g);
@@ -819,7 +827,7 @@ fn hazard_31_a_gather_cut_short_a_repair_that_meets_a_claim_and_frames_of_a_clos
     c.inject(&source, 0, Message::Retract { version, groups: vec![name] }).unwrap();
     c.run().unwrap();
     assert!(!has_row(&c, 0, g, 1) && has_row(&c, 0, phantom, 1));
-    // two digests later the repairs are on their way; a claim in a bucket of theirs is made meanwhile
+    // After two digests the repairs are in flight. The source then claims a group in a bucket under repair.
     c.hold(1, 0, Lane::Bulk, true);
     c.pass_time(30 * SECOND).unwrap();
     let repairs = c.on_the_way(1, 0, Lane::Bulk).into_iter().filter_map(|message| match message {
@@ -841,7 +849,7 @@ fn hazard_31_a_gather_cut_short_a_repair_that_meets_a_claim_and_frames_of_a_clos
     c.run().unwrap();
     c.hold(1, 0, Lane::Bulk, false);
     c.run().unwrap();
-    assert!(has_row(&c, 0, g, 1) && !has_row(&c, 0, phantom, 1), "both are mended");
+    assert!(has_row(&c, 0, g, 1) && !has_row(&c, 0, phantom, 1), "the repair did not correct both rows");
     c.hold(1, 0, Lane::Control, false);
     c.run().unwrap();
     assert!(is_member(&c, 1, fresh, waiting) && has_row(&c, 0, fresh, 1));
@@ -851,7 +859,7 @@ fn hazard_31_a_gather_cut_short_a_repair_that_meets_a_claim_and_frames_of_a_clos
         cast(&mut c, 2, fresh);
     }
     c.check_tables().unwrap();
-    // a frame of a closed session
+    // A frame from a closed session must be ignored.
     let claim = Message::Claims { call: 5, claims: vec![(Group::from("late"), u64::MAX >> 8)] };
     c.cut(0, 1).unwrap();
     c.inject(&source, 0, claim).unwrap();
@@ -885,7 +893,7 @@ fn hazard_32_draining_nodes_keep_their_members_two_at_once_and_the_last_one() {
         groups.iter().for_each(|g| cast(&mut c, place, *g));
     }
     settle(&mut c);
-    // the last one alone
+    // Only one draining node remains.
     c.kill(0).unwrap();
     c.kill(1).unwrap();
     c.run().unwrap();
@@ -908,7 +916,7 @@ fn mem_01_same_name_fast_restart() {
     assert!(c.node(0).unwrap().occupancy(c.group_name(g).as_bytes()).is_empty());
     let seen = c.tally().seen;
     cast(&mut c, 0, g);
-    assert_eq!(c.tally().seen, seen, "nobody holds it until the new life says so");
+    assert_eq!(c.tally().seen, seen, "delivered before the new incarnation joined");
     joined(&mut c, 2, g);
     cast(&mut c, 0, g);
     assert_eq!(c.tally().seen, seen + 1);
@@ -930,7 +938,7 @@ fn mem_02_dead_replica_in_heartbeat() {
         hold_all(&mut c, 2, 0, true);
         c.pass_time(c.settings().tick()).unwrap();
         for (a, b) in [(0, 2), (2, 0)] {
-            assert!(c.on_the_way(a, b, Lane::Bulk).is_empty(), "no transfer in a quiet cluster");
+            assert!(c.on_the_way(a, b, Lane::Bulk).is_empty(), "a transfer in a quiet cluster");
             assert!(c.on_the_way(a, b, Lane::Control).iter().all(|m| match m {
                 Message::Heartbeat { digest, .. } => digest.is_empty(),
                 other => panic!("{other:?} in a quiet cluster"),
@@ -973,7 +981,7 @@ fn mem_05_member_list_grows() {
     assert_eq!(node.with_published(|p| (p.view.len(), p.connected.len())), (1, 0));
     let counts = node.counts();
     assert_eq!((counts.groups, counts.rows, counts.tombstones), (1, 0, 0));
-    assert_eq!(node.footprint(), 1, "the one group is all that is left");
+    assert_eq!(node.footprint(), 1, "state remains beyond the one group");
 }
 
 #[test]
@@ -983,7 +991,7 @@ fn mem_09_dead_gossip_pingpong() {
     groups.iter().for_each(|g| {
         joined(&mut c, 1, *g);
     });
-    // 0 learns of the death, 2 not yet
+    // 0 detects the crash before 2 does.
     c.crash(1).unwrap();
     c.tell_down(0, 1, true).unwrap();
     c.run().unwrap();
@@ -1022,7 +1030,7 @@ fn mem_12_graceful_leave_reconnects() {
     joined(&mut c, 1, g);
     c.drain(1).unwrap();
     c.run().unwrap();
-    // it meets the others anew while it drains
+    // 1 reconnects to 0 while it is draining.
     c.cut(0, 1).unwrap();
     c.connect(0, 1).unwrap();
     c.pass_time(25 * SECOND).unwrap();
@@ -1042,7 +1050,7 @@ fn mem_13_partial_discovery_evicts() {
     let mut c = cluster(5, 5);
     let before = c.node(0).unwrap().with_published(|p| (p.view.clone(), p.hash));
     for _ in 0..20 {
-        // discovery says what it has found; only a link's end is a death notice
+        // A discovery result never removes a member; only `peer_down` does.
         c.settle(0).unwrap();
         c.pass_time(SECOND).unwrap();
         assert_eq!(c.node(0).unwrap().with_published(|p| (p.view.clone(), p.hash)), before);
@@ -1075,8 +1083,8 @@ fn mem_15_join_dies_during_sync() {
 
 #[test]
 fn mem_16_wall_clock_jump() {
-    // nodes are given the time since their start and nothing of the wall clock; a time that does not go on
-    // (as after a jump of a clock that somebody gave them by mistake) changes nothing
+    // Nodes receive monotonic time and never read the wall clock. Even if the caller passes a time that goes
+    // backwards, the state must not change.
     let mut c = cluster(3, 3);
     let g = routed(&mut c, &[0, 1, 2], 0, 0);
     joined(&mut c, 1, g);
@@ -1139,7 +1147,8 @@ fn bc_04_topic_map_leak() {
             most = most.max(c.node(0).unwrap().footprint()).max(c.node(1).unwrap().footprint());
         }
     }
-    // what was left in the cooldown, the flush interval, the tombstones' time and two sweeps
+    // At 100 groups per second, the bound covers the cooldown, the flush interval, the tombstone TTL, two
+    // sweep intervals and 5 s of slack.
     assert!(most <= 100 * (1 + 5 + 25 + 50 + 5), "{most} entries");
     c.pass_time(120 * SECOND).unwrap();
     c.check_empty().unwrap();
@@ -1153,7 +1162,7 @@ fn bc_08_unsub_lost_leaves_stale_interest() {
     let member = joined(&mut c, 1, g);
     c.leave(1, g, member).unwrap();
     c.pass_time(29 * SECOND).unwrap();
-    // three times the retraction gets no answer: first it is late, then its answers are
+    // The retraction stays unacknowledged: first the retraction is delayed, then its acknowledgements are.
     c.hold(1, 0, Lane::Control, true);
     c.pass_time(12 * SECOND).unwrap();
     let late = c.on_the_way(1, 0, Lane::Control);
@@ -1162,7 +1171,7 @@ fn bc_08_unsub_lost_leaves_stale_interest() {
     c.hold(0, 1, Lane::Control, true);
     c.pass_time(12 * SECOND).unwrap();
     assert!(!has_row(&c, 0, g, 1));
-    assert_eq!(c.node(1).unwrap().counts().claims, 1, "not acknowledged yet");
+    assert_eq!(c.node(1).unwrap().counts().claims, 1, "the claim must stay until the acknowledgement");
     c.hold(0, 1, Lane::Control, false);
     c.pass_time(12 * SECOND).unwrap();
     assert_eq!(c.node(1).unwrap().counts().claims, 0);
@@ -1186,7 +1195,7 @@ fn bc_09_mass_resubscribe_after_outage() {
     }
     c.run().unwrap();
     c.kill(0).unwrap();
-    // meanwhile: joins, leaves and broadcasts, a step at a time
+    // Interleave joins and broadcasts with single steps of the view change.
     for i in 0..40 {
         let g = i * 37 % count;
         c.cast(2, g, CastKind::All).unwrap();
@@ -1225,7 +1234,7 @@ fn bc_20_stale_full_transfer() {
         c.inject(&source, 2, message).unwrap();
     }
     let row = c.node(2).unwrap().rows().into_iter().find(|(group, ..)| *group == name).unwrap();
-    assert_eq!((row.2, row.3), (1 << 40, true), "each row goes by its own version");
+    assert_eq!((row.2, row.3), (1 << 40, true), "the snapshot overwrote a newer row");
 }
 
 #[test]
@@ -1240,8 +1249,8 @@ fn bc_21_update_visible_gap() {
         for _ in 0..4 {
             scope.spawn(|| {
                 for _ in 0..20_000 {
-                    let targets = router.targets(name.as_bytes(), hash).expect("Ready all the time");
-                    assert_eq!(targets.len(), 1, "never absent");
+                    let targets = router.targets(name.as_bytes(), hash).expect("the router stays Ready");
+                    assert_eq!(targets.len(), 1, "the row was absent during an update");
                 }
             });
         }
@@ -1270,7 +1279,7 @@ fn bc_27_no_merge_after_split() {
     let seen = c.tally().seen;
     cast(&mut c, 0, g);
     cast(&mut c, 1, h);
-    assert_eq!(c.tally().seen - seen, 6, "the union");
+    assert_eq!(c.tally().seen - seen, 6, "members of both sides must receive the broadcasts");
 }
 
 #[test]
@@ -1305,8 +1314,8 @@ fn tr_06_swap_two_fields() {
     });
 }
 
-/// Found by the simulator: receivers tell apart what lies within a window above the lowest open broadcast, so
-/// one that stays open must hold back how far the numbers run, not only how many are open.
+/// Receivers deduplicate within a window above the origin's low watermark. An open broadcast must therefore
+/// bound the range of sequence numbers in use, not only the number of open broadcasts.
 #[test]
 fn found_1_one_slow_broadcast_bounds_how_far_the_numbers_run_ahead() {
     let mut narrow = settings();
@@ -1316,11 +1325,11 @@ fn found_1_one_slow_broadcast_bounds_how_far_the_numbers_run_ahead() {
     c.run().unwrap();
     let (slow, own) = (routed(&mut c, &[0, 1], 1, 0), routed(&mut c, &[0, 1], 0, 0));
     joined(&mut c, 1, slow);
-    c.cast(0, slow, CastKind::All).unwrap().expect("room");
-    // these are settled at once: nobody holds the group
+    c.cast(0, slow, CastKind::All).unwrap().expect("the send window has capacity");
+    // These complete immediately, because the origin routes the group and it has no holders.
     let settled = (0..20).take_while(|_| c.cast(0, own, CastKind::All).unwrap().is_some()).count();
-    assert_eq!(settled, 3, "half a window");
-    assert_eq!(c.cast(0, slow, CastKind::All).unwrap(), None, "it waits");
+    assert_eq!(settled, 3, "the range must be limited to half the window");
+    assert_eq!(c.cast(0, slow, CastKind::All).unwrap(), None, "the send window must be full");
     cast_when_there_is_room(&mut c, 0, slow);
     settle(&mut c);
 }
@@ -1330,8 +1339,8 @@ fn cast_when_there_is_room(c: &mut Cluster, place: usize, group: usize) {
     cast(c, place, group);
 }
 
-/// Found by the simulator: a peer whose link is gone, though its end is not reported yet, must not close a
-/// flood before the others are tried.
+/// A send that fails on a link not yet reported down must not complete a flood before the remaining peers
+/// have been tried.
 #[test]
 fn found_2_a_dead_link_does_not_end_a_flood() {
     let mut c = cluster(3, 2);
@@ -1342,8 +1351,8 @@ fn found_2_a_dead_link_does_not_end_a_flood() {
     let g = routed(&mut c, &[1, 2], 2, 0);
     c.run().unwrap();
     joined(&mut c, 2, g);
-    assert_eq!(status(&c, 1), Status::Rebalancing, "its round waits for 0");
-    // 0 is reborn and meets 1, which still takes the earlier life for connected
+    assert_eq!(status(&c, 1), Status::Rebalancing, "the round must wait for 0");
+    // 0 restarts and connects to 1, which still considers the old incarnation connected.
     c.crash(0).unwrap();
     c.start(0).unwrap();
     c.tell_up(0, 1).unwrap();

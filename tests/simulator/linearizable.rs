@@ -1,17 +1,18 @@
-//! Histories of operations on single keys, with crashes, restarts, partitions of the network, processes that stand still
-//! and clocks that go at different speeds, all in virtual time.
+//! Checks single-key histories of the cache in virtual time, under crashes, restarts, splits, process pauses
+//! and clock drift.
 //!
-//! * `Strong`: every history is linearizable, whatever happens. Judged by stateright's checker, one key at a time.
-//!   At no time have two nodes served a partition in one epoch.
-//! * Both: when the faults are over, every owner's copy is equal to its primary's.
-//! * `Sync` with reads by quorum: without a split, a read that begins after a write was acknowledged sees this write or a
-//!   later one. It is not linearizable: two reads at once may see a write that is under way in either order, and in a
-//!   split both sides may go on (`expected_nodes` forbids it to the smaller one).
+//! * `Strong`: under all these faults, each key's history is linearizable according to stateright's checker.
+//! * `Sync` with quorum reads, under crashes and restarts: a read that begins after a write was acknowledged
+//!   returns that write or a later one. This is weaker than linearizability. Reads that overlap a write may
+//!   see the new value and then the old one, and both sides of a split may continue unless `expected_nodes`
+//!   stops the minority.
+//! * Both modes: no two nodes serve a partition in one epoch, and after the faults end, every replica equals
+//!   its primary's.
 //!
-//! `MUSTER_LINEAR_SEED` runs one seed again, `MUSTER_LINEAR_FROM` is the first of as many fresh ones as there are otherwise
-//! fixed ones. That broken rules are found is shown by `mutations/strong.rs`.
+//! `MUSTER_LINEAR_SEED` replays one seed, and `MUSTER_LINEAR_FROM` sets the first seed of a sweep.
+//! `mutations/strong.rs` shows that these checks detect disabled rules.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "tests")]
 
 mod cluster;
 pub(crate) mod history;
@@ -41,7 +42,7 @@ fn command(name: &str, seed: u64) -> String {
     )
 }
 
-/// The seeds to run, and whether they are all.
+/// Returns `MUSTER_LINEAR_SEED` alone, or else `count` consecutive seeds.
 fn seeds(count: u64) -> Vec<u64> {
     if let Some(seed) = number("MUSTER_LINEAR_SEED") {
         return vec![seed];
@@ -50,7 +51,8 @@ fn seeds(count: u64) -> Vec<u64> {
     (first..first + count).collect()
 }
 
-/// Runs all seeds; every history has to pass the judge.
+/// Runs the seeds and asserts that `judge` accepts every history. Returns the summed report and the number of
+/// operations.
 fn judge(
     name: &str,
     what: &str,
@@ -61,7 +63,7 @@ fn judge(
     let began = Instant::now();
     let seeds = seeds(runs);
     let (first, last) = (seeds[0], seeds[seeds.len() - 1]);
-    println!("{what}: seeds {first} to {last}; one of them again with {}", command(name, first));
+    println!("{what}: seeds {first} to {last}; replay one with {}", command(name, first));
     let (mut total, mut histories, mut count, mut violations) = (Report::default(), 0, 0, Vec::new());
     for seed in seeds {
         let report = execute(&prepare(seed, operations));
@@ -74,18 +76,18 @@ fn judge(
     }
     let Report { acknowledged, read, doubts, refused, crashes, cuts, freezes, copies, .. } = total;
     println!(
-        "{what}: {histories} histories, {count} operations, violations ({}); {acknowledged} writes acknowledged, {read} \
-         reads, {doubts} in doubt, {refused} refused; {crashes} crashes, {cuts} cuts, {freezes} standstills; {copies} copies \
-         equal to their primary's in the end; {:.1?}",
+        "{what}: {histories} histories, {count} operations, {} violations; {acknowledged} writes \
+         acknowledged, {read} reads, {doubts} in doubt, {refused} refused; {crashes} crashes, {cuts} cuts, \
+         {freezes} pauses; {copies} replicas equal to their primary's at the end; {:.1?}",
         violations.len(),
         began.elapsed()
     );
     assert!(violations.is_empty(), "{}", violations[0]);
-    assert!(copies > 0, "no copy was compared");
+    assert!(copies > 0, "no replica was compared");
     (total, count)
 }
 
-/// Whether all seeds are run, so that what they come to can be asked for.
+/// True unless a single seed is replayed. Assertions on totals apply only to a full sweep.
 fn is_whole_run() -> bool {
     number("MUSTER_LINEAR_SEED").is_none()
 }
@@ -99,7 +101,7 @@ fn strong_histories_are_linearizable_per_key() {
         let enough = cfg!(debug_assertions) || count >= 100_000;
         assert!(
             enough && total.acknowledged > count / 6 && total.read > count / 4,
-            "too little was answered"
+            "too few operations succeeded"
         );
         assert!(total.crashes > 0 && total.cuts > 0 && total.freezes > 0 && total.doubts > 0);
     }
@@ -117,8 +119,8 @@ fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
         Run { nodes, config, faults: Faults::Crashes, seed, operations, rules: Rules::all() }
     };
     println!(
-        "sync writes, quorum reads: without a split, a read that begins after a write was acknowledged sees it or a later \
-         one; reads at the same time as a write may see it or not, in any order"
+        "sync writes, quorum reads: without a split, a read that begins after a write was acknowledged \
+         sees it or a later one; reads that overlap a write may see either value, in any order"
     );
     let name = "a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began";
     let (total, count) = judge(name, "sync and quorum", SYNC, prepare, is_recent);
@@ -143,8 +145,8 @@ fn strong_writes_survive_replicas_minus_1_crashes_at_a_time_with_re_replication_
             lost.extend(survival.lost.iter().map(|lost| format!("seed {seed}: {lost}")));
         }
         println!(
-            "{nodes} nodes, replicas {replicas}: {acknowledged} writes acknowledged, {crashes} crashes, {} at a time, {read} \
-             reads after them, lost ({}); at least {fewest} different nodes in each of {} runs; {:.1?}",
+            "{nodes} nodes, replicas {replicas}: {acknowledged} writes acknowledged, {crashes} crashes, \
+             {} at a time, {read} reads, {} lost; at least {fewest} nodes crashed in each of {} runs; {:.1?}",
             replicas - 1,
             lost.len(),
             seeds(runs).len(),
@@ -152,8 +154,8 @@ fn strong_writes_survive_replicas_minus_1_crashes_at_a_time_with_re_replication_
         );
         assert!(lost.is_empty(), "{lost:#?}");
         assert!(acknowledged > 0 && crashes >= rounds * (replicas - 1));
-        // more than there are copies: nothing is left where it was in the beginning
-        assert!(fewest > replicas, "too few nodes have died");
+        // More nodes must crash than a partition has replicas, so that survival depends on re-replication.
+        assert!(fewest > replicas, "too few distinct nodes crashed");
     }
 }
 

@@ -1,19 +1,23 @@
-//! Every interleaving of small clusters, over the nodes that ship.
+//! Explicit-state model checking of the routing core: a breadth-first search (stateright) over the
+//! interleavings of small clusters of real [`Node`]s.
 //!
-//! The state is the `Node` values themselves, the frames on their way and what the test knows to be true.
-//! Frames of one lane of one link arrive in the order in which they were sent, frames of different lanes and of
-//! different links in any order: that is what the contract of `Transport` promises, and no more. A link is seen
-//! up and down by one end first.
+//! A state holds the nodes, the frames in flight and the test's own record of members and broadcasts. Each
+//! lane of each link is FIFO, and different lanes and links interleave freely, which is all that `Transport`
+//! guarantees. The two ends of a link see it go up or down in separate steps.
 //!
-//! Two looks at every state in which nothing moves and all nodes are connected: as it is (all `Ready` in one
-//! view, no row missing, none too many but those that only time takes away), and after heartbeats, sweeps and
-//! tombstones have had their time (every table is exactly the truth).
+//! The guarantees are numbered as in the protocol guide. P1 (delivery) is checked at each receipt, and P2 (no
+//! duplicates), P3 (order) and P4 (precision) at each data frame. A *quiet* state, with all live nodes
+//! connected and nothing in flight, is checked twice for P5 (convergence) and P6 (liveness):
 //!
-//! A check that never sees the interesting transition proves nothing, so each configuration names what has to
-//! occur in it ([`Sight`]). `cargo test --release --test simulator model:: -- --nocapture` prints how many states
-//! each configuration has and what occurred; `MODEL_DEPTH=n` adds larger ones, for n seconds each.
+//! * As it is: all nodes are `Ready` in one view, no row is missing, and any extra row is one that a timer
+//!   will remove.
+//! * After heartbeats, sweeps and tombstone expiry have run: every routing table is exact.
+//!
+//! To rule out a vacuous pass, each configuration lists the events ([`Sight`]) that an exhaustive search must
+//! reach. `cargo test --release --test simulator model:: -- --nocapture` prints the number of states and
+//! events per configuration. `MODEL_DEPTH=n` adds larger configurations, for n seconds each.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test may fail")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -32,69 +36,76 @@ use stateright::{Checker, Model, Property};
 use crate::runner::{number, sized};
 use Sight::*;
 
-/// The length of every timer that is not to go off by itself.
+/// The duration of the timers that must not expire during the search.
 const NEVER: Time = Time::from_secs(1 << 20);
 
-/// How much may happen in one run.
+/// The number of actions of each kind that a path may still take. This bounds the state space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Budget {
-    /// Nodes that die, and dead nodes that come back under their name.
     crashes: u8,
+    /// Restarts of a crashed node under its name.
     restarts: u8,
     cuts: u8,
     connects: u8,
     joins: u8,
     leaves: u8,
-    /// Broadcasts that somebody else must get, and broadcasts that nobody else must.
+    /// Broadcasts that at least one other node must receive.
     casts: u8,
+    /// Broadcasts that no other node is required to receive.
     idle_casts: u8,
+    /// Claim timeouts.
     timeouts: u8,
     suspects: u8,
     drains: u8,
 }
 
-/// What has to occur somewhere, or the check has not looked where it matters.
+/// An event that a configuration can require the search to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Sight {
-    /// A join was answered by its router.
+    /// A pending join completed successfully.
     JoinAnswered,
-    /// A claim timed out: its join failed.
+    /// A pending join failed, as it does when its claim times out.
     JoinFailed,
-    /// A claim reached its router when its join had failed already.
+    /// A claim reached its router when the source had no member or pending join left in the group.
     LateClaim,
-    /// A group was taken back.
+    /// A source sent a retraction.
     Retraction,
     Crash,
     Restart,
     Drain,
-    /// One end had a link for down while the other had it for up.
+    /// One end saw a link go down while the other end still had it up.
     OneEndFirst,
-    /// A prepared view was given up, for the one before it.
+    /// A round was cancelled, and the node kept its committed view.
     CancelledRound,
-    /// A gather was cut short by the next commit.
+    /// The next commit interrupted a gather.
     CutGather,
-    /// A full table was sent, or only the groups that had moved.
+    /// A source sent all of its rows for a router.
     Snapshot,
+    /// A source sent only the rows that had moved.
     Delta,
-    /// A payload was sent to whoever is connected, or to those who hold the group.
+    /// A payload was sent as part of a flood.
     Flood,
+    /// A payload was sent to a known holder.
     Targeted,
-    /// The router could not serve a target and named it.
+    /// A router reported a holder that it could not reach.
     FailedNamed,
-    /// A broadcast to a group that nobody holds, and to one that only the caller holds.
+    /// A broadcast went to a group without members.
     CastToNobody,
+    /// A broadcast went to a group with a member on the origin and no other required receiver.
     CastToOwn,
-    /// A node was told that it sent to a group which is not held.
+    /// A node reported that it does not hold the group of a targeted broadcast.
     NotHeld,
-    /// The quiet cluster had a row that was left to time.
+    /// A quiet cluster had an extra row that a timer will remove.
     RowLeftToTime,
-    /// A broadcast waited for others, and some travelled together.
+    /// An origin deferred a broadcast in order to batch it.
     HeldBack,
+    /// A frame carried several broadcasts.
     Run,
-    /// The router told a caller who holds the group, or that it knew.
+    /// A router sent the holders of a hot group to the origin.
     HoldersNamed,
+    /// A router answered a broadcast to a hot group without listing the holders.
     HoldersKnown,
-    /// A quiet cluster was looked at, after all time that it may need.
+    /// A quiet cluster passed the checks after all its timers had run.
     Rested,
 }
 
@@ -127,11 +138,11 @@ impl Sight {
     ];
 }
 
-/// How often each has occurred.
+/// Counters and caches that all threads of one search share.
 #[derive(Debug, Default)]
 struct Seen {
     counts: [AtomicU64; Sight::ALL.len()],
-    /// Clusters that were found to come to rest, by the hash of their nodes.
+    /// Hashes of the clusters that have passed [`Cluster::check_rest`], so that it is not repeated.
     rested: Mutex<BTreeSet<u64>>,
     /// The number of states whose successors the checker has asked for.
     expanded: AtomicU64,
@@ -149,29 +160,29 @@ impl Seen {
     }
 }
 
-/// One configuration.
+/// A configuration to check.
 #[derive(Clone, Debug)]
 struct Cluster {
     nodes: usize,
-    /// The first so many begin connected and `Ready`.
+    /// The number of nodes, from index 0, that begin connected and `Ready`.
     start: usize,
-    /// For each group: the order in which the nodes route it (the first that lives does).
+    /// Groups chosen for their order of routers on the ring; see [`group_routed_by`].
     groups: Vec<Group>,
     budget: Budget,
     mutation: Option<Mutation>,
-    /// Acknowledgements of broadcasts arrive at once, which leaves fewer interleavings.
+    /// Delivers broadcast acknowledgements immediately, which reduces the number of interleavings.
     prompt: bool,
-    /// All acknowledgements arrive at once: those of view changes, claims and data, too.
+    /// Also delivers the acknowledgements of rounds, transfers, claims and retractions immediately.
     eager: bool,
-    /// Gathers are steps of their own.
+    /// Makes each slice of a gather a separate action, so that other actions can interrupt it.
     slow: bool,
-    /// Callers send to the holders themselves, from the first broadcast on.
+    /// Treats every group as hot from its first broadcast.
     hot: bool,
-    /// Every broadcast waits for others to travel with, until the node is told to send what it holds back.
+    /// Defers every broadcast for batching, until [`Act::Release`].
     runs: bool,
-    /// Who joins, who broadcasts and who dies; anybody, if it is not said.
+    /// The only nodes that may join, broadcast and crash, in this order. `None` allows all nodes.
     roles: Option<[usize; 3]>,
-    /// What has to occur.
+    /// The events that an exhaustive search must reach.
     expected: &'static [Sight],
     /// The number of states after which the search is cut off.
     max_expanded: u64,
@@ -184,19 +195,22 @@ enum Packet {
     Data(DataMessage),
 }
 
+/// One node, with the state of its transport and its members.
 #[derive(Clone, Debug)]
 struct Host {
     incarnation: u64,
+    /// `None` after a crash. States share a node until an input changes it.
     node: Option<Arc<Node<u8>>>,
-    /// The hash of the node: worked out when it changes, not at every look.
+    /// The cached hash of `node`, which stands in for it when states are compared.
     print: u64,
-    /// The peers that this end has been told are up.
+    /// The peers that have been reported up to this node.
     up: BTreeSet<Peer>,
     suspects: BTreeSet<Peer>,
-    /// Groups with a member whose join was answered.
+    /// The groups with a member whose join has completed.
     joined: BTreeSet<usize>,
+    /// The group of each pending join, by ticket.
     joining: BTreeMap<u64, usize>,
-    /// It holds broadcasts back.
+    /// True while the node has deferred broadcasts.
     holds_back: bool,
 }
 
@@ -228,14 +242,16 @@ impl Hash for Host {
 struct Broadcast {
     origin: usize,
     group: usize,
-    /// Who must get it, for as long as nothing excuses it.
+    /// The required receivers. [`Cluster::excuse`] and a leave remove entries.
     must: BTreeSet<Peer>,
+    /// The number of deliveries per node.
     got: BTreeMap<Peer, u8>,
-    /// It began in a `Ready` cluster and nothing has changed since: the payload goes to holders only.
+    /// True if it began in a `Ready` cluster and no fault, topology change, leave or claim timeout has
+    /// followed. P3 and P4 are checked only while this holds.
     precise: bool,
-    /// Who held the group when it began, in whatever state.
+    /// The nodes that had a claim on the group, in any state, when the broadcast began.
     held: BTreeSet<Peer>,
-    /// How often the payload came to each node.
+    /// The number of times that each node has received the payload.
     frames: BTreeMap<Peer, u8>,
     settled: bool,
 }
@@ -243,13 +259,17 @@ struct Broadcast {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct State {
     hosts: Vec<Host>,
+    /// The frames in flight, by sender, receiver and lane.
     net: BTreeMap<(Peer, Peer, u8), VecDeque<Packet>>,
+    /// Links `(dialler, acceptor)` that only the acceptor has seen come up.
     half: BTreeSet<(usize, usize)>,
+    /// All broadcasts, by ticket.
     casts: BTreeMap<u64, Broadcast>,
     budget: Budget,
-    /// In seconds.
+    /// Virtual time in seconds.
     now: u64,
     ticket: u64,
+    /// The first violation on this path.
     broken: Option<String>,
 }
 
@@ -265,6 +285,8 @@ impl Hash for State {
     }
 }
 
+/// A transition of the model. A `usize` is a node index, except for the group index that comes second in
+/// `Join`, `Leave` and `Cast`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Act {
     HalfUp(usize, usize),
@@ -282,12 +304,12 @@ enum Act {
     Work(usize),
     Cast(usize, usize),
     Drain(usize),
-    /// It sends what it holds back.
+    /// The node sends its deferred broadcasts.
     Release(usize),
     Deliver(Peer, Peer, u8),
 }
 
-/// Sends into the state's network.
+/// A [`Wire`] that appends to the queues of [`State::net`].
 struct Out<'a> {
     me: Peer,
     up: &'a BTreeSet<Peer>,
@@ -317,7 +339,7 @@ fn index(peer: &Peer) -> usize {
     (peer.node.as_bytes()[0] - b'a') as usize
 }
 
-/// A group that the ring of all nodes gives to these, in this order.
+/// Finds a group whose owners on the ring of all nodes are `order`. The first live one is its router.
 fn group_routed_by(order: &[usize], nodes: usize) -> Group {
     let ring = Ring::of((0..nodes).map(name), RingConfig::default());
     let wanted: Vec<NodeId> = order.iter().map(|i| name(*i)).collect();
@@ -381,7 +403,7 @@ impl Cluster {
         Time::from_secs(s.now)
     }
 
-    /// Runs an input at a node and carries out what follows from it.
+    /// Applies an input to node `i` and executes its effects. Returns `None` if the node has crashed.
     fn at<R>(
         &self,
         s: &mut State,
@@ -419,6 +441,7 @@ impl Cluster {
         s.hosts[i].node = node.map(Arc::new);
     }
 
+    /// Executes the node's pending effects, then checks its invariants.
     fn settle(&self, s: &mut State, i: usize, node: &Node<u8>) {
         let (me, now) = (self.peer(s, i), self.now(s));
         loop {
@@ -478,17 +501,20 @@ impl Cluster {
         }
     }
 
+    /// P1: when a receipt is issued, every required receiver that the origin does not suspect has the
+    /// broadcast.
     fn check_receipt(&self, s: &mut State, ticket: u64) {
         let Some(cast) = s.casts.get_mut(&ticket) else { return };
         cast.settled = true;
         let suspects = &s.hosts[cast.origin].suspects;
         if let Some(missed) = cast.must.iter().find(|p| !cast.got.contains_key(*p) && !suspects.contains(*p))
         {
-            s.broken.get_or_insert(format!("P1: {missed} missed broadcast {ticket} though it is settled"));
+            s.broken.get_or_insert(format!("P1: {missed} missed broadcast {ticket} despite its receipt"));
         }
     }
 
-    /// A member that left, a node that crashed and a link that broke excuse a miss.
+    /// Removes the required deliveries that a fault excuses: the loss of the link between `a` and `b`, or the
+    /// crash of `a` if `b` is `None`.
     fn excuse(s: &mut State, a: &Peer, b: Option<&Peer>) {
         for cast in s.casts.values_mut() {
             let origin =
@@ -553,13 +579,13 @@ impl Cluster {
         }
     }
 
-    /// P2 and P3: a member gets each broadcast once, and after the earlier ones of its caller if nothing has changed.
+    /// Records a delivery and checks P2 (no duplicates) and P3 (order per origin and group).
     fn got(s: &mut State, to: &Peer, ticket: u64) {
         let Some(cast) = s.casts.get_mut(&ticket) else { return };
         let times = cast.got.entry(to.clone()).or_default();
         *times += 1;
         if *times > 1 {
-            s.broken.get_or_insert(format!("P2: {to} got broadcast {ticket} twice"));
+            s.broken.get_or_insert(format!("P2: {to} received broadcast {ticket} twice"));
         }
         let (origin, group, precise) = (cast.origin, cast.group, cast.precise);
         let mut later = s.casts.iter().filter(|(other, _)| **other > ticket);
@@ -570,11 +596,11 @@ impl Cluster {
                 && cast.group == group
                 && cast.got.contains_key(to)
         }) {
-            s.broken.get_or_insert(format!("P3: {to} got broadcast {ticket} after {late}"));
+            s.broken.get_or_insert(format!("P3: {to} received broadcast {ticket} after {late}"));
         }
     }
 
-    /// P4: at most once to the router and once to each holder, to nobody else.
+    /// P4: the payload reaches the router and each holder at most once, and no other node.
     fn check_precision(&self, s: &mut State, to: &Peer, message: &DataMessage) {
         let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = message;
         for (seq, group) in cast.items() {
@@ -589,7 +615,7 @@ impl Cluster {
             *times += 1;
             if *times > 1 || !holder {
                 s.broken.get_or_insert(format!(
-                    "P4: broadcast {ticket} came to {to}, time {times}, holder: {holder}"
+                    "P4: broadcast {ticket} reached {to} {times} times (router or holder: {holder})"
                 ));
             }
         }
@@ -601,7 +627,8 @@ impl Cluster {
         ready && hashes.len() == 1 && s.half.is_empty() && self.meshed(s)
     }
 
-    /// Tickets are given in the order of an origin's broadcasts, so the id names the ticket.
+    /// Maps a broadcast id to its ticket, or to 0. An origin's tickets and sequence numbers have the same
+    /// order.
     fn ticket_of(&self, s: &State, origin: &Peer, seq: u64) -> u64 {
         let own: Vec<u64> =
             s.casts.iter().filter(|(_, c)| c.origin == index(origin)).map(|(t, _)| *t).collect();
@@ -633,12 +660,13 @@ impl Cluster {
         self.at(s, i, move |node, out, now| node.handle_peer_up(peer, out, now));
     }
 
-    /// Neither end of the two knows of the other, in whatever life.
+    /// True if neither node has a link, even a half-open one, to any incarnation of the other.
     fn apart(&self, s: &State, i: usize, j: usize) -> bool {
         let knows = |a: usize, b: usize| s.hosts[a].up.iter().any(|p| index(p) == b);
         !knows(i, j) && !knows(j, i) && !s.half.contains(&(i, j)) && !s.half.contains(&(j, i))
     }
 
+    /// Returns the other nodes that have a member of `group` and a link to `origin` that is up at both ends.
     fn must(&self, s: &State, origin: usize, group: usize) -> BTreeSet<Peer> {
         let me = self.peer(s, origin);
         (0..self.nodes)
@@ -653,7 +681,7 @@ impl Cluster {
         self.put(s, i, Some(node));
     }
 
-    /// Delivers, in a fixed order, what `pick` chooses, until there is no more of it.
+    /// Delivers frames in a fixed order until `pick` accepts no deliverable frame at the head of a lane.
     fn run(&self, s: &mut State, pick: impl Fn(&Packet) -> bool) {
         loop {
             let next = s.net.iter().find(|((from, to, _), queue)| {
@@ -666,6 +694,7 @@ impl Cluster {
         }
     }
 
+    /// True if every live node is connected to exactly the other live nodes and suspects none.
     fn meshed(&self, s: &State) -> bool {
         let alive: BTreeSet<Peer> =
             (0..self.nodes).filter(|i| s.hosts[*i].node.is_some()).map(|i| self.peer(s, i)).collect();
@@ -676,6 +705,7 @@ impl Cluster {
         })
     }
 
+    /// Checks P1, P5 and P6 if the state is quiet. Any other state passes.
     fn check_quiet(&self, s: &State) -> Result<(), String> {
         let working = self.slow
             && s.hosts
@@ -703,20 +733,23 @@ impl Cluster {
             }
         }
         if let Some(host) = s.hosts.iter().find(|host| !host.joining.is_empty()) {
-            return Err(format!("P6: quiet, but a join waits: {:?}", host.joining));
+            return Err(format!("P6: quiet, but a join is pending: {:?}", host.joining));
         }
         self.check_tables(s, true)?;
         for cast in s.casts.values() {
             if let Some(missed) = cast.must.iter().find(|p| !cast.got.contains_key(*p)) {
-                return Err(format!("P1: {missed} never got a broadcast of {}", name(cast.origin)));
+                return Err(format!("P1: {missed} never received a broadcast from {}", name(cast.origin)));
             }
         }
         self.check_rest(s)
     }
 
-    /// P5: every row that the members need is there, and no other. Before `time` has done its part, a row may
-    /// stay if its source is about to take it back, or if it is older than the source's view: the group's
-    /// router went elsewhere and back while nobody held it, and the sweep and the digests will mend that.
+    /// P5: the routing tables hold exactly the rows that the members need.
+    ///
+    /// With `before_time`, extra rows that a timer will remove are allowed: rows at a former router, rows
+    /// whose source still has a claim to retract, and rows older than the source's announcement. The last
+    /// kind remains when a group is vacated while it has another router and then moves back; sweeps and
+    /// digests remove it.
     fn check_tables(&self, s: &State, before_time: bool) -> Result<(), String> {
         let nodes: Vec<&Node<u8>> = s.hosts.iter().filter_map(|h| h.node.as_deref()).collect();
         let mut truth = BTreeSet::new();
@@ -742,7 +775,7 @@ impl Cluster {
                 let row = (node.me().clone(), group.clone(), source.clone());
                 if before_time && !truth.contains(&row) {
                     let Some(at) = nodes.iter().find(|n| *n.me() == source) else {
-                        return Err(format!("P5: quiet, but {} has a row of {source}", node.me()));
+                        return Err(format!("P5: quiet, but {} has a row of crashed {source}", node.me()));
                     };
                     if version < at.announced() || at.claims().iter().any(|(g, ..)| *g == group) {
                         self.seen.mark(Sight::RowLeftToTime);
@@ -753,15 +786,16 @@ impl Cluster {
             }
         }
         if let Some((router, group, source)) = truth.difference(&seen).next() {
-            return Err(format!("P5: {router} misses the row of {source} for {group}"));
+            return Err(format!("P5: {router} lacks the row of {source} for {group}"));
         }
         if let Some((router, group, source)) = seen.difference(&truth).next() {
-            return Err(format!("P5: {router} believes that {source} holds {group}"));
+            return Err(format!("P5: {router} has a stale row of {source} for {group}"));
         }
         Ok(())
     }
 
-    /// Lets all timers go by, some times over: then every table is the truth and no group is on its way.
+    /// Fires all timers several times on a clone of the state, then checks that every table is exact and
+    /// every remaining claim is `Held`.
     fn check_rest(&self, s: &State) -> Result<(), String> {
         let mut hasher = std::hash::DefaultHasher::new();
         s.hosts.iter().for_each(|host| (host.print, &host.joined).hash(&mut hasher));
@@ -771,7 +805,7 @@ impl Cluster {
         }
         let fast = Cluster { slow: false, seen: Arc::default(), ..self.clone() };
         let mut s = s.clone();
-        // a claim's end, then two digests, a repair and the ends of tombstones
+        // Enough passes for a retraction, two digests, a repair and the expiry of tombstones.
         for _ in 0..5 {
             s.now += NEVER.as_secs();
             for i in 0..fast.nodes {
@@ -785,13 +819,17 @@ impl Cluster {
         for node in s.hosts.iter().flat_map(|host| &host.node) {
             let status = node.published().status;
             if status != Status::Ready || node.in_flight() != (0, 0) {
-                return Err(format!("P5: at rest, but {} is {status}: {:?}", node.me(), node.in_flight()));
+                return Err(format!(
+                    "P5: all timers ran, but {} is {status}: {:?}",
+                    node.me(),
+                    node.in_flight()
+                ));
             }
             if let Some((group, state, _)) = node.claims().iter().find(|(_, state, _)| *state != "Held") {
-                return Err(format!("P5: at rest, but {group} is {state} at {}", node.me()));
+                return Err(format!("P5: all timers ran, but {group} is {state} at {}", node.me()));
             }
         }
-        fast.check_tables(&s, false).map_err(|broken| format!("{broken}, after all time"))?;
+        fast.check_tables(&s, false).map_err(|broken| format!("{broken}, after all timers ran"))?;
         self.seen.mark(Sight::Rested);
         self.seen.rested.lock().unwrap().insert(print);
         Ok(())
@@ -835,7 +873,7 @@ impl Model for Cluster {
             self.at(&mut s, i, |node, _, now| node.handle_discovery_settled(now));
         }
         if self.slow {
-            // the start is not what is being checked
+            // The initial view changes are not under test, so complete their gathers here.
             let fast = Cluster { slow: false, ..self.clone() };
             loop {
                 fast.run(&mut s, |_| true);
@@ -960,7 +998,7 @@ impl Model for Cluster {
         match act {
             Act::Deliver(from, to, lane) => self.deliver(&mut s, &from, &to, lane),
             Act::HalfUp(i, j) => {
-                // the accepting end is told first, the dialling end after it
+                // The acceptor sees the link first, and the dialler in `FullUp`.
                 s.budget.connects -= 1;
                 let pi = self.peer(&s, i);
                 s.half.insert((i, j));
@@ -1095,7 +1133,7 @@ impl Model for Cluster {
                 };
                 match self.at(&mut s, i, |node, out, _| node.broadcast(cast, out)) {
                     Some(Begun::Sent { deliver_here, .. }) if own && !deliver_here => {
-                        s.broken = Some(format!("P1: the members at {} miss their own broadcast", name(i)));
+                        s.broken = Some(format!("P1: {} did not deliver its own broadcast locally", name(i)));
                     }
                     Some(Begun::Sent { .. }) => {}
                     _ => return None,
@@ -1126,7 +1164,7 @@ impl Model for Cluster {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("what the protocol promises", |_, s: &State| s.broken.is_none()),
+            Property::always("the protocol's guarantees hold", |_, s: &State| s.broken.is_none()),
             Property::sometimes("a broadcast is settled", |m: &Cluster, s: &State| {
                 m.budget.casts == 0 || s.casts.values().any(|cast| cast.settled)
             }),
@@ -1134,13 +1172,14 @@ impl Model for Cluster {
     }
 }
 
-/// What occurred, how often.
+/// Formats the count of each event that occurred.
 fn told(seen: &Seen) -> String {
     let all = Sight::ALL.iter().map(|sight| (sight, seen.count(*sight))).filter(|(_, count)| *count > 0);
     all.map(|(sight, count)| format!("{sight:?} {count}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Checks a configuration; the violation and its shortest run, if there is one.
+/// Searches a configuration and returns its number of states. Fails with a violation and the actions that
+/// lead to it, or if an exhaustive search missed a required event.
 fn check(what: &str, cluster: Cluster, limit: Option<Duration>) -> Result<usize, String> {
     let start = std::time::Instant::now();
     // With one thread, a search that is cut off by a count visits the same states every time.
@@ -1152,7 +1191,7 @@ fn check(what: &str, cluster: Cluster, limit: Option<Duration>) -> Result<usize,
     let checker = builder.spawn_bfs().join();
     let cut_off = cluster.seen.expanded.load(Ordering::Relaxed) > cluster.max_expanded;
     cluster.seen.finished.store(true, Ordering::Relaxed);
-    let broken = checker.discovery("what the protocol promises");
+    let broken = checker.discovery("the protocol's guarantees hold");
     let whole = checker.is_done() && !cut_off && limit.is_none_or(|l| start.elapsed() < l);
     let exhausted = match (&broken, whole) {
         (Some(_), _) => "violated",
@@ -1169,10 +1208,10 @@ fn check(what: &str, cluster: Cluster, limit: Option<Duration>) -> Result<usize,
     let unseen: Vec<_> = cluster.expected.iter().filter(|sight| cluster.seen.count(**sight) == 0).collect();
     match broken {
         None if exhausted == "exhausted" && checker.discovery("a broadcast is settled").is_none() => {
-            Err(format!("{what}: no broadcast was ever settled, so nothing was checked"))
+            Err(format!("{what}: vacuous check: no broadcast received a receipt"))
         }
         None if exhausted == "exhausted" && !unseen.is_empty() => {
-            Err(format!("{what}: never seen, so not checked: {unseen:?}"))
+            Err(format!("{what}: vacuous check: required events did not occur: {unseen:?}"))
         }
         None => Ok(checker.unique_state_count()),
         Some(path) => {
@@ -1248,7 +1287,7 @@ fn two_nodes_talk_where_nobody_listens() {
     let budget = Budget { joins: 1, leaves: 1, casts: 1, idle_casts: 1, ..NOTHING };
     let cluster = Cluster::new(2, 2, &[&[1, 0], &[0, 1]], budget);
     holds_large(
-        "two nodes, groups that nobody else holds",
+        "two nodes, groups without remote holders",
         cluster.sees(&[CastToNobody, CastToOwn, Targeted]),
     );
 }
@@ -1332,7 +1371,7 @@ fn four_nodes_and_two_groups_talk() {
 #[test]
 fn four_nodes_and_a_router_that_dies() {
     let budget = Budget { crashes: 1, joins: 1, casts: 1, ..NOTHING };
-    // the router dies, the next one in the ring looks on
+    // Node 3, the router, crashes. Its successor, node 2, neither joins nor broadcasts.
     let roles = Some([0, 1, 3]);
     let cluster = Cluster { eager: true, roles, ..Cluster::new(4, 4, &[&[3, 2, 1, 0]], budget) };
     holds_large(
@@ -1354,7 +1393,7 @@ fn three_nodes_talk_while_members_come_and_go() {
 #[test]
 fn callers_send_to_the_holders_themselves_while_members_come_and_go() {
     let budget = Budget { joins: 2, leaves: 1, casts: 3, ..NOTHING };
-    // one node listens, one talks, and the router looks on
+    // Node 2 joins, node 1 broadcasts, and the router does neither.
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
     let expected = &[JoinAnswered, HoldersNamed, HoldersKnown, Retraction, Rested];
@@ -1382,7 +1421,7 @@ fn broadcasts_travel_together_while_members_come_and_go() {
     let budget = Budget { joins: 2, leaves: 1, casts: 2, idle_casts: 1, ..NOTHING };
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { runs: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2], &[0, 2, 1]], budget) };
-    holds_large("three nodes, runs", cluster.sees(&[JoinAnswered, HeldBack, Run, Targeted, Rested]));
+    holds_large("three nodes, batches", cluster.sees(&[JoinAnswered, HeldBack, Run, Targeted, Rested]));
 }
 
 #[test]
@@ -1390,7 +1429,7 @@ fn broadcasts_travel_together_while_a_link_breaks() {
     let budget = Budget { connects: 0, casts: 2, ..A_CUT };
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { runs: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
-    holds_large("three nodes, runs, a cut", cluster.sees(&[HeldBack, Run, OneEndFirst, Flood, Targeted]));
+    holds_large("three nodes, batches, a cut", cluster.sees(&[HeldBack, Run, OneEndFirst, Flood, Targeted]));
 }
 
 #[test]
@@ -1399,12 +1438,12 @@ fn runs_go_to_the_holders_themselves() {
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { runs: true, hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
     holds_large(
-        "three nodes, runs to a hot group",
+        "three nodes, batches to a hot group",
         cluster.sees(&[HeldBack, Run, HoldersNamed, HoldersKnown]),
     );
 }
 
-/// The model can fail: it finds rules that are broken on purpose, in the runs that break them.
+/// Tests the model itself: it must find a violation for each of these mutations.
 #[test]
 fn broken_rules_are_found() {
     let cut = Budget { connects: 0, ..A_CUT };
@@ -1419,7 +1458,7 @@ fn broken_rules_are_found() {
         (Mutation::AnnounceOwed, 2, 2, A_CUT),
         (Mutation::AnswerBeforeAck, 2, 2, come_and_go),
         (Mutation::NotHeldWhileHeld, 2, 2, come_and_go),
-        // a snapshot on its lane is overtaken by the retraction on another one
+        // A retraction on the control lane overtakes a snapshot on the bulk lane.
         (Mutation::DeleteInsteadOfTombstone, 2, 0, meet),
         (Mutation::ClaimAlwaysWins, 2, 0, meet),
         (Mutation::HotNotChecked, 3, 3, talk),
@@ -1436,7 +1475,7 @@ fn broken_rules_are_found() {
     }
 }
 
-/// So can the looks at a quiet cluster's tables.
+/// Tests the table checks of a quiet state, on a lost member and a stale row.
 #[test]
 fn a_missing_row_a_row_too_many_and_a_lost_member_are_found() {
     let cluster = Cluster::new(2, 2, &[&[1, 0]], NOTHING);
@@ -1446,7 +1485,7 @@ fn a_missing_row_a_row_too_many_and_a_lost_member_are_found() {
     let mut lost = whole.clone();
     lost.hosts[0].joined.insert(0);
     assert!(cluster.check_tables(&lost, true).unwrap_err().contains("forgotten"));
-    assert!(cluster.check_rest(&lost).unwrap_err().contains("after all time"));
+    assert!(cluster.check_rest(&lost).unwrap_err().contains("after all timers ran"));
 
     let mut phantom = whole;
     let source = cluster.peer(&phantom, 0);
@@ -1454,15 +1493,15 @@ fn a_missing_row_a_row_too_many_and_a_lost_member_are_found() {
     let claims = Message::Claims { call: 1, claims: vec![(cluster.groups[0].clone(), version)] };
     cluster.at(&mut phantom, 1, |node, out, now| node.handle_message(&source, claims, out, now));
     cluster.run(&mut phantom, |_| true);
-    assert!(cluster.check_quiet(&phantom).unwrap_err().contains("b#1 believes that a#1 holds"));
-    assert!(cluster.check_tables(&phantom, false).unwrap_err().contains("b#1 believes that a#1 holds"));
+    assert!(cluster.check_quiet(&phantom).unwrap_err().contains("b#1 has a stale row of a#1"));
+    assert!(cluster.check_tables(&phantom, false).unwrap_err().contains("b#1 has a stale row of a#1"));
 }
 
-/// Larger ones, for `MODEL_DEPTH` seconds each.
+/// Searches larger configurations for `MODEL_DEPTH` seconds each.
 #[test]
 fn larger_clusters_for_as_long_as_asked() {
     let Some(seconds) = number("MODEL_DEPTH") else {
-        println!("skipped: MODEL_DEPTH=n looks at the larger clusters for n seconds each");
+        println!("skipped: MODEL_DEPTH=n searches the larger clusters for n seconds each");
         return;
     };
     let limit = Some(Duration::from_secs(seconds));

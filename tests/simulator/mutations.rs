@@ -1,11 +1,13 @@
-//! The checks are checked: the protocol with one rule broken is found out, for every rule.
+//! Mutation testing of the checkers: for each protocol rule, a run with that rule disabled must fail.
 //!
-//! Most are found by the simulator at random; the seed that found one first is kept, and tried first. Others
-//! need so exact an order of events, or so early a look, that a schedule by hand finds them. One shows only
-//! between threads, so loom finds it, in a build of its own (`tests/loom.rs`): it is named here and not counted.
-//! `MUTATION=Name` tries one and prints its shortened schedule, `MUTATION_RUNS` says how many runs it may survive.
+//! The random simulator catches most mutations, and a seed known to catch each one is tried first. Scripted
+//! schedules catch those that need an exact order of events, or a check before anti-entropy hides the damage.
+//! `NoSecondLook` shows only between threads, so `tests/loom.rs` catches it and it is not counted here.
+//!
+//! `MUTATION=Name` selects one mutation and prints its shrunk schedule. `MUTATION_RUNS` is the number of
+//! further seeds to try, starting at `SIM_SEED`.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests")]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
 
 #[cfg(feature = "cache")]
 mod cache;
@@ -25,10 +27,10 @@ use muster_router::{Config, Ring};
 
 use crate::runner::{Seeded, number, sized};
 
-/// How many runs of the simulator a mutation may survive; few in debug builds, which are slow.
+/// The default for `MUTATION_RUNS`.
 const RUNS: u64 = sized(40, 3_000);
 
-/// The seeds that found a mutation.
+/// A seed that is known to catch each routing mutation.
 const FOUND: &[(Mutation, u64)] = &[
     (Mutation::NoPrepareGrow, 158),
     (Mutation::NoPrepareShrink, 89),
@@ -57,7 +59,7 @@ const FOUND: &[(Mutation, u64)] = &[
     (Mutation::HotOvertakes, 4),
 ];
 
-/// The same for the link layer, whose mutations only the runs with link layers can show.
+/// A seed that is known to catch each link mutation, in a run with link layers.
 const FOUND_IN_LINKS: &[(LinkMutation, u64)] = &[
     (LinkMutation::TakesUnreported, 1),
     (LinkMutation::WritesUntold, 1),
@@ -106,7 +108,7 @@ fn is_selected(mutation: &impl Debug) -> bool {
     std::env::var("MUTATION").ok().is_none_or(|only| only == format!("{mutation:?}"))
 }
 
-/// Asserts that `catch` catches every selected mutation. `catch` returns a line that says how.
+/// Asserts that `catch` catches every selected mutation. `catch` returns a description of the failure.
 fn catch_all<'a, M: Copy + Debug + 'a>(
     layer: &str,
     mutations: impl IntoIterator<Item = &'a M>,
@@ -167,7 +169,8 @@ fn by_seed<O: Seeded, R: Copy>(
     })
 }
 
-/// Schedules by hand, each with the same result under the whole protocol: nothing is broken.
+/// Runs the mutation's scripted schedule, if it has one, and describes the violation. The same schedule must
+/// pass without the mutation.
 fn by_hand(mutation: Mutation) -> Option<String> {
     type Script = fn(&mut Cluster) -> Result<(), Violation>;
     let (script, places, running): (Script, _, _) = match mutation {
@@ -186,13 +189,13 @@ fn by_hand(mutation: Mutation) -> Option<String> {
         _ => return None,
     };
     let play = |rules| {
-        let mut cluster = cluster(places, running, rules).expect("a whole cluster starts");
+        let mut cluster = cluster(places, running, rules).expect("the cluster starts");
         (script(&mut cluster), cluster.steps())
     };
-    play(Rules::all()).0.expect("the whole protocol keeps its promises");
+    play(Rules::all()).0.expect("the schedule passes without a mutation");
     let (outcome, steps) = play(Rules::broken(mutation));
     let what: String = outcome.err()?.to_string().chars().take(90).collect();
-    Some(format!("schedule by hand, {steps} steps: {what}"))
+    Some(format!("scripted schedule, {steps} steps: {what}"))
 }
 
 fn cluster(places: usize, running: usize, rules: Rules) -> Result<Cluster, Violation> {
@@ -209,12 +212,12 @@ fn cluster(places: usize, running: usize, rules: Rules) -> Result<Cluster, Viola
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A group that `from` routes among the places `before`, and `to` among the places `after`.
+/// Returns a group with the given routers. `before` and `after` each give a ring's nodes and the router.
 fn routed(c: &mut Cluster, before: (&[usize], usize), after: (&[usize], usize)) -> usize {
     routed_all(c, before, after, 1)[0]
 }
 
-/// So many of them.
+/// Like [`routed`], but returns `count` groups.
 fn routed_all(
     c: &mut Cluster,
     before: (&[usize], usize),
@@ -231,7 +234,7 @@ fn routed_all(
     names.iter().map(|name| c.group(name)).collect()
 }
 
-/// 2 dies and comes back; 0 meets the new life, 1 still takes the old one for alive and decides for it.
+/// Node 2 restarts. Node 0 sees the new incarnation, while the router, 1, still has the old one in its view.
 fn reborn_under_its_name(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1, 2], 1), (&[0, 1, 2], 1));
     c.crash(2)?;
@@ -250,7 +253,7 @@ fn reborn_under_its_name(c: &mut Cluster) -> Result<(), Violation> {
     c.check_quiet()
 }
 
-/// A snapshot arrives again when a later round and the group's end have long been known.
+/// A snapshot is delivered again, long after a later round and the retraction of its group.
 fn late_snapshot(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
     let member = c.join(1, g)?.unwrap();
@@ -277,7 +280,7 @@ fn late_snapshot(c: &mut Cluster) -> Result<(), Violation> {
     c.check_tables()
 }
 
-/// A claim arrives again when the group was given back long ago.
+/// A claim is delivered again after its group has been retracted.
 fn late_claim(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
     c.hold(1, 0, Lane::Control, true);
@@ -294,8 +297,8 @@ fn late_claim(c: &mut Cluster) -> Result<(), Violation> {
     c.check_tables()
 }
 
-/// 0 begins a round, gives it up and begins another; 1, `Ready` again since, hears nothing of the second one
-/// when its acknowledgement of the first one arrives.
+/// Node 0 begins a round, cancels it and begins another. The acknowledgement of the first round then arrives
+/// from 1, which is `Ready` again and has not seen the second round.
 fn late_leaving_ack(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1], 1), (&[0, 1, 2], 2));
     c.start(2)?;
@@ -321,7 +324,7 @@ fn late_leaving_ack(c: &mut Cluster) -> Result<(), Violation> {
     c.check_quiet()
 }
 
-/// All that two nodes have to say to each other, and to nobody else.
+/// Runs `a` and `b` and delivers the messages between them, but no others.
 fn between(c: &mut Cluster, a: usize, b: usize) -> Result<(), Violation> {
     let (x, y) = (a as Place, b as Place);
     for _ in 0..20 {
@@ -336,7 +339,8 @@ fn between(c: &mut Cluster, a: usize, b: usize) -> Result<(), Violation> {
     Ok(())
 }
 
-/// 0 meets 3; of the two others only 2 has heard that 0 leaves the view, and a member joins at 0.
+/// Node 0 connects to 3 and begins a round, which 2 acknowledges and 1 has not seen. A member then joins at
+/// 0.
 fn second_ack_missing(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1, 2], 1), (&[0, 1, 2, 3], 3));
     c.start(3)?;
@@ -353,8 +357,8 @@ fn second_ack_missing(c: &mut Cluster) -> Result<(), Violation> {
     c.check_quiet()
 }
 
-/// 0 drains. 0 and 1 have committed to that; 2, which holds a group that goes from 0 to 1, has not, and what it
-/// says of its round comes late.
+/// Node 0 drains, and 0 and 1 commit the new view. Node 2 holds a group that moves from 0 to 1, but has not
+/// committed, because its `Leaving` to 0 is delayed.
 fn one_has_not_moved_its_groups(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1, 2], 0), (&[1, 2], 1));
     c.join(2, g)?;
@@ -385,8 +389,8 @@ fn one_has_not_moved_its_groups(c: &mut Cluster) -> Result<(), Violation> {
     c.check_quiet()
 }
 
-/// 1 owes 0 data when `g` goes from 0 to 3, ends and comes back: only a snapshot says that the row is over. No
-/// heartbeat has come by then.
+/// While a transfer from 1 to 0 is outstanding, `g` moves from 0 to 3, is vacated and moves back. Only a
+/// snapshot can remove the stale row at 0, because the check precedes the first heartbeat.
 fn row_older_than_a_snapshot(c: &mut Cluster) -> Result<(), Violation> {
     let owed = routed(c, (&[0, 1, 2], 2), (&[0, 1], 0));
     let g = routed(c, (&[0, 1], 0), (&[0, 1, 3], 3));
@@ -410,19 +414,20 @@ fn row_older_than_a_snapshot(c: &mut Cluster) -> Result<(), Violation> {
     c.check_tables()
 }
 
-/// A row goes missing, as no fault that we know makes it: the digests find it.
+/// A forged retraction removes a row, which no known fault does. Anti-entropy must restore it.
 fn lost_row(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
     c.join(1, g)?;
     c.run()?;
     let (group, source, version, _) = c.node(0).unwrap().rows().remove(0);
     c.inject(&source, 0, Message::Retract { version, groups: vec![group] })?;
-    assert!(c.check_tables().is_err(), "it is missing");
+    assert!(c.check_tables().is_err(), "the forged retraction did not remove the row");
     c.pass_time(60 * SECOND)?;
     c.check_tables()
 }
 
-/// A claim lands and its answer takes too long; no heartbeat has come by then.
+/// The router applies a claim, but the join times out before the acknowledgement arrives. The check precedes
+/// the first heartbeat, whose digest would lead to a repair.
 fn claim_lands_after_its_time(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
     c.hold(0, 1, Lane::Control, true);
@@ -434,13 +439,13 @@ fn claim_lands_after_its_time(c: &mut Cluster) -> Result<(), Violation> {
     c.check_tables()
 }
 
-/// The answer to a claim that timed out and was taken back arrives while the next claim is on its way.
+/// The acknowledgement of a claim that timed out and was retracted arrives while the next claim is in flight.
 fn late_claim_ack(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
     c.hold(0, 1, Lane::Control, true);
     c.join(1, g)?;
     c.pass_time(4 * SECOND)?;
-    assert_eq!(c.node(0).unwrap().counts().tombstones, 1, "taken back");
+    assert_eq!(c.node(0).unwrap().counts().tombstones, 1, "the claim was not retracted");
     c.hold(1, 0, Lane::Control, true);
     c.join(1, g)?;
     c.hold(0, 1, Lane::Control, false);
@@ -453,8 +458,8 @@ fn late_claim_ack(c: &mut Cluster) -> Result<(), Violation> {
     c.check_tables()
 }
 
-/// A snapshot in many chunks, one every two seconds, as a slow link carries it; the group of its last chunk is
-/// taken back when the first one has arrived.
+/// A slow link delivers one chunk of a snapshot every two seconds. The group in the last chunk is retracted
+/// after the first chunk arrives, so its tombstone must outlast the TTL.
 fn long_snapshot(c: &mut Cluster) -> Result<(), Violation> {
     let groups = routed_all(c, (&[0, 1], 0), (&[0, 1, 2], 2), 24);
     let mut last = None;
@@ -481,8 +486,8 @@ fn long_snapshot(c: &mut Cluster) -> Result<(), Violation> {
     c.check_tables()
 }
 
-/// A claim comes again when its group has gone to another router and the row was swept; then the group ends and
-/// its router dies.
+/// A group moves to another router, and the old router replaces its row with a tombstone. The group is
+/// vacated, the original claim is delivered again, and the new router crashes.
 fn claim_comes_twice(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed(c, (&[0, 1], 0), (&[0, 1, 2], 2));
     c.hold(1, 0, Lane::Control, true);
@@ -493,7 +498,7 @@ fn claim_comes_twice(c: &mut Cluster) -> Result<(), Violation> {
     c.run()?;
     c.start_all([2])?;
     c.run()?;
-    assert_eq!(c.node(0).unwrap().counts().tombstones, 1, "swept");
+    assert_eq!(c.node(0).unwrap().counts().tombstones, 1, "the row was not swept");
     c.leave(1, g, member)?;
     c.pass_time(SECOND)?;
     let source = c.peer(1);

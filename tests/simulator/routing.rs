@@ -38,18 +38,19 @@ fn no_schedule_breaks_a_promise() {
     reports.iter().for_each(|report| tally.add(&report.tally));
     println!("broadcasts checked {} of {} begun", tally.checked, tally.broadcasts);
     println!(
-        "deliveries expected {} = {} that came + {} excused by a crash, a leave or a lost link + {} missed",
+        "deliveries expected {} = {} delivered + {} excused by a crash, a leave or a lost link + {} missed",
         tally.expected, tally.needed, tally.excused, tally.missed
     );
-    println!(
-        "deliveries seen {} = {} that were expected + {} to members that joined meanwhile",
-        tally.seen, tally.needed, tally.extra
+    println!("deliveries seen {} = {} required + {} optional", tally.seen, tally.needed, tally.extra);
+    assert_eq!(
+        tally.expected,
+        tally.needed + tally.excused + tally.missed,
+        "expected deliveries do not add up"
     );
-    assert_eq!(tally.expected, tally.needed + tally.excused + tally.missed, "the numbers add up");
-    assert_eq!(tally.seen, tally.needed + tally.extra, "the numbers add up");
-    assert_eq!(tally.checked, tally.broadcasts, "every broadcast is judged");
+    assert_eq!(tally.seen, tally.needed + tally.extra, "observed deliveries do not add up");
+    assert_eq!(tally.checked, tally.broadcasts, "a broadcast was not checked");
     println!(
-        "{} missed, {} duplicated, order judged {} times",
+        "{} missed, {} duplicated, order checked {} times",
         tally.missed, tally.duplicated, tally.ordered
     );
     let beats = runner::percentiles(reports.iter().map(|report| report.heal_beats));
@@ -57,9 +58,9 @@ fn no_schedule_breaks_a_promise() {
     println!("longest join {:?}", reports.iter().map(|report| report.longest_join).max().unwrap_or_default());
 }
 
-/// The same with the nodes' link layers above raw connections: dialled, from both sides at once too, broken in the
-/// middle, half open, standing, cut; a node is told only what its link layer says, and all of that is held against
-/// the contract of a transport.
+/// Runs the sweep with real link layers over raw connections, which are dialled from one or both ends, break,
+/// become half-open, stall and are cut. Nodes receive only the events of their link layers, and those events
+/// are checked against the transport contract.
 #[test]
 fn no_schedule_of_connections_breaks_a_promise() {
     // A tenth of the node inputs, because most steps of these runs happen below the nodes.
@@ -74,13 +75,13 @@ fn no_schedule_of_connections_breaks_a_promise() {
         links.opened, links.broken, links.resumed, links.lost
     );
     println!(
-        "sessions {}, {} of them in place of an earlier one of the same two lives; frames {}, dropped as \
+        "sessions {}, {} of them replacing one between the same incarnations; frames {}, dropped as \
          duplicates {}",
         links.sessions, links.replaced, links.frames, links.duplicates
     );
     println!("broadcasts checked {}, deliveries {}", tally.checked, tally.seen);
     println!("{} missed, {} duplicated", tally.missed, tally.duplicated);
-    assert_eq!(tally.checked, tally.broadcasts, "every broadcast is judged");
+    assert_eq!(tally.checked, tally.broadcasts, "a broadcast was not checked");
     assert_eq!((tally.missed, tally.duplicated), (0, 0));
     let happened = [links.opened, links.broken, links.lost, links.resumed, links.replaced, links.frames];
     assert!(happened.iter().all(|count| *count > 0), "{links:?}");

@@ -1,5 +1,8 @@
-//! Cache nodes in virtual time, for histories of operations: a network that breaks at one end first, views that follow
-//! late, lives that end and begin, processes that stand still, and a clock of its own on each node.
+//! A discrete-event simulation of cache nodes, on which the history and crash tests run.
+//!
+//! The two ends of a link detect a break at different times, and a node's view lags behind its links. Nodes
+//! crash, restart and pause, and each has its own clock, which drifts by up to 3%. Each link has a FIFO bulk
+//! lane and a FIFO lane for all other messages. One seed determines the whole run.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -36,7 +39,7 @@ impl Random {
     }
 }
 
-/// What happens at a time.
+/// An event scheduled for the node `at`. `link` and `life` identify stale events, which are ignored.
 #[derive(Debug)]
 enum Event {
     LinkDown { at: usize, peer: Peer, link: u64 },
@@ -46,23 +49,27 @@ enum Event {
     Resume { at: usize, life: u64 },
 }
 
+/// A running node and its environment.
 #[derive(Debug)]
 struct Place {
     node: CacheNode,
     life: u64,
-    /// Links that it believes to be up.
+    /// The id of each link that this node considers up.
     links: BTreeMap<Peer, u64>,
-    /// Its clock: what it shows now, and how fast it goes, in thousandths.
+    /// The local clock's reading at the simulation time `began`.
     offset: Duration,
     began: Duration,
+    /// The local clock's speed, in thousandths of the simulation's.
     rate: u64,
     frozen_until: Option<Duration>,
-    /// What has come while it stood still: it is read afterwards, also if the link has gone meanwhile.
+    /// Messages that arrived during a pause. The node reads them on resuming, even if the link has broken
+    /// since.
     door: Vec<(Peer, (usize, usize, bool), Flying)>,
     settled: bool,
     wake_at: Option<Duration>,
 }
 
+/// An encoded message in flight, which arrives at the time `at`.
 #[derive(Debug)]
 struct Flying {
     at: Duration,
@@ -70,7 +77,7 @@ struct Flying {
     bytes: Vec<u8>,
 }
 
-/// An operation that has ended.
+/// A completed operation.
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) ticket: u64,
@@ -84,20 +91,22 @@ pub(crate) struct Cluster {
     places: Vec<Option<Place>>,
     lives: Vec<u64>,
     pub(crate) cut: BTreeSet<(usize, usize)>,
-    /// Links that are up or coming up, by their ends.
+    /// The id of each link that is up or coming up, by its ends in ascending order.
     links: BTreeMap<(usize, usize), u64>,
     last_link: u64,
+    /// The messages in flight, by sender, receiver and whether the lane is the bulk lane.
     flying: BTreeMap<(usize, usize, bool), VecDeque<Flying>>,
     events: BTreeMap<(Duration, u64), Event>,
     last_event: u64,
     pub(crate) random: Random,
     ended: Vec<Ended>,
-    /// Who has served which partition, by the counter of the epoch and, if sides of a split may count alike, by its primary.
+    /// The node that served each partition in each epoch. Outside `Strong` mode, both sides of a split can
+    /// use the same epoch counter, so the key then includes the epoch's primary.
     served: BTreeMap<(PartitionId, u64, Option<Peer>), Peer>,
-    /// Two that have served one partition in one epoch; the first few.
+    /// The first ten cases in which two nodes served a partition in one epoch.
     pub(crate) rivals: Vec<String>,
     pub(crate) messages: u64,
-    /// How many things have happened at this moment.
+    /// The number of steps since time last advanced, which detects a livelock.
     stuck: u64,
 }
 
@@ -149,7 +158,7 @@ impl Cluster {
         self.events.insert((self.now + delay, self.last_event), event);
     }
 
-    // ---- faults
+    // Faults.
 
     pub(crate) fn start(&mut self, at: usize) {
         self.lives[at] += 1;
@@ -176,7 +185,7 @@ impl Cluster {
         self.link_all();
     }
 
-    /// What it was doing is not told to anybody any more.
+    /// Stops a node. Its pending operations never complete.
     pub(crate) fn crash(&mut self, at: usize) {
         for other in 0..self.count() {
             self.break_link(at, other);
@@ -184,7 +193,7 @@ impl Cluster {
         self.places[at] = None;
     }
 
-    /// Its process stands still for a while.
+    /// Pauses a node's process for `time`. Its clock keeps running.
     pub(crate) fn freeze(&mut self, at: usize, time: Duration) {
         let until = self.now + time;
         let Some(place) = &mut self.places[at] else { return };
@@ -201,7 +210,7 @@ impl Cluster {
         self.link_all();
     }
 
-    /// What is under way is lost; both ends hear of it, each in its time.
+    /// Drops the link's messages in flight, and reports the break to each end after a separate random delay.
     fn break_link(&mut self, a: usize, b: usize) {
         let Some(link) = self.links.remove(&(a.min(b), a.max(b))) else { return };
         for (at, other) in [(a, b), (b, a)] {
@@ -218,7 +227,7 @@ impl Cluster {
         }
     }
 
-    /// Links between all who can have one.
+    /// Opens a link between each pair of live nodes that has none and is not cut.
     fn link_all(&mut self) {
         for a in 0..self.count() {
             for b in a + 1..self.count() {
@@ -238,13 +247,13 @@ impl Cluster {
         }
     }
 
-    // ---- operations
+    // Operations.
 
     pub(crate) fn partition_of(&self, key: i64) -> PartitionId {
         self.config.partition_of(&key.into())
     }
 
-    /// Asks a node; whether it could be asked.
+    /// Starts an operation on a node. Returns false if the node has crashed or is paused.
     pub(crate) fn operate(
         &mut self,
         at: usize,
@@ -270,12 +279,12 @@ impl Cluster {
         std::mem::take(&mut self.ended)
     }
 
-    /// Whether every partition has all its owners, as every node sees it.
+    /// True if every live node reports that all partitions have all their owners.
     pub(crate) fn is_whole(&self) -> bool {
         self.places.iter().flatten().all(|place| place.node.readiness().is_ready())
     }
 
-    /// Who keeps the partition of a key, the primary first.
+    /// Returns the live owners of the key's partition in its newest epoch, in order: the primary comes first.
     pub(crate) fn owners(&self, key: i64) -> Vec<usize> {
         let partition = self.partition_of(key);
         let statuses = self.places.iter().flatten().map(|place| place.node.status(partition));
@@ -284,12 +293,12 @@ impl Cluster {
         owners.iter().filter_map(|owner| self.place_of(owner)).collect()
     }
 
-    /// Whether some process stands still.
+    /// True if any node is paused.
     pub(crate) fn has_frozen(&self) -> bool {
         self.places.iter().flatten().any(|place| place.frozen_until.is_some())
     }
 
-    /// What is not whole, as each node sees it.
+    /// Formats each node's readiness and the status of the partitions that it reports missing.
     pub(crate) fn describe(&self) -> String {
         let mut text = String::new();
         for place in self.places.iter().flatten() {
@@ -302,9 +311,9 @@ impl Cluster {
         text
     }
 
-    // ---- time
+    // Time.
 
-    /// Goes on until something happens that is told, or until a time.
+    /// Runs until an operation completes or the time reaches `end`.
     pub(crate) fn run_until(&mut self, end: Duration) {
         while self.ended.is_empty() {
             let arrival =
@@ -318,13 +327,13 @@ impl Cluster {
             self.stuck = if next > self.now { 0 } else { self.stuck + 1 };
             assert!(
                 self.stuck < 100_000,
-                "time stands still: {:?}, {:?}",
+                "livelock, time does not advance: {:?}, {:?}",
                 event.map(|key| &self.events[&key]),
                 arrival
             );
             self.now = self.now.max(next);
             match arrival {
-                // events first: a process that goes on now takes what arrives now
+                // Events win ties, so that a node that resumes now handles a message that arrives now.
                 Some((at, key)) if event.is_none_or(|(when, _)| at < when) => self.arrive(key),
                 _ => {
                     if let Some(event) = event.and_then(|key| self.events.remove(&key)) {
@@ -346,7 +355,7 @@ impl Cluster {
         }
         if place.links.get(&sender) != Some(&flying.link) {
             if self.links.get(&(from.min(to), from.max(to))) == Some(&flying.link) {
-                // this end is not up yet, and nothing is lost on a link that is
+                // The receiver has not seen this link come up yet. A live link loses nothing, so retry later.
                 let (lane, soon) = (self.flying.entry(key).or_default(), now + Duration::from_millis(10));
                 lane.push_front(flying);
                 lane.iter_mut().for_each(|flying| flying.at = flying.at.max(soon));
@@ -389,7 +398,8 @@ impl Cluster {
                 self.view_soon(at);
             }
             Event::LinkUp { peer, link, .. } => {
-                // gone again, or this end has not heard of the end of the one before: after that
+                // Ignore a stale event. If this end still has an older link up, retry until that one is
+                // reported down.
                 if let Some(old) = place.links.get(&peer).copied() {
                     if old < link {
                         self.after(Duration::from_millis(50), Event::LinkUp { at, peer, link });
@@ -432,7 +442,7 @@ impl Cluster {
                     .into_iter()
                     .partition(|(sender, _, flying)| links.get(sender) == Some(&flying.link));
                 here.into_iter().for_each(|(sender, _, flying)| self.take(at, &sender, &flying));
-                // of a link that this end has not heard of yet
+                // Requeue the messages of live links that this end has not seen come up yet.
                 for (_, key, flying) in early.into_iter().rev() {
                     if self.links.get(&(key.0.min(key.1), key.0.max(key.1))) == Some(&flying.link) {
                         self.flying.entry(key).or_default().push_front(flying);
@@ -451,7 +461,7 @@ impl Cluster {
         }
     }
 
-    /// Carries out what a node wants.
+    /// Executes a node's effects and schedules its next timeout.
     fn follow(&mut self, at: usize) {
         loop {
             let Some(place) = &mut self.places[at] else { return };
@@ -480,7 +490,7 @@ impl Cluster {
         };
         let Some(target) = self.place_of(to) else { return };
         if self.links.get(&(from.min(target), from.max(target))) != Some(&link) {
-            // this end does not know yet that it is down
+            // The link has broken, but the sender has not detected that yet.
             return;
         }
         let mut bytes = Vec::new();
@@ -488,7 +498,7 @@ impl Cluster {
         let key = (from, target, lane == Lane::Bulk);
         let slow = self.random.one_in(50);
         let mut at = self.now + Duration::from_micros(200) + self.random.millis(if slow { 200 } else { 8 });
-        // the other end is up first
+        // Allow time for the receiver to see the link come up.
         if self.places[target].as_ref().is_some_and(|place| !place.links.contains_key(&self.peer(from))) {
             at += Duration::from_millis(150);
         }
@@ -497,13 +507,14 @@ impl Cluster {
         lane.push_back(Flying { at, link, bytes });
     }
 
+    /// Records the partitions that a node serves, and notes any that another node served in the same epoch.
     fn see_who_serves(&mut self, at: usize) {
         let Some(place) = &self.places[at] else { return };
         let me = place.node.me();
         for partition in PartitionId::all(self.config.partitions) {
             let status = place.node.status(partition);
             let Some(epoch) = status.epoch.filter(|_| status.serving) else { continue };
-            // a group decides each counter once
+            // In `Strong` mode, consensus assigns each epoch counter only once.
             let decided = self.config.write_mode == WriteMode::Strong;
             let side = (!decided).then(|| epoch.primary.clone());
             let known = self.served.entry((partition, epoch.counter, side)).or_insert_with(|| me.clone());
@@ -513,14 +524,15 @@ impl Cluster {
         }
     }
 
-    /// What must hold at any time on each node, and what must have held since the beginning.
+    /// Checks each node's invariants, and that no two nodes have ever served a partition in one epoch.
     pub(crate) fn check(&self) -> Result<(), String> {
         self.places.iter().flatten().try_for_each(|place| place.node.check_invariants())?;
         self.rivals.first().map_or(Ok(()), |rivals| Err(rivals.clone()))
     }
 
-    /// Every owner of every partition has just what its primary has; how many were compared. Holds when all is whole
-    /// and nothing is under way.
+    /// Checks that each partition has one serving primary and that every replica equals the primary's.
+    /// Returns the number of other replicas compared. Requires a fully replicated cluster with no write in
+    /// flight.
     pub(crate) fn check_copies(&self) -> Result<usize, String> {
         let mut compared = 0;
         for partition in PartitionId::all(self.config.partitions) {
@@ -540,7 +552,7 @@ impl Cluster {
                 if has.is_none() || found != has {
                     let primary = primary.node.me();
                     return Err(format!(
-                        "of {partition}, {owner} has {found:?} and its primary {primary} {has:?}"
+                        "{partition}: {owner} has {found:?}, but its primary {primary} has {has:?}"
                     ));
                 }
                 compared += usize::from(owner != *primary.node.me());
@@ -551,15 +563,15 @@ impl Cluster {
 }
 
 impl Place {
-    /// What its clock shows.
+    /// Converts simulation time to this node's clock.
     fn local(&self, now: Duration) -> Duration {
         let passed = (now - self.began).as_micros() as u64;
         self.offset + Duration::from_micros(passed * self.rate / 1000)
     }
 
-    /// When its clock shows this.
+    /// Converts this node's clock to simulation time.
     fn global(&self, local: Duration) -> Duration {
-        // up, or it would be woken a little too early for ever
+        // Round up; otherwise the node would wake just before its deadline, again and again.
         let passed = local.saturating_sub(self.offset).as_micros() as u64 + 1;
         self.began + Duration::from_micros((passed * 1000).div_ceil(self.rate))
     }

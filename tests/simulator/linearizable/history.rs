@@ -1,4 +1,5 @@
-//! Histories of operations on one key, and their judges.
+//! Histories of operations on one key, and two consistency checks for them: linearizability, and the weaker
+//! guarantee of quorum reads (a regular register).
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ pub(crate) enum Ret {
     Got(Option<i64>),
 }
 
-/// What a key should be: a register that can be emptied.
+/// The sequential specification of a key: a register that can be empty.
 #[derive(Clone, Debug, Default)]
 struct Slot(Option<i64>);
 
@@ -38,16 +39,16 @@ impl SequentialSpec for Slot {
     }
 }
 
-/// One operation in a history; the numbers order what was asked and answered.
+/// One operation in a history. Its logical timestamps order all invocations and responses.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) asked: u64,
-    /// `None`: nobody knows whether it has had an effect, or may have it yet.
+    /// `None` if the outcome is unknown: the operation may take effect at any later time, or never.
     pub(crate) answered: Option<(u64, Ret)>,
     pub(crate) op: Op,
 }
 
-/// Whether one order of the operations explains all answers.
+/// True if some sequential order of the operations respects real time and explains every response.
 pub(crate) fn is_linearizable(history: &[Call]) -> bool {
     let mut moments: Vec<(u64, usize, bool)> = Vec::new();
     for (index, call) in history.iter().enumerate() {
@@ -56,7 +57,7 @@ pub(crate) fn is_linearizable(history: &[Call]) -> bool {
     }
     moments.sort_unstable();
     let mut tester = LinearizabilityTester::new(Slot::default());
-    // each operation that is under way needs a thread of its own
+    // The tester allows one pending operation per thread, so concurrent operations need separate thread ids.
     let (mut free, mut threads, mut last): (Vec<usize>, BTreeMap<usize, usize>, usize) = Default::default();
     for (_, index, asked) in moments {
         if asked {
@@ -74,14 +75,14 @@ pub(crate) fn is_linearizable(history: &[Call]) -> bool {
     tester.is_consistent()
 }
 
-/// Whether no read returned what an acknowledged write had surely replaced before the read began.
+/// True if no read returned a value that an acknowledged write had definitely replaced before the read began.
 pub(crate) fn is_recent(history: &[Call]) -> bool {
     let writes = || history.iter().filter(|call| call.op != Op::Get);
     let acked_before =
         |moment: u64| writes().filter(move |w| w.answered.as_ref().is_some_and(|(at, _)| *at < moment));
     history.iter().all(|read| {
         let Some((_, Ret::Got(value))) = &read.answered else { return true };
-        // every write that may have left this behind, and what was there in the beginning
+        // The candidates are the writes that produce this value, and the initial state if the key was absent.
         let beginning = value.is_none().then_some(Some(0));
         let sources = writes().filter(|write| match (&write.op, value) {
             (Op::Put(put), Some(value)) => put == value,
@@ -95,7 +96,8 @@ pub(crate) fn is_recent(history: &[Call]) -> bool {
         })
     })
 }
-/// The judges themselves.
+
+/// Tests both checks on small histories with known verdicts.
 #[test]
 fn a_stale_read_is_seen() {
     let call = |asked, answered, op, ret| Call { asked, answered: Some((answered, ret)), op };
@@ -105,7 +107,7 @@ fn a_stale_read_is_seen() {
     assert!(is_linearizable(&good) && is_recent(&good));
     let stale = [put(1, 2, 7), put(3, 4, 8), got(5, 6, Some(7))];
     assert!(!is_linearizable(&stale) && !is_recent(&stale));
-    // back in time while the write is under way: allowed to quorum reads, not to strong ones
+    // A new value and then the old one, during the write: allowed for quorum reads, but not linearizable.
     let back = [put(1, 2, 7), put(3, 10, 8), got(4, 5, Some(8)), got(6, 7, Some(7))];
     assert!(!is_linearizable(&back) && is_recent(&back));
     let doubtful = [put(1, 2, 7), Call { asked: 3, answered: None, op: Op::Put(8) }, got(4, 5, Some(8))];

@@ -1,4 +1,4 @@
-//! Clients of a cluster with faults: what they did becomes histories.
+//! Runs concurrent clients against a cluster under random faults, and records a history for each key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,19 +11,20 @@ use muster_router::cache::{
 use super::cluster::{Cluster, Random};
 use super::history::{Call, Op, Ret};
 
-/// How many clients there are, and how many keys they use at a time.
 const CLIENTS: u64 = 6;
+/// The number of keys in use at a time.
 const KEYS: u64 = 4;
-/// A key is used for so many operations, and for fewer if so many of them are in doubt.
+/// A key is retired after this many operations, because the cost of checking a history grows exponentially.
 const LENGTH: usize = 18;
+/// A key is retired early when `DOUBTS + CLIENTS` of its writes are pending or have an unknown outcome.
 const DOUBTS: usize = 3;
 
-/// Which faults a run has.
+/// The faults to inject.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Faults {
-    /// Crashes, cuts, standstills.
+    /// Crashes, restarts, splits, cut links and pauses.
     All,
-    /// One crash at a time, and the next one when all copies are whole again.
+    /// Crashes and restarts only. The next crash waits until all partitions are fully replicated.
     Crashes,
 }
 
@@ -48,14 +49,14 @@ pub(crate) struct Report {
     pub(crate) cuts: usize,
     pub(crate) freezes: usize,
     pub(crate) messages: u64,
-    /// Copies that were compared with their primary's in the end.
+    /// The number of replicas that were compared with their primary's at the end.
     pub(crate) copies: usize,
-    /// Two nodes that have served one partition in one epoch.
+    /// Cases in which two nodes served a partition in one epoch.
     pub(crate) rivals: Vec<String>,
 }
 
 impl Report {
-    /// Adds up the counts.
+    /// Adds the counters of `other`, but not its histories or `rivals`.
     pub(crate) fn add(&mut self, other: &Self) {
         self.acknowledged += other.acknowledged;
         self.read += other.read;
@@ -74,13 +75,13 @@ impl Report {
 }
 
 struct Client {
-    /// What it waits for: ticket, key, and the place in its history.
+    /// The pending operation: its ticket, its key and its index in the key's history.
     waits: Option<(u64, i64, usize)>,
     at: usize,
     next: Duration,
 }
 
-/// Which keys are used now, and their histories.
+/// The histories of all keys, and the keys that are still in use.
 #[derive(Default)]
 struct Keys {
     histories: BTreeMap<i64, Vec<Call>>,
@@ -124,11 +125,11 @@ fn ret(outcome: &Outcome) -> Ret {
             Some(Term::Int(value)) => Some(*value),
             _ => None,
         })),
-        Outcome::Bindings(_) | Outcome::Nothing => panic!("nobody has asked for bindings"),
+        Outcome::Bindings(_) | Outcome::Nothing => panic!("unexpected outcome type"),
     }
 }
 
-/// Sends faults, each in its time.
+/// Injects faults at random intervals.
 struct Chaos {
     next: Duration,
     down: Vec<usize>,
@@ -145,7 +146,7 @@ impl Chaos {
         let pick = self.random.below(count as u64) as usize;
         match (self.random.below(if run.faults == Faults::All { 6 } else { 2 }), self.down.is_empty()) {
             (0, true) if cluster.cut.is_empty() && cluster.is_whole() => {
-                // as many at once as the mode bears
+                // Crash at most as many nodes at once as the write mode tolerates.
                 let most = match run.config.write_mode {
                     WriteMode::Strong => run.config.replicas - 1,
                     WriteMode::Sync | WriteMode::Async => run.config.replicas / 2,
@@ -170,7 +171,7 @@ impl Chaos {
                 report.cuts += 1;
             }
             (3, _) => {
-                // one link: its ends still have others in common
+                // Cut one link, whose ends still reach the other nodes.
                 let other = (pick + 1 + self.random.below(count as u64 - 1) as usize) % count;
                 cluster.set_cut(BTreeSet::from([(pick.min(other), pick.max(other))]));
                 report.cuts += 1;
@@ -184,24 +185,28 @@ impl Chaos {
     }
 }
 
-/// An end to all faults: everything has to be whole again.
+/// Ends all faults and runs until every partition is fully replicated.
 fn recover(cluster: &mut Cluster, run: &Run, down: Vec<usize>) {
     down.into_iter().for_each(|at| cluster.start(at));
     cluster.set_cut(BTreeSet::new());
     let mut whole = 0;
     let until = cluster.now + Duration::from_secs(120);
-    // for two seconds on end: views may still change
+    // Require two seconds without interruption, because views may still change.
     while whole < 40 {
         let next = cluster.now + Duration::from_millis(50);
         cluster.run_until(next);
         drop(cluster.take_ended());
         whole = if cluster.is_whole() && !cluster.has_frozen() { whole + 1 } else { 0 };
         let (seed, late) = (run.seed, cluster.now >= until);
-        assert!(!late, "seed {seed}: not whole two minutes after the last fault\n{}", cluster.describe());
+        assert!(
+            !late,
+            "seed {seed}: not fully replicated 120 s after the last fault\n{}",
+            cluster.describe()
+        );
     }
 }
 
-/// What was acknowledged is still there, or a history has no explanation.
+/// Appends a final read to the histories of the last 40 keys, so that a lost write fails their check.
 fn read_again(
     cluster: &mut Cluster,
     run: &Run,
@@ -219,12 +224,14 @@ fn read_again(
         cluster.run_until(until);
         let ended = cluster.take_ended().into_iter().find(|ended| ended.ticket == ticket).unwrap();
         let reply =
-            ended.result.unwrap_or_else(|error| panic!("seed {}: a read without faults: {error}", run.seed));
+            ended.result.unwrap_or_else(|error| panic!("seed {}: the final read failed: {error}", run.seed));
         moment = asked + 1;
         history.push(Call { asked, answered: Some((moment, ret(&reply.outcome))), op: Op::Get });
     }
 }
 
+/// Performs a run. Without a mutation, it then heals the cluster, compares the replicas and checks
+/// invariants.
 pub(crate) fn execute(run: &Run) -> Report {
     let mut cluster = Cluster::new(run.nodes, run.config.clone(), run.rules, run.seed);
     let mut report = Report::default();
@@ -243,7 +250,7 @@ pub(crate) fn execute(run: &Run) -> Report {
             chaos.step(&mut cluster, run, &mut report);
         }
         for client in &mut clients {
-            // the node may have died with the operation
+            // If the node has crashed, the outcome of the operation is unknown.
             if client.waits.is_some() && !cluster.is_alive(client.at) {
                 client.waits = None;
                 report.doubts += 1;
@@ -289,7 +296,8 @@ pub(crate) fn execute(run: &Run) -> Report {
                     if call.op == Op::Get { report.read += 1 } else { report.acknowledged += 1 }
                 }
                 Err(error) if error.applied() == Applied::No => {
-                    // it had no effect, and will have none: as if nobody had asked
+                    // The operation will never take effect. Turn it into an unanswered read, which is removed
+                    // below.
                     report.refused += 1;
                     call.op = Op::Get;
                 }
@@ -307,12 +315,13 @@ pub(crate) fn execute(run: &Run) -> Report {
     report.messages = cluster.messages;
     report.histories = keys.histories.into_values().collect();
     for history in &mut report.histories {
-        // a read without an answer says nothing
+        // An unanswered read does not constrain the history.
         history.retain(|call| call.answered.is_some() || call.op != Op::Get);
     }
     report
 }
 
+/// Returns a `Strong` run with all faults. The seed selects the cluster size, replica count and read mode.
 pub(crate) fn strong(seed: u64, operations: usize, rules: Rules) -> Run {
     let (nodes, replicas) = if seed.is_multiple_of(3) { (5, 3) } else { (3 + (seed % 2) as usize, 2) };
     let config = CacheConfig::new("linear")

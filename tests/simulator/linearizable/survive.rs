@@ -1,5 +1,8 @@
-//! As many owners of a partition die at the same moment as write mode `Strong` bears, right after a write was acknowledged
-//! and with others under way; when all copies are whole again, the next ones die; and so on.
+//! Checks the durability of `Strong` writes under repeated crashes.
+//!
+//! Each round crashes `replicas - 1` owners of a partition at once, directly after a write was acknowledged
+//! and while other writes may be in flight, and then reads every key. The next round begins when all
+//! partitions are fully replicated again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +14,10 @@ use muster_router::cache::{
 
 use super::cluster::{Cluster, Random};
 
-/// How many keys there are, and to how many of them writes are under way when the owners die.
 const KEYS: i64 = 16;
+/// The number of keys whose writes are not awaited before the crashes.
 const UNDER_WAY: i64 = 4;
-/// How long an operation may take.
+/// The timeout of each operation.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Default)]
@@ -22,16 +25,17 @@ pub(crate) struct Survival {
     pub(crate) acknowledged: usize,
     pub(crate) read: usize,
     pub(crate) crashes: usize,
-    /// How many lives ended with each node.
+    /// The number of crashes per node.
     pub(crate) deaths: BTreeMap<usize, usize>,
+    /// A description of each read that failed or returned a wrong value.
     pub(crate) lost: Vec<String>,
 }
 
-/// What a key may be.
+/// The values that a read of one key may return.
 #[derive(Clone, Debug, Default)]
 struct Expected {
     acknowledged: Option<i64>,
-    /// Of later writes nobody knows the end.
+    /// The values of later writes whose outcome is unknown.
     in_doubt: Vec<i64>,
 }
 
@@ -43,7 +47,7 @@ struct Scene {
     survival: Survival,
 }
 
-/// Rounds of crashes; what an unbroken protocol never lets happen is in [`Survival::lost`].
+/// Runs `rounds` rounds of crashes. [`Survival::lost`] is empty if the protocol is correct.
 pub(crate) fn survive(seed: u64, nodes: usize, replicas: usize, rounds: usize, rules: Rules) -> Survival {
     let voters = 2 * replicas - 1;
     let config = CacheConfig::new("survive")
@@ -65,7 +69,7 @@ pub(crate) fn survive(seed: u64, nodes: usize, replicas: usize, rounds: usize, r
             dead.collect::<Vec<_>>().into_iter().for_each(|at| scene.cluster.start(at));
         }
         scene.become_whole(seed);
-        // what was under way has ended
+        // Let the operations in flight complete or time out.
         scene.pass(PATIENCE);
         scene.round(replicas - 1);
     }
@@ -85,14 +89,15 @@ impl Scene {
         }
     }
 
+    /// Runs until every partition is fully replicated.
     fn become_whole(&mut self, seed: u64) {
         let (mut whole, until) = (0, self.cluster.now + Duration::from_secs(120));
-        // for two seconds on end: views may still change
+        // Require two seconds without interruption, because views may still change.
         while whole < 40 {
             self.pass(Duration::from_millis(50));
             whole = if self.cluster.is_whole() { whole + 1 } else { 0 };
             let late = self.cluster.now >= until;
-            assert!(!late, "seed {seed}: not whole within two minutes\n{}", self.cluster.describe());
+            assert!(!late, "seed {seed}: not fully replicated within 120 s\n{}", self.cluster.describe());
         }
     }
 
@@ -104,19 +109,21 @@ impl Scene {
         self.tickets
     }
 
+    /// Starts an operation on a random live node and runs the cluster until it completes.
     fn ask(&mut self, key: i64, operation: Operation) -> Result<Reply, CacheError> {
         let ticket = self.begin(key, operation);
         loop {
             let until = self.cluster.now + 2 * PATIENCE;
             self.cluster.run_until(until);
             let ended = self.cluster.take_ended();
-            assert!(!ended.is_empty(), "an operation has not ended");
+            assert!(!ended.is_empty(), "an operation did not complete within twice its timeout");
             if let Some(ended) = ended.into_iter().find(|ended| ended.ticket == ticket) {
                 return ended.result;
             }
         }
     }
 
+    /// Builds a write of a new value, which is in doubt until it is acknowledged or refused.
     fn put(&mut self, key: i64) -> Operation {
         self.tickets += 1;
         let value = self.tickets as i64;
@@ -147,11 +154,11 @@ impl Scene {
             let operation = self.put(key);
             self.begin(key, operation);
         }
-        // the last one to be acknowledged before some of its owners die
+        // This write is the last one acknowledged before owners of its key crash.
         let last = self.random.below((KEYS - UNDER_WAY) as u64) as i64;
         self.write(last);
         let mut dying = self.cluster.owners(last);
-        // one is spared; the primary seldom
+        // Spare one owner, which is rarely the primary.
         let spared = self.random.below(dying.len() as u64 * 2).min(dying.len() as u64 - 1) as usize;
         dying.remove(spared);
         dying.truncate(crashes);
@@ -182,11 +189,11 @@ impl Scene {
         };
         let doubtful = found.is_some_and(|found| expected.in_doubt.contains(&found));
         if found != expected.acknowledged && !doubtful {
-            self.survival.lost.push(format!("key {key} is {found:?} and should be {expected:?}"));
+            self.survival.lost.push(format!("key {key} is {found:?}, expected {expected:?}"));
         }
         self.survival.read += 1;
         if doubtful {
-            // what was seen once stays
+            // Once a value has been read, later reads must not return an older one.
             expected.acknowledged = found;
             expected.in_doubt.retain(|value| Some(*value) > found);
         }

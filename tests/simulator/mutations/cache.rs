@@ -1,7 +1,7 @@
-//! The cache's rules, broken one at a time: the simulator of cache nodes finds each, or a schedule by hand does.
+//! Mutation testing of the cache's replication rules, by the cache simulator or a scripted schedule.
 //!
-//! `MUTATION=Name`, `MUTATION_RUNS` and `SIM_SEED` as for the router's; `MUTATION_PROMISE=lost` looks for a run that
-//! breaks just this promise.
+//! The environment variables are those of the parent module. `MUTATION_PROMISE=lost` accepts only a run that
+//! violates the named guarantee.
 
 use muster_router::cache::replica::{Mutation, Rules};
 use muster_router::testing::cache::{Options, written_behind_a_promise};
@@ -9,10 +9,10 @@ use muster_router::testing::cache::{Options, written_behind_a_promise};
 use super::{by_seed, catch_all, seeds};
 use crate::runner::sized;
 
-/// How many runs a mutation may survive; few in debug builds, which are slow.
+/// The default for `MUTATION_RUNS`.
 const RUNS: u64 = sized(40, 2_000);
 
-/// The seeds that found a mutation.
+/// A seed that is known to catch each mutation.
 const FOUND: &[(Mutation, u64)] = &[
     (Mutation::BlindExecution, 16),
     (Mutation::PutsOnly, 1),
@@ -41,15 +41,16 @@ fn every_broken_rule_of_the_cache_is_caught() {
     });
 }
 
-/// What a schedule by hand shows, which shows nothing under the whole protocol.
+/// Runs the mutation's scripted schedule, if it has one, and describes the violation. The same schedule must
+/// pass without the mutation.
 fn by_hand(mutation: Mutation) -> Option<String> {
     let script = match mutation {
         Mutation::NoEpochCheck => written_behind_a_promise,
         _ => return None,
     };
-    script(Rules::all()).expect("the whole protocol keeps its promises");
+    script(Rules::all()).expect("the schedule passes without a mutation");
     let violation = script(Rules::broken(mutation)).err()?;
-    // not one of the schedule itself, which did not come that far
+    // Any other violation means that the schedule failed before it reached the fencing check.
     assert_eq!(violation.promise, "fencing", "{violation}");
-    Some(format!("schedule by hand: {violation}").chars().take(110).collect())
+    Some(format!("scripted schedule: {violation}").chars().take(110).collect())
 }

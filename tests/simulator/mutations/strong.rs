@@ -1,7 +1,9 @@
-//! The rules of write mode `Strong`, broken one at a time: a history that nothing explains shows each. That a lease is
-//! counted from its question is checked in src/cache/consensus/lease.rs: chance seldom makes that difference.
+//! Mutation testing of write mode `Strong`: each disabled rule must yield a history that is not linearizable,
+//! or a failed assertion.
 //!
-//! `MUTATION=Name` tries one, `MUTATION_RUNS` says how many runs it may survive, `SIM_SEED` is the first of them.
+//! Random runs rarely show whether a lease is counted from its request, so a unit test in
+//! `src/cache/consensus/lease.rs` covers that rule. `MUTATION`, `MUTATION_RUNS` and `SIM_SEED` work as in the
+//! parent module.
 
 use muster_router::cache::replica::{Mutation, Rules};
 
@@ -11,11 +13,11 @@ use crate::linearizable::run::{execute, strong};
 use crate::linearizable::survive::survive;
 use crate::runner::{quietly, sized};
 
-/// How many runs a mutation may survive; few in debug builds, which are slow.
+/// The default for `MUTATION_RUNS`.
 const RUNS: u64 = sized(10, 300);
 const OPERATIONS: usize = 1500;
 
-/// The seeds that found a mutation.
+/// A seed that is known to catch each mutation.
 const FOUND: &[(Mutation, u64)] = &[
     (Mutation::ReadWithoutLease, 1),
     (Mutation::CommitBeforeAll, 2),
@@ -30,7 +32,7 @@ fn every_broken_rule_of_strong_is_caught() {
     catch_all("strong", Mutation::STRONG, by_seed);
 }
 
-/// The seed that caught it, and how.
+/// Finds the first seed that catches the mutation, and describes the failure.
 fn by_seed(mutation: Mutation) -> Option<String> {
     let mut operations = 0;
     seeds(FOUND, mutation, 0, RUNS).find_map(|seed| {
@@ -44,20 +46,21 @@ fn by_seed(mutation: Mutation) -> Option<String> {
     })
 }
 
+/// Runs one seed with the mutation, adds to the count of `operations`, and describes the failure, if any.
 fn what_is_wrong(seed: u64, mutation: Mutation, operations: &mut usize) -> Option<String> {
-    // in a debug build a node looks at its own state after every input, and may find it first
+    // In a debug build, a node checks its invariants after every input and may panic first.
     let run = || execute(&strong(seed, OPERATIONS, Rules::broken(mutation)));
     match quietly(|| std::panic::catch_unwind(run)) {
         Ok(report) => {
             *operations += report.operations();
             let history = report.histories.iter().find(|history| !is_linearizable(history))?;
-            Some(format!("{} of a key have no order", history.len()))
+            Some(format!("a history of {} operations is not linearizable", history.len()))
         }
-        Err(panic) => Some(format!("a node says: {}", panic.downcast_ref::<String>()?)),
+        Err(panic) => Some(format!("panic: {}", panic.downcast_ref::<String>()?)),
     }
 }
 
-/// The test of crashes notices what it is for.
+/// Tests the crash scenario itself: it must detect a write that was acknowledged too early.
 #[test]
 fn a_strong_write_that_not_all_owners_have_is_missed_after_crashes() {
     let lost = (1..=10).find_map(|seed| {
@@ -68,7 +71,8 @@ fn a_strong_write_that_not_all_owners_have_is_missed_after_crashes() {
     assert!(lost.is_some());
 }
 
-/// Who serves is looked at at each step, so that two at once are seen whatever they answer.
+/// The harness records the serving node after every input, so it detects two primaries in one epoch even if
+/// the histories are linearizable.
 #[test]
 fn two_that_serve_a_partition_in_one_epoch_are_noticed() {
     let rivals = (1..=10).find_map(|seed| {
@@ -76,6 +80,6 @@ fn two_that_serve_a_partition_in_one_epoch_are_noticed() {
         let report = quietly(|| std::panic::catch_unwind(run)).ok()?;
         report.rivals.first().map(|rivals| format!("seed {seed}: {rivals}"))
     });
-    println!("strong DecideAlone, by who serves: {rivals:?}");
+    println!("strong DecideAlone, by two primaries in one epoch: {rivals:?}");
     assert!(rivals.is_some());
 }
