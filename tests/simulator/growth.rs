@@ -21,26 +21,26 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The one-way latency of every message.
 const HOP: Duration = Duration::from_micros(500);
 /// The bytes that TCP framing adds to a frame's head and body: lengths, lane and sequence number.
-const ON_TCP: usize = 19;
+const TCP_OVERHEAD: usize = 19;
 /// The size of a message without fields: framing, envelope and message kind.
-const BARE: usize = ON_TCP + 4;
+const EMPTY_LEN: usize = TCP_OVERHEAD + 4;
 /// The size of a message with one single-byte counter, such as a round or a version.
-const SMALL: usize = BARE + 1;
+const SMALL_LEN: usize = EMPTY_LEN + 1;
 /// The length in bytes of a generated group name, such as `g0000001`.
-const NAME: usize = 8;
+const NAME_LEN: usize = 8;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cost {
     messages: usize,
     bytes: usize,
     /// The part of `bytes` that is due to counters longer than one byte. The formulas omit it.
-    long: usize,
+    counter_excess: usize,
 }
 
 impl Cost {
     /// Returns the cost of `messages` messages of `each` bytes.
     fn of(messages: usize, each: usize) -> Self {
-        Self { messages, bytes: messages * each, long: 0 }
+        Self { messages, bytes: messages * each, counter_excess: 0 }
     }
 
     fn plus(self, bytes: usize) -> Self {
@@ -49,19 +49,19 @@ impl Cost {
 }
 
 /// Returns the length of `number` as a varint.
-fn width(number: u64) -> usize {
+fn varint_len(number: u64) -> usize {
     (64 - number.leading_zeros() as usize).div_ceil(7).max(1)
 }
 
 /// Returns the bytes that a message's counters take beyond one each. Counters grow with a node's history.
-fn long(what: &What) -> usize {
-    let all = |numbers: &[u64]| numbers.iter().map(|number| width(*number) - 1).sum();
+fn counter_excess(packet: &Packet) -> usize {
+    let all = |numbers: &[u64]| numbers.iter().map(|number| varint_len(*number) - 1).sum();
     let cast = |cast: &Cast| all(&[cast.hop, cast.id.seq, cast.floor]);
-    match what {
-        What::Data(DataMessage::Route { cast: it, .. } | DataMessage::Deliver { cast: it, .. }, _) => {
+    match packet {
+        Packet::Data(DataMessage::Route { cast: it, .. } | DataMessage::Deliver { cast: it, .. }, _) => {
             cast(it)
         }
-        What::Control(message) => match message {
+        Packet::Control(message) => match message {
             Message::Leaving { round } | Message::LeavingAck { round } => all(&[*round]),
             Message::Announce { version, .. } | Message::Heartbeat { version, .. } => all(&[*version]),
             Message::Data { round, index, .. } => all(&[*round, u64::from(*index)]),
@@ -82,16 +82,16 @@ fn long(what: &What) -> usize {
 
 type Counts = BTreeMap<&'static str, Cost>;
 
-enum What {
+enum Packet {
     Control(Message),
     Data(DataMessage, Bytes),
 }
 
-fn kind(what: &What) -> &'static str {
-    match what {
-        What::Data(DataMessage::Route { .. }, _) => "Route",
-        What::Data(DataMessage::Deliver { .. }, _) => "Deliver",
-        What::Control(message) => match message {
+fn kind(packet: &Packet) -> &'static str {
+    match packet {
+        Packet::Data(DataMessage::Route { .. }, _) => "Route",
+        Packet::Data(DataMessage::Deliver { .. }, _) => "Deliver",
+        Packet::Control(message) => match message {
             Message::Leaving { .. } => "Leaving",
             Message::LeavingAck { .. } => "LeavingAck",
             Message::Announce { .. } => "Announce",
@@ -113,11 +113,11 @@ fn kind(what: &What) -> &'static str {
 }
 
 #[derive(Default)]
-struct Out(Vec<(usize, What)>);
+struct Outbox(Vec<(usize, Packet)>);
 
-impl Wire for Out {
+impl Wire for Outbox {
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
-        self.0.push((place_of(to), What::Data(message.cloned(), body.clone())));
+        self.0.push((place_of(to), Packet::Data(message.cloned(), body.clone())));
         Sent::Accepted
     }
 }
@@ -133,10 +133,10 @@ fn place_of(peer: &Peer) -> usize {
 struct Cluster {
     nodes: Vec<Option<Node<()>>>,
     peers: Vec<Peer>,
-    out: Vec<Out>,
+    out: Vec<Outbox>,
     settings: Settings,
     now: Duration,
-    on_the_way: Vec<(usize, usize, What)>,
+    in_flight: Vec<(usize, usize, Packet)>,
     counts: Counts,
     joined: usize,
     settled: Vec<usize>,
@@ -156,11 +156,11 @@ impl Cluster {
         let peers: Vec<Peer> = (0..=count).map(peer).collect();
         let mut cluster = Self {
             nodes: peers[..count].iter().map(|p| Some(Node::new(p.clone(), settings.clone(), now))).collect(),
-            out: peers.iter().map(|_| Out::default()).collect(),
+            out: peers.iter().map(|_| Outbox::default()).collect(),
             peers,
             settings,
             now,
-            on_the_way: Vec::new(),
+            in_flight: Vec::new(),
             counts: Counts::new(),
             joined: 0,
             settled: Vec::new(),
@@ -200,7 +200,7 @@ impl Cluster {
         self.node(at).handle_discovery_settled(self.now);
     }
 
-    fn end(&mut self, at: usize) {
+    fn stop(&mut self, at: usize) {
         self.nodes[at] = None;
         for other in self.alive() {
             let (node, out) = (self.nodes[other].as_ref().unwrap(), &mut self.out[other]);
@@ -220,7 +220,7 @@ impl Cluster {
                     Effect::Transmit(to) => {
                         let there = place_of(&to);
                         while let Some(outgoing) = node.poll_transmit(&to, self.now) {
-                            self.out[at].0.push((there, What::Control(outgoing.message)));
+                            self.out[at].0.push((there, Packet::Control(outgoing.message)));
                         }
                     }
                     Effect::Joined { result, .. } => {
@@ -232,19 +232,19 @@ impl Cluster {
                     _ => {}
                 }
             }
-            for (to, what) in self.out[at].0.drain(..) {
-                let cost = self.counts.entry(kind(&what)).or_default();
+            for (to, packet) in self.out[at].0.drain(..) {
+                let cost = self.counts.entry(kind(&packet)).or_default();
                 cost.messages += 1;
-                cost.bytes += ON_TCP
-                    + match &what {
-                        What::Control(message) => control_head(message).unwrap().len(),
-                        What::Data(message, body) => {
+                cost.bytes += TCP_OVERHEAD
+                    + match &packet {
+                        Packet::Control(message) => control_head(message).unwrap().len(),
+                        Packet::Data(message, body) => {
                             self.sent[at] += body.len() as u64;
                             data_head(message).unwrap().len() + body.len()
                         }
                     };
-                cost.long += long(&what);
-                self.on_the_way.push((at, to, what));
+                cost.counter_excess += counter_excess(&packet);
+                self.in_flight.push((at, to, packet));
             }
             if idle {
                 return;
@@ -257,9 +257,9 @@ impl Cluster {
     fn run(&mut self) -> Option<u32> {
         self.alive().for_each(|at| self.step(at));
         let (mut rounds, mut ready) = (0, self.is_ready().then_some(0));
-        while !self.on_the_way.is_empty() {
+        while !self.in_flight.is_empty() {
             rounds += 1;
-            self.round();
+            self.advance_hop();
             ready = if self.is_ready() { ready.or(Some(rounds)) } else { None };
         }
         assert!(ready.is_some(), "the cluster is idle but not Ready");
@@ -267,14 +267,14 @@ impl Cluster {
     }
 
     /// Advances time by one hop and delivers every message in flight.
-    fn round(&mut self) {
+    fn advance_hop(&mut self) {
         self.now += HOP;
-        for (from, to, what) in std::mem::take(&mut self.on_the_way) {
+        for (from, to, packet) in std::mem::take(&mut self.in_flight) {
             let (Some(node), from) = (&self.nodes[to], &self.peers[from]) else { continue };
             let out = &mut self.out[to];
-            match what {
-                What::Control(message) => node.handle_message(from, message, out, self.now),
-                What::Data(message, body) => {
+            match packet {
+                Packet::Control(message) => node.handle_message(from, message, out, self.now),
+                Packet::Data(message, body) => {
                     if let Some(delivery) = node.handle_data_frame(from, message, body, out, self.now) {
                         let members = node.local_members(delivery.cast.group.as_bytes()).len();
                         self.delivered += members * delivery.cast.items().count();
@@ -309,8 +309,8 @@ impl Cluster {
     }
 
     /// Returns the encoded length of the current view hash.
-    fn hash(&self) -> usize {
-        width(self.node(0).with_published(|p| p.hash.get()))
+    fn hash_len(&self) -> usize {
+        varint_len(self.node(0).with_published(|p| p.hash.get()))
     }
 
     fn join(&mut self, at: usize, group: &Group) -> JoinStart<()> {
@@ -322,31 +322,31 @@ impl Cluster {
 /// Asserts the number and size of the messages of each kind, taking each counter as one byte. Kinds that
 /// `expected` omits must not occur.
 #[track_caller]
-fn exactly(counts: &Counts, expected: &[(&str, Cost)]) {
+fn assert_costs(counts: &Counts, expected: &[(&str, Cost)]) {
     for (kind, cost) in expected {
         let counted = counts.get(kind).copied().unwrap_or_default();
         assert_eq!(counted.messages, cost.messages, "messages, {kind}: {counts:?}");
-        assert_eq!(counted.bytes - counted.long, cost.bytes, "bytes, {kind}: {counts:?}");
+        assert_eq!(counted.bytes - counted.counter_excess, cost.bytes, "bytes, {kind}: {counts:?}");
     }
     let unexpected = counts.keys().find(|kind| !expected.iter().any(|(k, _)| k == *kind));
     assert_eq!(unexpected, None, "{counts:?}");
 }
 
 /// Prints a table row. `per` is the number of nodes or operations over which the cost is averaged.
-fn row(what: &str, counts: &Counts, hops: Option<u32>, per: usize) {
+fn print_row(label: &str, counts: &Counts, hops: Option<u32>, per: usize) {
     let (messages, bytes) = counts.values().fold((0, 0), |(m, b), cost| (m + cost.messages, b + cost.bytes));
     let kinds: Vec<String> = counts.iter().map(|(kind, cost)| format!("{} {kind}", cost.messages)).collect();
     let each = |total: usize| total as f64 / per as f64;
     let ready = hops.map_or(String::new(), |hops| format!("{hops} hops"));
     println!(
-        "| {what} | {messages} | {:.1} | {:.1} kB | {ready} | {} |",
+        "| {label} | {messages} | {:.1} | {:.1} kB | {ready} | {} |",
         each(messages),
         each(bytes) / 1e3,
         kinds.join(", ")
     );
 }
 
-fn resident() -> String {
+fn resident_memory() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kilobytes = line.and_then(|line| line.trim_end_matches("kB").trim().parse::<u64>().ok());
@@ -354,9 +354,9 @@ fn resident() -> String {
 }
 
 /// The expected number of rows, indexed by `[source][router]` and computed from the ring alone.
-struct Held(Vec<Vec<u32>>);
+struct RowCounts(Vec<Vec<u32>>);
 
-impl Held {
+impl RowCounts {
     /// Group `n` has one member, on node `n % sources`. With `moved_from`, counts only the groups that have a
     /// different router on that ring.
     fn count(names: &[Group], sources: usize, ring: &Ring, moved_from: Option<&Ring>) -> Self {
@@ -381,7 +381,7 @@ impl Held {
     /// Returns the cost of one message per batch: `head` bytes, the group count, and `group` bytes per group.
     fn cost(&self, size: usize, head: usize, group: usize) -> Cost {
         self.batches(size).fold(Cost::default(), |cost, groups| {
-            let bytes = head + width(groups as u64) + groups * group;
+            let bytes = head + varint_len(groups as u64) + groups * group;
             Cost { messages: cost.messages + 1, ..cost }.plus(bytes)
         })
     }
@@ -389,11 +389,11 @@ impl Held {
     /// Returns the cost of the transfers. A chunk holds the round, the kind, its index, an end marker and the
     /// group names. The last chunk of each transfer also holds the view hash, of `hash` bytes.
     fn data(&self, hash: usize) -> Cost {
-        self.cost(1000, SMALL + 3, 1 + NAME).plus(self.pairs() * hash)
+        self.cost(1000, SMALL_LEN + 3, 1 + NAME_LEN).plus(self.pairs() * hash)
     }
 
     fn data_ack(&self) -> Cost {
-        Cost::of(self.batches(16 * 1000).count(), SMALL + 2)
+        Cost::of(self.batches(16 * 1000).count(), SMALL_LEN + 2)
     }
 
     /// Returns the number of source and router pairs with at least one row.
@@ -421,7 +421,7 @@ fn place_of_node(node: &NodeId) -> usize {
 fn assert_tables(c: &Cluster, names: &[Group], sources: usize) {
     let ring = c.ring();
     let rows: usize = c.alive().map(|at| c.node(at).counts().rows).sum();
-    assert_eq!(rows, Held::count(names, sources, &ring, None).groups());
+    assert_eq!(rows, RowCounts::count(names, sources, &ring, None).groups());
     for (number, name) in names.iter().enumerate().step_by(names.len().div_ceil(500)) {
         let router = c.node(place_of_node(ring.router_for(name).unwrap()));
         let hash = router.with_published(|p| p.sender_hash());
@@ -432,7 +432,7 @@ fn assert_tables(c: &Cluster, names: &[Group], sources: usize) {
 
 /// Has every node hold one group and broadcast to it continuously. Returns the ratio of the payload bytes
 /// that the router sends to those that another node sends.
-fn share_of_the_router(hot_from: usize) -> f64 {
+fn router_payload_ratio(hot_from: usize) -> f64 {
     const NODES: usize = 10;
     let settings = Settings { hot_from, ..Settings::from(&Config::default().vnodes(16)) };
     let (mut c, group) = (Cluster::with(NODES, settings), Group::from("lobby"));
@@ -449,11 +449,11 @@ fn share_of_the_router(hot_from: usize) -> f64 {
         for at in 0..NODES {
             for _ in 0..24 {
                 let (node, out) = (c.nodes[at].as_ref().unwrap(), &mut c.out[at]);
-                assert!(matches!(node.broadcast(cast(&group), out), Begun::Sent { .. }));
+                assert!(matches!(node.broadcast(new_broadcast(&group), out), Begun::Sent { .. }));
                 begun += 1;
             }
         }
-        c.round();
+        c.advance_hop();
     }
     c.run();
     assert_eq!(c.delivered, begun * (NODES - 1), "each broadcast must reach every other node once");
@@ -464,7 +464,7 @@ fn share_of_the_router(hot_from: usize) -> f64 {
 
 #[test]
 fn a_hot_group_costs_its_router_no_more_than_any_holder() {
-    let (hot, cold) = (share_of_the_router(16), share_of_the_router(usize::MAX));
+    let (hot, cold) = (router_payload_ratio(16), router_payload_ratio(usize::MAX));
     println!("payload sent by the router relative to another node: {hot:.2} if hot, {cold:.1} otherwise");
     assert!(hot < 1.01 && cold > 70.0, "{hot} {cold}");
 }
@@ -492,11 +492,15 @@ fn grow(n: usize, groups: usize) {
     let mut c = Cluster::new(n, vnodes);
     let ready = c.run();
     let counts = c.take();
-    row("all nodes meet at once", &counts, ready, n);
-    let announced = Cost::of(n * (n - 1), SMALL + c.hash());
-    exactly(
+    print_row("all nodes meet at once", &counts, ready, n);
+    let announced = Cost::of(n * (n - 1), SMALL_LEN + c.hash_len());
+    assert_costs(
         &counts,
-        &[("Leaving", Cost::of(n, SMALL)), ("LeavingAck", Cost::of(n, SMALL)), ("Announce", announced)],
+        &[
+            ("Leaving", Cost::of(n, SMALL_LEN)),
+            ("LeavingAck", Cost::of(n, SMALL_LEN)),
+            ("Announce", announced),
+        ],
     );
     assert_eq!(ready, Some(3));
 
@@ -505,7 +509,7 @@ fn grow(n: usize, groups: usize) {
     one_group(&mut c, n);
     heartbeats(&mut c, n, &names);
     changes(&mut c, n, &names);
-    println!("\n{n} nodes: {:.0} s, {} resident", begin.elapsed().as_secs_f64(), resident());
+    println!("\n{n} nodes: {:.0} s, {} resident", begin.elapsed().as_secs_f64(), resident_memory());
 }
 
 fn first_joins(c: &mut Cluster, n: usize, names: &[Group]) {
@@ -516,17 +520,17 @@ fn first_joins(c: &mut Cluster, n: usize, names: &[Group]) {
             c.join(number % n, name);
         }
         c.run();
-        let held = Held::count(part, n, &c.ring(), None);
-        let cost = held.cost(256, SMALL, 1 + NAME + 1);
+        let held = RowCounts::count(part, n, &c.ring(), None);
+        let cost = held.cost(256, SMALL_LEN, 1 + NAME_LEN + 1);
         claims = Cost { messages: claims.messages + cost.messages, ..claims }.plus(cost.bytes);
         acknowledgements += held.batches(32 * 256).count();
         waited += held.groups();
     }
     let counts = c.take();
-    row("concurrent first joins, per group", &counts, None, names.len());
+    print_row("concurrent first joins, per group", &counts, None, names.len());
     // An acknowledgement lists the call number of each message that it covers.
-    let acknowledged = Cost::of(acknowledgements, SMALL).plus(claims.messages);
-    exactly(&counts, &[("Claims", claims), ("ClaimsAck", acknowledged)]);
+    let acknowledged = Cost::of(acknowledgements, SMALL_LEN).plus(claims.messages);
+    assert_costs(&counts, &[("Claims", claims), ("ClaimsAck", acknowledged)]);
     assert_eq!(c.joined, waited, "exactly the joins with a remote router must wait");
     assert_tables(c, names, n);
 }
@@ -538,19 +542,19 @@ fn one_group(c: &mut Cluster, n: usize) {
     let mut names = (0..).map(|number| Group::from(format!("one{number}")));
     let name = names.find(|name| ring.router_for(name) == Some(&c.peers[router].node)).unwrap();
     let holders: Vec<usize> = (2..n).take(3).collect();
-    let claim = Cost::of(1, SMALL + 1 + 1 + name.as_bytes().len() + 1);
+    let claim = Cost::of(1, SMALL_LEN + 1 + 1 + name.as_bytes().len() + 1);
     for (nth, holder) in holders.iter().enumerate() {
         assert!(matches!(c.join(*holder, &name), JoinStart::Waiting));
         c.run();
         let counts = c.take();
         if nth == 0 {
-            row("a first join", &counts, None, 1);
+            print_row("a first join", &counts, None, 1);
         }
-        exactly(&counts, &[("Claims", claim), ("ClaimsAck", Cost::of(1, SMALL + 1))]);
+        assert_costs(&counts, &[("Claims", claim), ("ClaimsAck", Cost::of(1, SMALL_LEN + 1))]);
     }
     assert!(matches!(c.join(holders[0], &name), JoinStart::Joined));
     c.run();
-    exactly(&c.take(), &[]);
+    assert_costs(&c.take(), &[]);
 
     broadcast(c, caller, &name, holders.len());
 
@@ -559,15 +563,15 @@ fn one_group(c: &mut Cluster, n: usize) {
     for member in members {
         c.node(holders[0]).leave(name.as_bytes(), member, c.now);
         c.run();
-        exactly(&c.take(), &[]);
+        assert_costs(&c.take(), &[]);
     }
     c.pass(c.settings.vacancy_cooldown);
     c.pass(c.settings.flush_interval);
     let mut counts = c.take();
     counts.remove("Heartbeat");
-    row("a last leave, after the cooldown", &counts, None, 1);
-    let retracted = Cost::of(1, SMALL + 1 + 1 + name.as_bytes().len());
-    exactly(&counts, &[("Retract", retracted), ("RetractAck", Cost::of(1, SMALL + 1))]);
+    print_row("a last leave, after the cooldown", &counts, None, 1);
+    let retracted = Cost::of(1, SMALL_LEN + 1 + 1 + name.as_bytes().len());
+    assert_costs(&counts, &[("Retract", retracted), ("RetractAck", Cost::of(1, SMALL_LEN + 1))]);
     for holder in &holders[1..] {
         let member = c.node(*holder).local_members(name.as_bytes()).iter().next().unwrap().number;
         c.node(*holder).leave(name.as_bytes(), member, c.now);
@@ -577,7 +581,7 @@ fn one_group(c: &mut Cluster, n: usize) {
     c.take();
 }
 
-fn cast(group: &Group) -> NewCast {
+fn new_broadcast(group: &Group) -> NewCast {
     NewCast {
         group: group.clone(),
         body: Bytes::from(vec![7; 100]),
@@ -592,32 +596,32 @@ fn cast(group: &Group) -> NewCast {
 /// Measures one broadcast from an origin that is neither router nor holder.
 fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
     let (node, out) = (c.nodes[caller].as_ref().unwrap(), &mut c.out[caller]);
-    assert!(matches!(node.broadcast(cast(name), out), Begun::Sent { .. }));
+    assert!(matches!(node.broadcast(new_broadcast(name), out), Begun::Sent { .. }));
     (c.delivered, c.settled) = (0, Vec::new());
     c.run();
     let counts = c.take();
-    row(&format!("a single broadcast of 100 B to {holders} holders"), &counts, None, 1);
+    print_row(&format!("a single broadcast of 100 B to {holders} holders"), &counts, None, 1);
     // The first holder has two members.
     assert_eq!((c.delivered, c.settled.as_slice()), (holders + 1, &[holders][..]));
     // Hop, sequence number and low watermark; the origin with its incarnation; the group; one byte for each
     // of five empty fields; the payload.
     let cast =
-        BARE + 3 + (1 + c.peers[caller].node.as_str().len() + 1) + (1 + name.as_bytes().len()) + 5 + 100;
-    exactly(
+        EMPTY_LEN + 3 + (1 + c.peers[caller].node.as_str().len() + 1) + (1 + name.as_bytes().len()) + 5 + 100;
+    assert_costs(
         &counts,
         &[
-            ("Route", Cost::of(1, cast + c.hash() + 1)),
+            ("Route", Cost::of(1, cast + c.hash_len() + 1)),
             ("Deliver", Cost::of(holders, cast + 1)),
             // One of them carries the router's result: sequence number, outcome, holder count and two empty
             // lists.
-            ("Progress", Cost::of(holders + 2, SMALL + 1).plus(5)),
+            ("Progress", Cost::of(holders + 2, SMALL_LEN + 1).plus(5)),
         ],
     );
 }
 
 /// Returns the total size of the digests between all pairs of nodes. A digest holds a bucket count and, for
 /// each non-empty bucket, its index, its number of groups and the XOR of their hashes.
-fn digests(names: &[Group], n: usize, ring: &Ring) -> usize {
+fn digests_len(names: &[Group], n: usize, ring: &Ring) -> usize {
     let mut buckets: HashMap<(usize, usize, u8), (u64, u64)> = HashMap::new();
     for (number, name) in names.iter().enumerate() {
         let (source, router) = (number % n, place_of_node(ring.router_for(name).unwrap()));
@@ -629,14 +633,15 @@ fn digests(names: &[Group], n: usize, ring: &Ring) -> usize {
     }
     let mut lengths = vec![0; n * n];
     buckets.keys().for_each(|(source, router, _)| lengths[source * n + router] += 1);
-    let heads = lengths.iter().map(|length| width(*length)).sum::<usize>() - n;
-    heads + buckets.values().map(|(count, sum)| 1 + width(*count) + width(*sum)).sum::<usize>()
+    let heads = lengths.iter().map(|length| varint_len(*length)).sum::<usize>() - n;
+    heads + buckets.values().map(|(count, sum)| 1 + varint_len(*count) + varint_len(*sum)).sum::<usize>()
 }
 
 fn heartbeats(c: &mut Cluster, n: usize, names: &[Group]) {
     let messages = n * (n - 1).min(c.settings.beat_peers);
     // The version, the view hash, the draining flag and the mean digest.
-    let each = (SMALL + c.hash() + 1) as f64 + digests(names, n, &c.ring()) as f64 / (n * (n - 1)) as f64;
+    let each = (SMALL_LEN + c.hash_len() + 1) as f64
+        + digests_len(names, n, &c.ring()) as f64 / (n * (n - 1)) as f64;
     let expected = messages as f64 * each;
     // If heartbeats rotate among the peers, one interval carries only a sample of the digests.
     let tolerance = if messages == n * (n - 1) { 0.5 } else { expected * 0.03 };
@@ -644,12 +649,15 @@ fn heartbeats(c: &mut Cluster, n: usize, names: &[Group]) {
         c.pass(c.settings.heartbeat_interval);
         let counts = c.take();
         assert_eq!(counts.keys().collect::<Vec<_>>(), [&"Heartbeat"]);
-        let Cost { messages: counted, bytes, long } = counts["Heartbeat"];
+        let Cost { messages: counted, bytes, counter_excess } = counts["Heartbeat"];
         assert_eq!(counted, messages);
-        assert!(((bytes - long) as f64 - expected).abs() < tolerance, "{bytes} - {long} != {expected}");
+        assert!(
+            ((bytes - counter_excess) as f64 - expected).abs() < tolerance,
+            "{bytes} - {counter_excess} != {expected}"
+        );
     }
     c.pass(c.settings.heartbeat_interval);
-    row("a heartbeat", &c.take(), None, n);
+    print_row("a heartbeat", &c.take(), None, n);
 }
 
 /// Measures view changes: a node joins, drains and stops, and then another node crashes.
@@ -658,17 +666,17 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     c.start(n);
     let ready = c.run();
     let counts = c.take();
-    let moved = Held::count(names, n, &c.ring(), Some(&before));
-    row("a node joins", &counts, ready, n);
+    let moved = RowCounts::count(names, n, &c.ring(), Some(&before));
+    print_row("a node joins", &counts, ready, n);
     assert_eq!(ready, Some(moved.hops()));
-    exactly(
+    assert_costs(
         &counts,
         &[
-            ("Leaving", Cost::of(n * (n - 1) + 1, SMALL)),
-            ("LeavingAck", Cost::of(n * (n - 1) + 1, SMALL)),
-            ("Data", moved.data(c.hash())),
+            ("Leaving", Cost::of(n * (n - 1) + 1, SMALL_LEN)),
+            ("LeavingAck", Cost::of(n * (n - 1) + 1, SMALL_LEN)),
+            ("Data", moved.data(c.hash_len())),
             ("DataAck", moved.data_ack()),
-            ("Announce", Cost::of((n + 1) * n - moved.pairs(), SMALL + c.hash())),
+            ("Announce", Cost::of((n + 1) * n - moved.pairs(), SMALL_LEN + c.hash_len())),
         ],
     );
     assert_tables(c, names, n);
@@ -677,34 +685,34 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
     c.node(n).drain(c.now);
     let ready = c.run();
     let counts = c.take();
-    let moved = Held::count(names, n, &c.ring(), Some(&before));
-    row("a node drains", &counts, ready, n);
+    let moved = RowCounts::count(names, n, &c.ring(), Some(&before));
+    print_row("a node drains", &counts, ready, n);
     assert_eq!(ready, Some(moved.hops() + 1), "the Draining message adds one hop");
-    exactly(
+    assert_costs(
         &counts,
         &[
-            ("Draining", Cost::of(n, BARE)),
-            ("Leaving", Cost::of((n + 1) * n, SMALL)),
-            ("LeavingAck", Cost::of((n + 1) * n, SMALL)),
-            ("Data", moved.data(c.hash())),
+            ("Draining", Cost::of(n, EMPTY_LEN)),
+            ("Leaving", Cost::of((n + 1) * n, SMALL_LEN)),
+            ("LeavingAck", Cost::of((n + 1) * n, SMALL_LEN)),
+            ("Data", moved.data(c.hash_len())),
             ("DataAck", moved.data_ack()),
-            ("Announce", Cost::of((n + 1) * n - moved.pairs(), SMALL + c.hash())),
+            ("Announce", Cost::of((n + 1) * n - moved.pairs(), SMALL_LEN + c.hash_len())),
         ],
     );
     assert_tables(c, names, n);
 
-    c.end(n);
+    c.stop(n);
     let ready = c.run();
     let counts = c.take();
-    row("the drained node stops", &counts, ready, n);
+    print_row("the drained node stops", &counts, ready, n);
     assert_eq!(ready, Some(3));
-    let small = Cost::of(n * (n - 1), SMALL);
-    let announced = Cost::of(n * (n - 1), SMALL + c.hash());
-    exactly(&counts, &[("Leaving", small), ("LeavingAck", small), ("Announce", announced)]);
+    let small = Cost::of(n * (n - 1), SMALL_LEN);
+    let announced = Cost::of(n * (n - 1), SMALL_LEN + c.hash_len());
+    assert_costs(&counts, &[("Leaving", small), ("LeavingAck", small), ("Announce", announced)]);
 
     // This node is also a source, so its groups disappear with it.
     let (before, last) = (c.ring(), n - 1);
-    c.end(last);
+    c.stop(last);
     let ready = c.run();
     let counts = c.take();
     let kept: Vec<Group> = names
@@ -713,17 +721,17 @@ fn changes(c: &mut Cluster, n: usize, names: &[Group]) {
         .filter(|(number, _)| number % n != last)
         .map(|(_, name)| name.clone())
         .collect();
-    let moved = Held::count(&kept, last, &c.ring(), Some(&before));
-    row("a node crashes", &counts, ready, last);
+    let moved = RowCounts::count(&kept, last, &c.ring(), Some(&before));
+    print_row("a node crashes", &counts, ready, last);
     assert_eq!(ready, Some(moved.hops()));
-    exactly(
+    assert_costs(
         &counts,
         &[
-            ("Leaving", Cost::of(last * (last - 1), SMALL)),
-            ("LeavingAck", Cost::of(last * (last - 1), SMALL)),
-            ("Data", moved.data(c.hash())),
+            ("Leaving", Cost::of(last * (last - 1), SMALL_LEN)),
+            ("LeavingAck", Cost::of(last * (last - 1), SMALL_LEN)),
+            ("Data", moved.data(c.hash_len())),
             ("DataAck", moved.data_ack()),
-            ("Announce", Cost::of(last * (last - 1) - moved.pairs(), SMALL + c.hash())),
+            ("Announce", Cost::of(last * (last - 1) - moved.pairs(), SMALL_LEN + c.hash_len())),
         ],
     );
     assert_tables(c, &kept, last);

@@ -40,7 +40,7 @@ fn cluster(places: usize, running: usize) -> Cluster {
 }
 
 /// Returns the `nth` group that `router` routes on the ring of the nodes `among`.
-fn routed(cluster: &mut Cluster, among: &[usize], router: usize, nth: usize) -> usize {
+fn group_routed_by(cluster: &mut Cluster, among: &[usize], router: usize, nth: usize) -> usize {
     let ring = ring(cluster, among);
     let id = cluster.peer(router).node;
     let name = (0..)
@@ -52,7 +52,7 @@ fn routed(cluster: &mut Cluster, among: &[usize], router: usize, nth: usize) -> 
 }
 
 /// Returns a group that changes its router. `before` and `after` each give a ring's nodes and the router.
-fn moving(cluster: &mut Cluster, before: (&[usize], usize), after: (&[usize], usize)) -> usize {
+fn moving_group(cluster: &mut Cluster, before: (&[usize], usize), after: (&[usize], usize)) -> usize {
     let (old, new) = (ring(cluster, before.0), ring(cluster, after.0));
     let (from, to) = (cluster.peer(before.1).node, cluster.peer(after.1).node);
     let name = (0..)
@@ -67,7 +67,7 @@ fn ring(cluster: &Cluster, among: &[usize]) -> Ring {
 }
 
 /// Joins a group, runs the cluster until the join has completed, and returns the member number.
-fn joined(cluster: &mut Cluster, place: usize, group: usize) -> u64 {
+fn join_and_wait(cluster: &mut Cluster, place: usize, group: usize) -> u64 {
     let number = cluster.join(place, group).unwrap().unwrap();
     cluster.run().unwrap();
     assert!(is_member(cluster, place, group, number), "the join did not complete");
@@ -79,14 +79,14 @@ fn is_member(cluster: &Cluster, place: usize, group: usize, number: u64) -> bool
 }
 
 /// Broadcasts, runs the cluster until it is idle, and checks that no member missed the broadcast.
-fn cast(cluster: &mut Cluster, place: usize, group: usize) {
+fn broadcast(cluster: &mut Cluster, place: usize, group: usize) {
     cluster.cast(place, group, CastKind::All).unwrap().expect("the send window has capacity");
     cluster.run().unwrap();
     cluster.judge().unwrap();
 }
 
 /// Checks that the cluster becomes `Ready` without a timer, and that every table is exact a minute later.
-fn settle(cluster: &mut Cluster) {
+fn assert_converges(cluster: &mut Cluster) {
     cluster.run().unwrap();
     assert!(cluster.is_ready(), "{}", cluster.describe());
     cluster.check_quiet().unwrap();
@@ -110,7 +110,7 @@ fn has_row(cluster: &Cluster, at: usize, group: usize, source: usize) -> bool {
 }
 
 /// Returns the `Claims` messages in flight from `from` to `to`.
-fn claims_on_the_way(cluster: &Cluster, from: usize, to: usize) -> Vec<Message> {
+fn claims_in_flight(cluster: &Cluster, from: usize, to: usize) -> Vec<Message> {
     let all = cluster.on_the_way(from, to, Lane::Control).into_iter();
     all.filter(|message| matches!(message, Message::Claims { .. })).collect()
 }
@@ -124,9 +124,9 @@ fn hold_all(cluster: &mut Cluster, from: usize, to: usize, held: bool) {
 }
 
 /// A [`Wire`] that accepts and discards every frame.
-struct Nowhere;
+struct NullWire;
 
-impl Wire for Nowhere {
+impl Wire for NullWire {
     fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &bytes::Bytes) -> Sent {
         Sent::Accepted
     }
@@ -135,8 +135,8 @@ impl Wire for Nowhere {
 #[test]
 fn hazard_01_a_late_retraction_arrives_after_the_source_has_claimed_again() {
     let mut c = cluster(2, 2);
-    let g = routed(&mut c, &[0, 1], 0, 0);
-    let member = joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1], 0, 0);
+    let member = join_and_wait(&mut c, 1, g);
     c.leave(1, g, member).unwrap();
     c.hold(1, 0, Lane::Control, true);
     c.pass_time(36 * SECOND).unwrap();
@@ -144,7 +144,7 @@ fn hazard_01_a_late_retraction_arrives_after_the_source_has_claimed_again() {
     let retract = retract.into_iter().find(|m| matches!(m, Message::Retract { .. })).expect("a retraction");
     let again = c.join(1, g).unwrap().unwrap();
     c.run().unwrap();
-    let claim = claims_on_the_way(&c, 1, 0).pop().expect("a claim");
+    let claim = claims_in_flight(&c, 1, 0).pop().expect("a claim");
     let source = c.peer(1);
     c.inject(&source, 0, claim).unwrap();
     c.inject(&source, 0, retract).unwrap();
@@ -152,18 +152,18 @@ fn hazard_01_a_late_retraction_arrives_after_the_source_has_claimed_again() {
     c.hold(1, 0, Lane::Control, false);
     c.run().unwrap();
     assert!(is_member(&c, 1, g, again));
-    cast(&mut c, 0, g);
-    settle(&mut c);
+    broadcast(&mut c, 0, g);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_02_a_late_claim_arrives_after_the_source_has_retracted() {
     let mut c = cluster(3, 2);
-    let g = moving(&mut c, (&[0, 1], 0), (&[0, 1, 2], 2));
+    let g = moving_group(&mut c, (&[0, 1], 0), (&[0, 1, 2], 2));
     c.hold(1, 0, Lane::Control, true);
     c.join(1, g).unwrap();
     c.run().unwrap();
-    let claim = claims_on_the_way(&c, 1, 0).pop().expect("a claim");
+    let claim = claims_in_flight(&c, 1, 0).pop().expect("a claim");
     c.hold(1, 0, Lane::Control, false);
     c.run().unwrap();
     let member = c.oracle().members(g)[0].number;
@@ -182,13 +182,13 @@ fn hazard_02_a_late_claim_arrives_after_the_source_has_retracted() {
     c.pass_time(4 * SECOND).unwrap();
     c.inject(&source, 0, claim).unwrap();
     assert!(!has_row(&c, 0, g, 1), "a late claim restored the row after a further delay");
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_03_a_claim_timed_out_at_the_source_and_landed_at_the_router() {
     let mut c = cluster(2, 2);
-    let g = routed(&mut c, &[0, 1], 0, 0);
+    let g = group_routed_by(&mut c, &[0, 1], 0, 0);
     c.hold(0, 1, Lane::Control, true);
     let number = c.join(1, g).unwrap().unwrap();
     c.run().unwrap();
@@ -197,7 +197,7 @@ fn hazard_03_a_claim_timed_out_at_the_source_and_landed_at_the_router() {
     assert_eq!(c.waiting_joins(), 0, "the join did not time out");
     assert!(!is_member(&c, 1, g, number));
     c.hold(0, 1, Lane::Control, false);
-    settle(&mut c);
+    assert_converges(&mut c);
     assert!(!has_row(&c, 0, g, 1));
     assert_eq!(c.node(1).unwrap().counts().claims, 0);
 }
@@ -205,8 +205,8 @@ fn hazard_03_a_claim_timed_out_at_the_source_and_landed_at_the_router() {
 #[test]
 fn hazard_04_a_new_view_between_the_check_and_the_read_is_no_decision() {
     let mut c = cluster(3, 2);
-    let g = routed(&mut c, &[0, 1], 0, 0);
-    joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1], 0, 0);
+    join_and_wait(&mut c, 1, g);
     let name = c.group_name(g).as_bytes().to_vec();
     let hash = c.node(1).unwrap().with_published(|p| p.sender_hash());
     assert_eq!(c.node(0).unwrap().targets(&name, hash).unwrap().len(), 1);
@@ -217,31 +217,31 @@ fn hazard_04_a_new_view_between_the_check_and_the_read_is_no_decision() {
     c.tell_up(2, 0).unwrap();
     c.connect(1, 2).unwrap();
     c.settle(2).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     assert!(c.node(0).unwrap().targets(&name, hash).is_err(), "the old view hash was accepted");
 }
 
 #[test]
 fn hazard_05_a_router_that_one_source_has_not_told_yet_does_not_decide() {
     let mut c = cluster(3, 2);
-    let g = moving(&mut c, (&[0, 1], 0), (&[0, 1, 2], 2));
-    joined(&mut c, 1, g);
+    let g = moving_group(&mut c, (&[0, 1], 0), (&[0, 1, 2], 2));
+    join_and_wait(&mut c, 1, g);
     c.start(2).unwrap();
     c.connect(0, 2).unwrap();
     c.connect(1, 2).unwrap();
     c.hold(1, 2, Lane::Bulk, true);
     c.run().unwrap();
     assert_ne!(status(&c, 2), Status::Ready);
-    cast(&mut c, 0, g);
+    broadcast(&mut c, 0, g);
     c.hold(1, 2, Lane::Bulk, false);
     c.settle(2).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_06_a_member_joins_in_a_bigger_view_that_the_router_has_not_seen() {
     let mut c = cluster(4, 3);
-    let g = moving(&mut c, (&[0, 1, 2], 0), (&[0, 1, 2, 3], 3));
+    let g = moving_group(&mut c, (&[0, 1, 2], 0), (&[0, 1, 2, 3], 3));
     c.start(3).unwrap();
     c.settle(3).unwrap();
     c.connect(1, 3).unwrap();
@@ -269,10 +269,10 @@ fn hazard_06_a_member_joins_in_a_bigger_view_that_the_router_has_not_seen() {
         Lane::ALL.into_iter().for_each(|lane| c.deliver(3, 1, lane).unwrap());
     }
     assert_eq!(c.oracle().members(g).len(), 1, "3 did not acknowledge the claim");
-    cast(&mut c, 2, g);
-    cast(&mut c, 0, g);
+    broadcast(&mut c, 2, g);
+    broadcast(&mut c, 0, g);
     c.heal().unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
@@ -287,14 +287,14 @@ fn hazard_07_a_prepared_peer_leaves_before_the_commit() {
     c.hold(0, 1, Lane::Control, false);
     c.run().unwrap();
     assert!(c.is_ready(), "not Ready without a timer: {}", c.describe());
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_08_data_owed_from_an_earlier_round_keeps_agreement_back() {
     let mut c = cluster(4, 2);
-    let g = moving(&mut c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
-    joined(&mut c, 1, g);
+    let g = moving_group(&mut c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
+    join_and_wait(&mut c, 1, g);
     c.start_all([2]).unwrap();
     c.hold(1, 2, Lane::Bulk, true);
     c.run().unwrap();
@@ -302,16 +302,16 @@ fn hazard_08_data_owed_from_an_earlier_round_keeps_agreement_back() {
     c.start_all([3]).unwrap();
     c.run().unwrap();
     assert_ne!(status(&c, 2), Status::Ready, "Ready without the first round's transfer");
-    cast(&mut c, 0, g);
+    broadcast(&mut c, 0, g);
     c.hold(1, 2, Lane::Bulk, false);
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_09_a_snapshot_of_an_earlier_round_arrives_after_a_later_one() {
     let mut c = cluster(4, 2);
-    let g = moving(&mut c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
-    let member = joined(&mut c, 1, g);
+    let g = moving_group(&mut c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
+    let member = join_and_wait(&mut c, 1, g);
     c.hold(1, 2, Lane::Bulk, true);
     c.start_all([2]).unwrap();
     c.hold(1, 2, Lane::Bulk, true);
@@ -327,14 +327,14 @@ fn hazard_09_a_snapshot_of_an_earlier_round_arrives_after_a_later_one() {
     first.into_iter().for_each(|message| c.inject(&source, 2, message).unwrap());
     assert_eq!(c.node(2).unwrap().rows(), before);
     assert!(!has_row(&c, 2, g, 1));
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_10_a_peer_is_reborn_before_others_notice_that_it_died() {
     let mut c = cluster(3, 3);
-    let g = routed(&mut c, &[0, 1, 2], 0, 0);
-    joined(&mut c, 2, g);
+    let g = group_routed_by(&mut c, &[0, 1, 2], 0, 0);
+    join_and_wait(&mut c, 2, g);
     let old = c.peer(2);
     c.crash(2).unwrap();
     c.start(2).unwrap();
@@ -346,21 +346,21 @@ fn hazard_10_a_peer_is_reborn_before_others_notice_that_it_died() {
     c.tell_up(2, 1).unwrap();
     c.tell_up(1, 2).unwrap();
     c.run().unwrap();
-    let h = routed(&mut c, &[0, 1, 2], 0, 1);
-    joined(&mut c, 2, h);
+    let h = group_routed_by(&mut c, &[0, 1, 2], 0, 1);
+    join_and_wait(&mut c, 2, h);
     // The old incarnation's `peer_down` and one of its claims arrive last.
     let now = c.now();
-    c.node(0).unwrap().handle_peer_down(&old, &mut Nowhere, now);
+    c.node(0).unwrap().handle_peer_down(&old, &mut NullWire, now);
     let claim = Message::Claims { call: 1, claims: vec![(c.group_name(g).clone(), 99)] };
     c.inject(&old, 0, claim).unwrap();
     assert!(has_row(&c, 0, h, 2), "the new incarnation's row was removed");
     assert!(!has_row(&c, 0, g, 2));
     // A lower incarnation, as after a clock was set back, must not replace the connected one.
     let (_, earlier) = (c.peer(2), Peer::new(old.node.clone(), Incarnation::MIN));
-    c.node(0).unwrap().handle_peer_up(earlier.clone(), &mut Nowhere, now);
+    c.node(0).unwrap().handle_peer_up(earlier.clone(), &mut NullWire, now);
     assert!(c.node(0).unwrap().with_published(|p| p.view.peer_of(&earlier.node) != Some(&earlier)));
-    cast(&mut c, 0, h);
-    settle(&mut c);
+    broadcast(&mut c, 0, h);
+    assert_converges(&mut c);
 }
 
 #[test]
@@ -384,7 +384,7 @@ fn claim_state(c: &Cluster, place: usize, group: usize) -> &'static str {
 }
 
 /// Returns five groups that 2 routes while it is in the view, and `router` otherwise.
-fn five_that_move(c: &mut Cluster, router: usize) -> [usize; 5] {
+fn five_moving_groups(c: &mut Cluster, router: usize) -> [usize; 5] {
     let (old, new) = (ring(c, &[0, 1]), ring(c, &[0, 1, 2]));
     let (from, to) = (c.peer(router).node, c.peer(2).node);
     let moves =
@@ -397,9 +397,9 @@ fn five_that_move(c: &mut Cluster, router: usize) -> [usize; 5] {
 /// Returns the member number of the pending join.
 fn every_claim_state(c: &mut Cluster, groups: [usize; 5], router: usize) -> u64 {
     let [_, cooling, flushing, held, claiming] = groups;
-    let member = joined(c, 1, flushing);
-    let last = joined(c, 1, cooling);
-    joined(c, 1, held);
+    let member = join_and_wait(c, 1, flushing);
+    let last = join_and_wait(c, 1, cooling);
+    join_and_wait(c, 1, held);
     c.leave(1, flushing, member).unwrap();
     c.hold(router, 1, Lane::Control, true);
     // Wait for the cooldown and one flush.
@@ -417,7 +417,7 @@ fn hazard_12_a_group_moves_away_and_back_in_every_state() {
     let mut c = cluster(3, 2);
     // The groups move from 0 to 2. Of the replies from 0, only the round's acknowledgement is delivered, so
     // the commit finds the claim states unchanged.
-    let groups = five_that_move(&mut c, 0);
+    let groups = five_moving_groups(&mut c, 0);
     let [_, cooling, flushing, held, claiming] = groups;
     let waiting = every_claim_state(&mut c, groups, 0);
     c.start_all([2]).unwrap();
@@ -435,7 +435,7 @@ fn hazard_12_a_group_moves_away_and_back_in_every_state() {
     c.hold(0, 1, Lane::Control, false);
     c.run().unwrap();
     c.check_quiet().unwrap();
-    cast(&mut c, 0, held);
+    broadcast(&mut c, 0, held);
     // The groups move back while the retraction sent to 2 is unacknowledged.
     c.hold(2, 1, Lane::Control, true);
     c.pass_time(6 * SECOND).unwrap();
@@ -446,14 +446,14 @@ fn hazard_12_a_group_moves_away_and_back_in_every_state() {
     assert_eq!(states, ["Vacant", "Cooldown", "Retracting", "Held", "Held"]);
     c.check_quiet().unwrap();
     for group in groups {
-        joined(&mut c, 1, group);
-        cast(&mut c, 0, group);
+        join_and_wait(&mut c, 1, group);
+        broadcast(&mut c, 0, group);
     }
-    settle(&mut c);
+    assert_converges(&mut c);
 
     // The groups move from 2 to their source, 1, so its pending claims and retractions complete locally.
     let mut c = cluster(3, 3);
-    let groups = five_that_move(&mut c, 1);
+    let groups = five_moving_groups(&mut c, 1);
     let waiting = every_claim_state(&mut c, groups, 2);
     c.kill(2).unwrap();
     c.run().unwrap();
@@ -461,24 +461,24 @@ fn hazard_12_a_group_moves_away_and_back_in_every_state() {
     assert_eq!(states, ["Vacant", "Vacant", "Vacant", "Held", "Held"]);
     assert!(is_member(&c, 1, groups[4], waiting));
     c.check_quiet().unwrap();
-    cast(&mut c, 0, groups[4]);
+    broadcast(&mut c, 0, groups[4]);
     c.start_all([2]).unwrap();
     c.run().unwrap();
     c.check_quiet().unwrap();
     for group in groups {
-        joined(&mut c, 1, group);
-        cast(&mut c, 0, group);
+        join_and_wait(&mut c, 1, group);
+        broadcast(&mut c, 0, group);
     }
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_13_the_router_dies_with_a_broadcast_with_claims_and_within_a_snapshot() {
     let mut c = cluster(3, 3);
-    let g = routed(&mut c, &[0, 1, 2], 2, 0);
-    joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1, 2], 2, 0);
+    join_and_wait(&mut c, 1, g);
     c.cast(0, g, CastKind::All).unwrap().expect("the send window has capacity");
-    let waiting = routed(&mut c, &[0, 1, 2], 2, 1);
+    let waiting = group_routed_by(&mut c, &[0, 1, 2], 2, 1);
     c.hold(1, 2, Lane::Control, true);
     let number = c.join(1, waiting).unwrap().unwrap();
     send(&mut c, 1, 2);
@@ -489,8 +489,8 @@ fn hazard_13_the_router_dies_with_a_broadcast_with_claims_and_within_a_snapshot(
     assert!(is_member(&c, 1, waiting, number), "the claim did not reach the next router");
     // The router crashes between two chunks of a snapshot.
     (0..30).for_each(|nth| {
-        let group = routed(&mut c, &[0, 1, 2], 2, nth);
-        joined(&mut c, 1, group);
+        let group = group_routed_by(&mut c, &[0, 1, 2], 2, nth);
+        join_and_wait(&mut c, 1, group);
     });
     c.hold(1, 2, Lane::Bulk, true);
     c.start_all([2]).unwrap();
@@ -501,31 +501,31 @@ fn hazard_13_the_router_dies_with_a_broadcast_with_claims_and_within_a_snapshot(
     (0..3).for_each(|_| c.deliver(1, 2, Lane::Bulk).unwrap());
     c.kill(2).unwrap();
     c.run().unwrap();
-    cast(&mut c, 0, g);
+    broadcast(&mut c, 0, g);
     c.start_all([2]).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_14_two_nodes_are_cut_and_both_see_a_third() {
     let mut c = cluster(3, 3);
-    let g = routed(&mut c, &[0, 1, 2], 2, 0);
-    joined(&mut c, 1, g);
-    joined(&mut c, 2, g);
+    let g = group_routed_by(&mut c, &[0, 1, 2], 2, 0);
+    join_and_wait(&mut c, 1, g);
+    join_and_wait(&mut c, 2, g);
     // A short break that one end detects first.
     c.tell_down(0, 1, true).unwrap();
-    cast(&mut c, 0, g);
+    broadcast(&mut c, 0, g);
     c.tell_down(1, 0, true).unwrap();
     c.connect(0, 1).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     // A long break.
     c.cut(0, 1).unwrap();
     c.pass_time(60 * SECOND).unwrap();
     assert!(!c.is_ready());
-    cast(&mut c, 0, g);
-    cast(&mut c, 2, g);
+    broadcast(&mut c, 0, g);
+    broadcast(&mut c, 2, g);
     c.connect(0, 1).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     // A break that heals within one round.
     c.hold(2, 0, Lane::Control, true);
     c.tell_down(0, 1, true).unwrap();
@@ -533,15 +533,15 @@ fn hazard_14_two_nodes_are_cut_and_both_see_a_third() {
     c.tell_down(1, 0, true).unwrap();
     c.connect(0, 1).unwrap();
     c.hold(2, 0, Lane::Control, false);
-    settle(&mut c);
-    cast(&mut c, 0, g);
+    assert_converges(&mut c);
+    broadcast(&mut c, 0, g);
 }
 
 #[test]
 fn hazard_15_both_sides_of_a_split_claim_and_retract_and_merge() {
     let mut c = cluster(4, 4);
     let groups: Vec<usize> = (0..8).map(|i| c.group(&format!("s{i}"))).collect();
-    let members: Vec<u64> = groups.iter().map(|g| joined(&mut c, g % 4, *g)).collect();
+    let members: Vec<u64> = groups.iter().map(|g| join_and_wait(&mut c, g % 4, *g)).collect();
     for (a, b) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
         c.cut(a, b).unwrap();
     }
@@ -550,15 +550,15 @@ fn hazard_15_both_sides_of_a_split_claim_and_retract_and_merge() {
         if index < 4 {
             c.leave(g % 4, *g, members[index]).unwrap();
         }
-        joined(&mut c, (index + 1) % 4, *g);
-        joined(&mut c, (index + 3) % 4, *g);
-        cast(&mut c, index % 4, *g);
+        join_and_wait(&mut c, (index + 1) % 4, *g);
+        join_and_wait(&mut c, (index + 3) % 4, *g);
+        broadcast(&mut c, index % 4, *g);
     }
     c.pass_time(45 * SECOND).unwrap();
     c.heal().unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     for g in groups {
-        (0..4).for_each(|place| cast(&mut c, place, g));
+        (0..4).for_each(|place| broadcast(&mut c, place, g));
     }
 }
 
@@ -583,7 +583,7 @@ fn hazard_16_all_at_once_one_by_one_and_rolling() {
     c.run().unwrap();
     assert!(c.is_ready());
     (0..rolling).for_each(|place| {
-        joined(&mut c, place, place % 3);
+        join_and_wait(&mut c, place, place % 3);
     });
     // A rolling restart.
     for place in 0..rolling {
@@ -591,20 +591,20 @@ fn hazard_16_all_at_once_one_by_one_and_rolling() {
         c.start_all([place]).unwrap();
         c.run().unwrap();
         assert!(c.is_ready());
-        joined(&mut c, place, place % 3);
-        cast(&mut c, (place + 1) % rolling, place % 3);
+        join_and_wait(&mut c, place, place % 3);
+        broadcast(&mut c, (place + 1) % rolling, place % 3);
     }
     // A simultaneous restart of all nodes.
     (0..rolling).for_each(|place| c.kill(place).unwrap());
     c.start_all(0..rolling).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn hazard_17_the_last_member_leaves_and_joins_within_the_cooldown_at_its_end_and_in_the_flush() {
     let mut c = cluster(2, 2);
-    let g = routed(&mut c, &[0, 1], 0, 0);
-    let member = joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1], 0, 0);
+    let member = join_and_wait(&mut c, 1, g);
     let mut again = member;
     for wait in [0, 10, 29] {
         c.leave(1, g, again).unwrap();
@@ -612,8 +612,8 @@ fn hazard_17_the_last_member_leaves_and_joins_within_the_cooldown_at_its_end_and
         again = c.join(1, g).unwrap().unwrap();
         assert!(is_member(&c, 1, g, again), "the join was not immediate after {wait} s");
         send(&mut c, 1, 0);
-        assert!(claims_on_the_way(&c, 1, 0).is_empty());
-        cast(&mut c, 0, g);
+        assert!(claims_in_flight(&c, 1, 0).is_empty());
+        broadcast(&mut c, 0, g);
     }
     // Join at the end of the cooldown (`Retracting`), and while the retraction is in flight.
     for wait in [30, 36] {
@@ -624,9 +624,9 @@ fn hazard_17_the_last_member_leaves_and_joins_within_the_cooldown_at_its_end_and
         c.hold(1, 0, Lane::Control, false);
         c.run().unwrap();
         assert!(is_member(&c, 1, g, again), "the join did not complete after {wait} s");
-        cast(&mut c, 0, g);
+        broadcast(&mut c, 0, g);
     }
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
@@ -636,12 +636,12 @@ fn hazard_19_ten_thousand_first_joins_of_one_group_and_of_ten_thousand_groups() 
     let mut c = Cluster::new(2, 0, big);
     c.start_all(0..2).unwrap();
     c.run().unwrap();
-    let g = routed(&mut c, &[0, 1], 0, 0);
+    let g = group_routed_by(&mut c, &[0, 1], 0, 0);
     (0..10_000).for_each(|_| {
         c.join(1, g).unwrap();
     });
     send(&mut c, 1, 0);
-    assert_eq!(claims_on_the_way(&c, 1, 0).len(), 1, "the joins must share one claim");
+    assert_eq!(claims_in_flight(&c, 1, 0).len(), 1, "the joins must share one claim");
     c.run().unwrap();
     assert_eq!(c.node(1).unwrap().local_members(c.group_name(g).as_bytes()).len(), 10_000);
     assert_eq!(c.waiting_joins(), 0);
@@ -650,7 +650,7 @@ fn hazard_19_ten_thousand_first_joins_of_one_group_and_of_ten_thousand_groups() 
         c.join(1, group).unwrap();
     }
     send(&mut c, 1, 0);
-    assert!(claims_on_the_way(&c, 1, 0).len() <= 40, "claims were not batched");
+    assert!(claims_in_flight(&c, 1, 0).len() <= 40, "claims were not batched");
     c.run().unwrap();
     assert_eq!(c.waiting_joins(), 0);
     assert_eq!(c.node(1).unwrap().counts().groups, 10_001);
@@ -680,7 +680,7 @@ fn hazard_23_nodes_with_different_rings_never_agree() {
     });
     c.run().unwrap();
     assert_eq!(c.oracle().members(0).len(), 2, "both joins must complete without agreement");
-    (0..2).for_each(|place| cast(&mut c, place, 0));
+    (0..2).for_each(|place| broadcast(&mut c, place, 0));
 }
 
 #[test]
@@ -688,12 +688,12 @@ fn hazard_24_nobody_to_flood_to_no_member_anywhere_and_the_caller_is_all() {
     let mut c = Cluster::new(1, 2, settings());
     c.start(0).unwrap();
     assert_eq!(status(&c, 0), Status::Converging);
-    cast(&mut c, 0, 0);
+    broadcast(&mut c, 0, 0);
     c.settle(0).unwrap();
     assert_eq!(status(&c, 0), Status::Ready);
-    cast(&mut c, 0, 0);
-    joined(&mut c, 0, 1);
-    cast(&mut c, 0, 1);
+    broadcast(&mut c, 0, 0);
+    join_and_wait(&mut c, 0, 1);
+    broadcast(&mut c, 0, 1);
     assert_eq!(c.tally().seen, 1, "the origin must deliver to its own member");
     let node = c.node(0).unwrap();
     let hash = node.with_published(|p| p.sender_hash());
@@ -706,8 +706,8 @@ fn hazard_24_nobody_to_flood_to_no_member_anywhere_and_the_caller_is_all() {
 #[test]
 fn hazard_26_an_announcement_withheld_for_owed_data_goes_out_on_the_acknowledgement() {
     let mut c = cluster(4, 2);
-    let g = moving(&mut c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
-    joined(&mut c, 1, g);
+    let g = moving_group(&mut c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
+    join_and_wait(&mut c, 1, g);
     c.start_all([2]).unwrap();
     c.hold(1, 2, Lane::Bulk, true);
     c.run().unwrap();
@@ -720,7 +720,7 @@ fn hazard_26_an_announcement_withheld_for_owed_data_goes_out_on_the_acknowledgem
     c.run().unwrap();
     assert!(c.is_ready(), "not Ready after the acknowledgement: {}", c.describe());
     assert_eq!(c.now(), before, "convergence needed a timer");
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 /// A debug build uses 50,000 groups.
@@ -798,7 +798,7 @@ fn hazard_31_a_gather_cut_short_a_repair_that_meets_a_claim_and_frames_of_a_clos
     c.run().unwrap();
     for i in 0..30 {
         let group = c.group(&format!("c{i}"));
-        joined(&mut c, i % 2, group);
+        join_and_wait(&mut c, i % 2, group);
     }
     c.start_all([2]).unwrap();
     for _ in 0..6 {
@@ -811,17 +811,17 @@ fn hazard_31_a_gather_cut_short_a_repair_that_meets_a_claim_and_frames_of_a_clos
     c.start_all([3]).unwrap();
     c.run().unwrap();
     c.check_quiet().unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     // Corrupt the table of 0: remove one row and add a phantom row, both at a version that the source has
     // used.
     let among = [0, 1, 2, 3];
-    let g = routed(&mut c, &among, 0, 0);
-    joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &among, 0, 0);
+    join_and_wait(&mut c, 1, g);
     let source = c.peer(1);
     let name = c.group_name(g).clone();
     let rows_of_0 = c.node(0).unwrap().rows();
     let version = rows_of_0.iter().find(|(group, peer, ..)| *group == name && *peer == source).unwrap().2;
-    let phantom = routed(&mut c, &among, 0, 1);
+    let phantom = group_routed_by(&mut c, &among, 0, 1);
     let claims = vec![(c.group_name(phantom).clone(), version)];
     c.inject(&source, 0, Message::Claims { call: u64::MAX, claims }).unwrap();
     c.inject(&source, 0, Message::Retract { version, groups: vec![name] }).unwrap();
@@ -855,8 +855,8 @@ fn hazard_31_a_gather_cut_short_a_repair_that_meets_a_claim_and_frames_of_a_clos
     assert!(is_member(&c, 1, fresh, waiting) && has_row(&c, 0, fresh, 1));
     for _ in 0..5 {
         c.pass_time(10 * SECOND).unwrap();
-        cast(&mut c, 2, g);
-        cast(&mut c, 2, fresh);
+        broadcast(&mut c, 2, g);
+        broadcast(&mut c, 2, fresh);
     }
     c.check_tables().unwrap();
     // A frame from a closed session must be ignored.
@@ -871,54 +871,54 @@ fn hazard_32_draining_nodes_keep_their_members_two_at_once_and_the_last_one() {
     let mut c = cluster(3, 3);
     let groups: Vec<usize> = (0..9).map(|i| c.group(&format!("d{i}"))).collect();
     groups.iter().for_each(|g| {
-        joined(&mut c, g % 3, *g);
+        join_and_wait(&mut c, g % 3, *g);
     });
     c.drain(0).unwrap();
     c.drain(1).unwrap();
     let refused = c.join_as(0, groups[0], 999).unwrap();
     assert_eq!(refused, Some(JoinStart::Refused(JoinRefused::Draining)));
-    groups.iter().for_each(|g| cast(&mut c, 2, *g));
+    groups.iter().for_each(|g| broadcast(&mut c, 2, *g));
     c.run().unwrap();
     c.check_drained().unwrap();
     assert!(c.is_ready());
     let published = c.node(2).unwrap().published();
     assert!(groups.iter().all(|g| published.router(c.group_name(*g).as_bytes()).node.as_str() == "n2"));
     for place in 0..3 {
-        groups.iter().for_each(|g| cast(&mut c, place, *g));
+        groups.iter().for_each(|g| broadcast(&mut c, place, *g));
     }
     c.drain(2).unwrap();
     c.run().unwrap();
     c.check_drained().unwrap();
     for place in 0..3 {
-        groups.iter().for_each(|g| cast(&mut c, place, *g));
+        groups.iter().for_each(|g| broadcast(&mut c, place, *g));
     }
-    settle(&mut c);
+    assert_converges(&mut c);
     // Only one draining node remains.
     c.kill(0).unwrap();
     c.kill(1).unwrap();
     c.run().unwrap();
     assert!(c.node(2).unwrap().drain_waiting_for().is_empty());
-    cast(&mut c, 2, groups[2]);
+    broadcast(&mut c, 2, groups[2]);
 }
 
 #[test]
 fn mem_01_same_name_fast_restart() {
     let mut c = cluster(3, 3);
-    let g = routed(&mut c, &[0, 1, 2], 0, 0);
-    joined(&mut c, 2, g);
+    let g = group_routed_by(&mut c, &[0, 1, 2], 0, 0);
+    join_and_wait(&mut c, 2, g);
     let old = c.peer(2);
     c.crash(2).unwrap();
     c.start_all([2]).unwrap();
     c.heal().unwrap();
     let late = Message::Claims { call: 1, claims: vec![(c.group_name(g).clone(), 1 << 40)] };
     c.inject(&old, 0, late).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     assert!(c.node(0).unwrap().occupancy(c.group_name(g).as_bytes()).is_empty());
     let seen = c.tally().seen;
-    cast(&mut c, 0, g);
+    broadcast(&mut c, 0, g);
     assert_eq!(c.tally().seen, seen, "delivered before the new incarnation joined");
-    joined(&mut c, 2, g);
-    cast(&mut c, 0, g);
+    join_and_wait(&mut c, 2, g);
+    broadcast(&mut c, 0, g);
     assert_eq!(c.tally().seen, seen + 1);
 }
 
@@ -926,8 +926,8 @@ fn mem_01_same_name_fast_restart() {
 fn mem_02_dead_replica_in_heartbeat() {
     let mut c = cluster(3, 2);
     (0..10).for_each(|nth| {
-        let g = routed(&mut c, &[0, 1], 0, nth);
-        joined(&mut c, 1, g);
+        let g = group_routed_by(&mut c, &[0, 1], 0, nth);
+        join_and_wait(&mut c, 1, g);
     });
     c.kill(1).unwrap();
     c.start_all([2]).unwrap();
@@ -947,7 +947,7 @@ fn mem_02_dead_replica_in_heartbeat() {
         }
         c.run().unwrap();
     }
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
@@ -960,20 +960,20 @@ fn mem_04_second_join_drops_entries() {
     c.start_all([1]).unwrap();
     c.run().unwrap();
     assert_eq!(c.node(0).unwrap().counts().groups, 1000);
-    settle(&mut c);
-    (0..1000).step_by(37).for_each(|g| cast(&mut c, 1, g));
+    assert_converges(&mut c);
+    (0..1000).step_by(37).for_each(|g| broadcast(&mut c, 1, g));
 }
 
 #[test]
 fn mem_05_member_list_grows() {
     let mut c = cluster(2, 1);
     let g = c.group("g");
-    joined(&mut c, 0, g);
+    join_and_wait(&mut c, 0, g);
     for _ in 0..100 {
         c.start_all([1]).unwrap();
         c.run().unwrap();
-        joined(&mut c, 1, g);
-        cast(&mut c, 1, g);
+        join_and_wait(&mut c, 1, g);
+        broadcast(&mut c, 1, g);
         c.kill(1).unwrap();
     }
     c.pass_time(90 * SECOND).unwrap();
@@ -989,7 +989,7 @@ fn mem_09_dead_gossip_pingpong() {
     let mut c = cluster(3, 3);
     let groups: Vec<usize> = (0..6).map(|i| c.group(&format!("p{i}"))).collect();
     groups.iter().for_each(|g| {
-        joined(&mut c, 1, *g);
+        join_and_wait(&mut c, 1, *g);
     });
     // 0 detects the crash before 2 does.
     c.crash(1).unwrap();
@@ -1005,29 +1005,29 @@ fn mem_09_dead_gossip_pingpong() {
             assert!(node.with_published(|p| !p.view.contains(&dead)));
         }
     }
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
 fn mem_10_lost_all_peers() {
     let mut c = cluster(3, 3);
-    let g = routed(&mut c, &[0, 1, 2], 2, 0);
-    joined(&mut c, 0, g);
+    let g = group_routed_by(&mut c, &[0, 1, 2], 2, 0);
+    join_and_wait(&mut c, 0, g);
     c.cut(2, 0).unwrap();
     c.cut(2, 1).unwrap();
     c.pass_time(60 * SECOND).unwrap();
     assert_eq!(c.node(2).unwrap().with_published(|p| p.view.len()), 1);
     c.connect(2, 0).unwrap();
     c.connect(2, 1).unwrap();
-    settle(&mut c);
-    cast(&mut c, 2, g);
+    assert_converges(&mut c);
+    broadcast(&mut c, 2, g);
 }
 
 #[test]
 fn mem_12_graceful_leave_reconnects() {
     let mut c = cluster(3, 3);
-    let g = routed(&mut c, &[0, 1, 2], 0, 0);
-    joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1, 2], 0, 0);
+    join_and_wait(&mut c, 1, g);
     c.drain(1).unwrap();
     c.run().unwrap();
     // 1 reconnects to 0 while it is draining.
@@ -1040,9 +1040,9 @@ fn mem_12_graceful_leave_reconnects() {
         assert_eq!(published.view.standing(&peer), Some(Standing::Draining));
         assert!((0..1000).all(|i| published.router(format!("x{i}").as_bytes()) != &peer));
     }
-    cast(&mut c, 1, g);
-    cast(&mut c, 2, g);
-    settle(&mut c);
+    broadcast(&mut c, 1, g);
+    broadcast(&mut c, 2, g);
+    assert_converges(&mut c);
 }
 
 #[test]
@@ -1073,7 +1073,7 @@ fn mem_15_join_dies_during_sync() {
     hold_all(&mut c, 1, 0, false);
     c.start_all([3]).unwrap();
     c.inject(&dead, 0, claim).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     for place in [0, 1, 3] {
         let node = c.node(place).unwrap();
         assert!(node.with_published(|p| !p.view.contains(&dead)));
@@ -1086,17 +1086,17 @@ fn mem_16_wall_clock_jump() {
     // Nodes receive monotonic time and never read the wall clock. Even if the caller passes a time that goes
     // backwards, the state must not change.
     let mut c = cluster(3, 3);
-    let g = routed(&mut c, &[0, 1, 2], 0, 0);
-    joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1, 2], 0, 0);
+    join_and_wait(&mut c, 1, g);
     c.pass_time(100 * SECOND).unwrap();
     let node = c.node(0).unwrap();
     let before = node.rows();
-    node.handle_timeout(&mut Nowhere, Duration::from_secs(50));
-    node.handle_timeout(&mut Nowhere, Duration::ZERO);
+    node.handle_timeout(&mut NullWire, Duration::from_secs(50));
+    node.handle_timeout(&mut NullWire, Duration::ZERO);
     assert_eq!(node.rows(), before);
     c.pass_time(10 * c.settings().heartbeat_interval).unwrap();
     assert!(c.is_ready());
-    settle(&mut c);
+    assert_converges(&mut c);
 }
 
 #[test]
@@ -1158,8 +1158,8 @@ fn bc_04_topic_map_leak() {
 #[test]
 fn bc_08_unsub_lost_leaves_stale_interest() {
     let mut c = cluster(2, 2);
-    let g = routed(&mut c, &[0, 1], 0, 0);
-    let member = joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1], 0, 0);
+    let member = join_and_wait(&mut c, 1, g);
     c.leave(1, g, member).unwrap();
     c.pass_time(29 * SECOND).unwrap();
     // The retraction stays unacknowledged: first the retraction is delayed, then its acknowledgements are.
@@ -1177,7 +1177,7 @@ fn bc_08_unsub_lost_leaves_stale_interest() {
     assert_eq!(c.node(1).unwrap().counts().claims, 0);
     let source = c.peer(1);
     late.into_iter().for_each(|message| c.inject(&source, 0, message).unwrap());
-    settle(&mut c);
+    assert_converges(&mut c);
     assert!(!has_row(&c, 0, g, 1));
 }
 
@@ -1219,8 +1219,8 @@ fn bc_09_mass_resubscribe_after_outage() {
 #[test]
 fn bc_20_stale_full_transfer() {
     let mut c = cluster(3, 2);
-    let g = moving(&mut c, (&[0, 1], 0), (&[0, 1, 2], 2));
-    joined(&mut c, 1, g);
+    let g = moving_group(&mut c, (&[0, 1], 0), (&[0, 1, 2], 2));
+    join_and_wait(&mut c, 1, g);
     c.start_all([2]).unwrap();
     c.hold(1, 2, Lane::Bulk, true);
     c.run().unwrap();
@@ -1240,8 +1240,8 @@ fn bc_20_stale_full_transfer() {
 #[test]
 fn bc_21_update_visible_gap() {
     let mut c = cluster(2, 2);
-    let g = routed(&mut c, &[0, 1], 0, 0);
-    joined(&mut c, 1, g);
+    let g = group_routed_by(&mut c, &[0, 1], 0, 0);
+    join_and_wait(&mut c, 1, g);
     let (name, source, now) = (c.group_name(g).clone(), c.peer(1), c.now());
     let (router, other) = (c.node(0).unwrap(), c.node(1).unwrap());
     let hash = other.with_published(|p| p.sender_hash());
@@ -1256,7 +1256,7 @@ fn bc_21_update_visible_gap() {
         }
         for version in 1..20_000 {
             let claims = vec![(name.clone(), (1 << 32) + version)];
-            router.handle_message(&source, Message::Claims { call: version, claims }, &mut Nowhere, now);
+            router.handle_message(&source, Message::Claims { call: version, claims }, &mut NullWire, now);
         }
     });
 }
@@ -1265,20 +1265,20 @@ fn bc_21_update_visible_gap() {
 fn bc_27_no_merge_after_split() {
     let mut c = cluster(2, 2);
     let (g, h) = (c.group("g"), c.group("h"));
-    joined(&mut c, 0, g);
-    joined(&mut c, 1, g);
+    join_and_wait(&mut c, 0, g);
+    join_and_wait(&mut c, 1, g);
     c.cut(0, 1).unwrap();
     c.run().unwrap();
     for place in 0..2 {
-        joined(&mut c, place, g);
-        joined(&mut c, place, h);
+        join_and_wait(&mut c, place, g);
+        join_and_wait(&mut c, place, h);
     }
     c.pass_time(40 * SECOND).unwrap();
     c.connect(0, 1).unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
     let seen = c.tally().seen;
-    cast(&mut c, 0, g);
-    cast(&mut c, 1, h);
+    broadcast(&mut c, 0, g);
+    broadcast(&mut c, 1, h);
     assert_eq!(c.tally().seen - seen, 6, "members of both sides must receive the broadcasts");
 }
 
@@ -1303,11 +1303,11 @@ fn tr_06_swap_two_fields() {
         let other = c.peer(1);
         for round in 0..sized(200, 2_000) {
             let now = c.now();
-            node.handle_peer_down(&other, &mut Nowhere, now);
+            node.handle_peer_down(&other, &mut NullWire, now);
             let peer = Peer::new(NodeId::new(format!("x{}", round % 3)).unwrap(), Incarnation::MIN);
-            node.handle_peer_up(peer.clone(), &mut Nowhere, now);
-            node.handle_peer_up(other.clone(), &mut Nowhere, now);
-            node.handle_peer_down(&peer, &mut Nowhere, now);
+            node.handle_peer_up(peer.clone(), &mut NullWire, now);
+            node.handle_peer_up(other.clone(), &mut NullWire, now);
+            node.handle_peer_down(&peer, &mut NullWire, now);
             while node.poll_effect().is_some() {}
         }
         done.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -1323,20 +1323,20 @@ fn found_1_one_slow_broadcast_bounds_how_far_the_numbers_run_ahead() {
     let mut c = Cluster::new(2, 0, narrow);
     c.start_all(0..2).unwrap();
     c.run().unwrap();
-    let (slow, own) = (routed(&mut c, &[0, 1], 1, 0), routed(&mut c, &[0, 1], 0, 0));
-    joined(&mut c, 1, slow);
+    let (slow, own) = (group_routed_by(&mut c, &[0, 1], 1, 0), group_routed_by(&mut c, &[0, 1], 0, 0));
+    join_and_wait(&mut c, 1, slow);
     c.cast(0, slow, CastKind::All).unwrap().expect("the send window has capacity");
     // These complete immediately, because the origin routes the group and it has no holders.
     let settled = (0..20).take_while(|_| c.cast(0, own, CastKind::All).unwrap().is_some()).count();
     assert_eq!(settled, 3, "the range must be limited to half the window");
     assert_eq!(c.cast(0, slow, CastKind::All).unwrap(), None, "the send window must be full");
-    cast_when_there_is_room(&mut c, 0, slow);
-    settle(&mut c);
+    run_then_broadcast(&mut c, 0, slow);
+    assert_converges(&mut c);
 }
 
-fn cast_when_there_is_room(c: &mut Cluster, place: usize, group: usize) {
+fn run_then_broadcast(c: &mut Cluster, place: usize, group: usize) {
     c.run().unwrap();
-    cast(c, place, group);
+    broadcast(c, place, group);
 }
 
 /// A send that fails on a link not yet reported down must not complete a flood before the remaining peers
@@ -1348,16 +1348,16 @@ fn found_2_a_dead_link_does_not_end_a_flood() {
     c.settle(2).unwrap();
     c.connect(1, 2).unwrap();
     c.hold(0, 1, Lane::Control, true);
-    let g = routed(&mut c, &[1, 2], 2, 0);
+    let g = group_routed_by(&mut c, &[1, 2], 2, 0);
     c.run().unwrap();
-    joined(&mut c, 2, g);
+    join_and_wait(&mut c, 2, g);
     assert_eq!(status(&c, 1), Status::Rebalancing, "the round must wait for 0");
     // 0 restarts and connects to 1, which still considers the old incarnation connected.
     c.crash(0).unwrap();
     c.start(0).unwrap();
     c.tell_up(0, 1).unwrap();
-    cast(&mut c, 1, g);
+    broadcast(&mut c, 1, g);
     assert_eq!(c.tally().seen, 1);
     c.heal().unwrap();
-    settle(&mut c);
+    assert_converges(&mut c);
 }

@@ -21,7 +21,7 @@ pub(crate) mod survive;
 
 use std::time::Instant;
 
-use self::history::{Call, is_linearizable, is_recent};
+use self::history::{Call, has_no_stale_read, is_linearizable};
 use self::run::{Faults, Report, Run, execute, strong};
 use self::survive::survive;
 use muster_router::cache::replica::Rules;
@@ -53,7 +53,7 @@ fn seeds(count: u64) -> Vec<u64> {
 
 /// Runs the seeds and asserts that `judge` accepts every history. Returns the summed report and the number of
 /// operations.
-fn judge(
+fn check_histories(
     name: &str,
     what: &str,
     (runs, operations): (u64, usize),
@@ -74,21 +74,22 @@ fn judge(
         count += report.operations();
         total.add(&report);
     }
-    let Report { acknowledged, read, doubts, refused, crashes, cuts, freezes, copies, .. } = total;
+    let Report { acknowledged, read, in_doubt, refused, crashes, cuts, pauses, replicas_compared, .. } =
+        total;
     println!(
         "{what}: {histories} histories, {count} operations, {} violations; {acknowledged} writes \
-         acknowledged, {read} reads, {doubts} in doubt, {refused} refused; {crashes} crashes, {cuts} cuts, \
-         {freezes} pauses; {copies} replicas equal to their primary's at the end; {:.1?}",
+         acknowledged, {read} reads, {in_doubt} in doubt, {refused} refused; {crashes} crashes, {cuts} cuts, \
+         {pauses} pauses; {replicas_compared} replicas equal to their primary's at the end; {:.1?}",
         violations.len(),
         began.elapsed()
     );
     assert!(violations.is_empty(), "{}", violations[0]);
-    assert!(copies > 0, "no replica was compared");
+    assert!(replicas_compared > 0, "no replica was compared");
     (total, count)
 }
 
 /// True unless a single seed is replayed. Assertions on totals apply only to a full sweep.
-fn is_whole_run() -> bool {
+fn is_full_sweep() -> bool {
     number("MUSTER_LINEAR_SEED").is_none()
 }
 
@@ -96,14 +97,14 @@ fn is_whole_run() -> bool {
 fn strong_histories_are_linearizable_per_key() {
     let prepare = |seed, operations| strong(seed, operations, Rules::all());
     let name = "strong_histories_are_linearizable_per_key";
-    let (total, count) = judge(name, "strong", STRONG, prepare, is_linearizable);
-    if is_whole_run() {
+    let (total, count) = check_histories(name, "strong", STRONG, prepare, is_linearizable);
+    if is_full_sweep() {
         let enough = cfg!(debug_assertions) || count >= 100_000;
         assert!(
             enough && total.acknowledged > count / 6 && total.read > count / 4,
             "too few operations succeeded"
         );
-        assert!(total.crashes > 0 && total.cuts > 0 && total.freezes > 0 && total.doubts > 0);
+        assert!(total.crashes > 0 && total.cuts > 0 && total.pauses > 0 && total.in_doubt > 0);
     }
 }
 
@@ -123,8 +124,8 @@ fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
          sees it or a later one; reads that overlap a write may see either value, in any order"
     );
     let name = "a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began";
-    let (total, count) = judge(name, "sync and quorum", SYNC, prepare, is_recent);
-    if is_whole_run() {
+    let (total, count) = check_histories(name, "sync and quorum", SYNC, prepare, has_no_stale_read);
+    if is_full_sweep() {
         assert!(total.acknowledged > count / 6 && total.read > count / 4 && total.crashes > 0);
     }
 }
@@ -141,7 +142,7 @@ fn strong_writes_survive_replicas_minus_1_crashes_at_a_time_with_re_replication_
             acknowledged += survival.acknowledged;
             read += survival.read;
             crashes += survival.crashes;
-            fewest = fewest.min(survival.deaths.len());
+            fewest = fewest.min(survival.crashes_by_node.len());
             lost.extend(survival.lost.iter().map(|lost| format!("seed {seed}: {lost}")));
         }
         println!(

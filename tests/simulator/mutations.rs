@@ -31,7 +31,7 @@ use crate::runner::{Seeded, number, sized};
 const RUNS: u64 = sized(40, 3_000);
 
 /// A seed that is known to catch each routing mutation.
-const FOUND: &[(Mutation, u64)] = &[
+const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::NoPrepareGrow, 158),
     (Mutation::NoPrepareShrink, 89),
     (Mutation::UnreadySenderTrusted, 221),
@@ -60,7 +60,7 @@ const FOUND: &[(Mutation, u64)] = &[
 ];
 
 /// A seed that is known to catch each link mutation, in a run with link layers.
-const FOUND_IN_LINKS: &[(LinkMutation, u64)] = &[
+const KNOWN_LINK_SEEDS: &[(LinkMutation, u64)] = &[
     (LinkMutation::TakesUnreported, 1),
     (LinkMutation::WritesUntold, 1),
     (LinkMutation::WritesNothingAgain, 1),
@@ -78,8 +78,8 @@ fn every_broken_rule_is_caught() {
     let mutations = Mutation::ALL.iter().filter(|mutation| **mutation != Mutation::NoSecondLook);
     catch_all("routing", mutations, |mutation| {
         let options = |seed, rules| Options::of_seed(seed).rules(rules);
-        let seeds = seeds(FOUND, mutation, 1, RUNS);
-        by_hand(mutation).or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
+        let seeds = seeds(KNOWN_SEEDS, mutation, 1, RUNS);
+        by_script(mutation).or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
     });
 }
 
@@ -87,7 +87,7 @@ fn every_broken_rule_is_caught() {
 fn every_broken_rule_of_the_link_layer_is_caught() {
     catch_all("link", LinkMutation::ALL, |mutation| {
         let options = |seed, rules| Options::of_seed(seed).links(rules);
-        let seeds = seeds(FOUND_IN_LINKS, mutation, 1, RUNS);
+        let seeds = seeds(KNOWN_LINK_SEEDS, mutation, 1, RUNS);
         by_seed(seeds, options, LinkRules::broken(mutation), LinkRules::all())
     });
 }
@@ -171,21 +171,21 @@ fn by_seed<O: Seeded, R: Copy>(
 
 /// Runs the mutation's scripted schedule, if it has one, and describes the violation. The same schedule must
 /// pass without the mutation.
-fn by_hand(mutation: Mutation) -> Option<String> {
+fn by_script(mutation: Mutation) -> Option<String> {
     type Script = fn(&mut Cluster) -> Result<(), Violation>;
     let (script, places, running): (Script, _, _) = match mutation {
-        Mutation::NamesOnlyHash => (reborn_under_its_name, 3, 3),
+        Mutation::NamesOnlyHash => (restart_under_same_name, 3, 3),
         Mutation::OldRoundApplied => (late_snapshot, 4, 2),
         Mutation::DeleteInsteadOfTombstone | Mutation::ClaimAlwaysWins => (late_claim, 2, 2),
         Mutation::StaleLeavingAck => (late_leaving_ack, 3, 2),
         Mutation::CommitOnFirstAck => (second_ack_missing, 4, 3),
-        Mutation::DrainOutsideHash => (one_has_not_moved_its_groups, 3, 3),
+        Mutation::DrainOutsideHash => (source_lags_behind_drain, 3, 3),
         Mutation::SnapshotKeepsOlder => (row_older_than_a_snapshot, 4, 3),
         Mutation::RepairsIgnored => (lost_row, 2, 2),
-        Mutation::LateClaimForgotten => (claim_lands_after_its_time, 2, 2),
+        Mutation::LateClaimForgotten => (claim_applied_after_timeout, 2, 2),
         Mutation::StaleClaimAck => (late_claim_ack, 2, 2),
         Mutation::TombstoneDroppedEarly => (long_snapshot, 3, 2),
-        Mutation::ClaimWinsEqual => (claim_comes_twice, 3, 2),
+        Mutation::ClaimWinsEqual => (duplicate_claim, 3, 2),
         _ => return None,
     };
     let play = |rules| {
@@ -213,12 +213,12 @@ fn cluster(places: usize, running: usize, rules: Rules) -> Result<Cluster, Viola
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a group with the given routers. `before` and `after` each give a ring's nodes and the router.
-fn routed(c: &mut Cluster, before: (&[usize], usize), after: (&[usize], usize)) -> usize {
-    routed_all(c, before, after, 1)[0]
+fn group_with_routers(c: &mut Cluster, before: (&[usize], usize), after: (&[usize], usize)) -> usize {
+    groups_with_routers(c, before, after, 1)[0]
 }
 
-/// Like [`routed`], but returns `count` groups.
-fn routed_all(
+/// Like [`group_with_routers`], but returns `count` groups.
+fn groups_with_routers(
     c: &mut Cluster,
     before: (&[usize], usize),
     after: (&[usize], usize),
@@ -235,8 +235,8 @@ fn routed_all(
 }
 
 /// Node 2 restarts. Node 0 sees the new incarnation, while the router, 1, still has the old one in its view.
-fn reborn_under_its_name(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1, 2], 1), (&[0, 1, 2], 1));
+fn restart_under_same_name(c: &mut Cluster) -> Result<(), Violation> {
+    let g = group_with_routers(c, (&[0, 1, 2], 1), (&[0, 1, 2], 1));
     c.crash(2)?;
     c.start(2)?;
     c.settle(2)?;
@@ -255,7 +255,7 @@ fn reborn_under_its_name(c: &mut Cluster) -> Result<(), Violation> {
 
 /// A snapshot is delivered again, long after a later round and the retraction of its group.
 fn late_snapshot(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1, 2, 3], 2));
     let member = c.join(1, g)?.unwrap();
     c.run()?;
     c.start(2)?;
@@ -282,7 +282,7 @@ fn late_snapshot(c: &mut Cluster) -> Result<(), Violation> {
 
 /// A claim is delivered again after its group has been retracted.
 fn late_claim(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1], 0));
     c.hold(1, 0, Lane::Control, true);
     let member = c.join(1, g)?.unwrap();
     c.run()?;
@@ -300,7 +300,7 @@ fn late_claim(c: &mut Cluster) -> Result<(), Violation> {
 /// Node 0 begins a round, cancels it and begins another. The acknowledgement of the first round then arrives
 /// from 1, which is `Ready` again and has not seen the second round.
 fn late_leaving_ack(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1], 1), (&[0, 1, 2], 2));
+    let g = group_with_routers(c, (&[0, 1], 1), (&[0, 1, 2], 2));
     c.start(2)?;
     c.settle(2)?;
     c.tell_up(0, 2)?;
@@ -315,7 +315,7 @@ fn late_leaving_ack(c: &mut Cluster) -> Result<(), Violation> {
     c.connect(0, 2)?;
     c.deliver(1, 0, Lane::Control)?;
     c.join(0, g)?;
-    between(c, 0, 2)?;
+    exchange(c, 0, 2)?;
     c.cast(1, g, CastKind::All)?;
     c.run()?;
     c.judge()?;
@@ -325,7 +325,7 @@ fn late_leaving_ack(c: &mut Cluster) -> Result<(), Violation> {
 }
 
 /// Runs `a` and `b` and delivers the messages between them, but no others.
-fn between(c: &mut Cluster, a: usize, b: usize) -> Result<(), Violation> {
+fn exchange(c: &mut Cluster, a: usize, b: usize) -> Result<(), Violation> {
     let (x, y) = (a as Place, b as Place);
     for _ in 0..20 {
         for step in [Step::Work(x), Step::Work(y), Step::Send(x, y), Step::Send(y, x)] {
@@ -342,13 +342,13 @@ fn between(c: &mut Cluster, a: usize, b: usize) -> Result<(), Violation> {
 /// Node 0 connects to 3 and begins a round, which 2 acknowledges and 1 has not seen. A member then joins at
 /// 0.
 fn second_ack_missing(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1, 2], 1), (&[0, 1, 2, 3], 3));
+    let g = group_with_routers(c, (&[0, 1, 2], 1), (&[0, 1, 2, 3], 3));
     c.start(3)?;
     c.settle(3)?;
     c.connect(0, 3)?;
-    between(c, 0, 2)?;
+    exchange(c, 0, 2)?;
     c.join(0, g)?;
-    between(c, 0, 3)?;
+    exchange(c, 0, 3)?;
     c.cast(1, g, CastKind::All)?;
     c.run()?;
     c.judge()?;
@@ -359,8 +359,8 @@ fn second_ack_missing(c: &mut Cluster) -> Result<(), Violation> {
 
 /// Node 0 drains, and 0 and 1 commit the new view. Node 2 holds a group that moves from 0 to 1, but has not
 /// committed, because its `Leaving` to 0 is delayed.
-fn one_has_not_moved_its_groups(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1, 2], 0), (&[1, 2], 1));
+fn source_lags_behind_drain(c: &mut Cluster) -> Result<(), Violation> {
+    let g = group_with_routers(c, (&[0, 1, 2], 0), (&[1, 2], 1));
     c.join(2, g)?;
     c.run()?;
     c.drain(0)?;
@@ -381,7 +381,7 @@ fn one_has_not_moved_its_groups(c: &mut Cluster) -> Result<(), Violation> {
     ));
     c.deliver(2, 0, Lane::Control)?;
     c.hold(2, 0, Lane::Control, true);
-    between(c, 0, 1)?;
+    exchange(c, 0, 1)?;
     c.cast(0, g, CastKind::All)?;
     c.hold(2, 0, Lane::Control, false);
     c.run()?;
@@ -392,8 +392,8 @@ fn one_has_not_moved_its_groups(c: &mut Cluster) -> Result<(), Violation> {
 /// While a transfer from 1 to 0 is outstanding, `g` moves from 0 to 3, is vacated and moves back. Only a
 /// snapshot can remove the stale row at 0, because the check precedes the first heartbeat.
 fn row_older_than_a_snapshot(c: &mut Cluster) -> Result<(), Violation> {
-    let owed = routed(c, (&[0, 1, 2], 2), (&[0, 1], 0));
-    let g = routed(c, (&[0, 1], 0), (&[0, 1, 3], 3));
+    let owed = group_with_routers(c, (&[0, 1, 2], 2), (&[0, 1], 0));
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1, 3], 3));
     c.join(1, owed)?;
     c.run()?;
     c.kill(2)?;
@@ -416,7 +416,7 @@ fn row_older_than_a_snapshot(c: &mut Cluster) -> Result<(), Violation> {
 
 /// A forged retraction removes a row, which no known fault does. Anti-entropy must restore it.
 fn lost_row(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1], 0));
     c.join(1, g)?;
     c.run()?;
     let (group, source, version, _) = c.node(0).unwrap().rows().remove(0);
@@ -428,8 +428,8 @@ fn lost_row(c: &mut Cluster) -> Result<(), Violation> {
 
 /// The router applies a claim, but the join times out before the acknowledgement arrives. The check precedes
 /// the first heartbeat, whose digest would lead to a repair.
-fn claim_lands_after_its_time(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
+fn claim_applied_after_timeout(c: &mut Cluster) -> Result<(), Violation> {
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1], 0));
     c.hold(0, 1, Lane::Control, true);
     c.join(1, g)?;
     c.pass_time(4 * SECOND)?;
@@ -441,7 +441,7 @@ fn claim_lands_after_its_time(c: &mut Cluster) -> Result<(), Violation> {
 
 /// The acknowledgement of a claim that timed out and was retracted arrives while the next claim is in flight.
 fn late_claim_ack(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1], 0), (&[0, 1], 0));
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1], 0));
     c.hold(0, 1, Lane::Control, true);
     c.join(1, g)?;
     c.pass_time(4 * SECOND)?;
@@ -461,7 +461,7 @@ fn late_claim_ack(c: &mut Cluster) -> Result<(), Violation> {
 /// A slow link delivers one chunk of a snapshot every two seconds. The group in the last chunk is retracted
 /// after the first chunk arrives, so its tombstone must outlast the TTL.
 fn long_snapshot(c: &mut Cluster) -> Result<(), Violation> {
-    let groups = routed_all(c, (&[0, 1], 0), (&[0, 1, 2], 2), 24);
+    let groups = groups_with_routers(c, (&[0, 1], 0), (&[0, 1, 2], 2), 24);
     let mut last = None;
     for group in &groups {
         let member = c.join(1, *group)?.unwrap();
@@ -488,8 +488,8 @@ fn long_snapshot(c: &mut Cluster) -> Result<(), Violation> {
 
 /// A group moves to another router, and the old router replaces its row with a tombstone. The group is
 /// vacated, the original claim is delivered again, and the new router crashes.
-fn claim_comes_twice(c: &mut Cluster) -> Result<(), Violation> {
-    let g = routed(c, (&[0, 1], 0), (&[0, 1, 2], 2));
+fn duplicate_claim(c: &mut Cluster) -> Result<(), Violation> {
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1, 2], 2));
     c.hold(1, 0, Lane::Control, true);
     let member = c.join(1, g)?.unwrap();
     c.run()?;

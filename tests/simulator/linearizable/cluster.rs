@@ -39,21 +39,21 @@ impl Random {
     }
 }
 
-/// An event scheduled for the node `at`. `link` and `life` identify stale events, which are ignored.
+/// An event scheduled for the node `at`. `link` and `incarnation` identify stale events, which are ignored.
 #[derive(Debug)]
 enum Event {
     LinkDown { at: usize, peer: Peer, link: u64 },
     LinkUp { at: usize, peer: Peer, link: u64 },
-    View { at: usize, life: u64 },
-    Wake { at: usize, life: u64 },
-    Resume { at: usize, life: u64 },
+    View { at: usize, incarnation: u64 },
+    Wake { at: usize, incarnation: u64 },
+    Resume { at: usize, incarnation: u64 },
 }
 
 /// A running node and its environment.
 #[derive(Debug)]
-struct Place {
+struct Host {
     node: CacheNode,
-    life: u64,
+    incarnation: u64,
     /// The id of each link that this node considers up.
     links: BTreeMap<Peer, u64>,
     /// The local clock's reading at the simulation time `began`.
@@ -61,17 +61,17 @@ struct Place {
     began: Duration,
     /// The local clock's speed, in thousandths of the simulation's.
     rate: u64,
-    frozen_until: Option<Duration>,
+    paused_until: Option<Duration>,
     /// Messages that arrived during a pause. The node reads them on resuming, even if the link has broken
     /// since.
-    door: Vec<(Peer, (usize, usize, bool), Flying)>,
+    paused_inbox: Vec<(Peer, (usize, usize, bool), Packet)>,
     settled: bool,
     wake_at: Option<Duration>,
 }
 
 /// An encoded message in flight, which arrives at the time `at`.
 #[derive(Debug)]
-struct Flying {
+struct Packet {
     at: Duration,
     link: u64,
     bytes: Vec<u8>,
@@ -79,7 +79,7 @@ struct Flying {
 
 /// A completed operation.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct Completion {
     pub(crate) ticket: u64,
     pub(crate) result: Result<Reply, CacheError>,
 }
@@ -88,26 +88,26 @@ pub(crate) struct Cluster {
     pub(crate) now: Duration,
     config: Arc<CacheConfig>,
     rules: Rules,
-    places: Vec<Option<Place>>,
-    lives: Vec<u64>,
+    hosts: Vec<Option<Host>>,
+    incarnations: Vec<u64>,
     pub(crate) cut: BTreeSet<(usize, usize)>,
     /// The id of each link that is up or coming up, by its ends in ascending order.
     links: BTreeMap<(usize, usize), u64>,
     last_link: u64,
     /// The messages in flight, by sender, receiver and whether the lane is the bulk lane.
-    flying: BTreeMap<(usize, usize, bool), VecDeque<Flying>>,
+    in_flight: BTreeMap<(usize, usize, bool), VecDeque<Packet>>,
     events: BTreeMap<(Duration, u64), Event>,
     last_event: u64,
     pub(crate) random: Random,
-    ended: Vec<Ended>,
+    completions: Vec<Completion>,
     /// The node that served each partition in each epoch. Outside `Strong` mode, both sides of a split can
     /// use the same epoch counter, so the key then includes the epoch's primary.
     served: BTreeMap<(PartitionId, u64, Option<Peer>), Peer>,
     /// The first ten cases in which two nodes served a partition in one epoch.
-    pub(crate) rivals: Vec<String>,
+    pub(crate) dual_primaries: Vec<String>,
     pub(crate) messages: u64,
     /// The number of steps since time last advanced, which detects a livelock.
-    stuck: u64,
+    steps_at_this_time: u64,
 }
 
 impl Cluster {
@@ -117,40 +117,40 @@ impl Cluster {
             now: Duration::ZERO,
             config: Arc::new(config),
             rules,
-            places: (0..count).map(|_| None).collect(),
-            lives: vec![0; count],
+            hosts: (0..count).map(|_| None).collect(),
+            incarnations: vec![0; count],
             cut: BTreeSet::new(),
             links: BTreeMap::new(),
             last_link: 0,
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             events: BTreeMap::new(),
             last_event: 0,
             random: Random::new(seed),
-            ended: Vec::new(),
+            completions: Vec::new(),
             served: BTreeMap::new(),
-            rivals: Vec::new(),
+            dual_primaries: Vec::new(),
             messages: 0,
-            stuck: 0,
+            steps_at_this_time: 0,
         };
         (0..count).for_each(|at| cluster.start(at));
         cluster
     }
 
     fn peer(&self, at: usize) -> Peer {
-        let incarnation = Incarnation::new(self.lives[at]).unwrap();
+        let incarnation = Incarnation::new(self.incarnations[at]).unwrap();
         Peer::new(NodeId::new(format!("n{at}")).unwrap(), incarnation)
     }
 
-    fn place_of(&self, peer: &Peer) -> Option<usize> {
-        (0..self.places.len()).find(|at| self.places[*at].is_some() && self.peer(*at) == *peer)
+    fn index_of(&self, peer: &Peer) -> Option<usize> {
+        (0..self.hosts.len()).find(|at| self.hosts[*at].is_some() && self.peer(*at) == *peer)
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.places.len()
+        self.hosts.len()
     }
 
     pub(crate) fn is_alive(&self, at: usize) -> bool {
-        self.places[at].is_some()
+        self.hosts[at].is_some()
     }
 
     fn after(&mut self, delay: Duration, event: Event) {
@@ -161,27 +161,27 @@ impl Cluster {
     // Faults.
 
     pub(crate) fn start(&mut self, at: usize) {
-        self.lives[at] += 1;
-        let (life, offset) = (self.lives[at], self.random.millis(100_000));
+        self.incarnations[at] += 1;
+        let (incarnation, offset) = (self.incarnations[at], self.random.millis(100_000));
         let seed = self.random.below(u64::MAX);
         let node = CacheNode::new(self.peer(at), self.config.clone(), Shard::ALL, seed, offset)
             .with_rules(self.rules);
         let rate = 970 + self.random.below(61);
-        self.places[at] = Some(Place {
+        self.hosts[at] = Some(Host {
             node,
-            life,
+            incarnation,
             links: BTreeMap::new(),
             offset,
             began: self.now,
             rate,
-            frozen_until: None,
-            door: Vec::new(),
+            paused_until: None,
+            paused_inbox: Vec::new(),
             settled: false,
             wake_at: None,
         });
         let delay = Duration::from_millis(400) + self.random.millis(300);
-        self.after(delay, Event::View { at, life });
-        self.follow(at);
+        self.after(delay, Event::View { at, incarnation });
+        self.run_effects(at);
         self.link_all();
     }
 
@@ -190,16 +190,16 @@ impl Cluster {
         for other in 0..self.count() {
             self.break_link(at, other);
         }
-        self.places[at] = None;
+        self.hosts[at] = None;
     }
 
     /// Pauses a node's process for `time`. Its clock keeps running.
-    pub(crate) fn freeze(&mut self, at: usize, time: Duration) {
+    pub(crate) fn pause(&mut self, at: usize, time: Duration) {
         let until = self.now + time;
-        let Some(place) = &mut self.places[at] else { return };
-        place.frozen_until = Some(until);
-        let life = place.life;
-        self.after(time, Event::Resume { at, life });
+        let Some(host) = &mut self.hosts[at] else { return };
+        host.paused_until = Some(until);
+        let incarnation = host.incarnation;
+        self.after(time, Event::Resume { at, incarnation });
     }
 
     pub(crate) fn set_cut(&mut self, cut: BTreeSet<(usize, usize)>) {
@@ -215,7 +215,7 @@ impl Cluster {
         let Some(link) = self.links.remove(&(a.min(b), a.max(b))) else { return };
         for (at, other) in [(a, b), (b, a)] {
             for bulk in [false, true] {
-                self.flying.remove(&(at, other, bulk));
+                self.in_flight.remove(&(at, other, bulk));
             }
             let delay = match self.random.below(3) {
                 0 => Duration::from_millis(1),
@@ -260,52 +260,52 @@ impl Cluster {
         ticket: u64,
         key: i64,
         operation: Operation,
-        patience: Duration,
+        timeout: Duration,
     ) -> bool {
         let partition = self.partition_of(key);
         let now = self.now;
         let config = self.config.clone();
-        let Some(place) = self.places[at].as_mut().filter(|place| place.frozen_until.is_none()) else {
+        let Some(host) = self.hosts[at].as_mut().filter(|host| host.paused_until.is_none()) else {
             return false;
         };
-        let local = place.local(now);
-        let options = Options { deadline: local + patience, ..Options::of(&config, local) };
-        place.node.operate(ticket, partition, operation, options, local);
-        self.follow(at);
+        let local = host.local(now);
+        let options = Options { deadline: local + timeout, ..Options::of(&config, local) };
+        host.node.operate(ticket, partition, operation, options, local);
+        self.run_effects(at);
         true
     }
 
-    pub(crate) fn take_ended(&mut self) -> Vec<Ended> {
-        std::mem::take(&mut self.ended)
+    pub(crate) fn take_completions(&mut self) -> Vec<Completion> {
+        std::mem::take(&mut self.completions)
     }
 
     /// True if every live node reports that all partitions have all their owners.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.places.iter().flatten().all(|place| place.node.readiness().is_ready())
+    pub(crate) fn is_fully_replicated(&self) -> bool {
+        self.hosts.iter().flatten().all(|host| host.node.readiness().is_ready())
     }
 
     /// Returns the live owners of the key's partition in its newest epoch, in order: the primary comes first.
     pub(crate) fn owners(&self, key: i64) -> Vec<usize> {
         let partition = self.partition_of(key);
-        let statuses = self.places.iter().flatten().map(|place| place.node.status(partition));
+        let statuses = self.hosts.iter().flatten().map(|host| host.node.status(partition));
         let newest = statuses.max_by(|a, b| a.epoch.cmp(&b.epoch));
         let owners = newest.map(|status| status.owners).unwrap_or_default();
-        owners.iter().filter_map(|owner| self.place_of(owner)).collect()
+        owners.iter().filter_map(|owner| self.index_of(owner)).collect()
     }
 
     /// True if any node is paused.
-    pub(crate) fn has_frozen(&self) -> bool {
-        self.places.iter().flatten().any(|place| place.frozen_until.is_some())
+    pub(crate) fn has_paused(&self) -> bool {
+        self.hosts.iter().flatten().any(|host| host.paused_until.is_some())
     }
 
     /// Formats each node's readiness and the status of the partitions that it reports missing.
     pub(crate) fn describe(&self) -> String {
         let mut text = String::new();
-        for place in self.places.iter().flatten() {
-            let readiness = place.node.readiness();
-            text += &format!("{}: {readiness:?}\n", place.node.me());
+        for host in self.hosts.iter().flatten() {
+            let readiness = host.node.readiness();
+            text += &format!("{}: {readiness:?}\n", host.node.me());
             for partition in readiness.missing {
-                text += &format!("    {:?}\n", place.node.status(partition));
+                text += &format!("    {:?}\n", host.node.status(partition));
             }
         }
         text
@@ -315,18 +315,21 @@ impl Cluster {
 
     /// Runs until an operation completes or the time reaches `end`.
     pub(crate) fn run_until(&mut self, end: Duration) {
-        while self.ended.is_empty() {
-            let arrival =
-                self.flying.iter().filter_map(|(key, lane)| lane.front().map(|first| (first.at, *key))).min();
+        while self.completions.is_empty() {
+            let arrival = self
+                .in_flight
+                .iter()
+                .filter_map(|(key, lane)| lane.front().map(|first| (first.at, *key)))
+                .min();
             let event = self.events.keys().next().copied();
             let next = arrival.map(|(at, _)| at).into_iter().chain(event.map(|(at, _)| at)).min();
             let Some(next) = next.filter(|next| *next <= end) else {
                 self.now = self.now.max(end);
                 return;
             };
-            self.stuck = if next > self.now { 0 } else { self.stuck + 1 };
+            self.steps_at_this_time = if next > self.now { 0 } else { self.steps_at_this_time + 1 };
             assert!(
-                self.stuck < 100_000,
+                self.steps_at_this_time < 100_000,
                 "livelock, time does not advance: {:?}, {:?}",
                 event.map(|key| &self.events[&key]),
                 arrival
@@ -337,7 +340,7 @@ impl Cluster {
                 Some((at, key)) if event.is_none_or(|(when, _)| at < when) => self.arrive(key),
                 _ => {
                     if let Some(event) = event.and_then(|key| self.events.remove(&key)) {
-                        self.happen(event);
+                        self.handle_event(event);
                     }
                 }
             }
@@ -346,149 +349,149 @@ impl Cluster {
 
     fn arrive(&mut self, key: (usize, usize, bool)) {
         let (from, to, _) = key;
-        let Some(flying) = self.flying.get_mut(&key).and_then(VecDeque::pop_front) else { return };
+        let Some(packet) = self.in_flight.get_mut(&key).and_then(VecDeque::pop_front) else { return };
         let (sender, now) = (self.peer(from), self.now);
-        let Some(place) = &mut self.places[to] else { return };
-        if place.frozen_until.is_some() {
-            place.door.push((sender, key, flying));
+        let Some(host) = &mut self.hosts[to] else { return };
+        if host.paused_until.is_some() {
+            host.paused_inbox.push((sender, key, packet));
             return;
         }
-        if place.links.get(&sender) != Some(&flying.link) {
-            if self.links.get(&(from.min(to), from.max(to))) == Some(&flying.link) {
+        if host.links.get(&sender) != Some(&packet.link) {
+            if self.links.get(&(from.min(to), from.max(to))) == Some(&packet.link) {
                 // The receiver has not seen this link come up yet. A live link loses nothing, so retry later.
-                let (lane, soon) = (self.flying.entry(key).or_default(), now + Duration::from_millis(10));
-                lane.push_front(flying);
-                lane.iter_mut().for_each(|flying| flying.at = flying.at.max(soon));
+                let (lane, soon) = (self.in_flight.entry(key).or_default(), now + Duration::from_millis(10));
+                lane.push_front(packet);
+                lane.iter_mut().for_each(|packet| packet.at = packet.at.max(soon));
             }
             return;
         }
-        self.take(to, &sender, &flying);
+        self.receive(to, &sender, &packet);
     }
 
-    fn take(&mut self, at: usize, sender: &Peer, flying: &Flying) {
+    fn receive(&mut self, at: usize, sender: &Peer, packet: &Packet) {
         let now = self.now;
-        let Some(place) = &mut self.places[at] else { return };
-        let local = place.local(now);
+        let Some(host) = &mut self.hosts[at] else { return };
+        let local = host.local(now);
         self.messages += 1;
-        for message in codec::decode(&flying.bytes).unwrap() {
-            place.node.handle_message(sender, message, local);
+        for message in codec::decode(&packet.bytes).unwrap() {
+            host.node.handle_message(sender, message, local);
         }
-        self.follow(at);
+        self.run_effects(at);
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let now = self.now;
         let (Event::LinkDown { at, .. }
         | Event::LinkUp { at, .. }
         | Event::View { at, .. }
         | Event::Wake { at, .. }
         | Event::Resume { at, .. }) = event;
-        let Some(place) = &mut self.places[at] else { return };
-        if let Some(until) = place.frozen_until.filter(|_| !matches!(event, Event::Resume { .. })) {
+        let Some(host) = &mut self.hosts[at] else { return };
+        if let Some(until) = host.paused_until.filter(|_| !matches!(event, Event::Resume { .. })) {
             return self.after(until.saturating_sub(now), event);
         }
-        let local = place.local(now);
+        let local = host.local(now);
         match event {
             Event::LinkDown { peer, link, .. } => {
-                if place.links.get(&peer) != Some(&link) {
+                if host.links.get(&peer) != Some(&link) {
                     return;
                 }
-                place.links.remove(&peer);
-                place.node.handle_peer_down(&peer, local);
-                self.view_soon(at);
+                host.links.remove(&peer);
+                host.node.handle_peer_down(&peer, local);
+                self.schedule_view(at);
             }
             Event::LinkUp { peer, link, .. } => {
                 // Ignore a stale event. If this end still has an older link up, retry until that one is
                 // reported down.
-                if let Some(old) = place.links.get(&peer).copied() {
+                if let Some(old) = host.links.get(&peer).copied() {
                     if old < link {
                         self.after(Duration::from_millis(50), Event::LinkUp { at, peer, link });
                     }
                     return;
                 }
-                let Some(other) = self.place_of(&peer) else { return };
+                let Some(other) = self.index_of(&peer) else { return };
                 if self.links.get(&(at.min(other), at.max(other))) != Some(&link) {
                     return;
                 }
-                let Some(place) = &mut self.places[at] else { return };
-                place.links.insert(peer.clone(), link);
-                place.node.handle_peer_up(&peer, local);
-                self.view_soon(at);
+                let Some(host) = &mut self.hosts[at] else { return };
+                host.links.insert(peer.clone(), link);
+                host.node.handle_peer_up(&peer, local);
+                self.schedule_view(at);
             }
-            Event::View { life, .. } => {
-                if place.life != life {
+            Event::View { incarnation, .. } => {
+                if host.incarnation != incarnation {
                     return;
                 }
-                place.settled |= now >= place.began + Duration::from_millis(400);
-                let mut members: Vec<_> = place.links.keys().cloned().collect();
-                members.push(place.node.me().clone());
+                host.settled |= now >= host.began + Duration::from_millis(400);
+                let mut members: Vec<_> = host.links.keys().cloned().collect();
+                members.push(host.node.me().clone());
                 members.sort();
-                place.node.handle_view(&members, place.settled, local);
+                host.node.handle_view(&members, host.settled, local);
             }
-            Event::Wake { life, .. } => {
-                if place.life != life || place.wake_at.is_none_or(|wake| wake > now) {
+            Event::Wake { incarnation, .. } => {
+                if host.incarnation != incarnation || host.wake_at.is_none_or(|wake| wake > now) {
                     return;
                 }
-                place.wake_at = None;
-                place.node.handle_timeout(local);
+                host.wake_at = None;
+                host.node.handle_timeout(local);
             }
-            Event::Resume { life, .. } => {
-                if place.life != life || place.frozen_until.is_none_or(|until| until > now) {
+            Event::Resume { incarnation, .. } => {
+                if host.incarnation != incarnation || host.paused_until.is_none_or(|until| until > now) {
                     return;
                 }
-                place.frozen_until = None;
-                let links = place.links.clone();
-                let (here, early): (Vec<_>, Vec<_>) = std::mem::take(&mut place.door)
+                host.paused_until = None;
+                let links = host.links.clone();
+                let (here, early): (Vec<_>, Vec<_>) = std::mem::take(&mut host.paused_inbox)
                     .into_iter()
-                    .partition(|(sender, _, flying)| links.get(sender) == Some(&flying.link));
-                here.into_iter().for_each(|(sender, _, flying)| self.take(at, &sender, &flying));
+                    .partition(|(sender, _, packet)| links.get(sender) == Some(&packet.link));
+                here.into_iter().for_each(|(sender, _, packet)| self.receive(at, &sender, &packet));
                 // Requeue the messages of live links that this end has not seen come up yet.
-                for (_, key, flying) in early.into_iter().rev() {
-                    if self.links.get(&(key.0.min(key.1), key.0.max(key.1))) == Some(&flying.link) {
-                        self.flying.entry(key).or_default().push_front(flying);
+                for (_, key, packet) in early.into_iter().rev() {
+                    if self.links.get(&(key.0.min(key.1), key.0.max(key.1))) == Some(&packet.link) {
+                        self.in_flight.entry(key).or_default().push_front(packet);
                     }
                 }
             }
         }
-        self.follow(at);
+        self.run_effects(at);
     }
 
-    fn view_soon(&mut self, at: usize) {
+    fn schedule_view(&mut self, at: usize) {
         let delay = self.random.millis(250);
-        if let Some(place) = &self.places[at] {
-            let life = place.life;
-            self.after(delay, Event::View { at, life });
+        if let Some(host) = &self.hosts[at] {
+            let incarnation = host.incarnation;
+            self.after(delay, Event::View { at, incarnation });
         }
     }
 
     /// Executes a node's effects and schedules its next timeout.
-    fn follow(&mut self, at: usize) {
+    fn run_effects(&mut self, at: usize) {
         loop {
-            let Some(place) = &mut self.places[at] else { return };
-            let Some(effect) = place.node.poll_effect() else { break };
+            let Some(host) = &mut self.hosts[at] else { return };
+            let Some(effect) = host.node.poll_effect() else { break };
             match effect {
                 CacheEffect::Send { to, lane, message } => self.send(at, &to, lane, &message),
-                CacheEffect::Done { ticket, result } => self.ended.push(Ended { ticket, result }),
+                CacheEffect::Done { ticket, result } => self.completions.push(Completion { ticket, result }),
                 CacheEffect::Event(_) | CacheEffect::Changed => {}
             }
         }
-        self.see_who_serves(at);
+        self.record_serving(at);
         let now = self.now;
-        let Some(place) = &mut self.places[at] else { return };
-        let Some(wanted) = place.node.poll_timeout() else { return };
-        let wake = place.global(wanted).max(now);
-        if place.wake_at.is_none_or(|before| wake < before || before < now) {
-            place.wake_at = Some(wake);
-            let life = place.life;
-            self.after(wake - now, Event::Wake { at, life });
+        let Some(host) = &mut self.hosts[at] else { return };
+        let Some(wanted) = host.node.poll_timeout() else { return };
+        let wake = host.global(wanted).max(now);
+        if host.wake_at.is_none_or(|before| wake < before || before < now) {
+            host.wake_at = Some(wake);
+            let incarnation = host.incarnation;
+            self.after(wake - now, Event::Wake { at, incarnation });
         }
     }
 
     fn send(&mut self, from: usize, to: &Peer, lane: Lane, message: &CacheMessage) {
-        let Some(link) = self.places[from].as_ref().and_then(|place| place.links.get(to)).copied() else {
+        let Some(link) = self.hosts[from].as_ref().and_then(|host| host.links.get(to)).copied() else {
             return;
         };
-        let Some(target) = self.place_of(to) else { return };
+        let Some(target) = self.index_of(to) else { return };
         if self.links.get(&(from.min(target), from.max(target))) != Some(&link) {
             // The link has broken, but the sender has not detected that yet.
             return;
@@ -499,56 +502,56 @@ impl Cluster {
         let slow = self.random.one_in(50);
         let mut at = self.now + Duration::from_micros(200) + self.random.millis(if slow { 200 } else { 8 });
         // Allow time for the receiver to see the link come up.
-        if self.places[target].as_ref().is_some_and(|place| !place.links.contains_key(&self.peer(from))) {
+        if self.hosts[target].as_ref().is_some_and(|host| !host.links.contains_key(&self.peer(from))) {
             at += Duration::from_millis(150);
         }
-        let lane = self.flying.entry(key).or_default();
+        let lane = self.in_flight.entry(key).or_default();
         at = at.max(lane.back().map_or(Duration::ZERO, |last| last.at));
-        lane.push_back(Flying { at, link, bytes });
+        lane.push_back(Packet { at, link, bytes });
     }
 
     /// Records the partitions that a node serves, and notes any that another node served in the same epoch.
-    fn see_who_serves(&mut self, at: usize) {
-        let Some(place) = &self.places[at] else { return };
-        let me = place.node.me();
+    fn record_serving(&mut self, at: usize) {
+        let Some(host) = &self.hosts[at] else { return };
+        let me = host.node.me();
         for partition in PartitionId::all(self.config.partitions) {
-            let status = place.node.status(partition);
+            let status = host.node.status(partition);
             let Some(epoch) = status.epoch.filter(|_| status.serving) else { continue };
             // In `Strong` mode, consensus assigns each epoch counter only once.
             let decided = self.config.write_mode == WriteMode::Strong;
             let side = (!decided).then(|| epoch.primary.clone());
             let known = self.served.entry((partition, epoch.counter, side)).or_insert_with(|| me.clone());
-            if known != me && self.rivals.len() < 10 {
-                self.rivals.push(format!("{known} and {me} have both served {partition} in {epoch}"));
+            if known != me && self.dual_primaries.len() < 10 {
+                self.dual_primaries.push(format!("{known} and {me} have both served {partition} in {epoch}"));
             }
         }
     }
 
     /// Checks each node's invariants, and that no two nodes have ever served a partition in one epoch.
     pub(crate) fn check(&self) -> Result<(), String> {
-        self.places.iter().flatten().try_for_each(|place| place.node.check_invariants())?;
-        self.rivals.first().map_or(Ok(()), |rivals| Err(rivals.clone()))
+        self.hosts.iter().flatten().try_for_each(|host| host.node.check_invariants())?;
+        self.dual_primaries.first().map_or(Ok(()), |dual_primaries| Err(dual_primaries.clone()))
     }
 
     /// Checks that each partition has one serving primary and that every replica equals the primary's.
     /// Returns the number of other replicas compared. Requires a fully replicated cluster with no write in
     /// flight.
-    pub(crate) fn check_copies(&self) -> Result<usize, String> {
+    pub(crate) fn check_replicas(&self) -> Result<usize, String> {
         let mut compared = 0;
         for partition in PartitionId::all(self.config.partitions) {
-            let serves = |place: &&Place| place.node.status(partition).serving;
-            let serving: Vec<_> = self.places.iter().flatten().filter(serves).collect();
+            let serves = |host: &&Host| host.node.status(partition).serving;
+            let serving: Vec<_> = self.hosts.iter().flatten().filter(serves).collect();
             let [primary] = serving[..] else {
                 return Err(format!("{} nodes serve {partition}", serving.len()));
             };
-            let copy = |place: &Place| {
-                let (store, whole) = place.node.store(partition)?;
+            let replica_state = |host: &Host| {
+                let (store, whole) = host.node.store(partition)?;
                 whole.then(|| (store.applied().cloned(), store.digest(), store.len()))
             };
-            let has = copy(primary);
+            let has = replica_state(primary);
             for owner in primary.node.status(partition).owners {
-                let place = self.place_of(&owner).and_then(|at| self.places[at].as_ref());
-                let found = place.and_then(copy);
+                let host = self.index_of(&owner).and_then(|at| self.hosts[at].as_ref());
+                let found = host.and_then(replica_state);
                 if has.is_none() || found != has {
                     let primary = primary.node.me();
                     return Err(format!(
@@ -562,7 +565,7 @@ impl Cluster {
     }
 }
 
-impl Place {
+impl Host {
     /// Converts simulation time to this node's clock.
     fn local(&self, now: Duration) -> Duration {
         let passed = (now - self.began).as_micros() as u64;

@@ -1,5 +1,5 @@
 //! Histories of operations on one key, and two consistency checks for them: linearizability, and the weaker
-//! guarantee of quorum reads (a regular register).
+//! guarantee of quorum reads (no stale reads).
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,9 @@ pub(crate) enum Ret {
 
 /// The sequential specification of a key: a register that can be empty.
 #[derive(Clone, Debug, Default)]
-struct Slot(Option<i64>);
+struct Register(Option<i64>);
 
-impl SequentialSpec for Slot {
+impl SequentialSpec for Register {
     type Op = Op;
     type Ret = Ret;
 
@@ -42,9 +42,9 @@ impl SequentialSpec for Slot {
 /// One operation in a history. Its logical timestamps order all invocations and responses.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
-    pub(crate) asked: u64,
+    pub(crate) invoked: u64,
     /// `None` if the outcome is unknown: the operation may take effect at any later time, or never.
-    pub(crate) answered: Option<(u64, Ret)>,
+    pub(crate) response: Option<(u64, Ret)>,
     pub(crate) op: Op,
 }
 
@@ -52,22 +52,22 @@ pub(crate) struct Call {
 pub(crate) fn is_linearizable(history: &[Call]) -> bool {
     let mut moments: Vec<(u64, usize, bool)> = Vec::new();
     for (index, call) in history.iter().enumerate() {
-        moments.push((call.asked, index, true));
-        moments.extend(call.answered.as_ref().map(|(at, _)| (*at, index, false)));
+        moments.push((call.invoked, index, true));
+        moments.extend(call.response.as_ref().map(|(at, _)| (*at, index, false)));
     }
     moments.sort_unstable();
-    let mut tester = LinearizabilityTester::new(Slot::default());
+    let mut tester = LinearizabilityTester::new(Register::default());
     // The tester allows one pending operation per thread, so concurrent operations need separate thread ids.
     let (mut free, mut threads, mut last): (Vec<usize>, BTreeMap<usize, usize>, usize) = Default::default();
-    for (_, index, asked) in moments {
-        if asked {
+    for (_, index, invoked) in moments {
+        if invoked {
             let thread = free.pop().unwrap_or_else(|| {
                 last += 1;
                 last
             });
             threads.insert(index, thread);
             tester.on_invoke(thread, history[index].op.clone()).unwrap();
-        } else if let (Some(thread), Some((_, ret))) = (threads.get(&index), &history[index].answered) {
+        } else if let (Some(thread), Some((_, ret))) = (threads.get(&index), &history[index].response) {
             tester.on_return(*thread, ret.clone()).unwrap();
             free.push(*thread);
         }
@@ -76,12 +76,12 @@ pub(crate) fn is_linearizable(history: &[Call]) -> bool {
 }
 
 /// True if no read returned a value that an acknowledged write had definitely replaced before the read began.
-pub(crate) fn is_recent(history: &[Call]) -> bool {
+pub(crate) fn has_no_stale_read(history: &[Call]) -> bool {
     let writes = || history.iter().filter(|call| call.op != Op::Get);
     let acked_before =
-        |moment: u64| writes().filter(move |w| w.answered.as_ref().is_some_and(|(at, _)| *at < moment));
+        |moment: u64| writes().filter(move |w| w.response.as_ref().is_some_and(|(at, _)| *at < moment));
     history.iter().all(|read| {
-        let Some((_, Ret::Got(value))) = &read.answered else { return true };
+        let Some((_, Ret::Got(value))) = &read.response else { return true };
         // The candidates are the writes that produce this value, and the initial state if the key was absent.
         let beginning = value.is_none().then_some(Some(0));
         let sources = writes().filter(|write| match (&write.op, value) {
@@ -89,10 +89,10 @@ pub(crate) fn is_recent(history: &[Call]) -> bool {
             (Op::Delete, None) => true,
             _ => false,
         });
-        let ends = sources.map(|write| write.answered.as_ref().map(|(at, _)| *at));
+        let ends = sources.map(|write| write.response.as_ref().map(|(at, _)| *at));
         ends.chain(beginning).any(|end| match end {
             None => true,
-            Some(end) => !acked_before(read.asked).any(|later| later.asked > end),
+            Some(end) => !acked_before(read.invoked).any(|later| later.invoked > end),
         })
     })
 }
@@ -100,18 +100,18 @@ pub(crate) fn is_recent(history: &[Call]) -> bool {
 /// Tests both checks on small histories with known verdicts.
 #[test]
 fn a_stale_read_is_seen() {
-    let call = |asked, answered, op, ret| Call { asked, answered: Some((answered, ret)), op };
-    let put = |asked, answered, value| call(asked, answered, Op::Put(value), Ret::Put);
-    let got = |asked, answered, value| call(asked, answered, Op::Get, Ret::Got(value));
+    let call = |invoked, response, op, ret| Call { invoked, response: Some((response, ret)), op };
+    let put = |invoked, response, value| call(invoked, response, Op::Put(value), Ret::Put);
+    let got = |invoked, response, value| call(invoked, response, Op::Get, Ret::Got(value));
     let good = [put(1, 2, 7), put(3, 6, 8), got(4, 5, Some(7)), got(7, 8, Some(8))];
-    assert!(is_linearizable(&good) && is_recent(&good));
+    assert!(is_linearizable(&good) && has_no_stale_read(&good));
     let stale = [put(1, 2, 7), put(3, 4, 8), got(5, 6, Some(7))];
-    assert!(!is_linearizable(&stale) && !is_recent(&stale));
+    assert!(!is_linearizable(&stale) && !has_no_stale_read(&stale));
     // A new value and then the old one, during the write: allowed for quorum reads, but not linearizable.
     let back = [put(1, 2, 7), put(3, 10, 8), got(4, 5, Some(8)), got(6, 7, Some(7))];
-    assert!(!is_linearizable(&back) && is_recent(&back));
-    let doubtful = [put(1, 2, 7), Call { asked: 3, answered: None, op: Op::Put(8) }, got(4, 5, Some(8))];
-    assert!(is_linearizable(&doubtful) && is_recent(&doubtful));
+    assert!(!is_linearizable(&back) && has_no_stale_read(&back));
+    let doubtful = [put(1, 2, 7), Call { invoked: 3, response: None, op: Op::Put(8) }, got(4, 5, Some(8))];
+    assert!(is_linearizable(&doubtful) && has_no_stale_read(&doubtful));
     let lost = [put(1, 2, 7), got(3, 4, None)];
-    assert!(!is_linearizable(&lost) && !is_recent(&lost));
+    assert!(!is_linearizable(&lost) && !has_no_stale_read(&lost));
 }

@@ -15,9 +15,9 @@ const CLIENTS: u64 = 6;
 /// The number of keys in use at a time.
 const KEYS: u64 = 4;
 /// A key is retired after this many operations, because the cost of checking a history grows exponentially.
-const LENGTH: usize = 18;
-/// A key is retired early when `DOUBTS + CLIENTS` of its writes are pending or have an unknown outcome.
-const DOUBTS: usize = 3;
+const MAX_HISTORY_LEN: usize = 18;
+/// A key is retired early when `MAX_IN_DOUBT + CLIENTS` of its writes are pending or have an unknown outcome.
+const MAX_IN_DOUBT: usize = 3;
 
 /// The faults to inject.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -43,30 +43,30 @@ pub(crate) struct Report {
     pub(crate) histories: Vec<Vec<Call>>,
     pub(crate) acknowledged: usize,
     pub(crate) read: usize,
-    pub(crate) doubts: usize,
+    pub(crate) in_doubt: usize,
     pub(crate) refused: usize,
     pub(crate) crashes: usize,
     pub(crate) cuts: usize,
-    pub(crate) freezes: usize,
+    pub(crate) pauses: usize,
     pub(crate) messages: u64,
     /// The number of replicas that were compared with their primary's at the end.
-    pub(crate) copies: usize,
+    pub(crate) replicas_compared: usize,
     /// Cases in which two nodes served a partition in one epoch.
-    pub(crate) rivals: Vec<String>,
+    pub(crate) dual_primaries: Vec<String>,
 }
 
 impl Report {
-    /// Adds the counters of `other`, but not its histories or `rivals`.
+    /// Adds the counters of `other`, but not its histories or `dual_primaries`.
     pub(crate) fn add(&mut self, other: &Self) {
         self.acknowledged += other.acknowledged;
         self.read += other.read;
-        self.doubts += other.doubts;
+        self.in_doubt += other.in_doubt;
         self.refused += other.refused;
         self.crashes += other.crashes;
         self.cuts += other.cuts;
-        self.freezes += other.freezes;
+        self.pauses += other.pauses;
         self.messages += other.messages;
-        self.copies += other.copies;
+        self.replicas_compared += other.replicas_compared;
     }
 
     pub(crate) fn operations(&self) -> usize {
@@ -76,7 +76,7 @@ impl Report {
 
 struct Client {
     /// The pending operation: its ticket, its key and its index in the key's history.
-    waits: Option<(u64, i64, usize)>,
+    pending: Option<(u64, i64, usize)>,
     at: usize,
     next: Duration,
 }
@@ -94,8 +94,9 @@ impl Keys {
         let histories = &self.histories;
         self.open.retain(|key| {
             let history = &histories[key];
-            let doubts = history.iter().filter(|call| call.answered.is_none() && call.op != Op::Get).count();
-            history.len() < LENGTH && doubts < DOUBTS + CLIENTS as usize
+            let in_doubt =
+                history.iter().filter(|call| call.response.is_none() && call.op != Op::Get).count();
+            history.len() < MAX_HISTORY_LEN && in_doubt < MAX_IN_DOUBT + CLIENTS as usize
         });
         while self.open.len() < KEYS as usize {
             self.last += 1;
@@ -130,13 +131,13 @@ fn ret(outcome: &Outcome) -> Ret {
 }
 
 /// Injects faults at random intervals.
-struct Chaos {
+struct FaultInjector {
     next: Duration,
     down: Vec<usize>,
     random: Random,
 }
 
-impl Chaos {
+impl FaultInjector {
     fn step(&mut self, cluster: &mut Cluster, run: &Run, report: &mut Report) {
         if cluster.now < self.next {
             return;
@@ -145,7 +146,7 @@ impl Chaos {
         let count = cluster.count();
         let pick = self.random.below(count as u64) as usize;
         match (self.random.below(if run.faults == Faults::All { 6 } else { 2 }), self.down.is_empty()) {
-            (0, true) if cluster.cut.is_empty() && cluster.is_whole() => {
+            (0, true) if cluster.cut.is_empty() && cluster.is_fully_replicated() => {
                 // Crash at most as many nodes at once as the write mode tolerates.
                 let most = match run.config.write_mode {
                     WriteMode::Strong => run.config.replicas - 1,
@@ -177,8 +178,8 @@ impl Chaos {
                 report.cuts += 1;
             }
             (4, _) => {
-                cluster.freeze(pick, self.random.millis(4000));
-                report.freezes += 1;
+                cluster.pause(pick, self.random.millis(4000));
+                report.pauses += 1;
             }
             _ => cluster.set_cut(BTreeSet::new()),
         }
@@ -195,8 +196,8 @@ fn recover(cluster: &mut Cluster, run: &Run, down: Vec<usize>) {
     while whole < 40 {
         let next = cluster.now + Duration::from_millis(50);
         cluster.run_until(next);
-        drop(cluster.take_ended());
-        whole = if cluster.is_whole() && !cluster.has_frozen() { whole + 1 } else { 0 };
+        drop(cluster.take_completions());
+        whole = if cluster.is_fully_replicated() && !cluster.has_paused() { whole + 1 } else { 0 };
         let (seed, late) = (run.seed, cluster.now >= until);
         assert!(
             !late,
@@ -207,7 +208,7 @@ fn recover(cluster: &mut Cluster, run: &Run, down: Vec<usize>) {
 }
 
 /// Appends a final read to the histories of the last 40 keys, so that a lost write fails their check.
-fn read_again(
+fn final_reads(
     cluster: &mut Cluster,
     run: &Run,
     keys: &mut Keys,
@@ -217,16 +218,16 @@ fn read_again(
 ) {
     for (key, history) in keys.histories.iter_mut().rev().take(40) {
         ticket += 1;
-        let asked = moment + 1;
+        let invoked = moment + 1;
         let at = random.below(run.nodes as u64) as usize;
         assert!(cluster.operate(at, ticket, *key, operation(&Op::Get, *key), Duration::from_secs(10)));
         let until = cluster.now + Duration::from_secs(11);
         cluster.run_until(until);
-        let ended = cluster.take_ended().into_iter().find(|ended| ended.ticket == ticket).unwrap();
+        let ended = cluster.take_completions().into_iter().find(|ended| ended.ticket == ticket).unwrap();
         let reply =
             ended.result.unwrap_or_else(|error| panic!("seed {}: the final read failed: {error}", run.seed));
-        moment = asked + 1;
-        history.push(Call { asked, answered: Some((moment, ret(&reply.outcome))), op: Op::Get });
+        moment = invoked + 1;
+        history.push(Call { invoked, response: Some((moment, ret(&reply.outcome))), op: Op::Get });
     }
 }
 
@@ -236,26 +237,26 @@ pub(crate) fn execute(run: &Run) -> Report {
     let mut cluster = Cluster::new(run.nodes, run.config.clone(), run.rules, run.seed);
     let mut report = Report::default();
     let mut random = Random::new(run.seed.wrapping_mul(31));
-    let mut chaos = Chaos {
+    let mut injector = FaultInjector {
         next: Duration::from_secs(8),
         down: Vec::new(),
         random: Random::new(run.seed.wrapping_mul(77)),
     };
     let mut keys = Keys::default();
     let mut clients: Vec<_> =
-        (0..CLIENTS).map(|_| Client { waits: None, at: 0, next: Duration::from_secs(6) }).collect();
+        (0..CLIENTS).map(|_| Client { pending: None, at: 0, next: Duration::from_secs(6) }).collect();
     let (mut ticket, mut moment, mut begun) = (0, 0, 0);
-    while begun < run.operations || clients.iter().any(|client| client.waits.is_some()) {
+    while begun < run.operations || clients.iter().any(|client| client.pending.is_some()) {
         if begun < run.operations {
-            chaos.step(&mut cluster, run, &mut report);
+            injector.step(&mut cluster, run, &mut report);
         }
         for client in &mut clients {
             // If the node has crashed, the outcome of the operation is unknown.
-            if client.waits.is_some() && !cluster.is_alive(client.at) {
-                client.waits = None;
-                report.doubts += 1;
+            if client.pending.is_some() && !cluster.is_alive(client.at) {
+                client.pending = None;
+                report.in_doubt += 1;
             }
-            if client.waits.is_some() || client.next > cluster.now || begun >= run.operations {
+            if client.pending.is_some() || client.next > cluster.now || begun >= run.operations {
                 continue;
             }
             client.next = cluster.now + Duration::from_millis(1) + random.millis(120);
@@ -269,30 +270,30 @@ pub(crate) fn execute(run: &Run) -> Report {
             };
             moment += 1;
             let history = keys.histories.get_mut(&key).unwrap();
-            history.push(Call { asked: moment, answered: None, op: op.clone() });
-            client.waits = Some((ticket, key, history.len() - 1));
-            let patience = Duration::from_millis(200) + random.millis(3000);
-            if cluster.operate(client.at, ticket, key, operation(&op, key), patience) {
+            history.push(Call { invoked: moment, response: None, op: op.clone() });
+            client.pending = Some((ticket, key, history.len() - 1));
+            let timeout = Duration::from_millis(200) + random.millis(3000);
+            if cluster.operate(client.at, ticket, key, operation(&op, key), timeout) {
                 begun += 1;
             } else {
                 keys.histories.get_mut(&key).unwrap().pop();
-                client.waits = None;
+                client.pending = None;
             }
         }
         let until = cluster.now + Duration::from_millis(5);
         cluster.run_until(until);
-        for ended in cluster.take_ended() {
+        for ended in cluster.take_completions() {
             let Some(client) =
-                clients.iter_mut().find(|c| c.waits.is_some_and(|(waits, ..)| waits == ended.ticket))
+                clients.iter_mut().find(|c| c.pending.is_some_and(|(pending, ..)| pending == ended.ticket))
             else {
                 continue;
             };
-            let Some((_, key, index)) = client.waits.take() else { continue };
+            let Some((_, key, index)) = client.pending.take() else { continue };
             let call = &mut keys.histories.get_mut(&key).unwrap()[index];
             moment += 1;
             match &ended.result {
                 Ok(reply) => {
-                    call.answered = Some((moment, ret(&reply.outcome)));
+                    call.response = Some((moment, ret(&reply.outcome)));
                     if call.op == Op::Get { report.read += 1 } else { report.acknowledged += 1 }
                 }
                 Err(error) if error.applied() == Applied::No => {
@@ -301,22 +302,23 @@ pub(crate) fn execute(run: &Run) -> Report {
                     report.refused += 1;
                     call.op = Op::Get;
                 }
-                Err(_) => report.doubts += 1,
+                Err(_) => report.in_doubt += 1,
             }
         }
     }
     if run.rules == Rules::all() {
-        recover(&mut cluster, run, chaos.down);
-        report.copies = cluster.check_copies().unwrap_or_else(|what| panic!("seed {}: {what}", run.seed));
-        read_again(&mut cluster, run, &mut keys, &mut random, moment, ticket);
+        recover(&mut cluster, run, injector.down);
+        report.replicas_compared =
+            cluster.check_replicas().unwrap_or_else(|what| panic!("seed {}: {what}", run.seed));
+        final_reads(&mut cluster, run, &mut keys, &mut random, moment, ticket);
         cluster.check().unwrap_or_else(|what| panic!("seed {}: {what}", run.seed));
     }
-    report.rivals = std::mem::take(&mut cluster.rivals);
+    report.dual_primaries = std::mem::take(&mut cluster.dual_primaries);
     report.messages = cluster.messages;
     report.histories = keys.histories.into_values().collect();
     for history in &mut report.histories {
         // An unanswered read does not constrain the history.
-        history.retain(|call| call.answered.is_some() || call.op != Op::Get);
+        history.retain(|call| call.response.is_some() || call.op != Op::Get);
     }
     report
 }

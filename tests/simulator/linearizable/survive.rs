@@ -16,9 +16,9 @@ use super::cluster::{Cluster, Random};
 
 const KEYS: i64 = 16;
 /// The number of keys whose writes are not awaited before the crashes.
-const UNDER_WAY: i64 = 4;
+const IN_FLIGHT_KEYS: i64 = 4;
 /// The timeout of each operation.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Default)]
 pub(crate) struct Survival {
@@ -26,7 +26,7 @@ pub(crate) struct Survival {
     pub(crate) read: usize,
     pub(crate) crashes: usize,
     /// The number of crashes per node.
-    pub(crate) deaths: BTreeMap<usize, usize>,
+    pub(crate) crashes_by_node: BTreeMap<usize, usize>,
     /// A description of each read that failed or returned a wrong value.
     pub(crate) lost: Vec<String>,
 }
@@ -39,7 +39,7 @@ struct Expected {
     in_doubt: Vec<i64>,
 }
 
-struct Scene {
+struct Scenario {
     cluster: Cluster,
     random: Random,
     tickets: u64,
@@ -55,28 +55,28 @@ pub(crate) fn survive(seed: u64, nodes: usize, replicas: usize, rounds: usize, r
         .replicas(replicas)
         .expected_nodes(Some(voters))
         .write_mode(WriteMode::Strong);
-    let mut scene = Scene {
+    let mut scenario = Scenario {
         cluster: Cluster::new(nodes, config, rules, seed),
         random: Random::new(seed.wrapping_mul(53)),
         tickets: 0,
         keys: BTreeMap::new(),
         survival: Survival::default(),
     };
-    scene.become_whole(seed);
+    scenario.wait_for_replication(seed);
     for _ in 0..rounds {
-        if scene.living().len() < voters {
-            let dead = (0..nodes).filter(|at| !scene.cluster.is_alive(*at));
-            dead.collect::<Vec<_>>().into_iter().for_each(|at| scene.cluster.start(at));
+        if scenario.living().len() < voters {
+            let dead = (0..nodes).filter(|at| !scenario.cluster.is_alive(*at));
+            dead.collect::<Vec<_>>().into_iter().for_each(|at| scenario.cluster.start(at));
         }
-        scene.become_whole(seed);
+        scenario.wait_for_replication(seed);
         // Let the operations in flight complete or time out.
-        scene.pass(PATIENCE);
-        scene.round(replicas - 1);
+        scenario.pass(TIMEOUT);
+        scenario.round(replicas - 1);
     }
-    scene.survival
+    scenario.survival
 }
 
-impl Scene {
+impl Scenario {
     fn living(&self) -> Vec<usize> {
         (0..self.cluster.count()).filter(|at| self.cluster.is_alive(*at)).collect()
     }
@@ -85,17 +85,17 @@ impl Scene {
         let until = self.cluster.now + time;
         while self.cluster.now < until {
             self.cluster.run_until(until);
-            drop(self.cluster.take_ended());
+            drop(self.cluster.take_completions());
         }
     }
 
     /// Runs until every partition is fully replicated.
-    fn become_whole(&mut self, seed: u64) {
+    fn wait_for_replication(&mut self, seed: u64) {
         let (mut whole, until) = (0, self.cluster.now + Duration::from_secs(120));
         // Require two seconds without interruption, because views may still change.
         while whole < 40 {
             self.pass(Duration::from_millis(50));
-            whole = if self.cluster.is_whole() { whole + 1 } else { 0 };
+            whole = if self.cluster.is_fully_replicated() { whole + 1 } else { 0 };
             let late = self.cluster.now >= until;
             assert!(!late, "seed {seed}: not fully replicated within 120 s\n{}", self.cluster.describe());
         }
@@ -105,17 +105,17 @@ impl Scene {
         let living = self.living();
         let at = living[self.random.below(living.len() as u64) as usize];
         self.tickets += 1;
-        assert!(self.cluster.operate(at, self.tickets, key, operation, PATIENCE));
+        assert!(self.cluster.operate(at, self.tickets, key, operation, TIMEOUT));
         self.tickets
     }
 
     /// Starts an operation on a random live node and runs the cluster until it completes.
-    fn ask(&mut self, key: i64, operation: Operation) -> Result<Reply, CacheError> {
+    fn call(&mut self, key: i64, operation: Operation) -> Result<Reply, CacheError> {
         let ticket = self.begin(key, operation);
         loop {
-            let until = self.cluster.now + 2 * PATIENCE;
+            let until = self.cluster.now + 2 * TIMEOUT;
             self.cluster.run_until(until);
-            let ended = self.cluster.take_ended();
+            let ended = self.cluster.take_completions();
             assert!(!ended.is_empty(), "an operation did not complete within twice its timeout");
             if let Some(ended) = ended.into_iter().find(|ended| ended.ticket == ticket) {
                 return ended.result;
@@ -133,7 +133,7 @@ impl Scene {
 
     fn write(&mut self, key: i64) {
         let operation = self.put(key);
-        let result = self.ask(key, operation);
+        let result = self.call(key, operation);
         let expected = self.keys.entry(key).or_default();
         match result {
             Ok(_) => {
@@ -147,15 +147,15 @@ impl Scene {
     }
 
     fn round(&mut self, crashes: usize) {
-        for key in 0..KEYS - UNDER_WAY {
+        for key in 0..KEYS - IN_FLIGHT_KEYS {
             self.write(key);
         }
-        for key in KEYS - UNDER_WAY..KEYS {
+        for key in KEYS - IN_FLIGHT_KEYS..KEYS {
             let operation = self.put(key);
             self.begin(key, operation);
         }
         // This write is the last one acknowledged before owners of its key crash.
-        let last = self.random.below((KEYS - UNDER_WAY) as u64) as i64;
+        let last = self.random.below((KEYS - IN_FLIGHT_KEYS) as u64) as i64;
         self.write(last);
         let mut dying = self.cluster.owners(last);
         // Spare one owner, which is rarely the primary.
@@ -165,7 +165,7 @@ impl Scene {
         for at in dying {
             self.cluster.crash(at);
             self.survival.crashes += 1;
-            *self.survival.deaths.entry(at).or_default() += 1;
+            *self.survival.crashes_by_node.entry(at).or_default() += 1;
         }
         for key in 0..KEYS {
             self.read(key);
@@ -173,7 +173,7 @@ impl Scene {
     }
 
     fn read(&mut self, key: i64) {
-        let result = self.ask(key, Operation::Read(ReadOp::Get(key.into())));
+        let result = self.call(key, Operation::Read(ReadOp::Get(key.into())));
         let expected = self.keys.entry(key).or_default();
         let found = match result {
             Ok(Reply { outcome: Outcome::Records(records), .. }) => {

@@ -13,7 +13,7 @@ use crate::runner::sized;
 const RUNS: u64 = sized(40, 2_000);
 
 /// A seed that is known to catch each mutation.
-const FOUND: &[(Mutation, u64)] = &[
+const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::BlindExecution, 16),
     (Mutation::PutsOnly, 1),
     (Mutation::OutOfOrder, 24),
@@ -36,14 +36,14 @@ const FOUND: &[(Mutation, u64)] = &[
 fn every_broken_rule_of_the_cache_is_caught() {
     catch_all("cache", Mutation::ALL.iter().chain(Mutation::BY_HAND), |mutation| {
         let options = |seed, rules| Options::of_seed(seed).rules(rules);
-        let seeds = seeds(FOUND, mutation, 1, RUNS);
-        by_hand(mutation).or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
+        let seeds = seeds(KNOWN_SEEDS, mutation, 1, RUNS);
+        by_script(mutation).or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
     });
 }
 
 /// Runs the mutation's scripted schedule, if it has one, and describes the violation. The same schedule must
 /// pass without the mutation.
-fn by_hand(mutation: Mutation) -> Option<String> {
+fn by_script(mutation: Mutation) -> Option<String> {
     let script = match mutation {
         Mutation::NoEpochCheck => written_behind_a_promise,
         _ => return None,

@@ -18,7 +18,7 @@ const RUNS: u64 = sized(10, 300);
 const OPERATIONS: usize = 1500;
 
 /// A seed that is known to catch each mutation.
-const FOUND: &[(Mutation, u64)] = &[
+const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::ReadWithoutLease, 1),
     (Mutation::CommitBeforeAll, 2),
     (Mutation::TakeoverUnderLease, 4),
@@ -35,8 +35,8 @@ fn every_broken_rule_of_strong_is_caught() {
 /// Finds the first seed that catches the mutation, and describes the failure.
 fn by_seed(mutation: Mutation) -> Option<String> {
     let mut operations = 0;
-    seeds(FOUND, mutation, 0, RUNS).find_map(|seed| {
-        let what = what_is_wrong(seed, mutation, &mut operations)?;
+    seeds(KNOWN_SEEDS, mutation, 0, RUNS).find_map(|seed| {
+        let what = find_failure(seed, mutation, &mut operations)?;
         if runs_control() {
             let intact = execute(&strong(seed, OPERATIONS, Rules::all()));
             let linearizable = intact.histories.iter().all(|history| is_linearizable(history));
@@ -47,7 +47,7 @@ fn by_seed(mutation: Mutation) -> Option<String> {
 }
 
 /// Runs one seed with the mutation, adds to the count of `operations`, and describes the failure, if any.
-fn what_is_wrong(seed: u64, mutation: Mutation, operations: &mut usize) -> Option<String> {
+fn find_failure(seed: u64, mutation: Mutation, operations: &mut usize) -> Option<String> {
     // In a debug build, a node checks its invariants after every input and may panic first.
     let run = || execute(&strong(seed, OPERATIONS, Rules::broken(mutation)));
     match quietly(|| std::panic::catch_unwind(run)) {
@@ -75,11 +75,11 @@ fn a_strong_write_that_not_all_owners_have_is_missed_after_crashes() {
 /// the histories are linearizable.
 #[test]
 fn two_that_serve_a_partition_in_one_epoch_are_noticed() {
-    let rivals = (1..=10).find_map(|seed| {
+    let dual_primaries = (1..=10).find_map(|seed| {
         let run = || execute(&strong(seed, OPERATIONS, Rules::broken(Mutation::DecideAlone)));
         let report = quietly(|| std::panic::catch_unwind(run)).ok()?;
-        report.rivals.first().map(|rivals| format!("seed {seed}: {rivals}"))
+        report.dual_primaries.first().map(|dual_primaries| format!("seed {seed}: {dual_primaries}"))
     });
-    println!("strong DecideAlone, by two primaries in one epoch: {rivals:?}");
-    assert!(rivals.is_some());
+    println!("strong DecideAlone, by two primaries in one epoch: {dual_primaries:?}");
+    assert!(dual_primaries.is_some());
 }
