@@ -1,7 +1,13 @@
-//! A cache on three nodes in one process. `cargo run --release --example cache` tells what happens: writes, an owner
-//! that is killed, everything still there, a session that follows its user from node to node. With `-- --check` it
-//! writes 100,000 keys with two copies, kills a node, adds one, drains one, and reads all of them after each step.
-//! The guide `muster_router::guide::cache` explains it.
+//! A replicated cache on three nodes in one process.
+//!
+//! ```sh
+//! cargo run --release --example cache
+//! cargo run --release --example cache -- --check
+//! ```
+//!
+//! The first command writes a few keys, carries a read-your-writes session from one node to another, crashes
+//! a node and reads the keys again. The second writes 100,000 keys with two replicas, then crashes a node,
+//! adds one and drains one, and reads every key after each step. See `muster_router::guide::cache`.
 
 use std::error::Error;
 use std::fmt;
@@ -15,9 +21,9 @@ use muster_router::record;
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, Status};
 
-/// Far longer than anything here takes.
+/// Timeout for cluster changes, far above their normal duration.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How many readers ask at the same time.
+/// Number of concurrent reader tasks.
 const READERS: usize = 32;
 
 type Failed = Box<dyn Error + Send + Sync>;
@@ -60,7 +66,7 @@ fn command() -> Command {
         )
 }
 
-/// A node of the cluster with its end of the cache.
+/// A cluster node and its handle to the cache.
 #[derive(Clone)]
 struct Node {
     muster: Muster,
@@ -81,7 +87,7 @@ impl fmt::Display for Node {
     }
 }
 
-/// Waits until just these nodes are one cluster, and every partition has its two copies.
+/// Waits until the view consists of these nodes only, and every partition has both replicas.
 async fn settled(nodes: &[Node]) -> Result<(), Failed> {
     for node in nodes {
         node.muster.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == nodes.len()).await?;
@@ -92,9 +98,9 @@ async fn settled(nodes: &[Node]) -> Result<(), Failed> {
     Ok(())
 }
 
-// ---- the check
+// ---- the check (`--check`)
 
-/// Writes, then reads everything after each change of the cluster.
+/// Writes `keys` keys, then verifies all of them during and after each change of the cluster.
 async fn checked(keys: usize) -> Result<(), Failed> {
     let network = Network::new();
     let config = CacheConfig::new("check").replicas(2).operation_timeout(Duration::from_secs(30));
@@ -144,7 +150,7 @@ fn key(i: usize) -> String {
     format!("user:{i}")
 }
 
-/// Asks for every key, one by one, all nodes in turn. How many have the value that was written.
+/// Reads every key, rotating through the nodes. Returns the number of keys with the expected value.
 async fn read_all(step: &str, nodes: &[Node], keys: usize) -> Result<usize, Failed> {
     let start = Instant::now();
     let readers: Vec<_> = (0..READERS)
@@ -167,6 +173,7 @@ async fn read_all(step: &str, nodes: &[Node], keys: usize) -> Result<usize, Fail
     Ok(readable)
 }
 
+/// Reads one reader's share of the keys. Returns the number of correct values, and the first error.
 async fn read_part(caches: Vec<Cache>, reader: usize, keys: usize) -> (usize, Option<CacheError>) {
     let (mut found, mut error) = (0, None);
     for i in (reader..keys).step_by(READERS) {
@@ -179,7 +186,7 @@ async fn read_part(caches: Vec<Cache>, reader: usize, keys: usize) -> (usize, Op
     (found, error)
 }
 
-// ---- the walk
+// ---- the walkthrough
 
 async fn walk() -> Result<(), Failed> {
     let network = Network::new();
@@ -200,7 +207,8 @@ async fn walk() -> Result<(), Failed> {
     let elsewhere: KeyValue<String, Vec<String>> = c.cache.keyvalue("basket")?;
     println!("put on a, read on c: ada has {:?}", elsewhere.get(&"ada".into()).await?);
 
-    // a request of ada's comes to a, her next one to c: she sees what she has done, though c may answer from a copy
+    // Ada's first request arrives at a and her next one at c. The session token ensures that she reads her
+    // own write, although c may answer from its local replica.
     let session = a.cache.session();
     baskets.within(&session)?.put(&"ada".into(), &vec!["apple".into(), "pear".into()]).await?;
     let cookie = session.token().to_string();

@@ -1,14 +1,18 @@
-//! What a broadcast or a put costs the processor, in a shape that profilers like: all nodes on one thread, over TCP on
-//! loopback, as many operations as it is told, so that the difference of two runs is the cost of the operations alone.
-//! The guide `guide::performance` shows what it says.
+//! A workload for profiling the CPU cost of a broadcast or a cache put.
+//!
+//! All nodes run on one thread and communicate over loopback TCP. The number of operations is fixed by the
+//! arguments, so the difference between two runs excludes the cost of starting up. See
+//! `muster_router::guide::performance` for results.
 //!
 //! ```text
 //! cargo build --release --features tcp --example cost
-//! for n in 4 12; do valgrind --tool=callgrind --callgrind-out-file=$n.out target/release/examples/cost broadcasts $n; done
+//! for n in 4 12; do
+//!     valgrind --tool=callgrind --callgrind-out-file=$n.out target/release/examples/cost broadcasts $n
+//! done
 //! perf record target/release/examples/cost puts 5000
 //! ```
 //!
-//! A third word is the number of groups that the broadcasts go to in turn.
+//! The arguments are the workload, the operations per caller, and the number of groups to broadcast to.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "an example")]
 
 use std::sync::Arc;
@@ -21,6 +25,7 @@ use muster_router::transport::tcp::TcpTransport;
 use muster_router::{Group, Muster, Status, record};
 use tokio::task::JoinSet;
 
+/// Payload size in bytes.
 const SIZE: usize = 100;
 const PATIENCE: Duration = Duration::from_secs(600);
 
@@ -56,11 +61,11 @@ async fn main() {
         other => unreachable!("clap accepted the workload {other:?}"),
     };
     println!("{done} {what}, {:.2} us each", began.elapsed().as_secs_f64() * 1e6 / done as f64);
-    // an orderly end would be part of the count
+    // Exit without a shutdown, which would appear in the profile.
     std::process::exit(0);
 }
 
-/// Nodes that know each other, and find nobody slow: under a profiler all of them are.
+/// Starts a cluster with very long link timeouts, as a profiler slows nodes enough to make them suspect.
 async fn start(names: &[&str]) -> Vec<Muster> {
     let link = LinkConfig {
         suspect_after: PATIENCE,
@@ -84,7 +89,8 @@ async fn start(names: &[&str]) -> Vec<Muster> {
     nodes
 }
 
-/// From 512 callers on each node to one member on each.
+/// Broadcasts `each` times from each of 512 callers per node. Every group has one member on every node.
+/// Returns the total number of broadcasts.
 async fn broadcasts(nodes: &[Muster], each: usize, groups: usize) -> usize {
     let groups: Arc<Vec<Group>> =
         Arc::new((0..groups).map(|number| format!("room{number}").into()).collect());
@@ -108,10 +114,11 @@ async fn broadcasts(nodes: &[Muster], each: usize, groups: usize) -> usize {
     callers.join_all().await.len() * each
 }
 
-/// From 64 callers on one node, of records that the other one serves and both keep.
+/// Puts `each` records from each of 64 callers on the first node. The second node is the primary of every
+/// key, and both store a replica. Returns the total number of puts.
 async fn puts(nodes: &[Muster], each: usize) -> usize {
     let config = || CacheConfig::new("cost").write_mode(WriteMode::Async);
-    let [a, b] = nodes else { panic!("two nodes") };
+    let [a, b] = nodes else { panic!("expected two nodes") };
     let (cache, other) = tokio::try_join!(a.cache(config()), b.cache(config())).unwrap();
     cache.until_ready(PATIENCE).await.unwrap();
     other.until_ready(PATIENCE).await.unwrap();

@@ -1,8 +1,12 @@
-//! A transport of one's own: WebSockets, with axum on the accepting side and tokio-tungstenite on the dialling one.
+//! A custom transport over WebSockets: axum accepts connections, and tokio-tungstenite dials them.
 //!
-//! `cargo run --example custom_transport` starts three nodes that meet over it; `cargo test --example
-//! custom_transport` holds it against the conformance suite. The guide `muster_router::guide::own_transport` explains
-//! each step.
+//! ```sh
+//! cargo run --example custom_transport   # three nodes connect and broadcast
+//! cargo test --example custom_transport  # runs the transport conformance suite
+//! ```
+//!
+//! The example supplies only discovery and raw connections. [`Endpoint`] adds sessions, retransmission and
+//! failure detection. `muster_router::guide::own_transport` explains each step.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -27,21 +31,22 @@ use tokio::sync::Notify;
 use tokio_tungstenite::tungstenite;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
-/// The longest frame; a WebSocket library refuses messages that are longer than it was told to expect.
+/// The largest frame in bytes. Both WebSocket libraries reject messages above their configured limit, so that
+/// limit must cover a frame and the endpoint's overhead.
 const MAX_FRAME: usize = 8 << 20;
 const MAX_MESSAGE: usize = MAX_FRAME + MESSAGE_OVERHEAD;
 
-/// Who is where: stands for the discovery that you have (etcd, Consul, a file). It gives each name once.
+/// Maps node names to addresses, in place of a discovery service such as etcd or Consul. Names are unique.
 #[derive(Default)]
 struct Directory {
     addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
     changed: Notify,
-    /// Pairs that may not dial each other, for the tests.
+    /// Pairs of nodes that must not dial each other. The tests use this to split the network.
     #[cfg(test)]
     apart: Mutex<Vec<[NodeId; 2]>>,
 }
 
-/// A name in the directory, until it is dropped.
+/// A node's registration in the directory. Dropping it frees the name.
 struct Entry(Arc<Directory>, NodeId);
 
 impl Drop for Entry {
@@ -61,7 +66,7 @@ impl Directory {
         Ok(Entry(self.clone(), node.clone()))
     }
 
-    /// The others that a node may dial.
+    /// Returns the nodes that `me` may dial.
     fn others(&self, me: &NodeId) -> Vec<(NodeId, SocketAddr)> {
         let mut others: Vec<_> = self.addresses.lock().iter().map(|(node, at)| (node.clone(), *at)).collect();
         #[cfg(test)]
@@ -71,7 +76,7 @@ impl Directory {
     }
 }
 
-/// The transport: an [`Endpoint`], which keeps the contract, on a network of WebSockets.
+/// The transport. It delegates to an [`Endpoint`], which implements the [`Transport`] contract.
 struct WebSockets {
     endpoint: Endpoint,
     directory: Arc<Directory>,
@@ -116,7 +121,7 @@ impl Transport for WebSockets {
     }
 }
 
-/// Serves `/link`. Your own server can have it among its routes.
+/// Accepts connections on `/link`. An application can add this route to its existing server.
 async fn accept(running: Running, listener: TcpListener, _entry: Entry) {
     let link = move |upgrade: WebSocketUpgrade| {
         let running = running.clone();
@@ -125,15 +130,15 @@ async fn accept(running: Running, listener: TcpListener, _entry: Entry) {
         ready(upgrade.on_upgrade(async move |socket| {
             let read = |message| if let ws::Message::Binary(bytes) = message { Some(bytes) } else { None };
             let (stream, sink) = halves(socket, read, ws::Message::Binary);
-            // nobody has proved who is at the other end: put your authentication in front of this
+            // The peer is unauthenticated. In production, authenticate the request before the upgrade.
             running.accepted(None, stream, sink).await;
         }))
     };
     let _ = axum::serve(listener, Router::new().route("/link", any(link))).await;
 }
 
-/// Dials everybody in the directory whom there is no connection to. Of a pair the lower name dials: if both did, one
-/// of the two connections would be closed again.
+/// Keeps dialling the registered nodes that are not connected. In each pair, only the node with the lower
+/// name dials. If both did, one of the two connections would be closed as a duplicate.
 async fn dial_all(running: Running, directory: Arc<Directory>) {
     loop {
         let changed = directory.changed.notified();
@@ -156,15 +161,15 @@ async fn dial(attempt: Attempt, address: SocketAddr) {
         .max_frame_size(Some(MAX_MESSAGE));
     let url = format!("ws://{address}/link");
     let upgrade = tokio_tungstenite::client_async_with_config(url, stream, Some(config));
-    // a server that says nothing must not keep this attempt for ever
+    // Without a timeout, an unresponsive server would hold this attempt forever.
     let Ok(Ok((socket, _))) = tokio::time::timeout(Duration::from_secs(3), upgrade).await else { return };
     let read = |message| if let tungstenite::Message::Binary(bytes) = message { Some(bytes) } else { None };
     let (stream, sink) = halves(socket, read, tungstenite::Message::Binary);
     attempt.carry(stream, sink).await;
 }
 
-/// What an [`Endpoint`] carries: a stream and a sink of whole messages. What `read` makes nothing of (pings and the
-/// like) is the WebSocket's own affair.
+/// Splits a WebSocket into the stream and sink of whole messages that an [`Endpoint`] needs. Messages for
+/// which `read` returns `None`, such as pings, are skipped.
 fn halves<S, M, E>(
     socket: S,
     read: fn(M) -> Option<Bytes>,
@@ -203,7 +208,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// What the conformance suite needs: transports on one network, and faults.
+/// Runs the conformance suite, with a harness that creates transports and injects faults.
 #[cfg(test)]
 mod tests {
     use super::*;

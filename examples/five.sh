@@ -1,6 +1,6 @@
 #!/bin/sh
-# Starts five nodes on this machine, lets two of them talk, and stops them all (Ctrl-C: earlier).
-# `examples/five.sh 60` keeps them for a minute. Meanwhile, in another terminal:
+# Starts five nodes on this machine, broadcasts from two of them, and stops them all. Ctrl-C stops them early.
+# `examples/five.sh 60` keeps them running for a minute. To join them from another terminal:
 #   cargo run --features tcp --example node -- --id me --listen 127.0.0.1:0 --seed 127.0.0.1:7001
 set -eu
 cd "$(dirname "$0")/.."

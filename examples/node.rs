@@ -1,4 +1,4 @@
-//! One node of a cluster, for a terminal. Start three, each in its own:
+//! One node of a TCP cluster, controlled from a terminal. Run each of these in its own terminal:
 //!
 //! ```sh
 //! cargo run --features tcp --example node -- --id a --listen 127.0.0.1:7001 --seed 127.0.0.1:7001
@@ -6,7 +6,7 @@
 //! cargo run --features tcp --example node -- --id c --listen 127.0.0.1:7003 --seed 127.0.0.1:7001
 //! ```
 //!
-//! Then type `join lobby` in one and `say lobby hello` in another.
+//! Then type `join lobby` in one and `say lobby hello` in another. `--help` lists all commands.
 
 #[path = "support/logging.rs"]
 mod logging;
@@ -134,7 +134,7 @@ async fn run(options: &ArgMatches) -> Result<(), Failure> {
                         println!("! {error}");
                     }
                 }
-                // Started in the background: the signal ends it.
+                // Standard input has ended, as for a background process. Run until a signal arrives.
                 None => terminal = false,
             },
             () = &mut ended => break,
@@ -149,7 +149,7 @@ async fn run(options: &ArgMatches) -> Result<(), Failure> {
     Ok(())
 }
 
-/// In a thread of its own: a terminal that is still being read holds up no end.
+/// Reads standard input on a separate thread, because a blocked read on the runtime would delay the exit.
 fn read_lines() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(16);
     std::thread::spawn(move || {
@@ -207,7 +207,7 @@ fn show(message: &Message) {
     println!("[{}] {}: {}", message.group(), message.origin(), String::from_utf8_lossy(message.payload()));
 }
 
-/// What happens in the cluster, as it happens.
+/// Prints cluster events until the node stops.
 async fn tell(muster: Muster) {
     let mut events = muster.events();
     let mut last = String::new();
@@ -234,7 +234,7 @@ async fn tell(muster: Muster) {
     }
 }
 
-/// Ctrl-C, or what a process manager sends.
+/// Waits for Ctrl-C or, on Unix, SIGTERM.
 async fn end_signal() {
     #[cfg(unix)]
     {

@@ -1,4 +1,4 @@
-//! The command line.
+//! Parses and validates the chat's command line.
 
 use std::path::PathBuf;
 
@@ -10,12 +10,12 @@ use crate::server::cluster::Ports;
 #[cfg(feature = "tcp")]
 use crate::server::{one::NodeOptions, tcp::Trust};
 
-/// The most nodes that the page still shows well.
+/// The largest cluster that fits the page's panel.
 const MAX_NODES: i64 = 16;
 const DEFAULT_NODES: u8 = 3;
 const DEFAULT_PORT: u16 = 8101;
 
-/// What to do.
+/// The mode that the command line selects.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Task {
     Serve {
@@ -25,7 +25,7 @@ pub(crate) enum Task {
     CheckReplay {
         file: PathBuf,
     },
-    /// One node of a cluster of processes.
+    /// Run one node of a multi-process cluster.
     #[cfg(feature = "tcp")]
     Node(NodeOptions),
 }
@@ -35,7 +35,6 @@ pub(crate) struct Options {
     pub(crate) task: Task,
     pub(crate) nodes: usize,
     pub(crate) ports: Ports,
-    /// Where the nodes are.
     pub(crate) place: Place,
 }
 

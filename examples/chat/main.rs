@@ -1,6 +1,12 @@
-//! A chat on a cluster, in one process or several. `cargo run --release --example chat -- --help` says how.
+//! A browser chat on a cluster that keeps working while nodes stop, crash and restart.
 //!
-//! [`server`] is the application, and the part to read first. [`check`] holds the clients that test it.
+//! ```sh
+//! cargo run --release --example chat             # three nodes; open the printed URLs
+//! cargo run --release --example chat -- --check  # stops and crashes a node, and verifies every delivery
+//! cargo run --release --example chat -- --help   # TCP, NATS, several processes and trace replay
+//! ```
+//!
+//! [`server`] is the application, and the part to read first. [`check`] contains the clients that test it.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -66,7 +72,7 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
     Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// All nodes in this process.
+/// Starts all nodes in this process.
 async fn start(options: &Options) -> Result<Arc<Cluster>, Failure> {
     match options.place {
         #[cfg(feature = "tcp")]

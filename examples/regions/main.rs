@@ -1,6 +1,12 @@
-//! Two regions, a scope each, and gateways between them. `cargo run --release --example regions` shows it, with
-//! `-- --check` it runs a bounded scenario in which both clusters change, and counts every delivery. The guide
-//! `muster_router::guide::regions` explains it.
+//! Broadcasts between two regions, each its own scope, connected by gateways.
+//!
+//! ```sh
+//! cargo run --release --example regions             # six rounds, each printed
+//! cargo run --release --example regions -- --check  # 18 rounds, and only the result
+//! ```
+//!
+//! In each round, both clusters change while all nodes broadcast. At the end, every delivery is verified. The
+//! pattern is in [`app::node`], and `muster_router::guide::regions` explains it.
 
 use std::process::ExitCode;
 

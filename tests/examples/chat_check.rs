@@ -1,4 +1,4 @@
-//! The chat example's own check, small enough for every test run, and its command line.
+//! Tests the chat example: a small run of its `--check`, trace replay, and command-line parsing.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -22,7 +22,7 @@ async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
     assert_eq!(last, format!("check passed: 240 sent, {due} of {due} deliveries, 0 missed, 0 duplicated"));
 }
 
-/// A node ends without a goodbye, and the server that they share is killed and started again, in the middle.
+/// Over NATS, the scenario also kills and restarts the server while messages are in flight.
 #[cfg(feature = "nats")]
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_misses_anything_over_nats() {
@@ -56,7 +56,7 @@ async fn a_trace_is_replayed_and_counted() {
     let report = replay::run(&path, Cluster::start(3, Ports::Any).await.unwrap()).await;
     std::fs::remove_file(&path).unwrap();
     let report = report.unwrap();
-    // 2 + 1 + 3 + 2: each message to those who are there, its sender among them.
+    // 2 + 1 + 3 + 2 deliveries: each message reaches the users in its room, including the sender.
     assert!(report.passed(), "{report}");
     assert_eq!((report.sent, report.total.should, report.total.did), (4, 8, 8));
 }

@@ -1,5 +1,4 @@
-//! The page of the chat example in a real browser: what is typed on one node's page is read on another's,
-//! also when the node of the reader goes.
+//! Tests the chat page in a browser: messages reach a page on another node, also when nodes stop or crash.
 //!
 //! Needs Chromium; without it the test is skipped with a printed reason, or fails if `MUSTER_REQUIRE_ALL=1`.
 //! `MUSTER_SHOTS=DIR` writes screenshots of the page at two widths, light and dark.
@@ -20,10 +19,10 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
 
 use crate::server::cluster::{Cluster, Ports, Stop};
 
-/// How long the browser may take for anything that this test waits for.
+/// Timeout for each wait on the browser.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A Chromium of our own, ended and cleaned up when dropped.
+/// A headless Chromium, driven through the DevTools protocol. Dropping it kills it and removes its profile.
 struct Browser {
     child: Child,
     profile: PathBuf,
@@ -40,7 +39,7 @@ impl Drop for Browser {
 }
 
 impl Browser {
-    /// `None` if there is no Chromium here.
+    /// Returns `None` if Chromium is not installed.
     async fn start() -> Option<Self> {
         let profile = std::env::temp_dir().join(format!("muster-chat-page-{}", std::process::id()));
         let mut child = ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"]
@@ -59,7 +58,7 @@ impl Browser {
                 }
             }
         });
-        let address = tokio::time::timeout(PATIENCE, address).await.unwrap().expect("chromium ended early");
+        let address = tokio::time::timeout(PATIENCE, address).await.unwrap().expect("chromium exited early");
         let (socket, _) = tokio_tungstenite::connect_async(address).await.unwrap();
         Some(Self { child, profile, socket, calls: 0 })
     }
@@ -74,7 +73,7 @@ impl Browser {
         self.socket.send(Message::text(call.to_string())).await.unwrap();
         let answer = async {
             loop {
-                let Some(Ok(frame)) = self.socket.next().await else { panic!("the browser hung up") };
+                let Some(Ok(frame)) = self.socket.next().await else { panic!("the DevTools socket closed") };
                 let Message::Text(text) = frame else { continue };
                 let value: Value = serde_json::from_str(&text).unwrap();
                 if value["id"] == id {
@@ -82,7 +81,7 @@ impl Browser {
                 }
             }
         };
-        let answer = tokio::time::timeout(PATIENCE * 2, answer).await.expect("the browser does not answer");
+        let answer = tokio::time::timeout(PATIENCE * 2, answer).await.expect("DevTools call timed out");
         assert!(answer.get("error").is_none(), "{method}: {}", answer["error"]);
         answer["result"].clone()
     }
@@ -94,7 +93,7 @@ impl Browser {
         let session = self.call(None, "Target.attachToTarget", attach).await;
         let session = session["sessionId"].as_str().unwrap().to_owned();
         self.call(Some(&session), "Emulation.setFocusEmulationEnabled", json!({ "enabled": true })).await;
-        // Answered when the new page has taken the place of the blank one, so no script runs in the old one.
+        // The call returns once the new page has replaced the blank one, so no script runs in the old page.
         self.call(Some(&session), "Page.navigate", json!({ "url": url })).await;
         session
     }
@@ -118,7 +117,7 @@ impl Browser {
         let held = self.eval(page, &script).await == true;
         if !held {
             let text = self.eval(page, "document.body.innerText").await;
-            panic!("never came true: {condition}\nthe page reads: {text}");
+            panic!("timed out waiting for {condition}\npage text: {text}");
         }
     }
 
@@ -130,7 +129,7 @@ impl Browser {
         self.until(page, "document.querySelector('#subtitle').textContent.includes('connected to')").await;
     }
 
-    /// Types into a field as a keyboard would, over what is in it.
+    /// Replaces the contents of a field with typed text.
     async fn write(&mut self, page: &str, field: &str, text: &str) {
         self.eval(
             page,
@@ -147,7 +146,7 @@ impl Browser {
         }
     }
 
-    /// Presses a button of the cluster's panel as soon as it is there.
+    /// Clicks a button of the cluster panel as soon as it is enabled.
     async fn act(&mut self, page: &str, label: &str) {
         let button = format!("document.querySelector('[data-act=\"{label}\"]:not(:disabled)')");
         self.until(page, &format!("{button} && ({button}.click(), true)")).await;
@@ -173,7 +172,7 @@ fn launch(name: &str, profile: &Path) -> std::io::Result<Child> {
         .spawn()
 }
 
-/// Whether a message with this text is shown on the page.
+/// Returns a JavaScript condition that holds if the page shows a message with this text.
 fn shows(text: &str) -> String {
     format!(
         "[...document.querySelectorAll('#log .body')].some((body) => body.textContent === {})",
@@ -196,11 +195,11 @@ async fn what_is_typed_on_node_1_is_read_on_node_3() {
     let grace = browser.open(&urls[2]).await;
     browser.enter(&grace, "Grace", "lobby").await;
 
-    // Each sees the other, from another node.
+    // Presence shows each user with their node.
     browser.until(&ada, "document.querySelector('#people-list').textContent.includes('Gracen3')").await;
     browser.until(&grace, "document.querySelector('#people-list').textContent.includes('Adan1')").await;
 
-    // The message itself, as text and as nothing else.
+    // Markup in a message must be shown as plain text.
     let text = "Hello <b>node 3</b> & שלום, from node 1";
     browser.say(&ada, text).await;
     browser.until(&grace, &shows(text)).await;
@@ -209,10 +208,10 @@ async fn what_is_typed_on_node_1_is_read_on_node_3() {
         .until(&ada, "document.querySelector('#receipt').textContent.includes('acknowledged by n1')")
         .await;
     let sent = browser.eval(&ada, "document.querySelectorAll('#log .body').length").await;
-    assert_eq!(sent, 1, "shown once to its sender");
+    assert_eq!(sent, 1, "the sender must see its message exactly once");
 
-    // The node that Grace is on crashes without warning. What she says before her page has found another one
-    // waits, and goes; what Ada says meanwhile reaches her there.
+    // Grace's node crashes. Her page queues her message until it has failed over, and she still receives the
+    // messages that Ada sends meanwhile.
     browser.act(&ada, "Crash n3").await;
     browser.say(&grace, "after the crash").await;
     for number in 0..5 {
@@ -225,7 +224,7 @@ async fn what_is_typed_on_node_1_is_read_on_node_3() {
         browser.until(&grace, &shows(&format!("while n3 is gone {number}"))).await;
     }
 
-    // It starts again, and Grace stops the node that both are on now: both move, in the middle of a word.
+    // n3 restarts, and Grace stops n1, which both now use. Both pages move while Ada sends a message.
     browser.act(&ada, "Start n3").await;
     browser.until(&grace, "document.querySelector('[data-node=n3] .pill')?.textContent === 'Ready'").await;
     browser.act(&grace, "Stop n1").await;
@@ -239,8 +238,8 @@ async fn what_is_typed_on_node_1_is_read_on_node_3() {
     let twice = "new Set([...document.querySelectorAll('#log .body')].map((body) => body.textContent)).size";
     for page in [&ada, &grace] {
         let shown = browser.eval(page, "document.querySelectorAll('#log .body').length").await;
-        assert_eq!(shown, browser.eval(page, twice).await, "something is shown twice");
-        assert_eq!(shown, 8, "something is not shown");
+        assert_eq!(shown, browser.eval(page, twice).await, "a message is shown twice");
+        assert_eq!(shown, 8, "wrong number of messages shown");
     }
     if let Ok(folder) = std::env::var("MUSTER_SHOTS") {
         shots(&mut browser, &cluster, Path::new(&folder)).await;
@@ -249,7 +248,7 @@ async fn what_is_typed_on_node_1_is_read_on_node_3() {
     cluster.shutdown().await;
 }
 
-/// Screenshots for people to look at.
+/// Writes screenshots of several page states for visual review, and checks that none overflows horizontally.
 async fn shots(browser: &mut Browser, cluster: &std::sync::Arc<Cluster>, folder: &Path) {
     std::fs::create_dir_all(folder).unwrap();
     for (name, _) in cluster.addresses() {

@@ -1,4 +1,4 @@
-//! The examples' own checks, and the chat page in a browser.
+//! Runs the checks of the chat and regions examples, and tests the chat page in a browser.
 
 mod chat_check;
 mod chat_page;

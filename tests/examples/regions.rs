@@ -1,11 +1,7 @@
-//! The example of two regions: its own check in a short form, and that the check can fail.
+//! Tests the regions example: a short run of its check, deliberate bugs that must be detected, and its
+//! deduplication window.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a test that cannot go on says so by panicking"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 #[path = "../../examples/regions/app/mod.rs"]
 mod app;
@@ -26,7 +22,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 async fn run(broken: Broken, rounds: u64) -> Report {
-    // many members on each node: when one joins, some of them are in groups that now route to itself
+    // With many members per node, a joining node is likely to become the router of some of its own groups.
     let plan = Plan { rounds, between: 80, groups: 24, members: 16, lose_one_in: 10, broken, tell: false };
     check::run(&plan).await.unwrap()
 }
@@ -62,13 +58,14 @@ const PATIENCE: Duration = Duration::from_secs(60);
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// One broadcast from abroad waits in a link of x and v that is cut, and is closed by its receipt; the next reaches v by
-/// another node. What a member on v has when the link has resumed.
+/// Cuts the link between nodes x and v. A broadcast from the other region is queued on that link and
+/// acknowledged, and the next one reaches v through node y. Returns the payloads that v's members have
+/// received after the link resumes.
 async fn cut_between_two_hops(broken: Broken) -> Vec<Bytes> {
     let id = |name: &str| NodeId::new(name).unwrap();
     let link = LinkConfig { reconnect_grace: PATIENCE, ..patient_links() };
@@ -85,7 +82,7 @@ async fn cut_between_two_hops(broken: Broken) -> Vec<Bytes> {
     for node in &nodes {
         node.muster.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == 3).await.unwrap();
     }
-    // x routes the first group and what is flooded to the doors, another than v the second
+    // x routes the first group and the group that floods use. y routes the second group.
     let ring = nodes[0].muster.ring();
     let router = |group: &str| ring.router_for(group.as_bytes()).unwrap().clone();
     let x = router("\0door");
@@ -104,15 +101,15 @@ async fn cut_between_two_hops(broken: Broken) -> Vec<Bytes> {
     let here = nodes.iter().find(|node| *node.muster.node() == x).unwrap();
     let apart = |from: &Node, to: &Node| from.muster.summary().suspect.contains(to.muster.peer());
     us.cut(x.as_str(), v.muster.node().as_str());
-    until("suspect", || apart(here, v) && apart(v, here)).await;
-    // the origin asks x, the only node that it knows, with no view: x floods, and a flood does not wait for v
+    until("the link to become suspect", || apart(here, v) && apart(v, here)).await;
+    // The origin knows no remote view, so it calls its seed x. x floods, and the flood does not wait for v.
     origin.broadcast(&first, "kept back".into()).await.unwrap();
     origin.broadcast(&second, "by another".into()).await.unwrap();
-    until("by another node", || got.lock().contains(&Bytes::from("by another"))).await;
+    until("the second broadcast", || got.lock().contains(&Bytes::from("by another"))).await;
     assert!(!got.lock().contains(&Bytes::from("kept back")));
     us.heal(x.as_str(), v.muster.node().as_str());
-    until("resumed", || !apart(here, v)).await;
-    // goes after what waited, and is waited for
+    until("the link to resume", || !apart(here, v)).await;
+    // A barrier: this message is ordered after the queued one, and the call waits for it.
     here.muster.send_to_node(v.muster.node().as_str(), "\0after", Bytes::new()).await.unwrap();
     let all = got.lock().clone();
     for node in nodes.iter().chain([&origin]) {
@@ -141,7 +138,7 @@ fn hop(number: u64, oldest: u64) -> Hop {
 
 #[test]
 fn a_copy_that_a_suspect_link_kept_is_new_though_its_origin_has_closed_it() {
-    // 2 comes by another node, after 1 was answered for and while its copy for this node still waits in a link
+    // Hop 2 arrives through another node, while hop 1 is acknowledged but still queued on a suspect link.
     let mut seen = Seen::new(Broken::Nothing);
     let had = [hop(2, 2), hop(1, 1), hop(1, 1), hop(2, 2)].map(|hop| seen.first(&hop));
     assert_eq!(had, [true, true, false, false]);

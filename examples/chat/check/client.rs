@@ -1,4 +1,4 @@
-//! A websocket as the checks and the replay use it.
+//! The websocket client shared by the checks and the trace playback.
 
 use std::net::SocketAddr;
 
@@ -14,14 +14,14 @@ pub(crate) type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 pub(crate) type Sink = SplitSink<Socket, Frame>;
 pub(crate) type Stream = SplitStream<Socket>;
 
-/// Connects to the websocket of the node at this address.
+/// Connects to the node at `address`, with Nagle's algorithm disabled.
 pub(crate) async fn connect(address: SocketAddr) -> Result<(Sink, Stream), Failure> {
     let url = format!("ws://{address}/ws");
     let (socket, _) = tokio_tungstenite::connect_async_with_config(url, None, true).await?;
     Ok(socket.split())
 }
 
-/// Sends what has gathered as one frame.
+/// Sends one frame and flushes it.
 pub(crate) async fn send(sink: &mut Sink, frame: impl Into<Frame>) -> Result<(), Failure> {
     Ok(sink.send(frame.into()).await?)
 }

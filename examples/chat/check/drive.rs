@@ -1,8 +1,7 @@
-//! `--replay FILE`: the people of a trace on the page's cluster, in their own time or faster, to be watched.
+//! `--replay FILE`: plays a trace on the running chat at a chosen speed, to be watched on the page.
 //!
-//! One gateway a node carries its users over one websocket, in the text protocol, as a phone provider's
-//! chat bridge would. When the node goes, it does what the page does: another node, the same rooms, and what was
-//! not confirmed again.
+//! One gateway per node multiplexes its users over one websocket, using the text protocol. If the node stops,
+//! the gateway connects to another node, rejoins its rooms and resends the unacknowledged messages.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -22,14 +21,14 @@ use crate::server::cluster::Cluster;
 use crate::server::wire::Command;
 use crate::server::{Failure, spawn};
 
-/// What one gateway is to do.
+/// A trace event for a gateway to perform.
 enum Act {
     Join { user: Arc<str>, room: Arc<str> },
     Leave { user: Arc<str>, room: Arc<str> },
     Say { user: Arc<str>, room: Arc<str>, text: String },
 }
 
-/// Plays the trace at `speed` minutes a second; returns at its end.
+/// Plays the trace at `speed` minutes per second, and returns after queueing its last event.
 pub(crate) async fn run(cluster: &Arc<Cluster>, file: &Path, speed: f64) -> Result<(), Failure> {
     let rooms = trace::load(file)?;
     let addresses: Vec<_> = cluster.addresses().into_iter().map(|(_, address)| address).collect();
@@ -43,7 +42,7 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, file: &Path, speed: f64) -> Resu
         names.join(", ")
     );
 
-    // All rooms in one order of time; within a minute, room by room.
+    // Merge the rooms by minute. The sort is stable, so each room keeps its order.
     let mut steps = Vec::new();
     for room in &rooms {
         let name: Arc<str> = room.name.as_str().into();
@@ -55,7 +54,7 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, file: &Path, speed: f64) -> Resu
         let due = began + Duration::from_secs_f64(f64::from(step.minute) / speed);
         tokio::time::sleep_until(due).await;
         if count % 200 == 0 {
-            // A minute can hold thousands of joins: the nodes get a breath in between.
+            // A minute can contain thousands of joins. Pause so that the nodes keep up.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let user: Arc<str> = people.users[step.user].as_str().into();
@@ -70,7 +69,7 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, file: &Path, speed: f64) -> Resu
     Ok(())
 }
 
-/// Something to read of about that many bytes: the trace has no text.
+/// Generates filler text of at least `bytes` bytes, because the trace records only message sizes.
 fn words(seed: usize, bytes: usize) -> String {
     const WORDS: [&str; 16] = [
         "has", "anyone", "tried", "the", "new", "kernel", "with", "this", "driver", "it", "works", "here",
@@ -90,9 +89,9 @@ fn words(seed: usize, bytes: usize) -> String {
 struct Gateway {
     home: usize,
     addresses: Vec<SocketAddr>,
-    /// Who is in which room.
+    /// The (user, room) pairs to rejoin after a reconnect.
     seats: HashSet<(Arc<str>, Arc<str>)>,
-    /// What was said and not confirmed, by `re`.
+    /// Encoded `Say` commands without a receipt, by request id (`re`).
     open: BTreeMap<u64, String>,
     next: u64,
 }
@@ -116,7 +115,7 @@ impl Gateway {
         loop {
             match client::connect(self.addresses[at]).await {
                 Ok((sink, stream)) => {
-                    // However this one ends: the next one starts over.
+                    // However the connection ends, the next one restores the memberships and resends.
                     let _ended = self.serve(sink, stream, &mut acts).await;
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -150,7 +149,7 @@ impl Gateway {
                     Some(Ok(Frame::Close(_)) | Err(_)) | None => return Ok(()),
                     Some(Ok(_)) => {}
                 },
-                // At the end of the trace its people stay in their rooms, silent.
+                // After the trace ends, its users stay in their rooms.
                 Some(act) = acts.recv() => self.act(&mut sink, act).await?,
             }
         }
@@ -190,7 +189,7 @@ impl Gateway {
         self.next
     }
 
-    /// Whether the node is about to stop.
+    /// Processes the receipts in a frame. Returns `true` if the node announced that it is stopping.
     fn hear(&mut self, text: &str) -> bool {
         let Ok(answers) = serde_json::from_slice::<Vec<Answer<'_>>>(text.as_bytes()) else { return false };
         for answer in &answers {

@@ -1,4 +1,6 @@
-//! The nodes of the check as processes of their own: this program again, once for each node.
+//! Runs each node of the check in a child process: this executable with `--managed`.
+//!
+//! A child reports its state on standard output, and stops gracefully when its standard input closes.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -13,10 +15,10 @@ use crate::server::Failure;
 use crate::server::cluster::Stop;
 use crate::server::tcp::{Mesh, free_addresses};
 
-/// What a node does not do in this time it does not do.
+/// Timeout for a child process to become ready or to exit.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What a managed node says about itself: ready, and how many it sees.
+/// Whether a node is `Ready`, and the size of its view.
 type State = (bool, usize);
 
 pub(crate) struct Fleet {
@@ -58,14 +60,14 @@ impl Fleet {
         self.places.iter().map(|place| (place.name.clone(), place.http)).collect()
     }
 
-    /// Starts a node that was stopped; returns when it serves.
+    /// Restarts a stopped node and waits until it is ready.
     pub(crate) async fn start_node(&self, name: &str) -> Result<(), Failure> {
         let place = self.place(name)?;
         self.launch(place)?;
         until(place, |(ready, _)| ready).await
     }
 
-    /// Stops a node in order, or kills it.
+    /// Stops a node gracefully or kills it, and waits for its process to exit.
     pub(crate) async fn stop_node(&self, name: &str, stop: Stop) -> Result<(), Failure> {
         let place = self.place(name)?;
         let process = place.process.lock().take();
@@ -84,7 +86,7 @@ impl Fleet {
         }
     }
 
-    /// Returns when every running node is ready and sees all others that run.
+    /// Waits until every running node is ready, with a view of all running nodes.
     pub(crate) async fn until_all_ready(&self) -> Result<(), Failure> {
         let running: Vec<_> = self.places.iter().filter(|place| place.process.lock().is_some()).collect();
         for place in &running {
@@ -142,7 +144,7 @@ async fn until(place: &Place, holds: impl Fn(State) -> bool) -> Result<(), Failu
     }
 }
 
-/// A line of a managed node.
+/// Parses a child's status line, such as `state ready 3`.
 fn read(line: &str) -> Option<State> {
     let (status, seen) = line.strip_prefix("state ")?.split_once(' ')?;
     Some((status == "ready", seen.parse().ok()?))

@@ -1,28 +1,27 @@
-//! The books of the check: who had to receive what, and who did.
+//! The check's oracle: decides which deliveries were required, and compares them with the actual ones.
 //!
-//! They know nothing of the cluster. A counter ticks at everything that a client does or sees; what must have
-//! arrived follows from the order of these ticks alone:
+//! The ledger does not inspect the cluster. A logical clock ticks at every client action and observation, and
+//! the order of the ticks alone determines the required deliveries:
 //!
-//! * a **membership** is one user in one room over one connection. It counts from the tick at which its join
-//!   was confirmed to the client until the tick at which the client asked to leave, or, when its node crashes,
-//!   until a mark taken just before;
-//! * a **message** is under way from the tick at which its client sent it (for the last time) until the tick
-//!   at which its client read the receipt;
-//! * a membership **must** receive a message of its room if it counted during all of that time. If only during
-//!   a part, it may receive it; if it was not even asked for before the receipt, it must not.
+//! * A **membership** is one user in one room over one connection. It is active from the client's reading of
+//!   the join acknowledgement until its request to leave, or until a mark set just before its node crashes.
+//! * A **message** is in flight from its last send until the client reads its receipt.
+//! * A membership **must** receive a message of its room if it was active for that whole interval. It **must
+//!   not** if its join was requested after the receipt. Otherwise the delivery is optional.
 
 use std::collections::HashMap;
 
 pub(crate) type Tick = u64;
 
-/// A user in a room over one connection.
+/// One user in one room over one connection.
 pub(crate) struct Membership {
-    /// The number of the node that it is on.
+    /// Zero-based index of its node.
     pub(crate) node: usize,
     room: usize,
     asked: Tick,
     since: Option<Tick>,
     until: Option<Tick>,
+    /// Delivery count by message number.
     got: HashMap<usize, u32>,
 }
 
@@ -43,22 +42,23 @@ pub(crate) struct Ledger {
     trouble: Vec<String>,
 }
 
-/// What the books say about the memberships of one node.
+/// Delivery totals for the memberships of one node.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) memberships: u64,
-    /// How many deliveries had to be, and how many of these were.
+    /// Required deliveries.
     pub(crate) should: u64,
+    /// Required deliveries that happened.
     pub(crate) did: u64,
-    /// Deliveries that were allowed either way, because the member came or went meanwhile, and happened.
+    /// Optional deliveries that happened: the member joined or left while the message was in flight.
     pub(crate) allowed: u64,
-    /// Second copies of messages that were sent twice, because a crash left the first one unconfirmed.
+    /// Permitted repeats of messages that were resent because a crash lost their receipt.
     pub(crate) again: u64,
     pub(crate) missed: u64,
     pub(crate) duplicated: u64,
 }
 
-/// The account at the end.
+/// Totals per node, and a description of each violation.
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     pub(crate) rows: Vec<Row>,
@@ -78,6 +78,7 @@ impl Ledger {
         self.trouble.push(what);
     }
 
+    /// Records a join request and returns the new membership's index.
     pub(crate) fn asked(&mut self, node: usize, room: usize) -> usize {
         let asked = self.tick();
         let got = HashMap::new();
@@ -90,8 +91,8 @@ impl Ledger {
         self.memberships[membership].since.get_or_insert(now);
     }
 
-    /// The client is about to leave, or its node is about to crash, or it has found its connection closed:
-    /// from here on nothing more is due.
+    /// Ends a membership: the client is about to leave, its node is about to crash, or its connection has
+    /// closed. Only the first call counts.
     pub(crate) fn leaves(&mut self, membership: usize) {
         let now = self.tick();
         self.memberships[membership].until.get_or_insert(now);
@@ -108,7 +109,7 @@ impl Ledger {
         said.sent = sent;
     }
 
-    /// A receipt was read.
+    /// Records that the sender has read the message's receipt.
     pub(crate) fn confirmed(&mut self, message: usize, flooded: bool) {
         let now = self.tick();
         match self.said.get_mut(message) {
@@ -142,12 +143,12 @@ impl Ledger {
         self.confirmed
     }
 
-    /// How many deliveries are still due.
+    /// Returns the number of required deliveries that have not happened yet.
     pub(crate) fn open(&self) -> u64 {
         self.account(0).rows.iter().map(|row| row.missed).sum()
     }
 
-    /// Settles everything.
+    /// Compares every membership with every message of its room. The result has at least `nodes` rows.
     pub(crate) fn account(&self, nodes: usize) -> Account {
         let highest = self.memberships.iter().map(|member| member.node + 1).max().unwrap_or(0);
         let mut account = Account {
@@ -182,7 +183,7 @@ fn settle(account: &mut Account, index: usize, member: &Membership, message: usi
     } else {
         row.allowed += u64::from(copies > 0);
     }
-    // A message that was sent twice under one id may arrive twice; the page shows the second copy to nobody.
+    // A message may arrive once per send. The page drops such repeats by message id.
     row.again += u64::from(copies.min(said.sends).saturating_sub(1));
     row.duplicated += u64::from(copies.saturating_sub(said.sends));
     if must && copies == 0 {
@@ -226,7 +227,7 @@ mod tests {
         ledger.sends(2, 7);
         ledger.leaves(early);
         ledger.confirmed(2, false);
-        assert_eq!((rows(&ledger).should, rows(&ledger).missed), (1, 1), "only message 1 is due");
+        assert_eq!((rows(&ledger).should, rows(&ledger).missed), (1, 1), "only message 1 is required");
         ledger.received(early, 7, 1);
         ledger.received(early, 7, 2);
         let row = rows(&ledger);

@@ -21,7 +21,7 @@ pub(crate) mod trace;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-/// Returns a function that draws numbers below a given limit. The same seed gives the same numbers.
+/// Returns a generator of pseudo-random numbers below a given limit. The sequence depends only on `seed`.
 fn seeded(seed: u64) -> impl FnMut(usize) -> usize {
     let mut random = SplitMix64::seed_from_u64(seed);
     move |limit| (random.next_u64() % limit.max(1) as u64) as usize

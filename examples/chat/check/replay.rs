@@ -1,12 +1,13 @@
-//! `--check --replay FILE`: a whole trace, as fast as it goes, and the question whether everybody got everything.
+//! `--check --replay FILE`: replays a trace at full speed and verifies every delivery.
 //!
-//! Users are spread over the nodes by a hash of their name. A gateway carries them over 16 websockets per node,
-//! a room always over the same one, in the binary protocol; each user in each room is a member of its own.
+//! Users are assigned to nodes by a hash of their name, and multiplexed over [`SOCKETS`] websockets per node
+//! with the binary protocol. A room always uses the same socket of a node. Each user in each room is a
+//! separate member.
 //!
-//! The events of a room happen in their order, the rooms at once. Messages go out up to [`WINDOW`] at a time;
-//! before somebody joins or leaves, everything that was said has arrived. So who must hear a message is simply
-//! who has joined and not left in the trace before it, **its sender included**. That is computed from the
-//! trace alone, in [`due`], and compared bit by bit with what the sockets brought.
+//! Rooms run concurrently, and each room's events run in order, with up to [`WINDOW`] messages in flight. A
+//! barrier separates messages from joins and leaves. The recipients of a message are therefore exactly the
+//! users in the room at that point of the trace, **including the sender**. [`due`] computes them from the
+//! trace alone, and the report compares them with the actual deliveries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,23 +27,23 @@ use crate::server::cluster::Cluster;
 use crate::server::wire::{Compact, MAX_FRAME};
 use crate::server::{Failure, spawn};
 
-/// Websockets to each node.
+/// Number of websockets per node.
 const SOCKETS: usize = 16;
-/// Messages of one room that may be under way.
+/// Maximum number of unacknowledged messages per room.
 const WINDOW: usize = 24;
-/// A room that gets nothing for so long gives up.
+/// A room fails after this long without progress.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// In front of the bytes of a message: its number in the room, and its sender.
+/// Size of the payload header: the message's number in its room and the sender, each a little-endian `u32`.
 const HEAD: usize = 8;
-/// The longest body that is sent; a trace that asks for more gets this much.
+/// Larger message sizes in the trace are capped at this many bytes.
 const MAX_BODY: usize = 512 * 1024;
 
-/// A set of small numbers.
+/// A growable bit set.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Bits(Vec<u64>);
 
 impl Bits {
-    /// Whether it is new.
+    /// Returns `true` if `number` was not in the set.
     fn insert(&mut self, number: usize) -> bool {
         let (word, bit) = (number / 64, 1u64 << (number % 64));
         if self.0.len() <= word {
@@ -71,6 +72,7 @@ impl Bits {
         self.0.iter().enumerate().flat_map(word)
     }
 
+    /// Counts the elements that are not in `other`.
     fn without(&self, other: &Self) -> u64 {
         let pairs = self.0.iter().enumerate();
         pairs
@@ -83,7 +85,7 @@ impl Bits {
     }
 }
 
-/// Which messages each user of a room has to hear, from the trace alone.
+/// Returns the message numbers that each user of a room must receive.
 fn due(room: &Room) -> Vec<Bits> {
     let mut due = vec![Bits::default(); room.users.len()];
     let mut inside = Bits::default();
@@ -101,14 +103,15 @@ fn due(room: &Room) -> Vec<Bits> {
     due
 }
 
-/// What has happened in one room so far, as seen from the sockets.
+/// The progress of one room, as observed by the clients.
 #[derive(Default)]
 struct Seen {
+    /// The message numbers that each user has received.
     heard: Vec<Bits>,
     sent: usize,
     receipts: usize,
     flooded: usize,
-    /// Joins and leaves that were confirmed.
+    /// Acknowledged joins and leaves.
     moves: usize,
     deliveries: u64,
     duplicated: u64,
@@ -117,15 +120,15 @@ struct Seen {
 
 struct Place {
     number: usize,
-    /// The number of its first user; the others follow.
+    /// Wire id of the room's first user. Its other users have the following ids.
     base: usize,
-    /// Which node serves each user.
+    /// The node index of each user.
     nodes: Vec<usize>,
     seen: Mutex<Seen>,
     progress: Notify,
 }
 
-/// Where a room's commands go, by node.
+/// The command queue of one websocket per node.
 type Senders = Vec<mpsc::UnboundedSender<Compact>>;
 
 pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Failure> {
@@ -189,7 +192,7 @@ fn progress(places: &[Place], began: Instant) {
     eprintln!("{:>4} s: {sent} messages, {deliveries} deliveries", began.elapsed().as_secs());
 }
 
-/// One room from its first event to its last.
+/// Replays all events of one room.
 async fn play(room: &Room, place: &Place, senders: &Senders) -> Result<(), String> {
     let send = |user: usize, command| {
         senders[place.nodes[user]].send(command).map_err(|_| "the websocket closed".to_owned())
@@ -197,7 +200,7 @@ async fn play(room: &Room, place: &Place, senders: &Senders) -> Result<(), Strin
     let number = wire(place.number);
     let (mut moves, mut expected, mut inside) = (0, 0u64, Bits::default());
     for group in room.steps.chunk_by(|a, b| a.kind == b.kind) {
-        // What was said before has arrived before anybody comes or goes, and the reverse.
+        // Each batch of one kind of event completes before the next begins: see the wait below.
         for step in group {
             let user = wire(place.base + step.user);
             match step.kind {
@@ -295,7 +298,7 @@ impl Place {
     }
 }
 
-/// The body repeats a pattern that follows from room and number, so that a byte out of place is seen.
+/// Builds a payload. The body is a pattern derived from the room and message numbers, to detect corruption.
 fn payload(place: &Place, said: usize, step: &Step) -> Bytes {
     let body = step.bytes.min(MAX_BODY);
     let mut bytes = BytesMut::with_capacity(HEAD + body);
@@ -309,7 +312,7 @@ fn pattern(place: &Place, said: usize, index: usize) -> u8 {
     (place.number.wrapping_mul(7) + said.wrapping_mul(13) + index.wrapping_mul(31)) as u8
 }
 
-/// The number of the message, if it is whole.
+/// Returns the message number, or `None` if the body does not match its pattern.
 fn unpack(place: &Place, payload: &Bytes) -> Option<usize> {
     let said = u32::from_le_bytes(payload.get(..4)?.try_into().ok()?) as usize;
     let body = payload.get(HEAD..)?;
@@ -320,7 +323,7 @@ fn wire(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Puts the commands that have gathered into one frame.
+/// Writes queued commands, batching as many as are ready into frames well below [`MAX_FRAME`].
 async fn write(mut sink: Sink, mut commands: mpsc::UnboundedReceiver<Compact>) {
     let mut batch = Vec::new();
     while commands.recv_many(&mut batch, 1024).await > 0 {

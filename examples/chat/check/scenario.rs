@@ -1,9 +1,17 @@
-//! `--check`: real websocket clients on every node talk while a node is stopped, crashed and restarted.
+//! `--check`: websocket clients on every node send messages while one node stops, crashes and restarts.
 //!
-//! Six parts of equal size: quiet; while a node stops in order; while it starts again; while it crashes; while
-//! it starts again; quiet, but that a server which the nodes share is killed and started again. In each the messages flow all the time. Clients of the node that goes do what the
-//! page does: told in advance, they join at another node first and leave then; cut off, they connect to another
-//! node and send again what was not confirmed. When the node is back, they move home.
+//! Messages flow throughout six phases of equal size:
+//!
+//! 1. The cluster is stable.
+//! 2. The last node stops gracefully.
+//! 3. It restarts.
+//! 4. It crashes.
+//! 5. It restarts.
+//! 6. The NATS server is killed and restarted, if the chat started one.
+//!
+//! The clients behave like the page. When their node announces a stop, they join their rooms on another node
+//! before they leave (make before break). After a crash, they reconnect elsewhere and resend the
+//! unacknowledged messages. They return to their home node once it has restarted.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -25,14 +33,14 @@ use crate::server::cluster::Stop;
 use crate::server::wire::Command;
 use crate::server::{Failure, spawn};
 
-/// What does not happen in this time does not happen.
+/// Timeout for any single step.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long the sockets must have been silent for the books to be closed.
+/// How long the clients must be idle before the ledger is evaluated.
 const SILENCE: Duration = Duration::from_millis(300);
-/// How many messages of one client may be under way.
+/// Maximum number of unacknowledged messages per client.
 const WINDOW: usize = 4;
 
-/// How large the check is.
+/// The parameters of the check.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
@@ -58,7 +66,7 @@ impl Default for Plan {
     }
 }
 
-/// What came out; its last line is the verdict.
+/// The result of a check. The last line that it displays is the verdict.
 pub(crate) struct Report {
     pub(crate) lines: Vec<String>,
     pub(crate) sent: usize,
@@ -97,22 +105,22 @@ impl fmt::Display for Report {
     }
 }
 
-/// What all clients share.
+/// State shared by the coordinator and all clients.
 struct Shared {
     addresses: Vec<SocketAddr>,
     rooms: usize,
     ledger: Mutex<Ledger>,
-    /// Notified at every receipt and delivery.
+    /// Notified whenever a client has handled an event.
     progress: Notify,
-    /// One permit a message that may be sent now.
+    /// One permit per message that the clients may send now.
     allowance: Semaphore,
     next: Mutex<usize>,
-    /// Messages kept for a burst.
+    /// Permits reserved for a burst.
     kept: Mutex<usize>,
 }
 
 impl Shared {
-    /// Releases what was kept and returns when the first of it has been confirmed.
+    /// Releases the reserved permits and waits for the next receipt.
     async fn burst(&self) -> Result<(), Failure> {
         let confirmed = self.ledger.lock().confirmed_count() + 1;
         self.allowance.add_permits(std::mem::take(&mut *self.kept.lock()));
@@ -121,13 +129,13 @@ impl Shared {
     }
 }
 
-/// What the conductor tells a client.
+/// An instruction from the coordinator to a client, with a channel that signals completion.
 enum Order {
-    /// Connect to this node and leave the present one.
+    /// Connect to this node, then leave the current one.
     Move(usize, oneshot::Sender<()>),
-    /// Answer when everything that the node had queued for this client before has been read.
+    /// Complete after reading everything that the node has already queued for this client.
     Settle(oneshot::Sender<()>),
-    /// The node is about to crash: nothing more is due from it.
+    /// This node is about to crash: end the client's memberships on it in the ledger.
     Brace(usize, oneshot::Sender<()>),
 }
 
@@ -167,6 +175,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     Ok(report(account, trouble))
 }
 
+/// The coordinator: runs the six phases.
 async fn conduct(
     plan: &Plan,
     stage: &Stage,
@@ -189,14 +198,15 @@ async fn conduct(
     during(shared, part, stage.stop_node(&name, Stop::Orderly)).await?;
     during(shared, part, go_home()).await?;
     during(shared, part, async {
-        // In this order: what was confirmed before the mark has been read by its members when the node goes.
+        // End the memberships first, then flush. Every delivery that the ledger requires from this node is
+        // then read before the crash.
         for client in &home {
             client.order(|done| Order::Brace(victim, done)).await?;
         }
         for client in &home {
             client.order(Order::Settle).await?;
         }
-        // Into the middle of a burst, so that there are messages without a receipt.
+        // Crash during a burst, so that some messages have no receipt.
         shared.burst().await?;
         stage.stop_node(&name, Stop::Crash).await?;
         stage.until_all_ready().await
@@ -207,15 +217,15 @@ async fn conduct(
     settle(shared, clients).await
 }
 
-/// Lets `messages` flow from before `change` until after it, and waits for both.
+/// Sends `messages` messages before, during and after `change`, and waits for the change and all receipts.
 async fn during(
     shared: &Shared,
     messages: usize,
     change: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
     let confirmed = shared.ledger.lock().confirmed_count() + messages;
-    // A part of them is under way when the change begins, a part comes drop by drop, a part is kept for a
-    // burst, or for after the change.
+    // A third is released before the change, and a third at one per millisecond during it. The rest is
+    // reserved for a burst, or released after the change.
     let part = messages / 3;
     shared.allowance.add_permits(part);
     *shared.kept.lock() = part;
@@ -249,7 +259,7 @@ async fn until(shared: &Shared, holds: impl Fn() -> bool, what: &str) -> Result<
     }
 }
 
-/// Waits until everything due has come, and a little longer for what should not come.
+/// Waits for outstanding deliveries, and a little longer to catch duplicates and unexpected messages.
 async fn settle(shared: &Arc<Shared>, clients: &[ClientHandle]) -> Result<(), Failure> {
     for client in clients {
         client.order(Order::Settle).await?;
@@ -297,7 +307,7 @@ fn report(account: Account, mut trouble: Vec<String>) -> Report {
     Report { lines, sent: account.sent, total, trouble }
 }
 
-/// The conductor's end of a client.
+/// The coordinator's handle to a client task.
 struct ClientHandle {
     home: usize,
     orders: mpsc::UnboundedSender<Order>,
@@ -315,7 +325,7 @@ impl ClientHandle {
     }
 }
 
-/// What a client waits for on a connection, by `re`.
+/// A request that awaits its response.
 enum Pending {
     Join { membership: usize, room: usize },
     Leave,
@@ -328,34 +338,37 @@ struct Connection {
     node: usize,
     sink: Sink,
     reader: tokio::task::JoinHandle<()>,
+    /// Ledger index of the membership, by room.
     memberships: HashMap<usize, usize>,
+    /// Rooms whose join has not been acknowledged.
     joining: HashSet<usize>,
+    /// Keyed by request id (`re`).
     pending: HashMap<u64, Pending>,
-    /// It only waits for its receipts, and leaves then.
+    /// True once replaced. The connection leaves its rooms after its last receipt.
     ending: bool,
 }
 
-/// What a connection's reader passes on: frames, then `None`.
+/// A connection id with a text frame, or with `None` once the connection has closed.
 type Heard = (u64, Option<String>);
 
-/// A user who talks in some rooms.
+/// A simulated user. It receives in `rooms`, and sends to any room.
 struct Client {
     shared: Arc<Shared>,
     number: usize,
     user: Arc<str>,
     rooms: HashSet<usize>,
     connections: HashMap<u64, Connection>,
-    /// The connection that is used to send.
+    /// The connection used for sending.
     primary: Option<u64>,
-    /// The one that will be, when its rooms are joined, and who waits for that.
+    /// The connection that becomes primary once it has joined all rooms, and the move to complete then.
     coming: Option<(u64, Option<oneshot::Sender<()>>)>,
     heard: mpsc::UnboundedSender<Heard>,
-    /// Messages without a receipt, and their rooms.
+    /// The room of each unacknowledged message, by message number.
     open: HashMap<usize, usize>,
     next: u64,
 }
 
-/// The events that a client reads; see `wire::Event`.
+/// The subset of `wire::Event` that a client handles.
 #[derive(Deserialize)]
 #[serde(tag = "is", rename_all = "lowercase")]
 enum Read {
@@ -434,7 +447,7 @@ impl Client {
             let may_send = self.primary.is_some() && self.open.len() < WINDOW;
             tokio::select! {
                 Some(heard) = hearing.recv() => self.hear(heard).await?,
-                // One that is on its way to a node arrives there first.
+                // Finish a move before accepting the next instruction.
                 order = ordered.recv(), if self.primary.is_some() && self.coming.is_none() => match order {
                     Some(order) => self.follow(order).await?,
                     None => return Ok(()),
@@ -453,7 +466,7 @@ impl Client {
             Order::Move(node, done) => self.connect(node, Some(done)).await,
             Order::Settle(done) => {
                 let Some(primary) = self.primary else {
-                    return Err("not connected at the final synchronization".into());
+                    return Err("not connected when asked to flush".into());
                 };
                 self.ask(primary, Pending::Echo(done), |re| Command::Echo { re }).await
             }
@@ -470,19 +483,20 @@ impl Client {
         }
     }
 
-    /// Where to go from this node; not all clients to the same one.
+    /// Picks a node to fail over to from `node`, spreading the clients over the other nodes.
     fn elsewhere(&self, node: usize) -> usize {
         let nodes = self.shared.addresses.len();
         (node + 1 + self.number / nodes % (nodes - 1).max(1)) % nodes
     }
 
-    /// Opens a connection and joins all rooms over it; when that is done, it is the one to use.
+    /// Connects to the first reachable node, starting at `first`, and sends a join for every room. The
+    /// connection becomes primary when all joins are acknowledged.
     async fn connect(&mut self, first: usize, done: Option<oneshot::Sender<()>>) -> Result<(), Failure> {
         let nodes = self.shared.addresses.len();
         for step in 0..nodes * 50 {
             let node = (first + step) % nodes;
             let Ok((sink, stream)) = client::connect(self.shared.addresses[node]).await else {
-                // Each node was tried: they may all be busy with the change.
+                // Every node refused the connection. Back off before the next pass.
                 if step % nodes == nodes - 1 {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -527,7 +541,7 @@ impl Client {
         .await
     }
 
-    /// Sends a command; if the connection has ended, its reader will say so.
+    /// Sends a command. Write errors are ignored, because the reader task reports a closed connection.
     async fn ask(
         &mut self,
         id: u64,
@@ -570,7 +584,7 @@ impl Client {
         .await
     }
 
-    /// Sends what has no receipt and no connection that could still bring one.
+    /// Resends the unacknowledged messages that no open connection can still acknowledge.
     async fn say_again(&mut self) -> Result<(), Failure> {
         let waiting: HashSet<_> = self
             .connections
@@ -642,7 +656,7 @@ impl Client {
 
     async fn refused(&mut self, id: u64, re: Option<u64>, why: &str) -> Result<(), Failure> {
         match re.and_then(|re| self.pending(id, re)) {
-            // As the page does: the same question a little later.
+            // Retry after a delay, as the page does.
             Some(Pending::Join { membership, room }) => {
                 self.shared.ledger.lock().leaves(membership);
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -675,7 +689,7 @@ impl Client {
         }
     }
 
-    /// All rooms are joined over this connection: it is used from now on, and the one before may end.
+    /// Makes a connection primary after its last join, and retires the previous one.
     async fn arrived(&mut self, id: u64) -> Result<(), Failure> {
         let Some((_, done)) = self.coming.take_if(|(coming, _)| *coming == id) else { return Ok(()) };
         let old = self.primary.replace(id);
@@ -687,7 +701,7 @@ impl Client {
                 self.end_if_done(old).await?;
             }
             None => {
-                // The connection before was cut: what it did not confirm is said again.
+                // The previous connection was lost, and its pending receipts with it.
                 self.say_again().await?;
             }
         }
@@ -697,7 +711,7 @@ impl Client {
         Ok(())
     }
 
-    /// A connection that is no longer used leaves its rooms once its receipts are here.
+    /// Leaves the rooms of a replaced connection, once it has no outstanding receipts.
     async fn end_if_done(&mut self, id: u64) -> Result<(), Failure> {
         let Some(connection) = self.connections.get_mut(&id) else { return Ok(()) };
         let waits = connection.pending.values().any(|pending| matches!(pending, Pending::Say { .. }));
@@ -722,7 +736,7 @@ impl Client {
         Ok(())
     }
 
-    /// The connection is closed and everything that came over it has been read.
+    /// Handles a closed connection. All of its frames have been processed by now.
     async fn closed(&mut self, id: u64) -> Result<(), Failure> {
         let Some(connection) = self.connections.remove(&id) else { return Ok(()) };
         connection.reader.abort();

@@ -1,4 +1,4 @@
-//! Where the nodes of the check are: here, or each in a process of its own.
+//! One interface to the cluster under test, whether its nodes run in this process or in child processes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use super::fleet::Fleet;
 use crate::server::Failure;
 use crate::server::cluster::{Cluster, Ports, Stop};
 
-/// Where the nodes are.
+/// Where the nodes run, and which transport connects them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum Place {
     /// In this process, on a memory network.
@@ -17,15 +17,16 @@ pub(crate) enum Place {
     /// In this process, over TCP.
     #[cfg(feature = "tcp")]
     Tcp,
-    /// In this process, over NATS: the server of this address, or one that is started for them.
+    /// In this process, over the NATS server at `url`. With `None`, the chat starts its own server.
     #[cfg(feature = "nats")]
     Nats { url: Option<String> },
-    /// Each in its own process. What crashes elsewhere is killed (`kill -9`), or is stopped in order.
+    /// One process per node, over TCP. The crash phase uses SIGKILL if `kill` is set, and otherwise a
+    /// graceful stop.
     #[cfg(feature = "tcp")]
     Processes { kill: bool },
 }
 
-/// The nodes, wherever they are.
+/// The running cluster.
 pub(crate) enum Stage {
     Here(Arc<Cluster>),
     #[cfg(feature = "tcp")]
@@ -75,7 +76,7 @@ impl Stage {
         }
     }
 
-    /// Restarts what the nodes share, if there is such a thing.
+    /// Restarts the NATS server if the chat started it. Does nothing for other transports.
     pub(crate) async fn restart_network(&self) -> Result<(), Failure> {
         match self {
             Self::Here(cluster) => cluster.restart_network().await,

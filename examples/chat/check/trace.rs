@@ -1,4 +1,4 @@
-//! A recorded trace: who joined, left and spoke in which room, and how many bytes.
+//! Parses a recorded chat trace: the joins, leaves and message sizes of each room.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -12,17 +12,17 @@ pub(crate) enum Kind {
     Leave,
 }
 
-/// One line of the trace, in its room.
+/// One event in a room.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Step {
     pub(crate) minute: u32,
     pub(crate) kind: Kind,
-    /// Which user of the room.
+    /// Index into [`Room::users`].
     pub(crate) user: usize,
     pub(crate) bytes: usize,
 }
 
-/// One room, its users in the order in which they appear, and what happens in it.
+/// A room with its users, in order of first appearance, and its events.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     pub(crate) name: String,
@@ -35,7 +35,7 @@ pub(crate) fn load(file: &Path) -> Result<Vec<Room>, Failure> {
     parse(&text).map_err(|error| format!("{}: {error}", file.display()).into())
 }
 
-/// Reads the lines; the first one names the columns.
+/// Parses tab-separated lines. The first line must be the column header.
 pub(crate) fn parse(text: &str) -> Result<Vec<Room>, String> {
     const COLUMNS: &str = "minute\troom\tevent\tuser\tbytes";
     let mut lines = text.lines().enumerate();
@@ -76,7 +76,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Room>, String> {
     Ok(rooms)
 }
 
-/// Which of so many nodes serves a user: by a hash of its name, so that it does not depend on the room.
+/// Assigns a user to a node by an FNV-1a hash of the name, so that it uses the same node in every room.
 pub(crate) fn node_of(user: &str, nodes: usize) -> usize {
     let hash = user.bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)

@@ -1,6 +1,7 @@
-//! The nodes of the chat, all in this process: starting, stopping, crashing and looking at them.
+//! Starts, stops, crashes and inspects the chat nodes of this process.
 //!
-//! The only module that names the library's types; the others take them from here.
+//! Each node has a slot that keeps its name and HTTP port across restarts. A slot goes from `Down` through
+//! `Starting`, `Up` and `Stopping` back to `Down`, and accepts clients only once its node is ready.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,36 +24,36 @@ pub(crate) use muster_router::{
 use super::Failure;
 use super::hub::Hubs;
 
-/// How long a node that is being stopped waits for its people to move to another one.
+/// How long a stopping node waits for its clients to move, and again for the remaining sessions to close.
 const MOVE_TIME: Duration = Duration::from_secs(3);
-/// How long the rest of an orderly stop may take.
+/// Timeout for the drain of a graceful stop.
 const DRAIN_TIME: Duration = Duration::from_secs(3);
-/// How long a started node waits for the others to agree with it before it opens its door.
+/// Timeout for a node to become ready.
 const READY_TIME: Duration = Duration::from_secs(10);
 
-/// What a node tells its sessions about its own end.
+/// A node's shutdown phase, which its sessions watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Serving.
+    /// Serving normally.
     Open,
-    /// About to stop: move to another node, this one still serves.
+    /// Still serving, but clients should move to another node.
     Going,
-    /// Stopped in order: what is queued is written, then the socket is closed.
+    /// Stopped gracefully: sessions flush their queues and close their sockets.
     Closed,
-    /// Crashed: the socket is dropped as it is.
+    /// Crashed: sessions drop their sockets without flushing.
     Crashed,
 }
 
 /// How to stop a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// People move first, then the node drains and leaves the cluster.
+    /// Clients move first, then the node drains and leaves the cluster.
     Orderly,
-    /// Everything is gone at once, as in a power cut.
+    /// The node stops at once, without warning its clients or draining.
     Crash,
 }
 
-/// One running node.
+/// One incarnation of a chat node.
 pub(crate) struct Node {
     pub(crate) name: Arc<str>,
     pub(crate) muster: Muster,
@@ -62,7 +63,7 @@ pub(crate) struct Node {
     session_left: Notify,
 }
 
-/// Counts a session of a node for as long as it lives.
+/// Keeps a session in its node's session count until dropped.
 pub(crate) struct SessionGuard(Arc<Node>);
 
 impl Drop for SessionGuard {
@@ -82,7 +83,7 @@ impl Node {
         loop {
             let left = self.session_left.notified();
             tokio::pin!(left);
-            // Registered before the count is read: the other way round, the last one could leave in between.
+            // Register before reading the count. Otherwise the last session could end in between, unnoticed.
             left.as_mut().enable();
             if self.sessions.load(Ordering::SeqCst) == 0 {
                 return;
@@ -91,10 +92,10 @@ impl Node {
         }
     }
 
-    /// People first, then the routing, then the network.
+    /// Stops gracefully: moves the clients, hands over routing, then disconnects from the cluster.
     async fn leave_in_order(&self) {
         self.phase.send_replace(Phase::Going);
-        // People who do not move in time are cut off, and connect elsewhere then.
+        // Clients that do not move in time are disconnected below, and then reconnect elsewhere.
         let _moved = tokio::time::timeout(MOVE_TIME, self.until_empty()).await;
         if let Err(waiting) = self.muster.drain(DRAIN_TIME).await {
             eprintln!("{} is stopping before its drain completed: {waiting}", self.name);
@@ -112,16 +113,16 @@ enum Life {
     Stopping(Arc<Node>),
 }
 
-/// The place of a node: its name and port outlive its lives.
+/// The state of a node that persists across restarts.
 struct Slot {
     name: Arc<str>,
     address: SocketAddr,
     life: Mutex<Life>,
-    /// Where accepted connections go while the node runs.
+    /// Passes accepted connections to the node's HTTP server. `None` while the node takes no new clients.
     door: Arc<Mutex<Option<mpsc::Sender<TcpStream>>>>,
 }
 
-/// What connects the nodes.
+/// The transport between the nodes.
 pub(crate) enum Net {
     Memory(Network),
     #[cfg(feature = "tcp")]
@@ -157,14 +158,14 @@ impl Drop for Cluster {
     }
 }
 
-/// Where the ports come from.
+/// How HTTP ports are chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ports {
-    /// This one and the following; a taken one is replaced by any free one.
+    /// Consecutive ports from this one. A port that is in use is replaced by any free port.
     From(u16),
-    /// Any free ones.
+    /// Any free ports.
     Any,
-    /// This one and no other.
+    /// Exactly this port. Starting fails if it is in use.
     #[cfg(feature = "tcp")]
     Just(u16),
 }
@@ -175,14 +176,14 @@ impl Cluster {
         Self::start_on(Net::Memory(Network::new()), numbered(count), ports).await
     }
 
-    /// The same over TCP.
+    /// Like [`Cluster::start`], over loopback TCP.
     #[cfg(feature = "tcp")]
     pub(crate) async fn start_tcp(count: usize, ports: Ports) -> Result<Arc<Self>, Failure> {
         let mesh = super::tcp::Mesh::local(numbered(count))?;
         Self::start_on(Net::Tcp(mesh), numbered(count), ports).await
     }
 
-    /// The same over NATS.
+    /// Like [`Cluster::start`], over NATS.
     #[cfg(feature = "nats")]
     pub(crate) async fn start_nats(
         count: usize,
@@ -193,7 +194,7 @@ impl Cluster {
         Self::start_on(Net::Nats(nats), numbered(count), ports).await
     }
 
-    /// Kills and starts again what all nodes share: the NATS server, if it is ours.
+    /// Kills and restarts the NATS server if the chat started it. Does nothing for other transports.
     pub(crate) async fn restart_network(&self) -> Result<(), Failure> {
         match &self.network {
             Net::Memory(_) => Ok(()),
@@ -209,7 +210,7 @@ impl Cluster {
         }
     }
 
-    /// Starts the nodes of these names and returns when all are ready.
+    /// Starts the named nodes and waits until all are ready.
     pub(crate) async fn start_on(
         network: Net,
         names: Vec<Arc<str>>,
@@ -232,7 +233,7 @@ impl Cluster {
         let cluster = Arc::new(Self { network, slots, accepting: Mutex::new(accepting) });
         futures_util::future::try_join_all((0..count).map(|index| cluster.start_slot(index))).await?;
         if count > 1 {
-            // One alone may have others elsewhere.
+            // A single node skips this wait, as its view may include nodes of other processes.
             cluster.until_all_ready().await?;
         }
         Ok(cluster)
@@ -243,7 +244,7 @@ impl Cluster {
         self.slots.iter().map(|slot| (slot.name.clone(), slot.address)).collect()
     }
 
-    /// Starts a stopped node; returns when it is ready.
+    /// Restarts a stopped node and waits until it is ready.
     pub(crate) async fn start_node(self: &Arc<Self>, name: &str) -> Result<(), Failure> {
         let index = self.index(name)?;
         self.start_slot(index).await
@@ -284,19 +285,19 @@ impl Cluster {
             sessions: AtomicUsize::new(0),
             session_left: Notify::new(),
         });
-        // The door opens last: whoever gets in finds a node that serves.
+        // Accept clients last, so that every client finds a ready node.
         let streams = super::http::serve(slot.address, node.clone(), Arc::downgrade(self));
         *slot.door.lock() = Some(streams);
         Ok(node)
     }
 
-    /// The first node, if it runs.
+    /// Returns the first running node.
     #[cfg(feature = "tcp")]
     pub(crate) fn first(&self) -> Option<Arc<Node>> {
         self.running().into_iter().next()
     }
 
-    /// Stops the node of a process that has no other.
+    /// Gracefully stops the only node of this process, which [`Cluster::stop_node`] would refuse.
     #[cfg(feature = "tcp")]
     pub(crate) async fn stop_orderly(&self, node: &Node) {
         if let Ok(slot) = self.slot(&node.name) {
@@ -305,7 +306,7 @@ impl Cluster {
         node.leave_in_order().await;
     }
 
-    /// Stops a running node. The last one stays: nothing would be left to start it again from.
+    /// Stops a running node. Refuses to stop the last one, as no page would be left to restart nodes from.
     pub(crate) async fn stop_node(&self, name: &str, stop: Stop) -> Result<(), Failure> {
         let slot = self.slot(name)?;
         let node = {
@@ -326,12 +327,12 @@ impl Cluster {
                 }
             }
         };
-        // No new connections; those that are here hear about it below.
+        // Refuse new connections. Existing sessions are notified through the phase.
         *slot.door.lock() = None;
         match stop {
             Stop::Orderly => node.leave_in_order().await,
             Stop::Crash => {
-                // First, so that no client hears what the node makes of its own end.
+                // Set the phase first, so that clients never see the errors caused by the shutdown.
                 node.phase.send_replace(Phase::Crashed);
                 self.crash(&slot.name).await;
                 node.muster.shutdown().await;
@@ -341,7 +342,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Over TCP the node's own end, without a drain, is all the crash there is within one process.
+    /// Cuts a node off from the network. In-process TCP cannot do that, so there a crash is only a shutdown
+    /// without a drain.
     async fn crash(&self, name: &str) {
         match &self.network {
             Net::Memory(network) => {
@@ -354,7 +356,7 @@ impl Cluster {
         }
     }
 
-    /// Stops everything, for the end of the program.
+    /// Shuts all nodes down without draining, before the program exits.
     pub(crate) async fn shutdown(&self) {
         for slot in &self.slots {
             *slot.door.lock() = None;
@@ -366,7 +368,7 @@ impl Cluster {
         }
     }
 
-    /// Returns when every running node is ready and sees all others that run.
+    /// Waits until every running node is ready, with a view of all running nodes.
     pub(crate) async fn until_all_ready(&self) -> Result<(), Failure> {
         let running = self.running();
         for node in &running {
@@ -415,8 +417,8 @@ async fn listen(ports: Ports, index: usize) -> Result<TcpListener, Failure> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?)
 }
 
-/// Keeps the port over all lives of its node, so that nobody takes it meanwhile; while the node is down,
-/// whoever connects is hung up on at once.
+/// Accepts connections for a slot. It keeps the port bound across restarts so that no other process can take
+/// it, and closes connections at once while the node is down.
 async fn accept(listener: TcpListener, door: Arc<Mutex<Option<mpsc::Sender<TcpStream>>>>) {
     loop {
         match listener.accept().await {
@@ -426,13 +428,13 @@ async fn accept(listener: TcpListener, door: Arc<Mutex<Option<mpsc::Sender<TcpSt
                     let _too_many = streams.try_send(stream);
                 }
             }
-            // Out of descriptors or the like: the next try may do.
+            // Errors such as running out of file descriptors are transient.
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
 }
 
-/// What the live panel shows of one node.
+/// One node's entry in the page's cluster panel.
 #[derive(Debug, Serialize, PartialEq, Clone)]
 pub(crate) struct NodePicture {
     name: Arc<str>,
@@ -444,7 +446,7 @@ pub(crate) struct NodePicture {
     members: usize,
 }
 
-/// What the live panel shows of the cluster, and of one room in it.
+/// The contents of the cluster panel: all nodes, and the routing of one room.
 #[derive(Debug, Serialize, PartialEq, Clone)]
 pub(crate) struct Picture {
     nodes: Vec<NodePicture>,
@@ -454,16 +456,16 @@ pub(crate) struct Picture {
 #[derive(Debug, Serialize, PartialEq, Clone)]
 struct RoomPicture {
     name: String,
-    /// Who routes it, as the asking node sees it; `None` while it floods.
+    /// The room's router according to the client's node, or `None` while that node floods.
     router: Option<String>,
-    /// Members of the room by node, for each node that holds it.
+    /// The member count of each node that has members in the room.
     holders: BTreeMap<Arc<str>, usize>,
-    /// What the router's table says, itself not included.
+    /// The holders in the router's table, including the router itself if it has members.
     table: Vec<String>,
 }
 
 impl Cluster {
-    /// The cluster as it is now; `room` as seen from node `from`.
+    /// Captures the current state of the cluster, with the router of `room` as node `from` sees it.
     pub(crate) fn picture(&self, from: &Node, room: Option<&str>) -> Picture {
         let group = room.map(super::wire::room_group);
         let nodes = self.slots.iter().map(|slot| node_picture(slot, group.as_deref())).collect();

@@ -1,4 +1,4 @@
-//! The HTTP side of one node: the page and the websocket.
+//! A node's HTTP server: the page's static files and the websocket endpoint.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,11 +20,12 @@ const PAGE: &str = include_str!("page/chat.html");
 const STYLE: &str = include_str!("page/chat.css");
 const SCRIPT: &str = include_str!("page/chat.js");
 
-/// Nothing from elsewhere, no script from a message; websockets also to the other nodes.
+/// The content security policy. It blocks foreign resources and inline scripts, but allows websockets to any
+/// host so that the page can fail over to another node.
 const POLICY: &str =
     "default-src 'self'; connect-src 'self' ws:; img-src data:; base-uri 'none'; form-action 'none'";
 
-/// Serves one life of a node; what is sent to it must be connections of its port.
+/// Starts the HTTP server for one incarnation of a node. Returns the channel on which it takes connections.
 pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>) -> mpsc::Sender<TcpStream> {
     let (streams, handed) = mpsc::channel(1024);
     let mut phase = node.phase.subscribe();
@@ -35,7 +36,7 @@ pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>
         .route("/ws", get(websocket))
         .with_state((node, cluster));
     let ended = async move {
-        // An error means that the node is gone, which is an end, too.
+        // An error means that the node was dropped, which also stops the server.
         let _end = phase.wait_for(|phase| matches!(phase, Phase::Closed | Phase::Crashed)).await;
     };
     super::spawn(async move {
@@ -45,7 +46,7 @@ pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>
 }
 
 fn page(kind: &'static str, body: &'static str) -> impl IntoResponse {
-    // A page must not keep a connection to a node that stops.
+    // Disable keep-alive, so that a browser holds no idle connection to a node that stops.
     let headers = [
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -61,7 +62,7 @@ async fn websocket(
     upgrade: WebSocketUpgrade,
 ) -> Response {
     if !same_host(&headers) {
-        // Or any web page that somebody visits could stop nodes here.
+        // Otherwise any website that the user visits could connect and stop nodes.
         return (StatusCode::FORBIDDEN, "the Origin header does not match the host\n").into_response();
     }
     upgrade
@@ -70,8 +71,8 @@ async fn websocket(
         .on_upgrade(move |socket| super::session::run(socket, node, cluster))
 }
 
-/// Whether the page that connects comes from the host that it connects to, on whatever port; a client that
-/// is no browser names no origin.
+/// Returns `true` if `Origin` names the same host as `Host`, ignoring ports. A request without `Origin` is
+/// not from a browser, and is allowed.
 fn same_host(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).map(|value: &header::HeaderValue| value.to_str().unwrap_or_default());
     let name = |address: &str| address.rsplit_once(':').map_or(address, |(name, _)| name).to_owned();
@@ -84,7 +85,7 @@ fn same_host(headers: &HeaderMap) -> bool {
     }
 }
 
-/// Connections that the cluster's listener accepted while this node lives.
+/// An axum listener fed by the cluster's accept loop, which owns the port across restarts.
 struct Handed {
     handed: mpsc::Receiver<TcpStream>,
     address: SocketAddr,
@@ -97,7 +98,7 @@ impl axum::serve::Listener for Handed {
     async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         match self.handed.recv().await {
             Some(stream) => {
-                // Small frames must not wait for the acknowledgement of the ones before.
+                // Disable Nagle's algorithm, which would delay small frames.
                 let _as_it_is = stream.set_nodelay(true);
                 let peer = stream.peer_addr().unwrap_or(self.address);
                 (stream, peer)

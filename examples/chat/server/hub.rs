@@ -1,10 +1,11 @@
-//! Who is in a room, over all nodes, and what was said there lately.
+//! Cluster-wide presence and recent history for each room, built on broadcasts.
 //!
-//! The library has members, not people, so presence is built on its broadcasts. Each node that has people in
-//! a room runs one hub for it. A hub tells the others its *whole* list whenever that changes, numbered and
-//! under the node's life, so that a later list always replaces an earlier one and a lost or repeated one does
-//! no harm. A hub that starts asks for the lists of the others; they answer with their history, too. A node
-//! that is no longer connected takes its list along.
+//! A node runs one hub for each room in which it has visible users. Presence is soft state: the hub
+//! broadcasts its *complete* user list on every change and periodically, versioned by (incarnation, sequence
+//! number). Receivers keep the highest version per node, so a lost, repeated or reordered list does no harm.
+//! A node's list is discarded when that node disconnects.
+//!
+//! A new hub requests the lists of the other hubs, whose responses include their history.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -20,23 +21,26 @@ use super::cluster::{Message, Muster, NodeId, Phase};
 use super::outbox::Outbox;
 use super::wire::{Event, Past, Person, Said, room_group, seen_group};
 
-/// How many messages a room remembers, and how many bytes of text.
+/// Maximum number of messages in a room's history.
 const PAST: usize = 100;
+/// Maximum bytes of message text in a room's history.
 const PAST_BYTES: usize = 128 * 1024;
-/// A list that changes often is told at most this often.
+/// Minimum interval between announcements of the user list.
 const PACE: Duration = Duration::from_millis(100);
-/// The list is told again after this time, should an announcement have found nobody.
+/// An unchanged list is announced again after this interval, in case a hub missed it.
 const AGAIN: Duration = Duration::from_secs(5);
-/// A hub whose groups could not be joined tries again after this time.
+/// Delay before a hub retries after failing to join its groups.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// What hubs say to each other.
+/// A message between the hubs of a room.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "lowercase")]
 enum Word {
+    /// Requests the user list and history of every other hub.
     Ask,
+    /// The sender's complete list of (user, display name), and possibly its history.
     Here {
-        /// Counts the lists of one life of a node.
+        /// Sequence number of the list. It starts again in each new hub task.
         number: u64,
         people: Vec<(Arc<str>, Arc<str>)>,
         #[serde(default)]
@@ -60,16 +64,16 @@ struct Hub {
     changed: Notify,
 }
 
-/// Somebody's name, and where the page is told about the room.
+/// A user's display name, and the outbox of the user's session.
 type Here = (Arc<str>, Arc<Outbox>);
 
 #[derive(Default)]
 struct Local {
-    /// The people of this node by session and handle, with their names.
+    /// The users on this node, by session id and user id.
     here: BTreeMap<(u64, Arc<str>), Here>,
-    /// Sessions that have not been told anything yet.
+    /// Sessions that need the history and the full user list.
     fresh: HashSet<u64>,
-    /// What all know, as it was last told to the sessions.
+    /// The cluster-wide user list that was last sent to the sessions.
     told: Vec<Person>,
     past: VecDeque<Past>,
 }
@@ -79,7 +83,8 @@ impl Hubs {
         Self { name, muster, phase, rooms: Arc::default() }
     }
 
-    /// Shows this user in the room and sends what is known about the room to the session.
+    /// Adds a user to the room's presence, starting a hub if needed. The hub then sends the history and the
+    /// user list to the session.
     pub(crate) fn enter(
         &self,
         room: &Arc<str>,
@@ -110,8 +115,8 @@ impl Hubs {
         hub.changed.notify_one();
     }
 
-    /// Notes what somebody here is about to say. The hub hears it, too, but one that has just been made may
-    /// not listen yet.
+    /// Adds a local message to the history before it is broadcast. The hub normally receives the broadcast
+    /// too, but a new hub may not have subscribed yet.
     pub(crate) fn note(&self, room: &Arc<str>, said: &Said) {
         let hub = self.rooms.lock().get(room).cloned();
         if let Some(hub) = hub {
@@ -119,7 +124,7 @@ impl Hubs {
         }
     }
 
-    /// The reverse of [`Hubs::enter`].
+    /// Removes a user from the room's presence.
     pub(crate) fn leave(&self, room: &Arc<str>, session: u64, user: &Arc<str>) {
         let hub = self.rooms.lock().get(room).cloned();
         if let Some(hub) = hub {
@@ -129,7 +134,7 @@ impl Hubs {
     }
 }
 
-/// What another node said last.
+/// The latest user list of another node, with its version.
 struct Other {
     life: u64,
     number: u64,
@@ -143,7 +148,7 @@ struct Task {
     hub: Arc<Hub>,
     others: BTreeMap<NodeId, Other>,
     number: u64,
-    /// It has not told anybody its list yet.
+    /// True until the first announcement.
     new: bool,
 }
 
@@ -153,7 +158,7 @@ impl Task {
             let result = self.serve().await;
             let stopping = *phase.borrow() != Phase::Open;
             {
-                // Entering takes this lock, too: nobody enters between the look and the removal.
+                // `Hubs::enter` takes this lock too, so no user can enter between the check and the removal.
                 let mut rooms = rooms.lock();
                 if stopping || self.hub.people.lock().here.is_empty() {
                     rooms.remove(&self.room);
@@ -168,7 +173,7 @@ impl Task {
     }
 
     async fn serve(&mut self) -> Result<(), Failure> {
-        // Listening comes before asking: the other way round, an answer could pass unheard.
+        // Subscribe before sending the request. Otherwise a response could be missed.
         let mut seen = self.muster.subscribe(seen_group(&self.room)).await?;
         let mut said = self.muster.subscribe(room_group(&self.room)).await?;
         let mut views = self.muster.changes();
@@ -183,7 +188,7 @@ impl Task {
                 () = self.hub.changed.notified() => due = Some(due.unwrap_or((told_at + PACE).max(Instant::now()))),
                 change = views.changed() => {
                     change.map_err(|_| "the node has stopped")?;
-                    // Somebody may have come who has not heard our list, or gone.
+                    // A node may have joined that does not have this hub's list.
                     due = Some(due.unwrap_or((told_at + PACE).max(Instant::now())));
                 }
                 () = tokio::time::sleep_until(wake) => {
@@ -198,11 +203,12 @@ impl Task {
         }
     }
 
-    /// Tells the others who is here; whether nobody is, and this hub may end.
+    /// Broadcasts the local user list. Returns `true` if it is empty, in which case the hub may stop.
     async fn announce(&mut self) -> bool {
         let people = list(&self.hub.people.lock());
         let empty = people.is_empty();
-        // The first list brings the history along: somebody who asked before this hub listened got no answer.
+        // The first announcement includes the history, for hubs whose request came before this one
+        // subscribed.
         let first = std::mem::replace(&mut self.new, false);
         let past = if first { self.hub.people.lock().past.iter().cloned().collect() } else { Vec::new() };
         self.number += 1;
@@ -211,7 +217,7 @@ impl Task {
     }
 
     async fn say(&self, word: &Word) {
-        // Lists are told again, so one that could not be sent is no loss.
+        // Errors are ignored, because every hub repeats its list periodically.
         if let Ok(bytes) = serde_json::to_vec(word) {
             let _told_again = self.muster.broadcast(seen_group(&self.room), bytes).await;
         }
@@ -254,7 +260,8 @@ impl Task {
         }
     }
 
-    /// What others remember and this hub did not know; shown to everybody here, who drop what they know.
+    /// Merges another hub's history. If the local history grows, it is sent to all sessions again, and
+    /// clients drop the duplicates by id.
     fn learn(&mut self, past: Vec<Past>) {
         let mut local = self.hub.people.lock();
         let before = local.past.len();
@@ -264,7 +271,8 @@ impl Task {
         }
     }
 
-    /// Tells the sessions of this node what has changed for them.
+    /// Discards the lists of disconnected nodes, and sends presence and history updates to the local
+    /// sessions.
     fn show(&mut self) {
         let connected = self.muster.connected();
         self.others.retain(|node, other| {
@@ -277,7 +285,7 @@ impl Task {
             people
                 .extend(other.people.iter().map(|(user, name)| (user.clone(), (name.clone(), node.clone()))));
         }
-        // Someone who is just moving is on two nodes for a moment; here counts.
+        // A user who is moving is briefly on two nodes. The local entry wins.
         for ((_, user), (name, _)) in &local.here {
             people.insert(user.clone(), (name.clone(), self.node.clone()));
         }
@@ -308,7 +316,7 @@ fn list(local: &Local) -> Vec<(Arc<str>, Arc<str>)> {
     unique.into_iter().collect()
 }
 
-/// In the order of time, each id once, the oldest dropped beyond the limit.
+/// Inserts a message in timestamp order unless its id is known, and evicts the oldest beyond the limits.
 fn insert(past: &mut VecDeque<Past>, new: Past) {
     if past.iter().any(|old| old.said.id == new.said.id) {
         return;

@@ -1,10 +1,13 @@
-//! A chat on a cluster: the nodes and the page that they serve.
+//! The chat server: the cluster's nodes, and the page and websocket that each one serves.
 //!
 //! ```text
 //! browser or check ── websocket ── session ── Muster of that node ── network ── the other nodes
 //!                                     │
-//!                                     └ hub: who is in a room, and what was said lately
+//!                                     └ hub: presence and recent history of a room
 //! ```
+//!
+//! A room is a group, a user in a room is a member, and a message is a broadcast. Start with [`session`],
+//! which makes those calls, and [`cluster`], which starts and stops nodes.
 
 pub(crate) mod cluster;
 mod http;
@@ -19,7 +22,7 @@ mod session;
 pub(crate) mod tcp;
 pub(crate) mod wire;
 
-/// What stops the program, in words for whoever started it.
+/// An error that is only displayed to the user.
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Like [`tokio::spawn`], but boxes the future. Tokio's task code is compiled again for every future type, so

@@ -1,4 +1,4 @@
-//! The nodes over NATS, all in this process, with a server of their own or one that is there.
+//! NATS transports for the nodes of this process, using an existing server or one started here.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,13 +17,14 @@ pub(crate) use process::is_installed;
 
 pub(crate) struct Nats {
     url: String,
-    /// Started by us, and ends with us.
+    /// The server process, if the chat started it. It is stopped on drop.
     server: Mutex<Option<NatsServer>>,
+    /// The transport of each node's latest incarnation.
     lives: Mutex<HashMap<String, NatsTransport>>,
 }
 
 impl Nats {
-    /// Over the server of that address, or one that is started for it.
+    /// Uses the server at `url`, or starts one if `url` is `None`.
     pub(crate) fn start(url: Option<String>) -> Result<Self, Failure> {
         let (url, server) = match url {
             Some(url) => (url, None),
@@ -39,14 +40,14 @@ impl Nats {
     }
 
     pub(crate) fn transport(&self, name: &str) -> Result<Arc<dyn Transport>, Failure> {
-        // checks that run at once on one server do not meet
+        // A prefix per process isolates chats that share a server.
         let prefix = format!("muster-chat-{}", std::process::id());
         let transport = NatsTransport::builder(name).servers(&self.url).prefix(prefix).build()?;
         self.lives.lock().insert(name.to_owned(), transport.clone());
         Ok(Arc::new(transport))
     }
 
-    /// Ends a node without a goodbye.
+    /// Stops a node's transport without notifying its peers.
     pub(crate) async fn crash(&self, name: &str) {
         let life = self.lives.lock().remove(name);
         if let Some(life) = life {
@@ -54,7 +55,7 @@ impl Nats {
         }
     }
 
-    /// Kills the server and starts it again, if it is ours; whether it is.
+    /// Kills and restarts the server. Returns `false`, and does nothing, if the server is external.
     pub(crate) async fn restart_server(self: &Arc<Self>) -> Result<bool, Failure> {
         let this = self.clone();
         let restarted = tokio::task::spawn_blocking(move || {

@@ -1,4 +1,4 @@
-//! One node of a cluster of processes: its page for people, or its state for the check that started it.
+//! `--id` and `--listen`: runs a single node of a multi-process TCP cluster.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ pub(crate) struct NodeOptions {
     pub(crate) listen: String,
     pub(crate) seeds: Vec<String>,
     pub(crate) trust: Trust,
-    /// Started by a check: it tells its state on standard output, and ends in order with standard input.
+    /// Set when the check is the parent. The node then reports its state on standard output, and stops when
+    /// standard input closes.
     pub(crate) managed: bool,
 }
 
-/// Runs until Ctrl-C or SIGTERM, or, if it is managed, until standard input ends; then leaves in order.
+/// Runs until Ctrl-C or SIGTERM (if managed, until standard input closes), then stops gracefully.
 pub(crate) async fn run(options: &NodeOptions, ports: Ports) -> Result<(), Failure> {
     let name: Arc<str> = options.id.as_str().into();
     let mesh = Mesh::one(name.clone(), options.listen.clone(), options.seeds.clone(), options.trust.clone());
@@ -38,6 +39,7 @@ pub(crate) async fn run(options: &NodeOptions, ports: Ports) -> Result<(), Failu
     Ok(())
 }
 
+/// Prints `state ready N` or `state busy N` at every state change, where `N` is the size of the view.
 async fn tell(node: &Node) {
     let mut changes = node.muster.changes();
     loop {
@@ -57,7 +59,7 @@ async fn tell(node: &Node) {
 async fn input_ends() {
     let (ended, end) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || {
-        // An error ends it, too.
+        // A read error counts as the end of input.
         let _all = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         drop(ended);
     });

@@ -1,4 +1,7 @@
-//! What waits to be written to one websocket, and the members that put it there.
+//! A websocket's bounded send queue, and the [`Subscriber`]s that fill it.
+//!
+//! `Subscriber::deliver` must not block, so a member only queues the message, and a writer task encodes and
+//! sends it. Deliveries of one broadcast to several users of a socket are coalesced into one item.
 
 use std::sync::Arc;
 
@@ -12,26 +15,26 @@ use tokio::sync::Notify;
 use super::cluster::{BroadcastId, Delivered, Message, Subscriber};
 use super::wire::{Compact, Event, Said};
 
-/// A client that leaves this many bytes unread is disconnected: it connects again and reads the history,
-/// which is better than holding everything for it or silently dropping some.
+/// Queue capacity in bytes. A client that exceeds it is disconnected, then reconnects and reads the history.
+/// The alternatives would be unbounded memory or silent loss.
 const LIMIT: usize = 64 * 1024 * 1024;
-/// Frames are cut about here, in bytes.
+/// A frame is closed once it reaches this many bytes.
 const FRAME: usize = 256 * 1024;
-/// How many of the latest items are looked through for the message that is being delivered. All members
-/// of a node get a message in one go, so it is one of the last, unless several threads deliver at once.
+/// Number of recent items searched when coalescing. A node delivers a broadcast to all of its members
+/// consecutively, so the matching item is the last one unless several threads deliver at once.
 const LOOK_BACK: usize = 8;
 
 enum Item {
     Event(String),
     Compact(Compact),
-    /// One message for some users of the text protocol.
+    /// A message and its recipients, in the text protocol.
     Said {
         id: BroadcastId,
         room: Arc<str>,
         payload: Bytes,
         to: Vec<Arc<str>>,
     },
-    /// One message for some users of the binary protocol.
+    /// A message and its recipients, in the binary protocol.
     Deliver {
         id: BroadcastId,
         room: u32,
@@ -44,13 +47,12 @@ enum Item {
 struct Waiting {
     items: Vec<Item>,
     bytes: usize,
-    /// Nothing more is taken; what is here is still written.
+    /// Once true, new items are rejected. Queued items are still written.
     closed: bool,
     overflowed: bool,
 }
 
-/// The queue of one websocket. Deliveries of one message gather in one item, each put there by the
-/// member's own `deliver`.
+/// The send queue of one websocket.
 #[derive(Default)]
 pub(crate) struct Outbox {
     waiting: Mutex<Waiting>,
@@ -132,7 +134,7 @@ impl Outbox {
         Delivered::Accepted
     }
 
-    /// Writes whatever has gathered, until the outbox is closed and empty or the socket fails.
+    /// Writes queued items until the outbox is closed and empty, or the socket fails.
     pub(crate) async fn write_to(&self, mut sink: SplitSink<WebSocket, Frame>) {
         loop {
             let (items, closed, overflowed) = self.drain();
@@ -169,6 +171,7 @@ impl Outbox {
 }
 
 impl Waiting {
+    /// Reserves capacity for an item. Returns `false` if the queue is closed, or overflows and closes now.
     fn take(&mut self, bytes: usize) -> bool {
         if self.closed {
             return false;
@@ -183,7 +186,7 @@ impl Waiting {
     }
 }
 
-/// Text items and binary items each go into as few frames as their size allows, in order.
+/// Packs items into frames. Order is preserved among text items and among binary items, but not between them.
 fn frames(items: Vec<Item>) -> Vec<Frame> {
     let mut frames = Vec::new();
     let mut text = String::new();
@@ -229,7 +232,7 @@ fn append(text: &mut String, event: &str, frames: &mut Vec<Frame>) {
     }
 }
 
-/// A user of the text protocol in a room.
+/// The member for one user of the text protocol in one room.
 pub(crate) struct TextMember {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) room: Arc<str>,
@@ -242,7 +245,7 @@ impl Subscriber for TextMember {
     }
 }
 
-/// A user of the binary protocol in a room.
+/// The member for one user of the binary protocol in one room.
 pub(crate) struct CompactMember {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) room: u32,
@@ -255,7 +258,7 @@ impl Subscriber for CompactMember {
     }
 }
 
-/// Drops what the other side still sends after its close, so that the close can complete.
+/// Discards incoming frames until the stream ends, so that the closing handshake can complete.
 pub(crate) async fn swallow(mut stream: futures_util::stream::SplitStream<WebSocket>) {
     while let Some(Ok(_)) = stream.next().await {}
 }

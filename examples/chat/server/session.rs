@@ -1,4 +1,7 @@
-//! One websocket: its commands, and the members that its users are.
+//! Serves one websocket: executes its commands and owns the memberships of its users.
+//!
+//! Commands start in arrival order and complete concurrently. Responses and deliveries go through the
+//! session's [`Outbox`]. When the session ends, its memberships are dropped, which leaves their groups.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,16 +19,16 @@ use super::cluster::{Cluster, Decision, Membership, Node, Phase, Picture, Receip
 use super::outbox::{CompactMember, Outbox, TextMember, swallow};
 use super::wire::{Command, Compact, Event, MAX_NAME, MAX_TEXT, Place, Said, decision_name, room_group};
 
-/// How many commands of one socket may be under way; beyond, the socket is not read.
+/// Maximum number of commands in flight per socket. At this limit the session stops reading (backpressure).
 const UNDER_WAY: usize = 4096;
-/// How often a watching page is told what has changed in the cluster.
+/// Interval at which the cluster panel is checked for changes.
 const LOOK: Duration = Duration::from_millis(250);
-/// How long a closing socket may take to write what it still has.
+/// How long a closing socket may take to flush its outbox and finish the closing handshake.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
 static SESSIONS: AtomicU64 = AtomicU64::new(1);
 
-/// A user in a room, in the terms of either protocol.
+/// Identifies a user in a room, in either protocol.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Key {
     Text { user: Arc<str>, room: Arc<str> },
@@ -33,15 +36,16 @@ enum Key {
 }
 
 enum Seat {
-    /// The join is under way; these commands wait for it. `left`: a leave came meanwhile.
+    /// The join is in flight. `answer` lists the requests to acknowledge, and `left` is set if a leave has
+    /// arrived since.
     Joining {
         answer: Vec<u64>,
         left: bool,
     },
-    In(#[allow(dead_code, reason = "held for its drop: it leaves")] Membership),
+    In(#[allow(dead_code, reason = "dropping it leaves the group")] Membership),
 }
 
-/// What ends a command that waited.
+/// The outcome of an asynchronous command.
 enum Done {
     Joined { key: Key, result: Result<Membership, String> },
     Sent { re: u64, result: Result<Receipt, String> },
@@ -55,10 +59,12 @@ struct Session {
     cluster: Weak<Cluster>,
     outbox: Arc<Outbox>,
     seats: HashMap<Key, Seat>,
-    /// Names of the users of this socket who show themselves, for the list of people.
+    /// Display names of this socket's users that appear in presence lists.
     shown: HashMap<Key, Arc<str>>,
     under_way: FuturesUnordered<BoxFuture<'static, Done>>,
+    /// `Some` once the client has sent `Watch`, with the room that it named.
     watching: Option<Option<Arc<str>>>,
+    /// The cluster state that was last sent.
     pictured: Option<Picture>,
 }
 
@@ -109,12 +115,12 @@ impl Session {
         self.outbox.event(&Event::Welcome { node: &self.node.name, nodes: nodes.collect() });
     }
 
-    /// Whether the node crashed; else the socket is closed in order.
+    /// Runs the session's event loop. Returns `true` if the node crashed, and `false` for a graceful close.
     async fn serve(&mut self, stream: &mut SplitStream<WebSocket>) -> bool {
         let mut phase = self.node.phase.subscribe();
         let mut look = tokio::time::interval(LOOK);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // It may have changed since this socket was let in.
+        // The phase may have changed since the connection was accepted.
         phase.mark_changed();
         loop {
             tokio::select! {
@@ -140,8 +146,8 @@ impl Session {
         }
     }
 
-    /// Begins something that may wait. It is polled at once, so that commands of one socket start in the
-    /// order in which they came.
+    /// Starts an asynchronous command. The future is polled once immediately, so that the commands of a
+    /// socket start in arrival order.
     fn begin(&mut self, work: impl Future<Output = Done> + Send + 'static) {
         let mut work = work.boxed();
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
@@ -227,7 +233,7 @@ impl Session {
         }
     }
 
-    /// Runs apart from this session, so that it also ends when the session's own node is the one to stop.
+    /// Starts or stops a node in a separate task, which completes even if it stops this session's own node.
     fn manage<F>(&mut self, re: u64, work: impl FnOnce(Arc<Cluster>) -> F)
     where
         F: Future<Output = Result<(), super::Failure>> + Send + 'static,
@@ -297,7 +303,7 @@ impl Session {
     }
 
     fn finish(&mut self, done: Done) {
-        // A node that has crashed answers nobody: the client asks again elsewhere.
+        // A crashed node sends no responses. The client retries on another node.
         if *self.node.phase.borrow() == Phase::Crashed {
             return;
         }
@@ -325,7 +331,8 @@ impl Session {
         let Some(Seat::Joining { answer, left }) = self.seats.remove(&key) else { return };
         match result {
             Ok(membership) => {
-                // A leave that came first has been answered; the guard leaves as it drops.
+                // If a leave arrived during the join, it is already acknowledged, and dropping the membership
+                // carries it out.
                 if !left {
                     self.seats.insert(key.clone(), Seat::In(membership));
                 }
@@ -340,7 +347,7 @@ impl Session {
         }
     }
 
-    /// Whether the frame was well formed.
+    /// Executes the commands of a binary frame. Returns `false` if the frame is malformed.
     fn binary(&mut self, mut frame: Bytes) -> bool {
         while !frame.is_empty() {
             match Compact::read(&mut frame) {

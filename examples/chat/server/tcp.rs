@@ -1,4 +1,4 @@
-//! The nodes over TCP: in this process, or one of several processes.
+//! TCP transports for the chat's nodes, in one process or several.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -9,14 +9,14 @@ use muster_router::transport::tcp::{Secret, TcpTransport, TlsOptions};
 
 use super::Failure;
 
-/// What keeps strangers out.
+/// The credentials that authenticate peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Trust {
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) tls_dir: Option<PathBuf>,
 }
 
-/// Where each node is, and whom it asks for the others.
+/// The listen addresses of the nodes, and the seeds through which they discover each other.
 #[derive(Debug, Clone)]
 pub(crate) struct Mesh {
     /// Name and address.
@@ -26,7 +26,7 @@ pub(crate) struct Mesh {
 }
 
 impl Mesh {
-    /// Nodes on this machine, each the seed of all.
+    /// Assigns loopback addresses to the nodes, and makes every node a seed.
     pub(crate) fn local(names: impl IntoIterator<Item = Arc<str>>) -> Result<Self, Failure> {
         let names: Vec<_> = names.into_iter().collect();
         let addresses = free_addresses(names.len())?;
@@ -35,7 +35,7 @@ impl Mesh {
         Ok(Self { nodes, seeds, trust: Trust::default() })
     }
 
-    /// One node that meets others elsewhere.
+    /// Configures a single node whose peers run in other processes.
     pub(crate) fn one(name: Arc<str>, listen: String, seeds: Vec<String>, trust: Trust) -> Self {
         Self { nodes: vec![(name, listen)], seeds, trust }
     }
@@ -58,14 +58,14 @@ impl Mesh {
     }
 }
 
-/// Addresses of this machine that nobody uses, and that no outgoing connection is given while their node is down:
-/// below the range that the system takes those from.
+/// Finds unused loopback ports below the ephemeral range, so that no outgoing connection can take a node's
+/// port while the node is down.
 pub(crate) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, Failure> {
     const PORTS: std::ops::Range<u16> = 10_000..32_000;
     let first = PORTS.start + u16::try_from(std::process::id() % 2000)? * 10;
     let free = (first..PORTS.end).chain(PORTS.start..first).filter_map(|port| {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        // kept until all are found, or one would be found twice
+        // The listeners stay bound until all ports have been found.
         TcpListener::bind(address).ok().map(|kept| (address, kept))
     });
     let found: Vec<_> = free.take(count).collect();

@@ -1,11 +1,11 @@
-//! What goes over a websocket.
+//! The two websocket protocols between clients and a node.
 //!
-//! * **Text**, for people: each frame of a client is one [`Command`]; each frame of the server is a JSON
-//!   array of [`Event`]s, so that one frame carries whatever has gathered.
-//! * **Binary**, for gateways that carry many users over one socket: each frame, either way, is a sequence of
-//!   [`Compact`] items back to back. Users and rooms are numbers; the payload is passed on untouched.
+//! * **Text**, for the page: a client frame is one JSON [`Command`], and a server frame is a JSON array of
+//!   [`Event`]s, which lets the server batch them.
+//! * **Binary**, for gateways with many users: a frame in either direction is a sequence of [`Compact`]
+//!   items. Users and rooms are numbers, and payloads are opaque.
 //!
-//! Both name the user in every command, so one socket can carry any number of users.
+//! Joins, leaves and deliveries name their users, so one socket can multiplex any number of users.
 
 use std::sync::Arc;
 
@@ -14,28 +14,28 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::{Decision, Picture};
 
-/// The longest room name, user handle, display name and message id, in bytes.
+/// The longest room name, user id, display name and message id, in bytes.
 pub(crate) const MAX_NAME: usize = 200;
 /// The longest text of a message, in bytes.
 pub(crate) const MAX_TEXT: usize = 16 * 1024;
-/// The largest websocket message that is taken, in bytes.
+/// The largest websocket message that the server accepts, in bytes.
 pub(crate) const MAX_FRAME: usize = 1024 * 1024;
 
-/// The group in which a room's messages travel.
+/// Returns the group that carries a room's messages.
 pub(crate) fn room_group(room: &str) -> String {
     format!("room:{room}")
 }
 
-/// The group in which the nodes tell each other who is in a room.
+/// Returns the group in which a room's hubs exchange presence and history.
 pub(crate) fn seen_group(room: &str) -> String {
     format!("seen:{room}")
 }
 
-/// What a client asks for. `re` comes back in the answer.
+/// A client request. `re` is a request id, which the response repeats.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "lowercase", deny_unknown_fields)]
 pub(crate) enum Command {
-    /// `quiet` members are not shown in the list of people and get no history.
+    /// Join a room. A `quiet` member does not appear in presence lists and receives no history.
     Join {
         re: u64,
         user: Arc<str>,
@@ -50,8 +50,7 @@ pub(crate) enum Command {
         user: Arc<str>,
         room: Arc<str>,
     },
-    /// `id` names the message for good: a client that sends it again over another node uses the same one,
-    /// and receivers drop the second copy.
+    /// Send a message. A client that resends it keeps the same `id`, by which receivers drop the duplicate.
     Say {
         re: u64,
         user: Arc<str>,
@@ -61,11 +60,11 @@ pub(crate) enum Command {
         id: Arc<str>,
         text: String,
     },
-    /// Keep sending pictures of the cluster, with this room in them.
+    /// Subscribe to the cluster panel's state, including the routing of `room`.
     Watch {
         room: Option<Arc<str>>,
     },
-    /// Stop a node; `crash` cuts it off without warning.
+    /// Stop a node: gracefully, or without warning if `crash` is set.
     Stop {
         re: u64,
         node: Arc<str>,
@@ -76,13 +75,13 @@ pub(crate) enum Command {
         re: u64,
         node: Arc<str>,
     },
-    /// Answered behind everything that was queued for this socket before.
+    /// A barrier: the response follows everything that is already queued for this socket.
     Echo {
         re: u64,
     },
 }
 
-/// What the server says.
+/// A response or notification from the server.
 #[derive(Debug, Serialize)]
 #[serde(tag = "is", rename_all = "lowercase")]
 pub(crate) enum Event<'a> {
@@ -102,18 +101,19 @@ pub(crate) enum Event<'a> {
         re: Option<u64>,
         why: String,
     },
-    /// One message, for these users of this socket.
+    /// A message for the users `to` of this socket.
     Said {
         room: &'a str,
         origin: &'a str,
         to: &'a [Arc<str>],
         said: &'a Said,
     },
-    /// What was said in a room before.
+    /// The recent history of a room.
     Past {
         room: &'a str,
         said: Vec<&'a Past>,
     },
+    /// The users in a room, across all nodes.
     Who {
         room: &'a str,
         people: Vec<Person>,
@@ -121,14 +121,14 @@ pub(crate) enum Event<'a> {
     Cluster {
         picture: &'a Picture,
     },
-    /// This node is about to stop; move to another one.
+    /// This node is about to stop, and the client should move to another one.
     Going,
 }
 
 impl Event<'_> {
     pub(crate) fn encode(&self) -> String {
         serde_json::to_string(self).unwrap_or_else(|error| {
-            // None of the types above can fail to serialise; say so if one ever does.
+            // Serializing these types cannot fail. Should that change, the client receives an error.
             format!(
                 r#"{{"is":"failed","re":null,"why":"cannot encode the event (error of {} characters)"}}"#,
                 error.to_string().len()
@@ -137,14 +137,14 @@ impl Event<'_> {
     }
 }
 
-/// A node and where its page is.
+/// A node's name and HTTP port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Place {
     pub(crate) name: Arc<str>,
     pub(crate) port: u16,
 }
 
-/// Somebody in a room.
+/// An entry of a room's presence list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Person {
     pub(crate) name: Arc<str>,
@@ -152,18 +152,18 @@ pub(crate) struct Person {
     pub(crate) node: Arc<str>,
 }
 
-/// The payload of a broadcast in a room, as the text protocol writes and reads it.
+/// A chat message: the JSON payload of a broadcast made through the text protocol.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Said {
     pub(crate) id: Arc<str>,
     pub(crate) user: Arc<str>,
     pub(crate) name: Arc<str>,
     pub(crate) text: String,
-    /// Milliseconds since 1970, by the clock of the sender's node.
+    /// Milliseconds since the Unix epoch, by the clock of the origin node.
     pub(crate) at: u64,
 }
 
-/// A message of before, and the node where it began.
+/// A message in a room's history, with its origin node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Past {
     pub(crate) origin: Arc<str>,
@@ -171,7 +171,7 @@ pub(crate) struct Past {
     pub(crate) said: Said,
 }
 
-/// How a decision is called on the wire and on the page.
+/// Returns the name of a routing decision, as sent to clients and shown on the page.
 pub(crate) fn decision_name(decision: Decision) -> &'static str {
     match decision {
         Decision::Targeted => "targeted",
@@ -180,7 +180,9 @@ pub(crate) fn decision_name(decision: Decision) -> &'static str {
     }
 }
 
-/// One item of a binary frame.
+/// One item of a binary frame: a tag byte, then LEB128 integers and length-counted bytes.
+///
+/// Clients send `Join`, `Leave` and `Say`. The server sends the other items.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Compact {
     Join { user: u32, room: u32 },
@@ -193,12 +195,11 @@ pub(crate) enum Compact {
     Failed { room: u32, why: String },
 }
 
-/// A binary frame that is not a sequence of items.
+/// The error for a binary frame that does not parse as a sequence of items.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
 impl Compact {
-    /// The room that it is about.
     pub(crate) fn room(&self) -> u32 {
         match self {
             Compact::Join { room, .. }
@@ -235,7 +236,8 @@ impl Compact {
         }
     }
 
-    /// The next item of a frame. Nothing is reserved beyond the frame's own length.
+    /// Removes the next item from `frame`. Lengths are checked against the frame before anything is
+    /// allocated.
     pub(crate) fn read(frame: &mut Bytes) -> Result<Self, Malformed> {
         let kind = if frame.has_remaining() { frame.get_u8() } else { return Err(Malformed) };
         let first = number(frame)?;

@@ -1,4 +1,4 @@
-//! Both clusters change while everybody talks; then every delivery is counted.
+//! The scenario: both clusters change while all nodes broadcast, and the ledger then verifies every delivery.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use super::site::{Site, World};
 use super::wide::Wide;
 use super::{Broken, Failure};
 
-/// The scenario.
+/// The parameters of the scenario.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// How often each cluster changes.
+    /// Number of changes to each cluster.
     pub(crate) rounds: u64,
-    /// How many broadcasts there are between two changes.
+    /// Number of broadcasts that complete between two rounds.
     pub(crate) between: u64,
     pub(crate) groups: u64,
-    /// Members on each node, besides one that comes and goes.
+    /// Permanent members per node. Each node also has one member that keeps changing groups.
     pub(crate) members: u64,
-    /// One answer between the regions in so many is lost.
+    /// One in this many responses between the regions is lost. Zero disables the loss.
     pub(crate) lose_one_in: u64,
     pub(crate) broken: Broken,
-    /// Print what happens.
+    /// Whether to print each round.
     pub(crate) tell: bool,
 }
 
@@ -45,7 +45,7 @@ impl Default for Plan {
     }
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) totals: Totals,
@@ -59,7 +59,8 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Nothing was missed or came twice; and there was something to miss, and something to come twice.
+    /// Returns `true` if no delivery was missed or duplicated, and the run exercised cross-region delivery,
+    /// targeting, flooding and deduplication.
     pub(crate) fn passed(&self) -> bool {
         self.totals.missed == 0 && self.totals.duplicated == 0 && self.proves_something()
     }
@@ -89,7 +90,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Longer than anything takes.
+/// Timeout for the broadcasts between two rounds.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
@@ -133,7 +134,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     for site in &mut sites {
         site.quiet().await;
     }
-    // a receipt does not wait for a node whose link makes no progress at the moment
+    // Wait for late deliveries, as a receipt does not wait for a node whose link is suspect.
     let patience = Instant::now() + Duration::from_secs(if plan.broken == Broken::Nothing { 10 } else { 1 });
     while world.ledger.count().missed > 0 && Instant::now() < patience {
         sleep(Duration::from_millis(20)).await;
@@ -152,7 +153,7 @@ fn names(region: &str) -> Result<Vec<NodeId>, Failure> {
     Ok((1..=4).map(|number| NodeId::new(format!("{region}-{number}"))).collect::<Result<_, _>>()?)
 }
 
-/// Waits for so many broadcasts more.
+/// Waits until `more` further broadcasts have completed.
 async fn until_sent(world: &World, more: u64) -> Result<(), Failure> {
     let (wanted, deadline) = (world.ledger.sent() + more, Instant::now() + PATIENCE);
     while world.ledger.sent() < wanted {
@@ -168,18 +169,18 @@ async fn until_sent(world: &World, more: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One change of a cluster.
+/// A membership change or fault in one region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
-    /// The fourth node joins, or leaves.
+    /// The fourth node joins, or leaves if it is running.
     Grow,
-    /// The gateway is killed, and started again once the others talk without it.
+    /// The gateway is killed, and restarted once the other nodes have removed it from their views.
     KillGateway,
     /// A node drains, leaves and rejoins.
     Roll,
     /// A node is killed and restarted immediately.
     Restart,
-    /// The link of two nodes breaks for a moment; both live on.
+    /// The link between the gateway and another node is cut briefly. Both nodes keep running.
     Cut,
 }
 

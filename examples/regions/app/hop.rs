@@ -1,4 +1,4 @@
-//! What travels between regions, and how a second copy is recognised.
+//! The message that crosses between regions, and its deduplication with a sliding window per origin.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Broken;
 
-/// One broadcast on its way into the other region. Its origin and its number name it, whatever way it goes.
+/// A broadcast on its way to the other region. `origin` and `number` identify it on every path and retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hop {
     pub(crate) origin: Peer,
     pub(crate) number: u64,
-    /// The lowest number that its origin still had open. Not that everything below has *arrived*: a receipt does not
-    /// wait for suspect nodes, whose copies come when their links resume.
+    /// The origin's low watermark: its lowest unacknowledged sequence number. Lower numbers may not have
+    /// *arrived* everywhere, because a receipt does not wait for messages queued on suspect links.
     pub(crate) oldest: u64,
     pub(crate) group: Bytes,
     pub(crate) payload: Bytes,
@@ -30,17 +30,18 @@ impl Hop {
     }
 }
 
-/// How far apart the numbers of one origin may be that are open.
+/// Maximum span of an origin's unacknowledged sequence numbers.
 pub(crate) const WINDOW: u64 = 1024;
 
-/// How far below the highest number of an origin a hop may be and still count as new: what a [`Seen`] remembers of it.
-/// Above [`WINDOW`], because a number is closed before its last copy has come where a link is suspect.
+/// Size of the deduplication window, below the highest number received from an origin. It exceeds [`WINDOW`]
+/// because a hop can be acknowledged while it is still queued on a suspect link.
 pub(crate) const REMEMBERED: u64 = 4 * WINDOW;
 
-/// How many origins are remembered; beyond, the one that was heard least recently is forgotten.
+/// Maximum number of tracked origins. Beyond it, the least recently active origin is evicted.
 const ORIGINS: usize = 1024;
 
-/// Which hops a node has had. Bounded: of each origin the last [`REMEMBERED`] numbers; what is older counts as had.
+/// The hops that a node has received. A hop more than [`REMEMBERED`] below its origin's highest number counts
+/// as a duplicate.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     origins: BTreeMap<Peer, Origin>,
@@ -50,7 +51,7 @@ pub(crate) struct Seen {
 
 #[derive(Debug, Default)]
 struct Origin {
-    /// Everything below is too old.
+    /// Sequence numbers below this are outside the window.
     floor: u64,
     above: BTreeSet<u64>,
     heard: u64,
@@ -61,7 +62,7 @@ impl Seen {
         Self { broken, ..Self::default() }
     }
 
-    /// Whether this is the first copy. It is not any more then.
+    /// Records a hop, and returns `true` unless it is a duplicate.
     pub(crate) fn first(&mut self, hop: &Hop) -> bool {
         self.turn += 1;
         if self.origins.len() >= ORIGINS && !self.origins.contains_key(&hop.origin) {

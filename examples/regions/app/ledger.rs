@@ -1,4 +1,4 @@
-//! Who should have got what, and who did.
+//! The check's oracle: decides which deliveries were required, and compares them with the actual ones.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// Later than everything.
+/// The timestamp of an event that has not happened.
 const NEVER: u64 = u64::MAX;
 
-/// Numbers what happens: a member is due a broadcast that began after its join had returned and ended before it began
-/// to leave.
+/// Orders events by a logical clock. A member must receive every broadcast to its group that began after its
+/// join returned, and succeeded before it began to leave.
 #[derive(Default)]
 pub(crate) struct Ledger {
     clock: AtomicU64,
@@ -25,7 +25,7 @@ struct Cast {
     region: usize,
     group: String,
     began: u64,
-    /// When it returned `Ok`.
+    /// The time at which the broadcast returned `Ok`, or [`NEVER`].
     ended: u64,
 }
 
@@ -34,6 +34,7 @@ pub(crate) struct Member {
     group: String,
     joined: AtomicU64,
     left: AtomicU64,
+    /// Delivery count by broadcast number.
     got: Mutex<BTreeMap<u64, u32>>,
 }
 
@@ -42,14 +43,14 @@ impl Ledger {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// A broadcast begins; its number is its payload.
+    /// Records the start of a broadcast, and returns the number to send as its payload.
     pub(crate) fn begin(&self, region: usize, group: &str) -> u64 {
         let mut casts = self.casts.lock();
         casts.push(Cast { region, group: group.to_owned(), began: self.now(), ended: NEVER });
         casts.len() as u64 - 1
     }
 
-    /// It has returned `Ok`.
+    /// Records that a broadcast returned `Ok`.
     pub(crate) fn end(&self, cast: u64) {
         let mut casts = self.casts.lock();
         let now = self.now();
@@ -59,12 +60,12 @@ impl Ledger {
         }
     }
 
-    /// How many have returned `Ok`.
+    /// Returns the number of successful broadcasts.
     pub(crate) fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// A member that is about to join.
+    /// Registers a member before its join.
     pub(crate) fn member(&self, region: usize, group: &str) -> Arc<Member> {
         let member = Arc::new(Member {
             region,
@@ -81,7 +82,7 @@ impl Ledger {
         member.joined.store(self.now(), Ordering::SeqCst);
     }
 
-    /// It begins to leave, or its node is about to end.
+    /// Records that the member is about to leave, or its node to stop. Only the first call counts.
     pub(crate) fn leaves(&self, member: &Member) {
         let _ = member.left.compare_exchange(NEVER, self.now(), Ordering::SeqCst, Ordering::SeqCst);
     }
@@ -115,12 +116,12 @@ impl Member {
     }
 }
 
-/// What the ledger says.
+/// Delivery totals over both regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) sent: u64,
     pub(crate) due: u64,
-    /// Of those, from the other region.
+    /// Required deliveries whose origin is in the other region.
     pub(crate) abroad: u64,
     pub(crate) missed: u64,
     pub(crate) duplicated: u64,

@@ -1,4 +1,5 @@
-//! The example's parts: the regions' nodes, the network between them, and the check.
+//! The gateway pattern ([`node`] and [`hop`]), a simulated network between the regions ([`wide`]), and the
+//! check that exercises them ([`check`], [`site`] and [`ledger`]).
 
 pub(crate) mod check;
 pub(crate) mod hop;
@@ -7,21 +8,21 @@ pub(crate) mod node;
 pub(crate) mod site;
 pub(crate) mod wide;
 
-/// What may go wrong, for people.
+/// An error that is only displayed to the user.
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Rules that can be broken on purpose, to see the check find it.
+/// A deliberate bug, with which tests show that the check can fail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Broken {
-    /// None.
+    /// Correct behaviour.
     #[default]
     Nothing,
-    /// The gateway keeps the first ring that it has heard of, and whom it chose by that goes by its own table, instead
-    /// of flooding when the views differ.
+    /// The gateway keeps the first remote view that it learns. The node that it picks uses its own routing
+    /// table, instead of flooding when the views differ.
     TrustsAnOldRing,
-    /// The door of a node gives on what it has had before.
+    /// A node delivers duplicates to its members.
     ForgetsWhatItHad,
-    /// The door of a node takes what its origin has closed for what has come here, though a receipt does not wait for
-    /// the copy that a suspect link keeps.
+    /// A node treats every sequence number below the origin's low watermark as received. This loses messages,
+    /// because a receipt does not wait for a message that is queued on a suspect link.
     TakesReceiptsForArrivals,
 }

@@ -1,13 +1,13 @@
-//! A node of one region, with its part in the traffic between regions.
+//! A node's three roles in cross-region broadcasts: origin, gateway and remote router.
 //!
 //! ```text
 //!   origin ──GATE──▶ gateway ──Wide──▶ router in the other region ──DOOR──▶ nodes with members ──▶ members
-//!     ▲                 │  ▲               │ targets(group, tag) says Flood? then DOOR of every node
-//!     └──────BACK───────┘  └──── answer ───┘
+//!     ▲                 │  ▲               │ if targets(group, tag) returns Flood: to every node
+//!     └──────BACK───────┘  └─── response ──┘
 //! ```
 //!
-//! The origin keeps a broadcast until the other region has answered, and hands it over again if that takes long; so
-//! neither a gateway nor a router that dies loses it. Each node's door gives a hop to its members once.
+//! Forwarding is at least once: the origin retransmits until the other region acknowledges, so the crash of a
+//! gateway or router loses nothing. Each receiving node deduplicates before it delivers to its members.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,26 +26,28 @@ use super::hop::{Hop, Seen, WINDOW};
 use super::wide::{Answer, Question, Wide};
 use super::{Broken, Failure};
 
-/// Groups of the nodes themselves; every node is a member of each.
+/// Carries hops from an origin to its gateway. Every node joins this group and the next two.
 const GATE: &str = "\0gate";
+/// Carries acknowledgements from a gateway to the origin.
 const BACK: &str = "\0back";
+/// Carries hops from the remote router to the nodes of its region.
 const DOOR: &str = "\0door";
-/// Who routes this key is the gateway: nobody has to be elected.
+/// The node that the ring assigns to this key is the gateway, so no election is needed.
 const GATEWAY: &str = "\0gateway";
 
-/// How many of the nodes that own that key serve as gateways when the first is silent.
+/// Number of that key's ring owners through which an origin rotates its retries.
 const GATEWAYS: usize = 3;
 
-/// After so long without an answer a hop is handed over again.
+/// Retransmission timeout of an unacknowledged hop.
 const AGAIN: Duration = Duration::from_millis(300);
-/// How many hops may wait at a gateway. More are dropped, and come again.
+/// Capacity of a gateway's queue. Further hops are dropped, and their origins retransmit them.
 const AT_THE_GATE: usize = 4096;
-/// How many hops a node has in hand at once as a gateway, and how many as the other region's end.
+/// Maximum number of hops that a node processes concurrently, separately as gateway and as remote router.
 const IN_HAND: usize = 256;
-/// How long it may take with one: then the origin has handed it over again anyway.
+/// Timeout for processing one hop. The origin has retransmitted it by then.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What a gateway knows of the other region.
+/// A gateway's cached view of the other region.
 struct Remote {
     view: View,
     ring: Ring,
@@ -53,21 +55,21 @@ struct Remote {
 }
 
 impl Remote {
-    /// From the view that a node of the other region has told us: its ring and its hash follow from it.
+    /// Derives the ring and view hash. The other region must use the default [`RingConfig`].
     fn of(view: View) -> Self {
         let config = RingConfig::default();
         Self { ring: Ring::of(view.ring_nodes(), config), hash: ViewHash::of(&view, &config), view }
     }
 }
 
-/// The broadcasts that the other region has not answered.
+/// The origin's last sequence number, and its broadcasts that the other region has not acknowledged.
 #[derive(Default)]
 struct Open {
     last: u64,
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-/// How the other region was reached.
+/// Counters of cross-region traffic.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) targeted: AtomicU64,
@@ -79,11 +81,11 @@ pub(crate) struct Counts {
 pub(crate) struct Node {
     pub(crate) muster: Muster,
     wide: Wide,
-    /// Nodes of the other region to ask before it has told us its view.
+    /// Nodes of the other region to try while its view is unknown, or if no node of that view responds.
     seeds: Vec<NodeId>,
     remote: Mutex<Arc<Remote>>,
     open: Mutex<Open>,
-    /// A number is no longer open.
+    /// Notified when a sequence number is released, which may advance the send window.
     settled: Notify,
     seen: Mutex<Seen>,
     gate: mpsc::Sender<Hop>,
@@ -93,9 +95,10 @@ pub(crate) struct Node {
     broken: Broken,
 }
 
-// Start and end.
+// Lifecycle.
 impl Node {
-    /// Takes part once `muster` is ready: a node that has not met its region yet would answer for a region of its own.
+    /// Joins the internal groups, and starts forwarding once `muster` is ready. A node that served earlier
+    /// could acknowledge for the whole region while it knows only itself.
     pub(crate) async fn start(
         muster: Muster,
         wide: Wide,
@@ -128,7 +131,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Ends its part in the traffic between regions: what it has in hand goes another way.
+    /// Stops forwarding. The origins retransmit the hops that this node was processing.
     pub(crate) async fn stop(&self) {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
@@ -141,6 +144,7 @@ impl Node {
         tasks.spawn(task);
     }
 
+    /// Joins an internal group, and calls `act` for each hop that it receives.
     async fn hear(self: &Arc<Self>, group: &str, act: fn(&Self, Hop)) -> Result<(), Failure> {
         let node: Weak<Self> = Arc::downgrade(self);
         let hear = move |message: &Message| {
@@ -154,7 +158,7 @@ impl Node {
     }
 }
 
-/// A number that is open, until it is dropped.
+/// Releases a sequence number on drop, so that a cancelled broadcast does not block the send window.
 struct Ticket<'a>(&'a Node, u64);
 
 impl Drop for Ticket<'_> {
@@ -166,9 +170,14 @@ impl Drop for Ticket<'_> {
 
 // The origin.
 impl Node {
-    /// Sends to the members of `group` in both regions, and waits until both have it. As long as the other region
-    /// cannot be reached at all, it waits: put your own deadline around it. Dropped before it returns, the broadcast
-    /// may have arrived in one region only.
+    /// Broadcasts to the members of `group` in both regions, and waits for both to acknowledge. It waits
+    /// indefinitely while the other region is unreachable, so callers may want a timeout.
+    ///
+    /// # Errors
+    /// Fails if the broadcast in the local region fails.
+    ///
+    /// # Cancel safety
+    /// If cancelled, the broadcast may reach only one region.
     pub(crate) async fn broadcast(&self, group: &str, payload: Bytes) -> Result<(), Failure> {
         let here = self.muster.broadcast(group.to_owned(), payload.clone());
         let (here, ()) = tokio::join!(here, self.abroad(group, payload));
@@ -193,7 +202,8 @@ impl Node {
         }
     }
 
-    /// The next number, once it is near enough to the lowest open one.
+    /// Allocates the next sequence number, waiting while the send window is full. Returns it with the low
+    /// watermark and a receiver for the acknowledgement.
     async fn number(&self) -> (u64, u64, oneshot::Receiver<()>) {
         loop {
             let settled = self.settled.notified();
@@ -212,8 +222,8 @@ impl Node {
         }
     }
 
-    /// To the gateway that there is now; later attempts go to those that would be next. That one fails is found out
-    /// by silence.
+    /// Sends a hop to the current gateway, or to its ring successors on later attempts. Errors are ignored,
+    /// because the retransmission timeout detects all failures.
     async fn hand_over(&self, hop: &Hop, attempt: usize) {
         let ring = self.muster.ring();
         let gateways = ring.owners(GATEWAY, GATEWAYS);
@@ -226,7 +236,7 @@ impl Node {
     }
 
     fn answered(&self, hop: &Hop) {
-        // an earlier life of this node had numbers of its own
+        // Ignore acknowledgements for an earlier incarnation, which had its own sequence numbers.
         if hop.origin == *self.muster.peer() {
             let answer = self.open.lock().waiting.remove(&hop.number);
             answer.map(|answer| answer.send(()));
@@ -249,8 +259,8 @@ impl Node {
         }
     }
 
-    /// To the group's router in the other region, by the ring of the view that we know; to anybody there if it does
-    /// not answer. `None` is told to nobody: the origin hands it over again.
+    /// Sends a hop to the group's router in the cached remote view, falling back to the other known remote
+    /// nodes, and relays the acknowledgement. If no node responds, the origin times out and retransmits.
     async fn forward(&self, hop: &Hop) {
         let remote = self.remote.lock().clone();
         let router = remote.ring.router_for(&hop.group);
@@ -285,18 +295,18 @@ impl Node {
         }
     }
 
-    /// The gateway of its region, as this node sees it.
+    /// Returns the region's gateway according to this node's ring.
     pub(crate) fn gateway(&self) -> Option<NodeId> {
         self.muster.ring().router_for(GATEWAY).cloned()
     }
 }
 
-// The other region's end.
+// The remote router.
 impl Node {
     async fn serve(self: Arc<Self>, mut questions: mpsc::Receiver<Question>) {
         let hands = Arc::new(Semaphore::new(IN_HAND));
         while let Some(Question { hop, tag, answer }) = questions.recv().await {
-            // nobody waits any more: it comes again
+            // The gateway has timed out, and the origin will retransmit.
             if answer.is_closed() {
                 continue;
             }
@@ -311,8 +321,8 @@ impl Node {
         }
     }
 
-    /// Sees that this region hears a hop. If the gateway's view is ours, and we are sure of it, we are the group's
-    /// router and know who must hear it; if not, every node must.
+    /// Distributes a hop within this region. If this node is `Ready` in the view `tag` and routes the group,
+    /// it sends to the holders only. Otherwise, or if a send fails, it sends to every node.
     async fn enter(&self, hop: &Hop, tag: ViewHash) -> Option<()> {
         let targets = match self.broken {
             Broken::TrustsAnOldRing => Ok(self.muster.occupancy(&hop.group)),
@@ -332,7 +342,7 @@ impl Node {
         Some(())
     }
 
-    /// Gives a hop to the members on this node, once.
+    /// Delivers a hop to the local members, unless it is a duplicate.
     fn deliver(&self, hop: Hop) {
         if !self.seen.lock().first(&hop) {
             self.counts.copies.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! One region: its network, its nodes, and on each the members and callers that live there.
+//! One region of the check: its memory network, its nodes, and their members and broadcasting tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::node::{Counts, Node};
 use super::wide::Wide;
 use super::{Broken, Failure};
 
-/// What all parts of a run share.
+/// State and settings shared by both regions.
 #[derive(Clone)]
 pub(crate) struct World {
     pub(crate) ledger: Arc<Ledger>,
@@ -30,7 +30,7 @@ pub(crate) struct World {
     pub(crate) broken: Broken,
     pub(crate) groups: u64,
     pub(crate) members: u64,
-    /// No more broadcasts begin.
+    /// Set to stop the workload tasks.
     pub(crate) quiet: Arc<AtomicBool>,
 }
 
@@ -44,11 +44,11 @@ fn below(random: &mut SplitMix64, limit: u64) -> u64 {
     random.next_u64() % limit.max(1)
 }
 
-/// How long a link is cut: everybody talks on meanwhile.
+/// Duration of a link cut. Broadcasts continue meanwhile.
 const CUT: Duration = Duration::from_millis(300);
-/// How long it is waited for, when it is. Far longer, so that a cut takes nobody down, also on a busy machine.
+/// The links' reconnect grace. It is far above [`CUT`], so that a cut ends no session even on a busy machine.
 const GRACE: Duration = Duration::from_secs(2);
-/// Longer than anything takes.
+/// Timeout for cluster changes, far above their normal duration.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Site {
@@ -59,26 +59,28 @@ pub(crate) struct Site {
     world: World,
     nodes: BTreeMap<NodeId, Resident>,
     started: u64,
-    /// Held by a cut: what a suspect link keeps for a member is due only if that stays until it has come.
+    /// Write-locked during a cut to keep members from leaving. A message queued on a suspect link arrives
+    /// after its receipt, and the ledger would count it as missed if its member left in between.
     staying: Arc<RwLock<()>>,
 }
 
-/// A node with those who live on it.
+/// A node and its workload.
 struct Resident {
     node: Arc<Node>,
-    /// Callers, and members that come and go.
+    /// The tasks that broadcast, and the task that joins and leaves groups.
     busy: JoinSet<()>,
     members: Vec<Guest>,
     passing: Passing,
 }
 
 type Guest = (Membership, Arc<Member>);
-/// The member that comes and goes; here, so that it does not leave before the ledger knows.
+/// The member that keeps changing groups. It is stored outside its task, so that aborting the task does not
+/// drop the membership before the ledger has recorded the leave.
 type Passing = Arc<Mutex<Option<Guest>>>;
 
 impl Site {
     pub(crate) fn new(index: usize, name: &'static str, seeds: Vec<NodeId>, world: World) -> Self {
-        // a machine that is busy is no reason to give a node up
+        // Use long timeouts, so that a busy machine does not cause false failure detections.
         let link = LinkConfig {
             ping_interval: None,
             reconnect_grace: GRACE,
@@ -95,12 +97,12 @@ impl Site {
         self.nodes.keys().cloned().collect()
     }
 
-    /// The node that its region takes for its gateway.
+    /// Returns the gateway according to the first node that knows one.
     pub(crate) fn gateway(&self) -> Option<NodeId> {
         self.nodes.values().find_map(|resident| resident.node.gateway())
     }
 
-    /// Starts a node, and on it members and callers.
+    /// Starts a node with its members and workload tasks.
     pub(crate) async fn start(&mut self, name: &NodeId) -> Result<(), Failure> {
         let transport = self.network.node(name.as_str());
         let muster = Muster::builder(self.name).transport(transport).start().await?;
@@ -131,7 +133,7 @@ impl Site {
         Ok(())
     }
 
-    /// As `kill -9` would: nothing of the node does anything any more.
+    /// Simulates `kill -9`: stops the node's tasks and cuts it off without a drain.
     pub(crate) async fn crash(&mut self, name: &NodeId) {
         let Some(mut resident) = self.nodes.remove(name) else { return };
         resident.busy.shutdown().await;
@@ -141,7 +143,7 @@ impl Site {
         resident.node.muster.shutdown().await;
     }
 
-    /// In order: the node's routing goes to others first.
+    /// Stops a node gracefully, draining its routing first.
     pub(crate) async fn leave(&mut self, name: &NodeId) -> Result<(), Failure> {
         let Some(mut resident) = self.nodes.remove(name) else { return Ok(()) };
         resident.node.muster.drain(Duration::from_secs(30)).await?;
@@ -152,8 +154,8 @@ impl Site {
         Ok(())
     }
 
-    /// Cuts the link of two nodes that live on, and heals it before either is given up. What the one had for the other
-    /// waits in the link; receipts do not wait for it.
+    /// Cuts the link between two nodes, and heals it within the reconnect grace. Messages queue on the link
+    /// meanwhile, and receipts do not wait for them.
     pub(crate) async fn cut(&self, a: &NodeId, b: &NodeId) -> Result<(), Failure> {
         let (Some(here), Some(there)) = (self.nodes.get(a), self.nodes.get(b)) else { return Ok(()) };
         let staying = self.staying.write().await;
@@ -169,7 +171,7 @@ impl Site {
                 }
                 sleep(Duration::from_millis(5)).await;
             }
-            // what waited in the link goes before this, and this is waited for
+            // A barrier: this message is ordered after the queued ones, and the call waits for it.
             muster.send_to_node(to.to_string(), "\0after-the-cut", Bytes::new()).await?;
         }
         drop(staying);
@@ -182,14 +184,14 @@ impl Site {
         }
     }
 
-    /// Waits until everybody who is busy has heard that it is enough.
+    /// Waits for the workload tasks to finish, after [`World::quiet`] has been set.
     pub(crate) async fn quiet(&mut self) {
         for resident in self.nodes.values_mut() {
             while resident.busy.join_next().await.is_some() {}
         }
     }
 
-    /// Waits until the nodes that are left agree that this one has gone.
+    /// Waits until all remaining nodes are ready with a view that excludes `gone`.
     pub(crate) async fn settled_without(&self, gone: &NodeId) -> Result<(), Failure> {
         for resident in self.nodes.values() {
             let settled = |s: &ScopeState| s.status == Status::Ready && s.view.peer_of(gone).is_none();
@@ -219,7 +221,7 @@ async fn join(world: &World, region: usize, node: &Node, group: &str) -> Result<
     Ok((membership, member))
 }
 
-/// A member that joins a group, stays for a little, and leaves for the next.
+/// Repeatedly joins a random group, stays for a few milliseconds and leaves.
 async fn come_and_go(
     world: World,
     region: usize,
@@ -231,7 +233,7 @@ async fn come_and_go(
     let mut random = SplitMix64::seed_from_u64(seed);
     while !world.quiet.load(Ordering::Relaxed) {
         let group = world.group(&mut random);
-        // a node that drains or stops takes nobody in
+        // The join fails if the node is stopping.
         let Ok(guest) = join(&world, region, &node, &group).await else { return };
         *passing.lock() = Some(guest);
         sleep(Duration::from_millis(5 + below(&mut random, 20))).await;
@@ -244,7 +246,7 @@ async fn come_and_go(
     }
 }
 
-/// Broadcasts, one after the other.
+/// Broadcasts to random groups, one message at a time.
 async fn call(world: World, region: usize, node: Arc<Node>, seed: u64) {
     let mut random = SplitMix64::seed_from_u64(seed);
     while !world.quiet.load(Ordering::Relaxed) {

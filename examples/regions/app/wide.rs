@@ -1,5 +1,6 @@
-//! The network between the regions: stands for what you have there (TCP, a message queue). A gateway asks one node of
-//! the other region at a time, and gets an answer or none.
+//! A simulated wide-area network, in place of TCP or a message queue between the regions.
+//!
+//! It provides unreliable request and response: a gateway calls one remote node, and may get no response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,25 +14,25 @@ use tokio::time::timeout;
 
 use super::hop::Hop;
 
-/// How many questions may wait at one node.
+/// Capacity of a node's request queue.
 const WAITING: usize = 256;
-/// Who has not answered for so long is taken for gone.
+/// A request without a response fails after this time.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// "See that your region hears this."
+/// A request to distribute a hop in the receiver's region.
 pub(crate) struct Question {
     pub(crate) hop: Hop,
-    /// The view by which the gateway chose this node; [`ViewHash::UNSETTLED`] if it just chose one.
+    /// Hash of the view from which the gateway chose this node, or [`ViewHash::UNSETTLED`] for a fallback.
     pub(crate) tag: ViewHash,
     pub(crate) answer: oneshot::Sender<Answer>,
 }
 
-/// "It has heard it", and what the gateway should know for the next time.
+/// Acknowledges a hop, and carries the responder's view to update the gateway's ring.
 pub(crate) struct Answer {
     pub(crate) view: View,
 }
 
-/// Everybody's door to the other region. Cloning gives the same network.
+/// A handle to the network. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct Wide(Arc<Shared>);
 
@@ -39,7 +40,7 @@ pub(crate) struct Wide(Arc<Shared>);
 struct Shared {
     doors: Mutex<BTreeMap<NodeId, mpsc::Sender<Question>>>,
     asked: AtomicU64,
-    /// Every so many answers, one is lost on its way.
+    /// One in this many responses is dropped. Zero disables the loss.
     lose: AtomicU64,
 }
 
@@ -54,7 +55,8 @@ impl Wide {
         receiver
     }
 
-    /// Asks one node. `None`: nobody is there, it is too slow, or its answer was lost; it may have done it or not.
+    /// Sends a request to `node`. Returns `None` if the node is down, the request times out or the response
+    /// is lost. The node may have processed the request anyway.
     pub(crate) async fn ask(&self, node: &NodeId, hop: &Hop, tag: ViewHash) -> Option<Answer> {
         let door = self.0.doors.lock().get(node).cloned()?;
         let (answer, answered) = oneshot::channel();

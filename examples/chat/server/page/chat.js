@@ -1,6 +1,6 @@
 'use strict';
-// The page of one node. It keeps what it has to say until a node has confirmed it, moves to another node when
-// its own one goes, and drops second copies by the message's id, so nothing is lost and nothing shown twice.
+// The chat's browser client. It keeps each outgoing message until a node acknowledges it, fails over to
+// another node when its own stops, and resends. Receivers drop duplicates by message id.
 
 const $ = (id) => document.getElementById(id);
 const make = (tag, cls, text) => {
@@ -10,17 +10,17 @@ const make = (tag, cls, text) => {
   return node;
 };
 
-const KEEP = 400;          // messages shown a room
-const PATIENCE = 8000;     // ms after which a silent new connection counts as failed
+const KEEP = 400;          // messages kept per room
+const PATIENCE = 8000;     // ms to wait for the welcome on a new connection
 
 const me = { user: crypto.randomUUID?.() ?? 'u' + Math.random().toString(36).slice(2), name: '', said: 0 };
-const rooms = new Map();   // name -> { lines, ids, people, unread, log position }
-const outbox = new Map();  // id -> { room, text, at }: said, not yet confirmed
+const rooms = new Map();   // name -> { lines, ids, people, unread }
+const outbox = new Map();  // id -> { room, text, at, over }: unacknowledged messages
 let places = [];           // all nodes, { name, port }
 let current = null;        // name of the room that is shown
-let link = null;           // the connection that is used
+let link = null;           // the active connection
 let next = null;           // the connection that will replace it
-let picture = null;        // the cluster as last heard
+let picture = null;        // the latest state of the cluster panel
 let lastReceipt = null;
 let counter = 1;
 let tries = 0;
@@ -60,7 +60,7 @@ function closed(conn) {
   show();
 }
 
-// Another node, or the same one again when it was the only one; slower each round.
+// Schedules a connection to the next node, preferring nodes that are up, with exponential backoff.
 function again() {
   tries += 1;
   const up = (place) => (picture?.nodes.find((node) => node.name === place.name)?.state ?? 'up') === 'up';
@@ -81,7 +81,7 @@ function move(conn) {
   show();
 }
 
-// A connection is used once all rooms are joined over it; the old one serves until then.
+// A new connection takes over once it has joined all rooms. The old one stays in use until then.
 function welcome(conn, event) {
   clearTimeout(conn.timer);
   conn.node = event.node;
@@ -97,7 +97,7 @@ function joinOver(conn, room) {
       conn.joined.add(room);
       ready(conn);
     } else if (answer.is === 'failed' && conn.alive) {
-      // The cluster is changing under us; the same question a little later.
+      // A join can fail while the cluster changes. Retry after a delay.
       setTimeout(() => { if (conn.alive && rooms.has(room)) joinOver(conn, room); }, 400);
     }
   });
@@ -113,13 +113,13 @@ function ready(conn) {
   if (old || ready.before) tell(`Reconnected to ${conn.node}.`, 'good', 2500);
   ready.before = true;
   watch();
-  // What was not confirmed goes again under its old id.
+  // Resend unacknowledged messages under their original ids.
   for (const [id, item] of outbox) if (!item.over?.alive) send(id, item);
   if (old?.alive) leaveOver(old);
   show();
 }
 
-// The old connection closes when what it still has to confirm is confirmed.
+// Closes the old connection. Its pending messages get 700 ms to be acknowledged, and are then resent.
 function leaveOver(old) {
   const end = () => { old.alive = false; old.socket.close(); for (const [id, item] of outbox) if (item.over === old) send(id, item); };
   const pending = [...outbox.values()].some((item) => item.over === old);
@@ -130,7 +130,7 @@ function watch() {
   if (link?.socket.readyState === WebSocket.OPEN) link.socket.send(JSON.stringify({ do: 'watch', room: current }));
 }
 
-// ---- what is said ---------------------------------------------------------------------------------
+// ---- messages -------------------------------------------------------------------------------------
 
 function say(text) {
   me.said += 1;
@@ -199,7 +199,7 @@ function add(name, said) {
   }
   room.ids.add(said.id);
   said.mine = said.user === me.user;
-  // By the time of the sender's node; what comes late goes where it belongs.
+  // History is inserted by its origin's timestamp. Live messages are appended.
   let place = room.lines.length;
   while (place > 0 && said.old && room.lines[place - 1].at > said.at) place -= 1;
   room.lines.splice(place, 0, said);
@@ -247,7 +247,7 @@ function look(name) {
   showLog();
 }
 
-// ---- showing --------------------------------------------------------------------------------------
+// ---- rendering ------------------------------------------------------------------------------------
 
 function hue(text) {
   let sum = 0;
@@ -514,7 +514,7 @@ $('enter').onsubmit = (event) => {
   event.preventDefault();
   me.name = $('name').value.trim();
   if (!me.name || !$('first').value.trim()) { $('door-note').textContent = 'Enter a name and a room.'; return; }
-  try { localStorage.setItem('name', me.name); } catch { /* a private window */ }
+  try { localStorage.setItem('name', me.name); } catch { /* storage may be disabled */ }
   $('door').hidden = true;
   $('app').hidden = false;
   for (const room of $('first').value.split(',')) enterRoom(room);
@@ -556,8 +556,8 @@ $('log').onscroll = () => {
   atEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
   if (atEnd) $('newest').hidden = true;
 };
-// A banner, the keyboard or a turned phone must not push the newest message out of sight.
+// Keep the newest message visible when a banner, the on-screen keyboard or a rotation resizes the log.
 new ResizeObserver(() => { if (atEnd) $('log').scrollTop = $('log').scrollHeight; }).observe($('log'));
 
-try { $('name').value = localStorage.getItem('name') ?? ''; } catch { /* a private window */ }
+try { $('name').value = localStorage.getItem('name') ?? ''; } catch { /* storage may be disabled */ }
 $('name').focus();
