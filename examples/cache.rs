@@ -22,11 +22,11 @@ use muster_router::transport::memory::Network;
 use muster_router::{Muster, Status};
 
 /// Timeout for cluster changes, far above their normal duration.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of concurrent reader tasks.
 const READERS: usize = 32;
 
-type Failed = Box<dyn Error + Send + Sync>;
+type Failure = Box<dyn Error + Send + Sync>;
 
 fn main() -> ExitCode {
     let options = command().get_matches();
@@ -39,8 +39,8 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let ended = if check { runtime.block_on(checked(keys)) } else { runtime.block_on(walk()) };
-    match ended {
+    let result = if check { runtime.block_on(run_check(keys)) } else { runtime.block_on(walkthrough()) };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("cache: {error}");
@@ -74,7 +74,7 @@ struct Node {
 }
 
 impl Node {
-    async fn start(network: &Network, name: &str, config: &CacheConfig) -> Result<Self, Failed> {
+    async fn start(network: &Network, name: &str, config: &CacheConfig) -> Result<Self, Failure> {
         let muster = Muster::builder("shop").transport(network.node(name)).start().await?;
         let cache = muster.cache(config.clone()).await?;
         Ok(Self { muster, cache })
@@ -88,12 +88,12 @@ impl fmt::Display for Node {
 }
 
 /// Waits until the view consists of these nodes only, and every partition has both replicas.
-async fn settled(nodes: &[Node]) -> Result<(), Failed> {
+async fn until_settled(nodes: &[Node]) -> Result<(), Failure> {
     for node in nodes {
-        node.muster.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == nodes.len()).await?;
+        node.muster.until(TIMEOUT, |s| s.status == Status::Ready && s.view.len() == nodes.len()).await?;
     }
     for node in nodes {
-        node.cache.until_ready(PATIENCE).await?;
+        node.cache.until_ready(TIMEOUT).await?;
     }
     Ok(())
 }
@@ -101,14 +101,14 @@ async fn settled(nodes: &[Node]) -> Result<(), Failed> {
 // ---- the check (`--check`)
 
 /// Writes `keys` keys, then verifies all of them during and after each change of the cluster.
-async fn checked(keys: usize) -> Result<(), Failed> {
+async fn run_check(keys: usize) -> Result<(), Failure> {
     let network = Network::new();
     let config = CacheConfig::new("check").replicas(2).operation_timeout(Duration::from_secs(30));
     let mut nodes = Vec::new();
     for name in ["a", "b", "c"] {
         nodes.push(Node::start(&network, name, &config).await?);
     }
-    settled(&nodes).await?;
+    until_settled(&nodes).await?;
 
     let start = Instant::now();
     let mut written = 0;
@@ -118,31 +118,31 @@ async fn checked(keys: usize) -> Result<(), Failed> {
         written += node.cache.put_batch(records).await?;
     }
     println!("wrote {written} keys on 3 nodes with 2 replicas in {:.1?}", start.elapsed());
-    let mut least = read_all("written", &nodes, keys).await?;
+    let mut min_readable = read_all("written", &nodes, keys).await?;
 
     network.crash("b");
     nodes.retain(|node| node.to_string() != "b");
-    least = least.min(read_all("killed b", &nodes, keys).await?);
-    settled(&nodes).await?;
-    least = least.min(read_all("replicas restored", &nodes, keys).await?);
+    min_readable = min_readable.min(read_all("killed b", &nodes, keys).await?);
+    until_settled(&nodes).await?;
+    min_readable = min_readable.min(read_all("replicas restored", &nodes, keys).await?);
 
     nodes.push(Node::start(&network, "d", &config).await?);
-    least = least.min(read_all("added d", &nodes, keys).await?);
-    settled(&nodes).await?;
-    least = least.min(read_all("rebalanced to d", &nodes, keys).await?);
+    min_readable = min_readable.min(read_all("added d", &nodes, keys).await?);
+    until_settled(&nodes).await?;
+    min_readable = min_readable.min(read_all("rebalanced to d", &nodes, keys).await?);
 
     let leaver = nodes.remove(0);
-    leaver.muster.drain(PATIENCE).await?;
+    leaver.muster.drain(TIMEOUT).await?;
     leaver.muster.shutdown().await;
-    least = least.min(read_all("drained a", &nodes, keys).await?);
-    settled(&nodes).await?;
-    least = least.min(read_all("replicas restored", &nodes, keys).await?);
+    min_readable = min_readable.min(read_all("drained a", &nodes, keys).await?);
+    until_settled(&nodes).await?;
+    min_readable = min_readable.min(read_all("replicas restored", &nodes, keys).await?);
 
-    if least == keys {
-        println!("check passed: {least} of {keys} readable after each step");
+    if min_readable == keys {
+        println!("check passed: {min_readable} of {keys} readable after each step");
         Ok(())
     } else {
-        Err(format!("check failed: only {least} of {keys} were readable after some step").into())
+        Err(format!("check failed: only {min_readable} of {keys} were readable after some step").into())
     }
 }
 
@@ -151,7 +151,7 @@ fn key(i: usize) -> String {
 }
 
 /// Reads every key, rotating through the nodes. Returns the number of keys with the expected value.
-async fn read_all(step: &str, nodes: &[Node], keys: usize) -> Result<usize, Failed> {
+async fn read_all(step: &str, nodes: &[Node], keys: usize) -> Result<usize, Failure> {
     let start = Instant::now();
     let readers: Vec<_> = (0..READERS)
         .map(|reader| {
@@ -188,14 +188,14 @@ async fn read_part(caches: Vec<Cache>, reader: usize, keys: usize) -> (usize, Op
 
 // ---- the walkthrough
 
-async fn walk() -> Result<(), Failed> {
+async fn walkthrough() -> Result<(), Failure> {
     let network = Network::new();
     let config = CacheConfig::new("baskets");
     let mut nodes = Vec::new();
     for name in ["a", "b", "c"] {
         nodes.push(Node::start(&network, name, &config).await?);
     }
-    settled(&nodes).await?;
+    until_settled(&nodes).await?;
     println!("three nodes, {} partitions, two replicas of each", config.partitions);
 
     let [a, b, c] = [0, 1, 2].map(|i: usize| nodes.get(i).cloned());
@@ -229,7 +229,7 @@ async fn walk() -> Result<(), Failed> {
             return Err(format!("the basket of {user} is lost").into());
         }
     }
-    settled(&nodes).await?;
+    until_settled(&nodes).await?;
     let readiness = a.cache.readiness();
     println!("{} of {} partitions have two replicas again", readiness.complete, readiness.partitions);
     Ok(())

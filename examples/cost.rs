@@ -26,8 +26,8 @@ use muster_router::{Group, Muster, Status, record};
 use tokio::task::JoinSet;
 
 /// Payload size in bytes.
-const SIZE: usize = 100;
-const PATIENCE: Duration = Duration::from_secs(600);
+const PAYLOAD_BYTES: usize = 100;
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn command() -> Command {
     let number = |name: &'static str| Arg::new(name).value_parser(value_parser!(usize));
@@ -44,23 +44,23 @@ fn command() -> Command {
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let options = command().get_matches();
-    let what: &String = options.get_one("workload").unwrap();
-    let [each, groups] = ["count", "groups"].map(|name| *options.get_one::<usize>(name).unwrap());
+    let workload: &String = options.get_one("workload").unwrap();
+    let [per_caller, groups] = ["count", "groups"].map(|name| *options.get_one::<usize>(name).unwrap());
     let began;
-    let done = match what.as_str() {
+    let done = match workload.as_str() {
         "broadcasts" => {
             let nodes = start(&["a", "b", "c"]).await;
             began = Instant::now();
-            broadcasts(&nodes, each, groups).await
+            broadcasts(&nodes, per_caller, groups).await
         }
         "puts" => {
             let nodes = start(&["a", "b"]).await;
             began = Instant::now();
-            puts(&nodes, each).await
+            puts(&nodes, per_caller).await
         }
         other => unreachable!("clap accepted the workload {other:?}"),
     };
-    println!("{done} {what}, {:.2} us each", began.elapsed().as_secs_f64() * 1e6 / done as f64);
+    println!("{done} {workload}, {:.2} us each", began.elapsed().as_secs_f64() * 1e6 / done as f64);
     // Exit without a shutdown, which would appear in the profile.
     std::process::exit(0);
 }
@@ -68,10 +68,10 @@ async fn main() {
 /// Starts a cluster with very long link timeouts, as a profiler slows nodes enough to make them suspect.
 async fn start(names: &[&str]) -> Vec<Muster> {
     let link = LinkConfig {
-        suspect_after: PATIENCE,
-        ping_interval: Some(PATIENCE),
-        ping_timeout: 2 * PATIENCE,
-        stall_timeout: 2 * PATIENCE,
+        suspect_after: TIMEOUT,
+        ping_interval: Some(TIMEOUT),
+        ping_timeout: 2 * TIMEOUT,
+        stall_timeout: 2 * TIMEOUT,
         ..LinkConfig::default()
     };
     let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
@@ -83,15 +83,15 @@ async fn start(names: &[&str]) -> Vec<Muster> {
     }
     for node in &nodes {
         let all = nodes.len();
-        let ready = node.until(PATIENCE, |state| state.status == Status::Ready && state.view.len() == all);
+        let ready = node.until(TIMEOUT, |state| state.status == Status::Ready && state.view.len() == all);
         ready.await.unwrap();
     }
     nodes
 }
 
-/// Broadcasts `each` times from each of 512 callers per node. Every group has one member on every node.
+/// Broadcasts `per_caller` times from each of 512 callers per node. Every group has one member on every node.
 /// Returns the total number of broadcasts.
-async fn broadcasts(nodes: &[Muster], each: usize, groups: usize) -> usize {
+async fn broadcasts(nodes: &[Muster], per_caller: usize, groups: usize) -> usize {
     let groups: Arc<Vec<Group>> =
         Arc::new((0..groups).map(|number| format!("room{number}").into()).collect());
     let mut members = Vec::new();
@@ -100,43 +100,43 @@ async fn broadcasts(nodes: &[Muster], each: usize, groups: usize) -> usize {
             members.push(node.join_fn(group.clone(), |_: &_| {}).await.unwrap());
         }
     }
-    let payload = bytes::Bytes::from(vec![b'.'; SIZE]);
+    let payload = bytes::Bytes::from(vec![b'.'; PAYLOAD_BYTES]);
     let mut callers = JoinSet::new();
     for (caller, node) in nodes.iter().cycle().take(512 * nodes.len()).enumerate() {
         let (node, payload, groups) = (node.clone(), payload.clone(), groups.clone());
         callers.spawn(async move {
-            for number in 0..each {
+            for number in 0..per_caller {
                 let group = groups[(caller / 3 + number) % groups.len()].clone();
                 node.broadcast(group, payload.clone()).await.unwrap();
             }
         });
     }
-    callers.join_all().await.len() * each
+    callers.join_all().await.len() * per_caller
 }
 
-/// Puts `each` records from each of 64 callers on the first node. The second node is the primary of every
-/// key, and both store a replica. Returns the total number of puts.
-async fn puts(nodes: &[Muster], each: usize) -> usize {
+/// Puts `per_caller` records from each of 64 callers on the first node. The second node is the primary of
+/// every key, and both store a replica. Returns the total number of puts.
+async fn puts(nodes: &[Muster], per_caller: usize) -> usize {
     let config = || CacheConfig::new("cost").write_mode(WriteMode::Async);
     let [a, b] = nodes else { panic!("expected two nodes") };
     let (cache, other) = tokio::try_join!(a.cache(config()), b.cache(config())).unwrap();
-    cache.until_ready(PATIENCE).await.unwrap();
-    other.until_ready(PATIENCE).await.unwrap();
-    let elsewhere = |key: &Term| {
+    cache.until_ready(TIMEOUT).await.unwrap();
+    other.until_ready(TIMEOUT).await.unwrap();
+    let has_remote_primary = |key: &Term| {
         let status = cache.status(cache.partition_of(key.clone())).unwrap();
         status.primary.as_ref() != Some(cache.peer())
     };
-    let keys = (0..).map(|number: u64| Term::from(format!("user:{number:08}"))).filter(elsewhere);
+    let keys = (0..).map(|number: u64| Term::from(format!("user:{number:08}"))).filter(has_remote_primary);
     let keys: Arc<Vec<Term>> = Arc::new(keys.take(2000).collect());
     let mut callers = JoinSet::new();
     for caller in 0..64 {
         let (cache, keys) = (cache.clone(), keys.clone());
         callers.spawn(async move {
-            for number in 0..each {
+            for number in 0..per_caller {
                 let key = keys[(caller * 151 + number) % keys.len()].clone();
-                cache.put(record![key, &[7_u8; SIZE][..]]).await.unwrap();
+                cache.put(record![key, &[7_u8; PAYLOAD_BYTES][..]]).await.unwrap();
             }
         });
     }
-    callers.join_all().await.len() * each
+    callers.join_all().await.len() * per_caller
 }

@@ -43,34 +43,38 @@ struct Directory {
     changed: Notify,
     /// Pairs of nodes that must not dial each other. The tests use this to split the network.
     #[cfg(test)]
-    apart: Mutex<Vec<[NodeId; 2]>>,
+    blocked: Mutex<Vec<[NodeId; 2]>>,
 }
 
 /// A node's registration in the directory. Dropping it frees the name.
-struct Entry(Arc<Directory>, NodeId);
+struct Registration(Arc<Directory>, NodeId);
 
-impl Drop for Entry {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.0.addresses.lock().remove(&self.1);
     }
 }
 
 impl Directory {
-    fn enter(self: &Arc<Self>, node: &NodeId, address: SocketAddr) -> Result<Entry, TransportError> {
+    fn register(
+        self: &Arc<Self>,
+        node: &NodeId,
+        address: SocketAddr,
+    ) -> Result<Registration, TransportError> {
         let mut addresses = self.addresses.lock();
         if addresses.contains_key(node) {
             return Err(TransportError::Failed { reason: format!("the name {node} is already in use") });
         }
         addresses.insert(node.clone(), address);
         self.changed.notify_waiters();
-        Ok(Entry(self.clone(), node.clone()))
+        Ok(Registration(self.clone(), node.clone()))
     }
 
     /// Returns the nodes that `me` may dial.
     fn others(&self, me: &NodeId) -> Vec<(NodeId, SocketAddr)> {
         let mut others: Vec<_> = self.addresses.lock().iter().map(|(node, at)| (node.clone(), *at)).collect();
         #[cfg(test)]
-        others.retain(|(node, _)| !self.apart.lock().contains(&[me.clone(), node.clone()]));
+        others.retain(|(node, _)| !self.blocked.lock().contains(&[me.clone(), node.clone()]));
         others.retain(|(node, _)| node != me);
         others
     }
@@ -100,8 +104,8 @@ impl Transport for WebSockets {
         let address = listener.local_addr().map_err(failed)?;
         let directory = &self.directory;
         let join = |running: Running| {
-            let entry = directory.enter(running.node(), address)?;
-            running.spawn(accept(running.clone(), listener, entry));
+            let registration = directory.register(running.node(), address)?;
+            running.spawn(accept(running.clone(), listener, registration));
             running.spawn(dial_all(running.clone(), directory.clone()));
             Ok(directory.others(running.node()).into_iter().map(|(node, _)| node).collect::<Vec<_>>())
         };
@@ -122,7 +126,7 @@ impl Transport for WebSockets {
 }
 
 /// Accepts connections on `/link`. An application can add this route to its existing server.
-async fn accept(running: Running, listener: TcpListener, _entry: Entry) {
+async fn accept(running: Running, listener: TcpListener, _registration: Registration) {
     let link = move |upgrade: WebSocketUpgrade| {
         let running = running.clone();
         let upgrade =
@@ -219,10 +223,10 @@ mod tests {
     }
 
     #[derive(Default)]
-    struct Harnessed(Arc<Directory>, Mutex<BTreeMap<String, Arc<WebSockets>>>);
+    struct WebSocketHarness(Arc<Directory>, Mutex<BTreeMap<String, Arc<WebSockets>>>);
 
     #[async_trait]
-    impl Harness for Harnessed {
+    impl Harness for WebSocketHarness {
         async fn new() -> Self {
             Self::default()
         }
@@ -236,11 +240,11 @@ mod tests {
             Ok(())
         }
         async fn cut(&self, a: &str, b: &str) -> Result<(), Unsupported> {
-            self.0.apart.lock().extend([[id(a), id(b)], [id(b), id(a)]]);
+            self.0.blocked.lock().extend([[id(a), id(b)], [id(b), id(a)]]);
             self.blip(a, b).await
         }
         async fn heal(&self, _a: &str, _b: &str) -> Result<(), Unsupported> {
-            self.0.apart.lock().clear();
+            self.0.blocked.lock().clear();
             Ok(())
         }
         async fn crash(&self, node: &str) -> Result<(), Unsupported> {
@@ -250,5 +254,5 @@ mod tests {
         }
     }
 
-    muster_router::transport_conformance!(Harnessed);
+    muster_router::transport_conformance!(WebSocketHarness);
 }

@@ -120,22 +120,22 @@ async fn run(options: &ArgMatches) -> Result<(), Failure> {
     if let Some(address) = transport.local_addr() {
         println!("{} listens on {address}", muster.peer());
     }
-    tokio::spawn(tell(muster.clone()));
+    tokio::spawn(print_events(muster.clone()));
     let mut lines = read_lines();
     let mut groups = HashMap::new();
-    let mut terminal = true;
-    let mut ended = std::pin::pin!(end_signal());
+    let mut stdin_open = true;
+    let mut ended = std::pin::pin!(shutdown_signal());
     loop {
         tokio::select! {
-            line = lines.recv(), if terminal => match line {
+            line = lines.recv(), if stdin_open => match line {
                 Some(line) if line.trim() == "quit" => break,
                 Some(line) => {
-                    if let Err(error) = follow(&muster, &mut groups, line.trim()).await {
+                    if let Err(error) = execute(&muster, &mut groups, line.trim()).await {
                         println!("! {error}");
                     }
                 }
                 // Standard input has ended, as for a background process. Run until a signal arrives.
-                None => terminal = false,
+                None => stdin_open = false,
             },
             () = &mut ended => break,
         }
@@ -162,7 +162,7 @@ fn read_lines() -> mpsc::Receiver<String> {
     lines
 }
 
-async fn follow(
+async fn execute(
     muster: &Muster,
     groups: &mut HashMap<String, Membership>,
     line: &str,
@@ -171,7 +171,7 @@ async fn follow(
     match (command, rest.trim()) {
         ("", _) => {}
         ("join", group) if !group.is_empty() => {
-            let membership = muster.join_fn(group, show).await?;
+            let membership = muster.join_fn(group, print_message).await?;
             groups.insert(group.to_owned(), membership);
             println!("joined {group}");
         }
@@ -203,12 +203,12 @@ async fn follow(
     Ok(())
 }
 
-fn show(message: &Message) {
+fn print_message(message: &Message) {
     println!("[{}] {}: {}", message.group(), message.origin(), String::from_utf8_lossy(message.payload()));
 }
 
 /// Prints cluster events until the node stops.
-async fn tell(muster: Muster) {
+async fn print_events(muster: Muster) {
     let mut events = muster.events();
     let mut last = String::new();
     while let Some(event) = events.recv().await {
@@ -235,7 +235,7 @@ async fn tell(muster: Muster) {
 }
 
 /// Waits for Ctrl-C or, on Unix, SIGTERM.
-async fn end_signal() {
+async fn shutdown_signal() {
     #[cfg(unix)]
     {
         use tokio::signal::unix::{SignalKind, signal};

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::check::stage::Place;
+use crate::check::deployment::Placement;
 use crate::server::cluster::Ports;
 #[cfg(feature = "tcp")]
-use crate::server::{one::NodeOptions, tcp::Trust};
+use crate::server::{single_node::NodeOptions, tcp::Credentials};
 
 /// The largest cluster that fits the page's panel.
 const MAX_NODES: i64 = 16;
@@ -35,7 +35,7 @@ pub(crate) struct Options {
     pub(crate) task: Task,
     pub(crate) nodes: usize,
     pub(crate) ports: Ports,
-    pub(crate) place: Place,
+    pub(crate) placement: Placement,
 }
 
 fn command() -> Command {
@@ -143,20 +143,20 @@ fn whole_cluster(matches: &ArgMatches) -> Result<Options, &'static str> {
         (has("speed") && !has("replay"), "--speed requires --replay"),
         (has("speed") && check, "--check --replay runs at full speed and conflicts with --speed"),
     ])?;
-    let place = match transport {
+    let placement = match transport {
         #[cfg(feature = "tcp")]
-        "tcp" if has("processes") => Place::Processes { kill: has("kill") },
+        "tcp" if has("processes") => Placement::Processes { kill: has("kill") },
         #[cfg(feature = "tcp")]
-        "tcp" => Place::Tcp,
+        "tcp" => Placement::Tcp,
         #[cfg(not(feature = "tcp"))]
         "tcp" => return Err(NEEDS_TCP),
         #[cfg(feature = "nats")]
-        "nats" => Place::Nats { url: matches.get_one("nats").cloned() },
+        "nats" => Placement::Nats { url: matches.get_one("nats").cloned() },
         #[cfg(not(feature = "nats"))]
         "nats" => {
             return Err("NATS requires the feature nats: cargo run --features nats --example chat -- …");
         }
-        _ => Place::Memory,
+        _ => Placement::Memory,
     };
     let speed = matches.get_one("speed").copied().unwrap_or(1.0);
     let task = match (check, matches.get_one::<PathBuf>("replay").cloned()) {
@@ -166,7 +166,7 @@ fn whole_cluster(matches: &ArgMatches) -> Result<Options, &'static str> {
     };
     let port = matches.get_one("port").copied().unwrap_or(DEFAULT_PORT);
     let ports = if check { Ports::Any } else { Ports::From(port) };
-    Ok(Options { task, nodes: nodes.into(), ports, place })
+    Ok(Options { task, nodes: nodes.into(), ports, placement })
 }
 
 #[cfg(not(feature = "tcp"))]
@@ -193,17 +193,17 @@ fn one_node(matches: &ArgMatches) -> Result<Options, &'static str> {
         id: matches.get_one("id").cloned().ok_or("--listen requires --id")?,
         listen: matches.get_one("listen").cloned().ok_or("--id requires --listen")?,
         seeds: matches.get_many("seed").unwrap_or_default().cloned().collect(),
-        trust: Trust {
+        credentials: Credentials {
             secret_file: matches.get_one("secret-file").cloned(),
             tls_dir: matches.get_one("tls-dir").cloned(),
         },
         managed: matches.get_flag("managed"),
     };
     let ports = match matches.get_one("port").copied() {
-        Some(port) if options.managed => Ports::Just(port),
+        Some(port) if options.managed => Ports::Exact(port),
         port => Ports::From(port.unwrap_or(DEFAULT_PORT)),
     };
-    Ok(Options { task: Task::Node(options), nodes: 1, ports, place: Place::Tcp })
+    Ok(Options { task: Task::Node(options), nodes: 1, ports, placement: Placement::Tcp })
 }
 
 fn positive(text: &str) -> Result<f64, &'static str> {

@@ -17,13 +17,13 @@ mod cli;
 mod logging;
 mod server;
 
-use check::stage::Place;
-use check::{drive, replay, scenario};
+use check::deployment::Placement;
+use check::{playback, replay, scenario};
 use cli::{Options, Task};
 use server::Failure;
 use server::cluster::Cluster;
 #[cfg(feature = "tcp")]
-use server::one;
+use server::single_node;
 
 fn main() -> ExitCode {
     let options = cli::parse(std::env::args().skip(1)).unwrap_or_else(|error| error.exit());
@@ -49,7 +49,7 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
     let report = match options.task {
         #[cfg(feature = "tcp")]
         Task::Node(ref node) => {
-            one::run(node, options.ports).await?;
+            single_node::run(node, options.ports).await?;
             return Ok(ExitCode::SUCCESS);
         }
         Task::Serve { ref replay } => {
@@ -60,8 +60,8 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
             return Ok(ExitCode::SUCCESS);
         }
         Task::Check => {
-            let (nodes, place) = (options.nodes, options.place.clone());
-            scenario::run(&scenario::Plan { nodes, place, ..scenario::Plan::default() }).await?
+            let (nodes, placement) = (options.nodes, options.placement.clone());
+            scenario::run(&scenario::Plan { nodes, placement, ..scenario::Plan::default() }).await?
         }
         Task::CheckReplay { ref file } => {
             let cluster = start(&options).await?;
@@ -74,12 +74,14 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
 
 /// Starts all nodes in this process.
 async fn start(options: &Options) -> Result<Arc<Cluster>, Failure> {
-    match options.place {
+    match options.placement {
         #[cfg(feature = "tcp")]
-        Place::Tcp | Place::Processes { .. } => Cluster::start_tcp(options.nodes, options.ports).await,
+        Placement::Tcp | Placement::Processes { .. } => {
+            Cluster::start_tcp(options.nodes, options.ports).await
+        }
         #[cfg(feature = "nats")]
-        Place::Nats { ref url } => Cluster::start_nats(options.nodes, options.ports, url.clone()).await,
-        Place::Memory => Cluster::start(options.nodes, options.ports).await,
+        Placement::Nats { ref url } => Cluster::start_nats(options.nodes, options.ports, url.clone()).await,
+        Placement::Memory => Cluster::start(options.nodes, options.ports).await,
     }
 }
 
@@ -88,14 +90,14 @@ async fn serve(cluster: &Arc<Cluster>, replay: Option<(std::path::PathBuf, f64)>
     for (name, address) in cluster.addresses() {
         println!("  {name}  http://{address}/");
     }
-    let driven = async {
+    let playing = async {
         match replay {
-            Some((file, speed)) => drive::run(cluster, &file, speed).await,
+            Some((file, speed)) => playback::run(cluster, &file, speed).await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
-        result = driven => {
+        result = playing => {
             result?;
             println!("The replay has finished; the chat keeps running.");
             Ok(tokio::signal::ctrl_c().await?)

@@ -4,9 +4,9 @@
 
 use std::io::Write;
 
-use crate::check::scenario::{self, Plan};
 #[cfg(any(feature = "nats", feature = "tcp"))]
-use crate::check::stage::Place;
+use crate::check::deployment::Placement;
+use crate::check::scenario::{self, Plan};
 use crate::check::{replay, trace};
 use crate::cli::{self, Task};
 use crate::server::cluster::{Cluster, Ports};
@@ -18,7 +18,7 @@ async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
     assert!(report.passed(), "{report}");
     assert_eq!(report.sent, 240);
     let last = report.to_string().lines().last().unwrap().to_owned();
-    let due = report.total.should;
+    let due = report.total.expected;
     assert_eq!(last, format!("check passed: 240 sent, {due} of {due} deliveries, 0 missed, 0 duplicated"));
 }
 
@@ -29,9 +29,15 @@ async fn nobody_misses_anything_over_nats() {
     if !crate::server::nats::is_installed("the check over NATS") {
         return;
     }
-    let place = Place::Nats { url: None };
-    let plan =
-        Plan { messages: 600, rooms: 20, clients_per_node: 3, rooms_per_client: 6, place, ..Plan::default() };
+    let placement = Placement::Nats { url: None };
+    let plan = Plan {
+        messages: 600,
+        rooms: 20,
+        clients_per_node: 3,
+        rooms_per_client: 6,
+        placement,
+        ..Plan::default()
+    };
     let report = scenario::run(&plan).await.unwrap();
     assert!(report.passed(), "{report}");
     assert_eq!(report.sent, 600);
@@ -58,7 +64,7 @@ async fn a_trace_is_replayed_and_counted() {
     let report = report.unwrap();
     // 2 + 1 + 3 + 2 deliveries: each message reaches the users in its room, including the sender.
     assert!(report.passed(), "{report}");
-    assert_eq!((report.sent, report.total.should, report.total.did), (4, 8, 8));
+    assert_eq!((report.sent, report.total.expected, report.total.delivered), (4, 8, 8));
 }
 
 #[test]
@@ -118,12 +124,12 @@ fn options_are_read_and_bad_ones_named() {
 fn tcp_options_select_one_node_or_several_processes() {
     let parse = |line: &str| cli::parse(line.split_whitespace().map(str::to_owned));
     let options = parse("--check --transport tcp --processes 4 --kill").unwrap();
-    assert_eq!((options.nodes, options.place), (4, Place::Processes { kill: true }));
+    assert_eq!((options.nodes, options.placement), (4, Placement::Processes { kill: true }));
     let options =
         parse("--id a --listen h:1 --seed h:2 --seed h:3 --tls-dir d --port 9000 --managed").unwrap();
     let Task::Node(node) = options.task else { panic!("{options:?}") };
     assert_eq!((&*node.id, &*node.listen, node.seeds.len()), ("a", "h:1", 2));
-    assert_eq!((node.trust.tls_dir, options.ports), (Some("d".into()), Ports::Just(9000)));
+    assert_eq!((node.credentials.tls_dir, options.ports), (Some("d".into()), Ports::Exact(9000)));
     for line in
         ["--id a", "--listen h:1", "--id a --listen h:1 --check", "--id a --listen h:1 --transport memory"]
     {

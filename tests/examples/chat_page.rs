@@ -20,7 +20,7 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
 use crate::server::cluster::{Cluster, Ports, Stop};
 
 /// Timeout for each wait on the browser.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A headless Chromium, driven through the DevTools protocol. Dropping it kills it and removes its profile.
 struct Browser {
@@ -58,7 +58,7 @@ impl Browser {
                 }
             }
         });
-        let address = tokio::time::timeout(PATIENCE, address).await.unwrap().expect("chromium exited early");
+        let address = tokio::time::timeout(TIMEOUT, address).await.unwrap().expect("chromium exited early");
         let (socket, _) = tokio_tungstenite::connect_async(address).await.unwrap();
         Some(Self { child, profile, socket, calls: 0 })
     }
@@ -81,7 +81,7 @@ impl Browser {
                 }
             }
         };
-        let answer = tokio::time::timeout(PATIENCE * 2, answer).await.expect("DevTools call timed out");
+        let answer = tokio::time::timeout(TIMEOUT * 2, answer).await.expect("DevTools call timed out");
         assert!(answer.get("error").is_none(), "{method}: {}", answer["error"]);
         answer["result"].clone()
     }
@@ -112,7 +112,7 @@ impl Browser {
                const look = () => {{ let holds = false; try {{ holds = !!({condition}); }} catch {{ }}
                  if (holds) done(true); else if (Date.now() > end) done(false); else setTimeout(look, 15); }};
                look(); }})",
-            PATIENCE.as_millis()
+            TIMEOUT.as_millis()
         );
         let held = self.eval(page, &script).await == true;
         if !held {
@@ -267,7 +267,8 @@ async fn shots(browser: &mut Browser, cluster: &std::sync::Arc<Cluster>, folder:
         browser.enter(&page, name, "design review,room 3").await;
         if index == 0 {
             let many = "for (let n = 1; n < 25; n++) enterRoom('room ' + n); \
-                        enterRoom('a-room-with-quite-a-long-name-for-a-phone'); enterRoom('שולחן'); look('design review')";
+                        enterRoom('a-room-with-quite-a-long-name-for-a-phone'); enterRoom('שולחן'); \
+                        selectRoom('design review')";
             browser.eval(&page, many).await;
         }
         pages.push(page);
@@ -289,18 +290,18 @@ async fn shots(browser: &mut Browser, cluster: &std::sync::Arc<Cluster>, folder:
         browser.say(&pages[who], text).await;
         browser.until(&pages[0], &shows(text)).await;
     }
-    browser.eval(&pages[1], "look('room 3')").await;
+    browser.eval(&pages[1], "selectRoom('room 3')").await;
     browser.say(&pages[1], "ping").await;
     browser.until(&pages[0], "[...rooms.values()].some((room) => room.unread)").await;
     shot(browser, &pages[0], folder, "chat").await;
     for drawer in ["rooms", "people", "cluster"] {
         browser.eval(&pages[0], &format!("document.querySelector('#open-{drawer}').click()")).await;
         shot(browser, &pages[0], folder, drawer).await;
-        browser.eval(&pages[0], "close()").await;
+        browser.eval(&pages[0], "closeDrawers()").await;
     }
     cluster.stop_node("n2", Stop::Crash).await.unwrap();
     browser.until(&pages[0], "document.querySelector('[data-node=n2] .pill')?.textContent === 'down'").await;
-    browser.eval(&pages[0], "again = () => {}; link.socket.close(); undefined").await;
+    browser.eval(&pages[0], "reconnect = () => {}; link.socket.close(); undefined").await;
     browser.until(&pages[0], "!link").await;
     browser.say(&pages[0], "typed without a connection").await;
     shot(browser, &pages[0], folder, "banner").await;

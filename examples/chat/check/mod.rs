@@ -3,19 +3,19 @@
 //! * [`scenario`] (`--check`) sends messages while a node stops, crashes and restarts, and [`ledger`] decides
 //!   which deliveries were required.
 //! * [`replay`] (`--check --replay`) sends a recorded [`trace`] at full speed and verifies every delivery.
-//! * [`drive`] (`--replay`) plays a trace at a chosen speed, so that it can be watched on the page.
+//! * [`playback`] (`--replay`) plays a trace at a chosen speed, so that it can be watched on the page.
 
 mod client;
-pub(crate) mod drive;
-#[cfg(feature = "tcp")]
-mod fleet;
+pub(crate) mod deployment;
 mod ledger;
+pub(crate) mod playback;
 #[cfg(feature = "tcp")]
 #[path = "../../support/process.rs"]
 mod process;
+#[cfg(feature = "tcp")]
+mod process_cluster;
 pub(crate) mod replay;
 pub(crate) mod scenario;
-pub(crate) mod stage;
 pub(crate) mod trace;
 
 use rand_xoshiro::SplitMix64;

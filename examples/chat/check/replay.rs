@@ -6,8 +6,8 @@
 //!
 //! Rooms run concurrently, and each room's events run in order, with up to [`WINDOW`] messages in flight. A
 //! barrier separates messages from joins and leaves. The recipients of a message are therefore exactly the
-//! users in the room at that point of the trace, **including the sender**. [`due`] computes them from the
-//! trace alone, and the report compares them with the actual deliveries.
+//! users in the room at that point of the trace, **including the sender**. [`required`] computes them from
+//! the trace alone, and the report compares them with the actual deliveries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use tokio::sync::{Notify, mpsc};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
 use super::client::{self, Sink, Stream};
-use super::ledger::Row;
+use super::ledger::Tally;
 use super::scenario::Report;
 use super::trace::{self, Kind, Room, Step, node_of};
 use crate::server::cluster::Cluster;
-use crate::server::wire::{Compact, MAX_FRAME};
+use crate::server::wire::{BinaryItem, MAX_FRAME};
 use crate::server::{Failure, spawn};
 
 /// Number of websockets per node.
@@ -32,17 +32,17 @@ const SOCKETS: usize = 16;
 /// Maximum number of unacknowledged messages per room.
 const WINDOW: usize = 24;
 /// A room fails after this long without progress.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Size of the payload header: the message's number in its room and the sender, each a little-endian `u32`.
-const HEAD: usize = 8;
+const HEADER_LEN: usize = 8;
 /// Larger message sizes in the trace are capped at this many bytes.
 const MAX_BODY: usize = 512 * 1024;
 
 /// A growable bit set.
 #[derive(Clone, Default, PartialEq, Eq)]
-struct Bits(Vec<u64>);
+struct BitSet(Vec<u64>);
 
-impl Bits {
+impl BitSet {
     /// Returns `true` if `number` was not in the set.
     fn insert(&mut self, number: usize) -> bool {
         let (word, bit) = (number / 64, 1u64 << (number % 64));
@@ -73,7 +73,7 @@ impl Bits {
     }
 
     /// Counts the elements that are not in `other`.
-    fn without(&self, other: &Self) -> u64 {
+    fn count_not_in(&self, other: &Self) -> u64 {
         let pairs = self.0.iter().enumerate();
         pairs
             .map(|(index, word)| u64::from((word & !other.0.get(index).copied().unwrap_or(0)).count_ones()))
@@ -86,64 +86,71 @@ impl Bits {
 }
 
 /// Returns the message numbers that each user of a room must receive.
-fn due(room: &Room) -> Vec<Bits> {
-    let mut due = vec![Bits::default(); room.users.len()];
-    let mut inside = Bits::default();
-    let mut said = 0;
+fn required(room: &Room) -> Vec<BitSet> {
+    let mut required = vec![BitSet::default(); room.users.len()];
+    let mut inside = BitSet::default();
+    let mut sequence = 0;
     for step in &room.steps {
         match step.kind {
             Kind::Join => inside.add(step.user),
             Kind::Leave => inside.remove(step.user),
             Kind::Say => {
-                inside.iter().for_each(|user| due[user].add(said));
-                said += 1;
+                inside.iter().for_each(|user| required[user].add(sequence));
+                sequence += 1;
             }
         }
     }
-    due
+    required
 }
 
 /// The progress of one room, as observed by the clients.
 #[derive(Default)]
-struct Seen {
+struct Observed {
     /// The message numbers that each user has received.
-    heard: Vec<Bits>,
+    received: Vec<BitSet>,
     sent: usize,
     receipts: usize,
     flooded: usize,
     /// Acknowledged joins and leaves.
-    moves: usize,
+    membership_changes: usize,
     deliveries: u64,
     duplicated: u64,
-    trouble: Vec<String>,
+    violations: Vec<String>,
 }
 
-struct Place {
+struct RoomState {
     number: usize,
     /// Wire id of the room's first user. Its other users have the following ids.
     base: usize,
     /// The node index of each user.
     nodes: Vec<usize>,
-    seen: Mutex<Seen>,
+    observed: Mutex<Observed>,
     progress: Notify,
 }
 
 /// The command queue of one websocket per node.
-type Senders = Vec<mpsc::UnboundedSender<Compact>>;
+type Senders = Vec<mpsc::UnboundedSender<BinaryItem>>;
 
 pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Failure> {
     let began = Instant::now();
     let rooms = trace::load(file)?;
     let nodes = cluster.addresses().len();
-    let mut places = Vec::with_capacity(rooms.len());
+    let mut states = Vec::with_capacity(rooms.len());
     let mut base = 0;
     for (number, room) in rooms.iter().enumerate() {
         let nodes: Vec<_> = room.users.iter().map(|user| node_of(user, nodes)).collect();
-        let seen = Seen { heard: vec![Bits::default(); room.users.len()], ..Seen::default() };
-        places.push(Place { number, base, nodes, seen: Mutex::new(seen), progress: Notify::new() });
+        let observed =
+            Observed { received: vec![BitSet::default(); room.users.len()], ..Observed::default() };
+        states.push(RoomState {
+            number,
+            base,
+            nodes,
+            observed: Mutex::new(observed),
+            progress: Notify::new(),
+        });
         base += room.users.len();
     }
-    let places: Arc<[Place]> = places.into();
+    let states: Arc<[RoomState]> = states.into();
     let mut sockets: Vec<Senders> = vec![Vec::new(); SOCKETS];
     for senders in &mut sockets {
         for (node, (_, address)) in cluster.addresses().into_iter().enumerate() {
@@ -151,18 +158,18 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
             let (sender, commands) = mpsc::unbounded_channel();
             senders.push(sender);
             spawn(write(sink, commands));
-            spawn(read(stream, node, places.clone()));
+            spawn(read(stream, node, states.clone()));
         }
     }
     let rooms = Arc::new(rooms);
     let mut playing = tokio::task::JoinSet::new();
     for number in 0..rooms.len() {
-        let (rooms, places) = (rooms.clone(), places.clone());
+        let (rooms, states) = (rooms.clone(), states.clone());
         let senders = sockets[number % SOCKETS].clone();
         let task = async move {
-            let place = &places[number];
-            if let Err(what) = play(&rooms[number], place, &senders).await {
-                place.seen.lock().trouble.push(format!("room {}: {what}", rooms[number].name));
+            let state = &states[number];
+            if let Err(what) = play(&rooms[number], state, &senders).await {
+                state.observed.lock().violations.push(format!("room {}: {what}", rooms[number].name));
             }
         };
         playing.spawn(task.boxed());
@@ -175,156 +182,162 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
                 Some(played) => played?,
                 None => break,
             },
-            _ = tick.tick() => progress(&places, began),
+            _ = tick.tick() => progress(&states, began),
         }
     }
     let took = began.elapsed();
     drop(sockets);
     cluster.shutdown().await;
-    Ok(report(&rooms, &places, nodes, took))
+    Ok(report(&rooms, &states, nodes, took))
 }
 
-fn progress(places: &[Place], began: Instant) {
-    let (sent, deliveries) = places.iter().fold((0, 0), |(sent, deliveries), place| {
-        let seen = place.seen.lock();
-        (sent + seen.receipts, deliveries + seen.deliveries)
+fn progress(states: &[RoomState], began: Instant) {
+    let (sent, deliveries) = states.iter().fold((0, 0), |(sent, deliveries), state| {
+        let observed = state.observed.lock();
+        (sent + observed.receipts, deliveries + observed.deliveries)
     });
     eprintln!("{:>4} s: {sent} messages, {deliveries} deliveries", began.elapsed().as_secs());
 }
 
 /// Replays all events of one room.
-async fn play(room: &Room, place: &Place, senders: &Senders) -> Result<(), String> {
+async fn play(room: &Room, state: &RoomState, senders: &Senders) -> Result<(), String> {
     let send = |user: usize, command| {
-        senders[place.nodes[user]].send(command).map_err(|_| "the websocket closed".to_owned())
+        senders[state.nodes[user]].send(command).map_err(|_| "the websocket closed".to_owned())
     };
-    let number = wire(place.number);
-    let (mut moves, mut expected, mut inside) = (0, 0u64, Bits::default());
+    let number = to_u32(state.number);
+    let (mut membership_changes, mut expected, mut inside) = (0, 0u64, BitSet::default());
     for group in room.steps.chunk_by(|a, b| a.kind == b.kind) {
         // Each batch of one kind of event completes before the next begins: see the wait below.
         for step in group {
-            let user = wire(place.base + step.user);
+            let user = to_u32(state.base + step.user);
             match step.kind {
                 Kind::Join => {
                     inside.add(step.user);
-                    send(step.user, Compact::Join { user, room: number })?;
-                    moves += 1;
+                    send(step.user, BinaryItem::Join { user, room: number })?;
+                    membership_changes += 1;
                 }
                 Kind::Leave => {
                     inside.remove(step.user);
-                    send(step.user, Compact::Leave { user, room: number })?;
-                    moves += 1;
+                    send(step.user, BinaryItem::Leave { user, room: number })?;
+                    membership_changes += 1;
                 }
                 Kind::Say => {
-                    place.until(|seen| seen.sent - seen.receipts < WINDOW).await?;
+                    state.until(|observed| observed.sent - observed.receipts < WINDOW).await?;
                     expected += inside.len();
-                    let said = {
-                        let mut seen = place.seen.lock();
-                        seen.sent += 1;
-                        seen.sent - 1
+                    let sequence = {
+                        let mut observed = state.observed.lock();
+                        observed.sent += 1;
+                        observed.sent - 1
                     };
-                    let payload = payload(place, said, step);
-                    send(step.user, Compact::Say { room: number, number: wire(said), payload })?;
+                    let payload = payload(state, sequence, step);
+                    send(step.user, BinaryItem::Say { room: number, number: to_u32(sequence), payload })?;
                 }
             }
         }
-        place
-            .until(|seen| seen.receipts == seen.sent && seen.deliveries >= expected && seen.moves == moves)
+        state
+            .until(|observed| {
+                observed.receipts == observed.sent
+                    && observed.deliveries >= expected
+                    && observed.membership_changes == membership_changes
+            })
             .await?;
     }
     Ok(())
 }
 
-impl Place {
-    async fn until(&self, holds: impl Fn(&Seen) -> bool) -> Result<(), String> {
+impl RoomState {
+    async fn until(&self, holds: impl Fn(&Observed) -> bool) -> Result<(), String> {
         loop {
             let progress = self.progress.notified();
             tokio::pin!(progress);
             progress.as_mut().enable();
             {
-                let seen = self.seen.lock();
-                if holds(&seen) {
+                let observed = self.observed.lock();
+                if holds(&observed) {
                     return Ok(());
                 }
             }
-            if tokio::time::timeout(PATIENCE, progress).await.is_err() {
-                let seen = self.seen.lock();
+            if tokio::time::timeout(TIMEOUT, progress).await.is_err() {
+                let observed = self.observed.lock();
                 return Err(format!(
                     "no progress for {} s, with {} of {} messages acknowledged and {} joins and leaves",
-                    PATIENCE.as_secs(),
-                    seen.receipts,
-                    seen.sent,
-                    seen.moves
+                    TIMEOUT.as_secs(),
+                    observed.receipts,
+                    observed.sent,
+                    observed.membership_changes
                 ));
             }
         }
     }
 
-    fn take(&self, item: Compact, node: usize) {
-        let mut seen = self.seen.lock();
+    fn handle_item(&self, item: BinaryItem, node: usize) {
+        let mut observed = self.observed.lock();
         match item {
-            Compact::Joined { .. } | Compact::Left { .. } => seen.moves += 1,
-            Compact::Sent { flooded, .. } => {
-                seen.receipts += 1;
-                seen.flooded += usize::from(flooded);
+            BinaryItem::Joined { .. } | BinaryItem::Left { .. } => observed.membership_changes += 1,
+            BinaryItem::Sent { flooded, .. } => {
+                observed.receipts += 1;
+                observed.flooded += usize::from(flooded);
             }
-            Compact::Deliver { payload, to, .. } => self.deliver(&mut seen, &payload, &to, node),
-            Compact::Failed { why, .. } => seen.trouble.push(why),
-            Compact::Join { .. } | Compact::Leave { .. } | Compact::Say { .. } => {
-                seen.trouble.push("a node sent a command".to_owned());
+            BinaryItem::Deliver { payload, to, .. } => self.deliver(&mut observed, &payload, &to, node),
+            BinaryItem::Failed { why, .. } => observed.violations.push(why),
+            BinaryItem::Join { .. } | BinaryItem::Leave { .. } | BinaryItem::Say { .. } => {
+                observed.violations.push("a node sent a command".to_owned());
             }
         }
-        drop(seen);
+        drop(observed);
         self.progress.notify_waiters();
     }
 
-    fn deliver(&self, seen: &mut Seen, payload: &Bytes, to: &[u32], node: usize) {
-        let Some(said) = unpack(self, payload).filter(|said| *said < seen.sent) else {
-            seen.trouble.push(format!("received a corrupt or unknown message of {} bytes", payload.len()));
+    fn deliver(&self, observed: &mut Observed, payload: &Bytes, to: &[u32], node: usize) {
+        let Some(sequence) = unpack(self, payload).filter(|sequence| *sequence < observed.sent) else {
+            observed
+                .violations
+                .push(format!("received a corrupt or unknown message of {} bytes", payload.len()));
             return;
         };
         for user in to {
             let user = (*user as usize).wrapping_sub(self.base);
             if self.nodes.get(user) != Some(&node) {
-                seen.trouble.push(format!(
-                    "message {said} was delivered to user {user} by the wrong node n{}",
+                observed.violations.push(format!(
+                    "message {sequence} was delivered to user {user} by the wrong node n{}",
                     node + 1
                 ));
-            } else if seen.heard[user].insert(said) {
-                seen.deliveries += 1;
+            } else if observed.received[user].insert(sequence) {
+                observed.deliveries += 1;
             } else {
-                seen.duplicated += 1;
+                observed.duplicated += 1;
             }
         }
     }
 }
 
 /// Builds a payload. The body is a pattern derived from the room and message numbers, to detect corruption.
-fn payload(place: &Place, said: usize, step: &Step) -> Bytes {
+fn payload(state: &RoomState, sequence: usize, step: &Step) -> Bytes {
     let body = step.bytes.min(MAX_BODY);
-    let mut bytes = BytesMut::with_capacity(HEAD + body);
-    bytes.put_u32_le(wire(said));
-    bytes.put_u32_le(wire(place.base + step.user));
-    bytes.extend((0..body).map(|index| pattern(place, said, index)));
+    let mut bytes = BytesMut::with_capacity(HEADER_LEN + body);
+    bytes.put_u32_le(to_u32(sequence));
+    bytes.put_u32_le(to_u32(state.base + step.user));
+    bytes.extend((0..body).map(|index| pattern(state, sequence, index)));
     bytes.freeze()
 }
 
-fn pattern(place: &Place, said: usize, index: usize) -> u8 {
-    (place.number.wrapping_mul(7) + said.wrapping_mul(13) + index.wrapping_mul(31)) as u8
+fn pattern(state: &RoomState, sequence: usize, index: usize) -> u8 {
+    (state.number.wrapping_mul(7) + sequence.wrapping_mul(13) + index.wrapping_mul(31)) as u8
 }
 
 /// Returns the message number, or `None` if the body does not match its pattern.
-fn unpack(place: &Place, payload: &Bytes) -> Option<usize> {
-    let said = u32::from_le_bytes(payload.get(..4)?.try_into().ok()?) as usize;
-    let body = payload.get(HEAD..)?;
-    body.iter().enumerate().all(|(index, byte)| *byte == pattern(place, said, index)).then_some(said)
+fn unpack(state: &RoomState, payload: &Bytes) -> Option<usize> {
+    let sequence = u32::from_le_bytes(payload.get(..4)?.try_into().ok()?) as usize;
+    let body = payload.get(HEADER_LEN..)?;
+    body.iter().enumerate().all(|(index, byte)| *byte == pattern(state, sequence, index)).then_some(sequence)
 }
 
-fn wire(number: usize) -> u32 {
+fn to_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 /// Writes queued commands, batching as many as are ready into frames well below [`MAX_FRAME`].
-async fn write(mut sink: Sink, mut commands: mpsc::UnboundedReceiver<Compact>) {
+async fn write(mut sink: Sink, mut commands: mpsc::UnboundedReceiver<BinaryItem>) {
     let mut batch = Vec::new();
     while commands.recv_many(&mut batch, 1024).await > 0 {
         let mut frame = BytesMut::new();
@@ -342,47 +355,50 @@ async fn write(mut sink: Sink, mut commands: mpsc::UnboundedReceiver<Compact>) {
     let _ended = client::send(&mut sink, Frame::Close(None)).await;
 }
 
-async fn read(mut stream: Stream, node: usize, places: Arc<[Place]>) {
+async fn read(mut stream: Stream, node: usize, states: Arc<[RoomState]>) {
     while let Some(Ok(frame)) = stream.next().await {
         let Frame::Binary(mut frame) = frame else { continue };
         while !frame.is_empty() {
-            let Ok(item) = Compact::read(&mut frame) else {
-                complain(&places, "malformed frame");
+            let Ok(item) = BinaryItem::read(&mut frame) else {
+                record_violation(&states, "malformed frame");
                 return;
             };
-            match places.get(item.room() as usize) {
-                Some(place) => place.take(item, node),
-                None => complain(&places, "received an item for an unknown room"),
+            match states.get(item.room() as usize) {
+                Some(state) => state.handle_item(item, node),
+                None => record_violation(&states, "received an item for an unknown room"),
             }
         }
     }
 }
 
-fn complain(places: &[Place], what: &str) {
-    if let Some(place) = places.first() {
-        place.seen.lock().trouble.push(what.to_owned());
+fn record_violation(states: &[RoomState], what: &str) {
+    if let Some(state) = states.first() {
+        state.observed.lock().violations.push(what.to_owned());
     }
 }
 
-fn report(rooms: &[Room], places: &[Place], nodes: usize, took: Duration) -> Report {
-    let mut rows = vec![Row::default(); nodes];
-    let (mut trouble, mut sent, mut flooded, mut total) = (Vec::new(), 0, 0, Row::default());
-    for (room, place) in rooms.iter().zip(places) {
-        let seen = place.seen.lock();
-        sent += seen.sent;
-        flooded += seen.flooded;
-        total.duplicated += seen.duplicated;
-        trouble.extend(seen.trouble.iter().cloned());
-        for (user, due) in due(room).into_iter().enumerate() {
-            let row = &mut rows[place.nodes[user]];
-            let (missed, stray) = (due.without(&seen.heard[user]), seen.heard[user].without(&due));
+fn report(rooms: &[Room], states: &[RoomState], nodes: usize, took: Duration) -> Report {
+    let mut rows = vec![Tally::default(); nodes];
+    let (mut violations, mut sent, mut flooded, mut total) = (Vec::new(), 0, 0, Tally::default());
+    for (room, state) in rooms.iter().zip(states) {
+        let observed = state.observed.lock();
+        sent += observed.sent;
+        flooded += observed.flooded;
+        total.duplicated += observed.duplicated;
+        violations.extend(observed.violations.iter().cloned());
+        for (user, required) in required(room).into_iter().enumerate() {
+            let row = &mut rows[state.nodes[user]];
+            let (missed, stray) = (
+                required.count_not_in(&observed.received[user]),
+                observed.received[user].count_not_in(&required),
+            );
             row.memberships += 1;
-            row.should += due.len();
-            row.did += due.len() - missed;
+            row.expected += required.len();
+            row.delivered += required.len() - missed;
             row.missed += missed;
             if missed + stray > 0 {
                 let name = &room.users[user];
-                trouble.push(format!("{name} in {}: {missed} missed, {stray} unexpected", room.name));
+                violations.push(format!("{name} in {}: {missed} missed, {stray} unexpected", room.name));
             }
         }
     }
@@ -392,13 +408,13 @@ fn report(rooms: &[Room], places: &[Place], nodes: usize, took: Duration) -> Rep
             "n{:<4} {:>11} {:>11} {:>11} {:>7}",
             number + 1,
             row.memberships,
-            row.should,
-            row.did,
+            row.expected,
+            row.delivered,
             row.missed
         ));
         total.memberships += row.memberships;
-        total.should += row.should;
-        total.did += row.did;
+        total.expected += row.expected;
+        total.delivered += row.delivered;
         total.missed += row.missed;
     }
     let seconds = took.as_secs_f64();
@@ -407,7 +423,7 @@ fn report(rooms: &[Room], places: &[Place], nodes: usize, took: Duration) -> Rep
          per second; {flooded} flooded",
         rooms.len(),
         sent as f64 / seconds,
-        total.did as f64 / seconds,
+        total.delivered as f64 / seconds,
     ));
-    Report { lines, sent, total, trouble }
+    Report { lines, sent, total, violations }
 }

@@ -26,17 +26,17 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
 use super::client::{self, Sink, Stream};
-use super::ledger::{Account, Ledger, Row};
+use super::deployment::{Deployment, Placement};
+use super::ledger::{Ledger, Summary, Tally};
 use super::seeded;
-use super::stage::{Place, Stage};
 use crate::server::cluster::Stop;
 use crate::server::wire::Command;
 use crate::server::{Failure, spawn};
 
 /// Timeout for any single step.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the clients must be idle before the ledger is evaluated.
-const SILENCE: Duration = Duration::from_millis(300);
+const IDLE_TIME: Duration = Duration::from_millis(300);
 /// Maximum number of unacknowledged messages per client.
 const WINDOW: usize = 4;
 
@@ -49,7 +49,7 @@ pub(crate) struct Plan {
     pub(crate) clients_per_node: usize,
     pub(crate) rooms_per_client: usize,
     pub(crate) seed: u64,
-    pub(crate) place: Place,
+    pub(crate) placement: Placement,
 }
 
 impl Default for Plan {
@@ -61,7 +61,7 @@ impl Default for Plan {
             clients_per_node: 8,
             rooms_per_client: 16,
             seed: 1,
-            place: Place::Memory,
+            placement: Placement::Memory,
         }
     }
 }
@@ -70,17 +70,17 @@ impl Default for Plan {
 pub(crate) struct Report {
     pub(crate) lines: Vec<String>,
     pub(crate) sent: usize,
-    pub(crate) total: Row,
-    pub(crate) trouble: Vec<String>,
+    pub(crate) total: Tally,
+    pub(crate) violations: Vec<String>,
 }
 
 impl Report {
     pub(crate) fn passed(&self) -> bool {
-        self.trouble.is_empty()
+        self.violations.is_empty()
             && self.total.missed == 0
             && self.total.duplicated == 0
-            && self.total.should > 0
-            && self.total.did == self.total.should
+            && self.total.expected > 0
+            && self.total.delivered == self.total.expected
     }
 }
 
@@ -89,17 +89,18 @@ impl fmt::Display for Report {
         for line in &self.lines {
             writeln!(f, "{line}")?;
         }
-        for trouble in self.trouble.iter().take(20) {
-            writeln!(f, "  {trouble}")?;
+        for violation in self.violations.iter().take(20) {
+            writeln!(f, "  {violation}")?;
         }
-        if self.trouble.len() > 20 {
-            writeln!(f, "  and {} more", self.trouble.len() - 20)?;
+        if self.violations.len() > 20 {
+            writeln!(f, "  and {} more", self.violations.len() - 20)?;
         }
-        let Row { should, did, missed, duplicated, .. } = self.total;
+        let Tally { expected, delivered, missed, duplicated, .. } = self.total;
         let verdict = if self.passed() { "passed" } else { "failed" };
         write!(
             f,
-            "check {verdict}: {} sent, {did} of {should} deliveries, {missed} missed, {duplicated} duplicated",
+            "check {verdict}: {} sent, {delivered} of {expected} deliveries, \
+             {missed} missed, {duplicated} duplicated",
             self.sent
         )
     }
@@ -113,55 +114,55 @@ struct Shared {
     /// Notified whenever a client has handled an event.
     progress: Notify,
     /// One permit per message that the clients may send now.
-    allowance: Semaphore,
+    send_permits: Semaphore,
     next: Mutex<usize>,
     /// Permits reserved for a burst.
-    kept: Mutex<usize>,
+    reserved: Mutex<usize>,
 }
 
 impl Shared {
     /// Releases the reserved permits and waits for the next receipt.
     async fn burst(&self) -> Result<(), Failure> {
         let confirmed = self.ledger.lock().confirmed_count() + 1;
-        self.allowance.add_permits(std::mem::take(&mut *self.kept.lock()));
+        self.send_permits.add_permits(std::mem::take(&mut *self.reserved.lock()));
         until(self, || self.ledger.lock().confirmed_count() >= confirmed, "the first receipt of a burst")
             .await
     }
 }
 
 /// An instruction from the coordinator to a client, with a channel that signals completion.
-enum Order {
+enum Instruction {
     /// Connect to this node, then leave the current one.
     Move(usize, oneshot::Sender<()>),
     /// Complete after reading everything that the node has already queued for this client.
-    Settle(oneshot::Sender<()>),
+    Flush(oneshot::Sender<()>),
     /// This node is about to crash: end the client's memberships on it in the ledger.
-    Brace(usize, oneshot::Sender<()>),
+    ExpectCrash(usize, oneshot::Sender<()>),
 }
 
 /// Runs the check.
 pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
-    let stage = Stage::start(plan.place.clone(), plan.nodes).await?;
+    let deployment = Deployment::start(plan.placement.clone(), plan.nodes).await?;
     let shared = Arc::new(Shared {
-        addresses: stage.addresses(),
+        addresses: deployment.addresses(),
         rooms: plan.rooms,
         ledger: Mutex::default(),
         progress: Notify::new(),
-        allowance: Semaphore::new(0),
+        send_permits: Semaphore::new(0),
         next: Mutex::new(0),
-        kept: Mutex::new(0),
+        reserved: Mutex::new(0),
     });
-    let mut below = seeded(plan.seed);
+    let mut random_below = seeded(plan.seed);
     let mut clients = Vec::new();
     for number in 0..plan.nodes * plan.clients_per_node {
         let mut rooms = HashSet::new();
         while rooms.len() < plan.rooms_per_client.min(plan.rooms) {
-            rooms.insert(below(plan.rooms));
+            rooms.insert(random_below(plan.rooms));
         }
         clients.push(Client::start(shared.clone(), number, number % plan.nodes, rooms).await?);
     }
-    let outcome = tokio::time::timeout(PATIENCE * 6, conduct(plan, &stage, &shared, &clients)).await;
-    let trouble = match outcome {
+    let outcome = tokio::time::timeout(TIMEOUT * 6, coordinate(plan, &deployment, &shared, &clients)).await;
+    let violations = match outcome {
         Ok(Ok(())) => Vec::new(),
         Ok(Err(error)) => vec![error.to_string()],
         Err(_) => vec![format!(
@@ -170,15 +171,15 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
         )],
     };
     clients.iter().for_each(|client| client.task.abort());
-    stage.shutdown().await;
-    let account = shared.ledger.lock().account(plan.nodes);
-    Ok(report(account, trouble))
+    deployment.shutdown().await;
+    let summary = shared.ledger.lock().summary(plan.nodes);
+    Ok(report(summary, violations))
 }
 
 /// The coordinator: runs the six phases.
-async fn conduct(
+async fn coordinate(
     plan: &Plan,
-    stage: &Stage,
+    deployment: &Deployment,
     shared: &Arc<Shared>,
     clients: &[ClientHandle],
 ) -> Result<(), Failure> {
@@ -187,34 +188,34 @@ async fn conduct(
     let home: Vec<_> = clients.iter().filter(|client| client.home == victim).collect();
     let part = plan.messages / 6;
     let go_home = async || {
-        stage.start_node(&name).await?;
-        stage.until_all_ready().await?;
+        deployment.start_node(&name).await?;
+        deployment.until_all_ready().await?;
         for client in &home {
-            client.order(|done| Order::Move(victim, done)).await?;
+            client.instruct(|done| Instruction::Move(victim, done)).await?;
         }
         Ok(())
     };
     during(shared, part, async { Ok(()) }).await?;
-    during(shared, part, stage.stop_node(&name, Stop::Orderly)).await?;
+    during(shared, part, deployment.stop_node(&name, Stop::Graceful)).await?;
     during(shared, part, go_home()).await?;
     during(shared, part, async {
         // End the memberships first, then flush. Every delivery that the ledger requires from this node is
         // then read before the crash.
         for client in &home {
-            client.order(|done| Order::Brace(victim, done)).await?;
+            client.instruct(|done| Instruction::ExpectCrash(victim, done)).await?;
         }
         for client in &home {
-            client.order(Order::Settle).await?;
+            client.instruct(Instruction::Flush).await?;
         }
         // Crash during a burst, so that some messages have no receipt.
         shared.burst().await?;
-        stage.stop_node(&name, Stop::Crash).await?;
-        stage.until_all_ready().await
+        deployment.stop_node(&name, Stop::Crash).await?;
+        deployment.until_all_ready().await
     })
     .await?;
     during(shared, part, go_home()).await?;
-    during(shared, plan.messages - 5 * part, stage.restart_network()).await?;
-    settle(shared, clients).await
+    during(shared, plan.messages - 5 * part, deployment.restart_network()).await?;
+    await_deliveries(shared, clients).await
 }
 
 /// Sends `messages` messages before, during and after `change`, and waits for the change and all receipts.
@@ -227,8 +228,8 @@ async fn during(
     // A third is released before the change, and a third at one per millisecond during it. The rest is
     // reserved for a burst, or released after the change.
     let part = messages / 3;
-    shared.allowance.add_permits(part);
-    *shared.kept.lock() = part;
+    shared.send_permits.add_permits(part);
+    *shared.reserved.lock() = part;
     let mut dripping = messages - 2 * part;
     let mut drip = tokio::time::interval(Duration::from_millis(1));
     tokio::pin!(change);
@@ -237,11 +238,11 @@ async fn during(
             result = &mut change => break result?,
             _ = drip.tick(), if dripping > 0 => {
                 dripping -= 1;
-                shared.allowance.add_permits(1);
+                shared.send_permits.add_permits(1);
             }
         }
     }
-    shared.allowance.add_permits(dripping + std::mem::take(&mut *shared.kept.lock()));
+    shared.send_permits.add_permits(dripping + std::mem::take(&mut *shared.reserved.lock()));
     until(shared, || shared.ledger.lock().confirmed_count() >= confirmed, "receipts").await
 }
 
@@ -253,47 +254,47 @@ async fn until(shared: &Shared, holds: impl Fn() -> bool, what: &str) -> Result<
         if holds() {
             return Ok(());
         }
-        if tokio::time::timeout(PATIENCE, progress).await.is_err() {
-            return Err(format!("no progress for {} s while waiting for {what}", PATIENCE.as_secs()).into());
+        if tokio::time::timeout(TIMEOUT, progress).await.is_err() {
+            return Err(format!("no progress for {} s while waiting for {what}", TIMEOUT.as_secs()).into());
         }
     }
 }
 
 /// Waits for outstanding deliveries, and a little longer to catch duplicates and unexpected messages.
-async fn settle(shared: &Arc<Shared>, clients: &[ClientHandle]) -> Result<(), Failure> {
+async fn await_deliveries(shared: &Arc<Shared>, clients: &[ClientHandle]) -> Result<(), Failure> {
     for client in clients {
-        client.order(Order::Settle).await?;
+        client.instruct(Instruction::Flush).await?;
     }
     loop {
         let progress = shared.progress.notified();
         tokio::pin!(progress);
         progress.as_mut().enable();
-        let wait = if shared.ledger.lock().open() == 0 { SILENCE } else { Duration::from_secs(5) };
+        let wait = if shared.ledger.lock().outstanding() == 0 { IDLE_TIME } else { Duration::from_secs(5) };
         if tokio::time::timeout(wait, progress).await.is_err() {
             return Ok(());
         }
     }
 }
 
-fn report(account: Account, mut trouble: Vec<String>) -> Report {
+fn report(summary: Summary, mut violations: Vec<String>) -> Report {
     let mut lines = vec!["node  memberships  expected  delivered  optional  missed  duplicated".to_owned()];
-    let mut total = Row::default();
-    for (number, row) in account.rows.iter().enumerate() {
+    let mut total = Tally::default();
+    for (number, row) in summary.rows.iter().enumerate() {
         lines.push(format!(
             "n{:<4} {:>11} {:>9} {:>10} {:>9} {:>7} {:>11}",
             number + 1,
             row.memberships,
-            row.should,
-            row.did,
-            row.allowed,
+            row.expected,
+            row.delivered,
+            row.optional,
             row.missed,
             row.duplicated
         ));
         total.memberships += row.memberships;
-        total.should += row.should;
-        total.did += row.did;
-        total.allowed += row.allowed;
-        total.again += row.again;
+        total.expected += row.expected;
+        total.delivered += row.delivered;
+        total.optional += row.optional;
+        total.repeats += row.repeats;
         total.missed += row.missed;
         total.duplicated += row.duplicated;
     }
@@ -301,24 +302,27 @@ fn report(account: Account, mut trouble: Vec<String>) -> Report {
         "{} of {} messages were flooded during view changes and the rest targeted; {} were resent after a \
          crash ({} repeats, which clients drop by id)\n\
          optional: the member joined or left while the message was in flight",
-        account.flooded, account.sent, account.resent, total.again
+        summary.flooded, summary.sent, summary.resent, total.repeats
     ));
-    trouble.extend(account.trouble);
-    Report { lines, sent: account.sent, total, trouble }
+    violations.extend(summary.violations);
+    Report { lines, sent: summary.sent, total, violations }
 }
 
 /// The coordinator's handle to a client task.
 struct ClientHandle {
     home: usize,
-    orders: mpsc::UnboundedSender<Order>,
+    instructions: mpsc::UnboundedSender<Instruction>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl ClientHandle {
-    async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> Order) -> Result<(), Failure> {
+    async fn instruct(
+        &self,
+        instruction: impl FnOnce(oneshot::Sender<()>) -> Instruction,
+    ) -> Result<(), Failure> {
         let (done, answer) = oneshot::channel();
-        self.orders.send(order(done)).map_err(|_| "a client stopped unexpectedly")?;
-        tokio::time::timeout(PATIENCE, answer)
+        self.instructions.send(instruction(done)).map_err(|_| "a client stopped unexpectedly")?;
+        tokio::time::timeout(TIMEOUT, answer)
             .await
             .map_err(|_| "a client timed out on a command")?
             .map_err(|_| "a client stopped unexpectedly".into())
@@ -345,11 +349,11 @@ struct Connection {
     /// Keyed by request id (`re`).
     pending: HashMap<u64, Pending>,
     /// True once replaced. The connection leaves its rooms after its last receipt.
-    ending: bool,
+    retired: bool,
 }
 
 /// A connection id with a text frame, or with `None` once the connection has closed.
-type Heard = (u64, Option<String>);
+type Incoming = (u64, Option<String>);
 
 /// A simulated user. It receives in `rooms`, and sends to any room.
 struct Client {
@@ -361,17 +365,17 @@ struct Client {
     /// The connection used for sending.
     primary: Option<u64>,
     /// The connection that becomes primary once it has joined all rooms, and the move to complete then.
-    coming: Option<(u64, Option<oneshot::Sender<()>>)>,
-    heard: mpsc::UnboundedSender<Heard>,
+    successor: Option<(u64, Option<oneshot::Sender<()>>)>,
+    incoming_tx: mpsc::UnboundedSender<Incoming>,
     /// The room of each unacknowledged message, by message number.
-    open: HashMap<usize, usize>,
+    unacknowledged: HashMap<usize, usize>,
     next: u64,
 }
 
 /// The subset of `wire::Event` that a client handles.
 #[derive(Deserialize)]
 #[serde(tag = "is", rename_all = "lowercase")]
-enum Read {
+enum ServerEvent {
     Ok {
         re: u64,
     },
@@ -386,7 +390,7 @@ enum Read {
     Said {
         room: String,
         to: Vec<String>,
-        said: ReadSaid,
+        said: ReceivedMessage,
     },
     Going,
     #[serde(other)]
@@ -394,7 +398,7 @@ enum Read {
 }
 
 #[derive(Deserialize)]
-struct ReadSaid {
+struct ReceivedMessage {
     id: String,
     text: String,
 }
@@ -410,8 +414,8 @@ impl Client {
         home: usize,
         rooms: HashSet<usize>,
     ) -> Result<ClientHandle, Failure> {
-        let (heard, mut hearing) = mpsc::unbounded_channel();
-        let (orders, mut ordered) = mpsc::unbounded_channel();
+        let (incoming_tx, mut incoming_rx) = mpsc::unbounded_channel();
+        let (instructions, mut instruction_rx) = mpsc::unbounded_channel();
         let mut client = Self {
             shared,
             number,
@@ -419,40 +423,41 @@ impl Client {
             rooms,
             connections: HashMap::new(),
             primary: None,
-            coming: None,
-            heard,
-            open: HashMap::new(),
+            successor: None,
+            incoming_tx,
+            unacknowledged: HashMap::new(),
             next: 1,
         };
         client.connect(home, None).await?;
         while client.primary.is_none() {
-            let heard = tokio::time::timeout(PATIENCE, hearing.recv()).await?;
-            client.hear(heard.ok_or("no connection")?).await?;
+            let incoming = tokio::time::timeout(TIMEOUT, incoming_rx.recv()).await?;
+            client.handle_incoming(incoming.ok_or("no connection")?).await?;
         }
         let task = spawn(async move {
-            if let Err(error) = client.live(&mut hearing, &mut ordered).await {
-                client.shared.ledger.lock().trouble(format!("{}: {error}", client.user));
+            if let Err(error) = client.event_loop(&mut incoming_rx, &mut instruction_rx).await {
+                client.shared.ledger.lock().record_violation(format!("{}: {error}", client.user));
             }
         });
-        Ok(ClientHandle { home, orders, task })
+        Ok(ClientHandle { home, instructions, task })
     }
 
-    async fn live(
+    async fn event_loop(
         &mut self,
-        hearing: &mut mpsc::UnboundedReceiver<Heard>,
-        ordered: &mut mpsc::UnboundedReceiver<Order>,
+        incoming_rx: &mut mpsc::UnboundedReceiver<Incoming>,
+        instruction_rx: &mut mpsc::UnboundedReceiver<Instruction>,
     ) -> Result<(), Failure> {
         let shared = self.shared.clone();
         loop {
-            let may_send = self.primary.is_some() && self.open.len() < WINDOW;
+            let may_send = self.primary.is_some() && self.unacknowledged.len() < WINDOW;
             tokio::select! {
-                Some(heard) = hearing.recv() => self.hear(heard).await?,
+                Some(incoming) = incoming_rx.recv() => self.handle_incoming(incoming).await?,
                 // Finish a move before accepting the next instruction.
-                order = ordered.recv(), if self.primary.is_some() && self.coming.is_none() => match order {
-                    Some(order) => self.follow(order).await?,
+                instruction = instruction_rx.recv(),
+                    if self.primary.is_some() && self.successor.is_none() => match instruction {
+                    Some(instruction) => self.execute(instruction).await?,
                     None => return Ok(()),
                 },
-                permit = shared.allowance.acquire(), if may_send => {
+                permit = shared.send_permits.acquire(), if may_send => {
                     permit?.forget();
                     self.say_next().await?;
                 }
@@ -461,30 +466,30 @@ impl Client {
         }
     }
 
-    async fn follow(&mut self, order: Order) -> Result<(), Failure> {
-        match order {
-            Order::Move(node, done) => self.connect(node, Some(done)).await,
-            Order::Settle(done) => {
+    async fn execute(&mut self, instruction: Instruction) -> Result<(), Failure> {
+        match instruction {
+            Instruction::Move(node, done) => self.connect(node, Some(done)).await,
+            Instruction::Flush(done) => {
                 let Some(primary) = self.primary else {
                     return Err("not connected when asked to flush".into());
                 };
-                self.ask(primary, Pending::Echo(done), |re| Command::Echo { re }).await
+                self.request(primary, Pending::Echo(done), |re| Command::Echo { re }).await
             }
-            Order::Brace(node, done) => {
+            Instruction::ExpectCrash(node, done) => {
                 let on_node = self.connections.values().filter(|connection| connection.node == node);
                 let mut ledger = self.shared.ledger.lock();
                 on_node
                     .flat_map(|connection| connection.memberships.values())
                     .for_each(|one| ledger.leaves(*one));
                 drop(ledger);
-                let _asked_no_more = done.send(());
+                let _receiver_gone = done.send(());
                 Ok(())
             }
         }
     }
 
     /// Picks a node to fail over to from `node`, spreading the clients over the other nodes.
-    fn elsewhere(&self, node: usize) -> usize {
+    fn failover_node(&self, node: usize) -> usize {
         let nodes = self.shared.addresses.len();
         (node + 1 + self.number / nodes % (nodes - 1).max(1)) % nodes
     }
@@ -504,7 +509,7 @@ impl Client {
             };
             let id = self.next;
             self.next += 1;
-            let reader = spawn(read(id, stream, self.heard.clone()));
+            let reader = spawn(read(id, stream, self.incoming_tx.clone()));
             let connection = Connection {
                 node,
                 sink,
@@ -512,10 +517,10 @@ impl Client {
                 memberships: HashMap::new(),
                 joining: self.rooms.clone(),
                 pending: HashMap::new(),
-                ending: false,
+                retired: false,
             };
             self.connections.insert(id, connection);
-            self.coming = Some((id, done));
+            self.successor = Some((id, done));
             for room in self.rooms.clone() {
                 self.join(id, room).await?;
             }
@@ -526,12 +531,12 @@ impl Client {
 
     async fn join(&mut self, id: u64, room: usize) -> Result<(), Failure> {
         let Some(node) = self.connections.get(&id).map(|connection| connection.node) else { return Ok(()) };
-        let membership = self.shared.ledger.lock().asked(node, room);
+        let membership = self.shared.ledger.lock().record_join_request(node, room);
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.memberships.insert(room, membership);
         }
         let user = self.user.clone();
-        self.ask(id, Pending::Join { membership, room }, |re| Command::Join {
+        self.request(id, Pending::Join { membership, room }, |re| Command::Join {
             re,
             user,
             name: "".into(),
@@ -542,7 +547,7 @@ impl Client {
     }
 
     /// Sends a command. Write errors are ignored, because the reader task reports a closed connection.
-    async fn ask(
+    async fn request(
         &mut self,
         id: u64,
         pending: Pending,
@@ -565,7 +570,7 @@ impl Client {
             *next - 1
         };
         let room = seeded(message as u64)(self.shared.rooms);
-        self.open.insert(message, room);
+        self.unacknowledged.insert(message, room);
         self.say(message, room).await
     }
 
@@ -573,7 +578,7 @@ impl Client {
         let Some(primary) = self.primary else { return Ok(()) };
         self.shared.ledger.lock().sends(message, room);
         let user = self.user.clone();
-        self.ask(primary, Pending::Say { message }, |re| Command::Say {
+        self.request(primary, Pending::Say { message }, |re| Command::Say {
             re,
             user,
             name: "".into(),
@@ -585,7 +590,7 @@ impl Client {
     }
 
     /// Resends the unacknowledged messages that no open connection can still acknowledge.
-    async fn say_again(&mut self) -> Result<(), Failure> {
+    async fn resend(&mut self) -> Result<(), Failure> {
         let waiting: HashSet<_> = self
             .connections
             .values()
@@ -595,7 +600,7 @@ impl Client {
                 _ => None,
             })
             .collect();
-        for (message, room) in self.open.clone() {
+        for (message, room) in self.unacknowledged.clone() {
             if !waiting.contains(&message) {
                 self.say(message, room).await?;
             }
@@ -603,27 +608,27 @@ impl Client {
         Ok(())
     }
 
-    async fn hear(&mut self, (id, text): Heard) -> Result<(), Failure> {
-        let Some(text) = text else { return self.closed(id).await };
-        for event in serde_json::from_slice::<Vec<Read>>(text.as_bytes())? {
+    async fn handle_incoming(&mut self, (id, text): Incoming) -> Result<(), Failure> {
+        let Some(text) = text else { return self.handle_close(id).await };
+        for event in serde_json::from_slice::<Vec<ServerEvent>>(text.as_bytes())? {
             match event {
-                Read::Ok { re } => self.answered(id, re).await?,
-                Read::Sent { re, decision } => {
+                ServerEvent::Ok { re } => self.handle_ok(id, re).await?,
+                ServerEvent::Sent { re, decision } => {
                     if let Some(Pending::Say { message }) = self.pending(id, re) {
                         self.shared.ledger.lock().confirmed(message, decision == "flooded");
-                        self.open.remove(&message);
-                        self.end_if_done(id).await?;
+                        self.unacknowledged.remove(&message);
+                        self.leave_if_retired(id).await?;
                     }
                 }
-                Read::Failed { re, why } => self.refused(id, re, &why).await?,
-                Read::Said { room, to, said } => self.received(id, &room, &to, &said),
-                Read::Going => {
-                    if self.primary == Some(id) && self.coming.is_none() {
+                ServerEvent::Failed { re, why } => self.handle_failure(id, re, &why).await?,
+                ServerEvent::Said { room, to, said } => self.received(id, &room, &to, &said),
+                ServerEvent::Going => {
+                    if self.primary == Some(id) && self.successor.is_none() {
                         let node = self.connections.get(&id).map_or(0, |connection| connection.node);
-                        self.connect(self.elsewhere(node), None).await?;
+                        self.connect(self.failover_node(node), None).await?;
                     }
                 }
-                Read::Other => {}
+                ServerEvent::Other => {}
             }
         }
         Ok(())
@@ -633,7 +638,7 @@ impl Client {
         self.connections.get_mut(&id)?.pending.remove(&re)
     }
 
-    async fn answered(&mut self, id: u64, re: u64) -> Result<(), Failure> {
+    async fn handle_ok(&mut self, id: u64, re: u64) -> Result<(), Failure> {
         match self.pending(id, re) {
             Some(Pending::Join { membership, room }) => {
                 self.shared.ledger.lock().joined(membership);
@@ -642,19 +647,19 @@ impl Client {
                     connection.joining.is_empty()
                 });
                 if joined {
-                    self.arrived(id).await?;
+                    self.promote(id).await?;
                 }
             }
             Some(Pending::Leave) => self.close_if_left(id).await?,
             Some(Pending::Echo(done)) => {
-                let _asked_no_more = done.send(());
+                let _receiver_gone = done.send(());
             }
             Some(Pending::Say { .. }) | None => return Err("response without a matching request".into()),
         }
         Ok(())
     }
 
-    async fn refused(&mut self, id: u64, re: Option<u64>, why: &str) -> Result<(), Failure> {
+    async fn handle_failure(&mut self, id: u64, re: Option<u64>, why: &str) -> Result<(), Failure> {
         match re.and_then(|re| self.pending(id, re)) {
             // Retry after a delay, as the page does.
             Some(Pending::Join { membership, room }) => {
@@ -667,62 +672,68 @@ impl Client {
         }
     }
 
-    fn received(&mut self, id: u64, room: &str, to: &[String], said: &ReadSaid) {
+    fn received(&mut self, id: u64, room: &str, to: &[String], said: &ReceivedMessage) {
         let mut ledger = self.shared.ledger.lock();
         let Some(connection) = self.connections.get(&id) else { return };
         let number = room.strip_prefix("check-").and_then(|room| room.parse::<usize>().ok());
         let message = said.id.parse::<usize>().ok();
         let membership = number.and_then(|room| connection.memberships.get(&room));
         let (Some(room), Some(message), Some(membership)) = (number, message, membership) else {
-            ledger.trouble(format!("{}: unexpected message in room {room:?}: {:?}", self.user, said.id));
+            ledger.record_violation(format!(
+                "{}: unexpected message in room {room:?}: {:?}",
+                self.user, said.id
+            ));
             return;
         };
         if said.text != text_of(message) {
-            ledger.trouble(format!("message {message} was corrupted: {:?}", said.text));
+            ledger.record_violation(format!("message {message} was corrupted: {:?}", said.text));
         }
         for user in to {
             if **user == *self.user {
                 ledger.received(*membership, room, message);
             } else {
-                ledger.trouble(format!("message {message} for {user} was delivered to {}", self.user));
+                ledger
+                    .record_violation(format!("message {message} for {user} was delivered to {}", self.user));
             }
         }
     }
 
     /// Makes a connection primary after its last join, and retires the previous one.
-    async fn arrived(&mut self, id: u64) -> Result<(), Failure> {
-        let Some((_, done)) = self.coming.take_if(|(coming, _)| *coming == id) else { return Ok(()) };
+    async fn promote(&mut self, id: u64) -> Result<(), Failure> {
+        let Some((_, done)) = self.successor.take_if(|(successor, _)| *successor == id) else {
+            return Ok(());
+        };
         let old = self.primary.replace(id);
         match old {
             Some(old) => {
                 if let Some(connection) = self.connections.get_mut(&old) {
-                    connection.ending = true;
+                    connection.retired = true;
                 }
-                self.end_if_done(old).await?;
+                self.leave_if_retired(old).await?;
             }
             None => {
                 // The previous connection was lost, and its pending receipts with it.
-                self.say_again().await?;
+                self.resend().await?;
             }
         }
         if let Some(done) = done {
-            let _asked_no_more = done.send(());
+            let _receiver_gone = done.send(());
         }
         Ok(())
     }
 
     /// Leaves the rooms of a replaced connection, once it has no outstanding receipts.
-    async fn end_if_done(&mut self, id: u64) -> Result<(), Failure> {
+    async fn leave_if_retired(&mut self, id: u64) -> Result<(), Failure> {
         let Some(connection) = self.connections.get_mut(&id) else { return Ok(()) };
         let waits = connection.pending.values().any(|pending| matches!(pending, Pending::Say { .. }));
-        if !connection.ending || waits {
+        if !connection.retired || waits {
             return Ok(());
         }
         let memberships = connection.memberships.clone();
         for (room, membership) in memberships {
             self.shared.ledger.lock().leaves(membership);
             let user = self.user.clone();
-            self.ask(id, Pending::Leave, |re| Command::Leave { re, user, room: room_name(room) }).await?;
+            self.request(id, Pending::Leave, |re| Command::Leave { re, user, room: room_name(room) }).await?;
         }
         Ok(())
     }
@@ -737,26 +748,26 @@ impl Client {
     }
 
     /// Handles a closed connection. All of its frames have been processed by now.
-    async fn closed(&mut self, id: u64) -> Result<(), Failure> {
+    async fn handle_close(&mut self, id: u64) -> Result<(), Failure> {
         let Some(connection) = self.connections.remove(&id) else { return Ok(()) };
         connection.reader.abort();
         {
             let mut ledger = self.shared.ledger.lock();
             connection.memberships.values().for_each(|membership| ledger.leaves(*membership));
         }
-        let next = self.elsewhere(connection.node);
-        if self.coming.as_ref().is_some_and(|(coming, _)| *coming == id) {
-            let done = self.coming.take().and_then(|(_, done)| done);
+        let next = self.failover_node(connection.node);
+        if self.successor.as_ref().is_some_and(|(successor, _)| *successor == id) {
+            let done = self.successor.take().and_then(|(_, done)| done);
             return self.connect(next, done).await;
         }
         if self.primary == Some(id) {
             self.primary = None;
-            if self.coming.is_none() {
+            if self.successor.is_none() {
                 return self.connect(next, None).await;
             }
             return Ok(());
         }
-        self.say_again().await
+        self.resend().await
     }
 }
 
@@ -764,11 +775,11 @@ fn room_name(room: usize) -> Arc<str> {
     format!("check-{room}").into()
 }
 
-async fn read(id: u64, mut stream: Stream, heard: mpsc::UnboundedSender<Heard>) {
+async fn read(id: u64, mut stream: Stream, incoming_tx: mpsc::UnboundedSender<Incoming>) {
     while let Some(Ok(frame)) = stream.next().await {
         if let Frame::Text(text) = frame {
-            let _client_ended = heard.send((id, Some(text.as_str().to_owned())));
+            let _client_ended = incoming_tx.send((id, Some(text.as_str().to_owned())));
         }
     }
-    let _client_ended = heard.send((id, None));
+    let _client_ended = incoming_tx.send((id, None));
 }

@@ -25,11 +25,11 @@ use super::Failure;
 use super::hub::Hubs;
 
 /// How long a stopping node waits for its clients to move, and again for the remaining sessions to close.
-const MOVE_TIME: Duration = Duration::from_secs(3);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the drain of a graceful stop.
-const DRAIN_TIME: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a node to become ready.
-const READY_TIME: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node's shutdown phase, which its sessions watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(crate) enum Phase {
     /// Serving normally.
     Open,
     /// Still serving, but clients should move to another node.
-    Going,
+    Stopping,
     /// Stopped gracefully: sessions flush their queues and close their sockets.
     Closed,
     /// Crashed: sessions drop their sockets without flushing.
@@ -48,7 +48,7 @@ pub(crate) enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
     /// Clients move first, then the node drains and leaves the cluster.
-    Orderly,
+    Graceful,
     /// The node stops at once, without warning its clients or draining.
     Crash,
 }
@@ -93,20 +93,20 @@ impl Node {
     }
 
     /// Stops gracefully: moves the clients, hands over routing, then disconnects from the cluster.
-    async fn leave_in_order(&self) {
-        self.phase.send_replace(Phase::Going);
+    async fn stop_gracefully(&self) {
+        self.phase.send_replace(Phase::Stopping);
         // Clients that do not move in time are disconnected below, and then reconnect elsewhere.
-        let _moved = tokio::time::timeout(MOVE_TIME, self.until_empty()).await;
-        if let Err(waiting) = self.muster.drain(DRAIN_TIME).await {
+        let _moved = tokio::time::timeout(MOVE_TIMEOUT, self.until_empty()).await;
+        if let Err(waiting) = self.muster.drain(DRAIN_TIMEOUT).await {
             eprintln!("{} is stopping before its drain completed: {waiting}", self.name);
         }
         self.phase.send_replace(Phase::Closed);
-        let _flushed = tokio::time::timeout(MOVE_TIME, self.until_empty()).await;
+        let _flushed = tokio::time::timeout(MOVE_TIMEOUT, self.until_empty()).await;
         self.muster.shutdown().await;
     }
 }
 
-enum Life {
+enum SlotState {
     Down,
     Starting,
     Up(Arc<Node>),
@@ -117,13 +117,13 @@ enum Life {
 struct Slot {
     name: Arc<str>,
     address: SocketAddr,
-    life: Mutex<Life>,
+    lifecycle: Mutex<SlotState>,
     /// Passes accepted connections to the node's HTTP server. `None` while the node takes no new clients.
-    door: Arc<Mutex<Option<mpsc::Sender<TcpStream>>>>,
+    acceptor: Arc<Mutex<Option<mpsc::Sender<TcpStream>>>>,
 }
 
 /// The transport between the nodes.
-pub(crate) enum Net {
+pub(crate) enum Backend {
     Memory(Network),
     #[cfg(feature = "tcp")]
     Tcp(super::tcp::Mesh),
@@ -131,21 +131,21 @@ pub(crate) enum Net {
     Nats(Arc<super::nats::Nats>),
 }
 
-impl Net {
+impl Backend {
     fn transport(&self, name: &str) -> Result<Arc<dyn Transport>, Failure> {
         match self {
-            Net::Memory(network) => Ok(Arc::new(network.node(name))),
+            Backend::Memory(network) => Ok(Arc::new(network.node(name))),
             #[cfg(feature = "tcp")]
-            Net::Tcp(mesh) => mesh.transport(name),
+            Backend::Tcp(mesh) => mesh.transport(name),
             #[cfg(feature = "nats")]
-            Net::Nats(nats) => nats.transport(name),
+            Backend::Nats(nats) => nats.transport(name),
         }
     }
 }
 
 /// All nodes of this process and the network between them.
 pub(crate) struct Cluster {
-    network: Net,
+    network: Backend,
     slots: Vec<Slot>,
     accepting: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
@@ -167,20 +167,20 @@ pub(crate) enum Ports {
     Any,
     /// Exactly this port. Starting fails if it is in use.
     #[cfg(feature = "tcp")]
-    Just(u16),
+    Exact(u16),
 }
 
 impl Cluster {
     /// Starts `count` nodes, n1, n2, …, on a memory network, and returns when all are ready.
     pub(crate) async fn start(count: usize, ports: Ports) -> Result<Arc<Self>, Failure> {
-        Self::start_on(Net::Memory(Network::new()), numbered(count), ports).await
+        Self::start_on(Backend::Memory(Network::new()), numbered(count), ports).await
     }
 
     /// Like [`Cluster::start`], over loopback TCP.
     #[cfg(feature = "tcp")]
     pub(crate) async fn start_tcp(count: usize, ports: Ports) -> Result<Arc<Self>, Failure> {
         let mesh = super::tcp::Mesh::local(numbered(count))?;
-        Self::start_on(Net::Tcp(mesh), numbered(count), ports).await
+        Self::start_on(Backend::Tcp(mesh), numbered(count), ports).await
     }
 
     /// Like [`Cluster::start`], over NATS.
@@ -191,17 +191,17 @@ impl Cluster {
         url: Option<String>,
     ) -> Result<Arc<Self>, Failure> {
         let nats = Arc::new(super::nats::Nats::start(url)?);
-        Self::start_on(Net::Nats(nats), numbered(count), ports).await
+        Self::start_on(Backend::Nats(nats), numbered(count), ports).await
     }
 
     /// Kills and restarts the NATS server if the chat started it. Does nothing for other transports.
     pub(crate) async fn restart_network(&self) -> Result<(), Failure> {
         match &self.network {
-            Net::Memory(_) => Ok(()),
+            Backend::Memory(_) => Ok(()),
             #[cfg(feature = "tcp")]
-            Net::Tcp(_) => Ok(()),
+            Backend::Tcp(_) => Ok(()),
             #[cfg(feature = "nats")]
-            Net::Nats(nats) => {
+            Backend::Nats(nats) => {
                 if nats.restart_server().await? {
                     println!("nats-server was killed and restarted with messages in flight");
                 }
@@ -212,7 +212,7 @@ impl Cluster {
 
     /// Starts the named nodes and waits until all are ready.
     pub(crate) async fn start_on(
-        network: Net,
+        network: Backend,
         names: Vec<Arc<str>>,
         ports: Ports,
     ) -> Result<Arc<Self>, Failure> {
@@ -221,14 +221,14 @@ impl Cluster {
         let mut accepting = Vec::with_capacity(count);
         for (index, name) in names.into_iter().enumerate() {
             let listener = listen(ports, index).await?;
-            let door = Arc::new(Mutex::new(None));
+            let acceptor = Arc::new(Mutex::new(None));
             slots.push(Slot {
                 name,
                 address: listener.local_addr()?,
-                life: Mutex::new(Life::Down),
-                door: door.clone(),
+                lifecycle: Mutex::new(SlotState::Down),
+                acceptor: acceptor.clone(),
             });
-            accepting.push(super::spawn(accept(listener, door)));
+            accepting.push(super::spawn(accept(listener, acceptor)));
         }
         let cluster = Arc::new(Self { network, slots, accepting: Mutex::new(accepting) });
         futures_util::future::try_join_all((0..count).map(|index| cluster.start_slot(index))).await?;
@@ -253,21 +253,21 @@ impl Cluster {
     async fn start_slot(self: &Arc<Self>, index: usize) -> Result<(), Failure> {
         let slot = &self.slots[index];
         {
-            let mut life = slot.life.lock();
-            match &*life {
-                Life::Down => *life = Life::Starting,
-                Life::Starting => return Err(format!("{} is already starting", slot.name).into()),
-                Life::Up(_) => return Err(format!("{} is already running", slot.name).into()),
-                Life::Stopping(_) => return Err(format!("{} is still stopping", slot.name).into()),
+            let mut lifecycle = slot.lifecycle.lock();
+            match &*lifecycle {
+                SlotState::Down => *lifecycle = SlotState::Starting,
+                SlotState::Starting => return Err(format!("{} is already starting", slot.name).into()),
+                SlotState::Up(_) => return Err(format!("{} is already running", slot.name).into()),
+                SlotState::Stopping(_) => return Err(format!("{} is still stopping", slot.name).into()),
             }
         }
         match self.bring_up(slot).await {
             Ok(node) => {
-                *slot.life.lock() = Life::Up(node);
+                *slot.lifecycle.lock() = SlotState::Up(node);
                 Ok(())
             }
             Err(error) => {
-                *slot.life.lock() = Life::Down;
+                *slot.lifecycle.lock() = SlotState::Down;
                 Err(error)
             }
         }
@@ -275,7 +275,7 @@ impl Cluster {
 
     async fn bring_up(self: &Arc<Self>, slot: &Slot) -> Result<Arc<Node>, Failure> {
         let muster = Muster::builder("chat").transport(self.network.transport(&slot.name)?).start().await?;
-        muster.until_ready(READY_TIME).await?;
+        muster.until_ready(READY_TIMEOUT).await?;
         let phase = watch::Sender::new(Phase::Open);
         let node = Arc::new(Node {
             name: slot.name.clone(),
@@ -287,7 +287,7 @@ impl Cluster {
         });
         // Accept clients last, so that every client finds a ready node.
         let streams = super::http::serve(slot.address, node.clone(), Arc::downgrade(self));
-        *slot.door.lock() = Some(streams);
+        *slot.acceptor.lock() = Some(streams);
         Ok(node)
     }
 
@@ -299,11 +299,11 @@ impl Cluster {
 
     /// Gracefully stops the only node of this process, which [`Cluster::stop_node`] would refuse.
     #[cfg(feature = "tcp")]
-    pub(crate) async fn stop_orderly(&self, node: &Node) {
+    pub(crate) async fn stop_gracefully(&self, node: &Node) {
         if let Ok(slot) = self.slot(&node.name) {
-            *slot.door.lock() = None;
+            *slot.acceptor.lock() = None;
         }
-        node.leave_in_order().await;
+        node.stop_gracefully().await;
     }
 
     /// Stops a running node. Refuses to stop the last one, as no page would be left to restart nodes from.
@@ -311,26 +311,26 @@ impl Cluster {
         let slot = self.slot(name)?;
         let node = {
             let others = self.slots.iter().filter(|other| other.name != slot.name);
-            let alone = !others.clone().any(|other| matches!(&*other.life.lock(), Life::Up(_)));
-            let mut life = slot.life.lock();
-            match &*life {
-                Life::Up(_) if alone => {
+            let alone = !others.clone().any(|other| matches!(&*other.lifecycle.lock(), SlotState::Up(_)));
+            let mut lifecycle = slot.lifecycle.lock();
+            match &*lifecycle {
+                SlotState::Up(_) if alone => {
                     return Err(format!("{name} is the last running node and cannot be stopped").into());
                 }
-                Life::Up(node) => {
+                SlotState::Up(node) => {
                     let node = node.clone();
-                    *life = Life::Stopping(node.clone());
+                    *lifecycle = SlotState::Stopping(node.clone());
                     node
                 }
-                Life::Down | Life::Starting | Life::Stopping(_) => {
+                SlotState::Down | SlotState::Starting | SlotState::Stopping(_) => {
                     return Err(format!("{name} is not running").into());
                 }
             }
         };
         // Refuse new connections. Existing sessions are notified through the phase.
-        *slot.door.lock() = None;
+        *slot.acceptor.lock() = None;
         match stop {
-            Stop::Orderly => node.leave_in_order().await,
+            Stop::Graceful => node.stop_gracefully().await,
             Stop::Crash => {
                 // Set the phase first, so that clients never see the errors caused by the shutdown.
                 node.phase.send_replace(Phase::Crashed);
@@ -338,7 +338,7 @@ impl Cluster {
                 node.muster.shutdown().await;
             }
         }
-        *slot.life.lock() = Life::Down;
+        *slot.lifecycle.lock() = SlotState::Down;
         Ok(())
     }
 
@@ -346,22 +346,22 @@ impl Cluster {
     /// without a drain.
     async fn crash(&self, name: &str) {
         match &self.network {
-            Net::Memory(network) => {
+            Backend::Memory(network) => {
                 network.crash(name);
             }
             #[cfg(feature = "tcp")]
-            Net::Tcp(_) => {}
+            Backend::Tcp(_) => {}
             #[cfg(feature = "nats")]
-            Net::Nats(nats) => nats.crash(name).await,
+            Backend::Nats(nats) => nats.crash(name).await,
         }
     }
 
     /// Shuts all nodes down without draining, before the program exits.
     pub(crate) async fn shutdown(&self) {
         for slot in &self.slots {
-            *slot.door.lock() = None;
-            let life = std::mem::replace(&mut *slot.life.lock(), Life::Down);
-            if let Life::Up(node) | Life::Stopping(node) = life {
+            *slot.acceptor.lock() = None;
+            let lifecycle = std::mem::replace(&mut *slot.lifecycle.lock(), SlotState::Down);
+            if let SlotState::Up(node) | SlotState::Stopping(node) = lifecycle {
                 node.phase.send_replace(Phase::Closed);
                 node.muster.shutdown().await;
             }
@@ -374,15 +374,15 @@ impl Cluster {
         for node in &running {
             let whole =
                 |state: &ScopeState| state.status == Status::Ready && state.view.len() == running.len();
-            node.muster.until(READY_TIME, whole).await?;
+            node.muster.until(READY_TIMEOUT, whole).await?;
         }
         Ok(())
     }
 
     fn running(&self) -> Vec<Arc<Node>> {
-        let up = |slot: &Slot| match &*slot.life.lock() {
-            Life::Up(node) | Life::Stopping(node) => Some(node.clone()),
-            Life::Down | Life::Starting => None,
+        let up = |slot: &Slot| match &*slot.lifecycle.lock() {
+            SlotState::Up(node) | SlotState::Stopping(node) => Some(node.clone()),
+            SlotState::Down | SlotState::Starting => None,
         };
         self.slots.iter().filter_map(up).collect()
     }
@@ -405,7 +405,7 @@ fn numbered(count: usize) -> Vec<Arc<str>> {
 
 async fn listen(ports: Ports, index: usize) -> Result<TcpListener, Failure> {
     #[cfg(feature = "tcp")]
-    if let Ports::Just(port) = ports {
+    if let Ports::Exact(port) = ports {
         return Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?);
     }
     if let Ports::From(base) = ports {
@@ -419,11 +419,11 @@ async fn listen(ports: Ports, index: usize) -> Result<TcpListener, Failure> {
 
 /// Accepts connections for a slot. It keeps the port bound across restarts so that no other process can take
 /// it, and closes connections at once while the node is down.
-async fn accept(listener: TcpListener, door: Arc<Mutex<Option<mpsc::Sender<TcpStream>>>>) {
+async fn accept(listener: TcpListener, acceptor: Arc<Mutex<Option<mpsc::Sender<TcpStream>>>>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let streams = door.lock().clone();
+                let streams = acceptor.lock().clone();
                 if let Some(streams) = streams {
                     let _too_many = streams.try_send(stream);
                 }
@@ -436,7 +436,7 @@ async fn accept(listener: TcpListener, door: Arc<Mutex<Option<mpsc::Sender<TcpSt
 
 /// One node's entry in the page's cluster panel.
 #[derive(Debug, Serialize, PartialEq, Clone)]
-pub(crate) struct NodePicture {
+pub(crate) struct NodeInfo {
     name: Arc<str>,
     port: u16,
     state: &'static str,
@@ -448,13 +448,13 @@ pub(crate) struct NodePicture {
 
 /// The contents of the cluster panel: all nodes, and the routing of one room.
 #[derive(Debug, Serialize, PartialEq, Clone)]
-pub(crate) struct Picture {
-    nodes: Vec<NodePicture>,
-    room: Option<RoomPicture>,
+pub(crate) struct ClusterInfo {
+    nodes: Vec<NodeInfo>,
+    room: Option<RoomInfo>,
 }
 
 #[derive(Debug, Serialize, PartialEq, Clone)]
-struct RoomPicture {
+struct RoomInfo {
     name: String,
     /// The room's router according to the client's node, or `None` while that node floods.
     router: Option<String>,
@@ -466,13 +466,13 @@ struct RoomPicture {
 
 impl Cluster {
     /// Captures the current state of the cluster, with the router of `room` as node `from` sees it.
-    pub(crate) fn picture(&self, from: &Node, room: Option<&str>) -> Picture {
+    pub(crate) fn info(&self, from: &Node, room: Option<&str>) -> ClusterInfo {
         let group = room.map(super::wire::room_group);
-        let nodes = self.slots.iter().map(|slot| node_picture(slot, group.as_deref())).collect();
-        Picture { nodes, room: room.map(|room| self.room_picture(from, room)) }
+        let nodes = self.slots.iter().map(|slot| node_info(slot, group.as_deref())).collect();
+        ClusterInfo { nodes, room: room.map(|room| self.room_info(from, room)) }
     }
 
-    fn room_picture(&self, from: &Node, room: &str) -> RoomPicture {
+    fn room_info(&self, from: &Node, room: &str) -> RoomInfo {
         let group = super::wire::room_group(room);
         let router = match from.muster.router(&group) {
             Route::Router(node) => Some(node.to_string()),
@@ -491,18 +491,18 @@ impl Cluster {
             .find(|node| Some(&*node.name) == router.as_deref())
             .map(|node| node.muster.occupancy(&group).iter().map(ToString::to_string).collect())
             .unwrap_or_default();
-        RoomPicture { name: room.to_owned(), router, holders, table }
+        RoomInfo { name: room.to_owned(), router, holders, table }
     }
 }
 
-fn node_picture(slot: &Slot, group: Option<&str>) -> NodePicture {
-    let (state, node) = match &*slot.life.lock() {
-        Life::Down => ("down", None),
-        Life::Starting => ("starting", None),
-        Life::Up(node) => ("up", Some(node.clone())),
-        Life::Stopping(node) => ("stopping", Some(node.clone())),
+fn node_info(slot: &Slot, group: Option<&str>) -> NodeInfo {
+    let (state, node) = match &*slot.lifecycle.lock() {
+        SlotState::Down => ("down", None),
+        SlotState::Starting => ("starting", None),
+        SlotState::Up(node) => ("up", Some(node.clone())),
+        SlotState::Stopping(node) => ("stopping", Some(node.clone())),
     };
-    let mut picture = NodePicture {
+    let mut info = NodeInfo {
         name: slot.name.clone(),
         port: slot.address.port(),
         state,
@@ -512,10 +512,10 @@ fn node_picture(slot: &Slot, group: Option<&str>) -> NodePicture {
         members: 0,
     };
     if let Some(node) = node {
-        picture.status = format!("{:?}", node.muster.status());
-        picture.view = node.muster.members().peers().map(|peer| peer.node.to_string()).collect();
-        picture.sessions = node.sessions.load(Ordering::SeqCst);
-        picture.members = group.map_or(0, |group| node.muster.local_member_count(group));
+        info.status = format!("{:?}", node.muster.status());
+        info.view = node.muster.members().peers().map(|peer| peer.node.to_string()).collect();
+        info.sessions = node.sessions.load(Ordering::SeqCst);
+        info.members = group.map_or(0, |group| node.muster.local_member_count(group));
     }
-    picture
+    info
 }

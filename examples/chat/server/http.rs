@@ -22,12 +22,12 @@ const SCRIPT: &str = include_str!("page/chat.js");
 
 /// The content security policy. It blocks foreign resources and inline scripts, but allows websockets to any
 /// host so that the page can fail over to another node.
-const POLICY: &str =
+const CONTENT_SECURITY_POLICY: &str =
     "default-src 'self'; connect-src 'self' ws:; img-src data:; base-uri 'none'; form-action 'none'";
 
 /// Starts the HTTP server for one incarnation of a node. Returns the channel on which it takes connections.
 pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>) -> mpsc::Sender<TcpStream> {
-    let (streams, handed) = mpsc::channel(1024);
+    let (streams, connections) = mpsc::channel(1024);
     let mut phase = node.phase.subscribe();
     let app = Router::new()
         .route("/", get(async || page("text/html; charset=utf-8", PAGE)))
@@ -40,7 +40,8 @@ pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>
         let _end = phase.wait_for(|phase| matches!(phase, Phase::Closed | Phase::Crashed)).await;
     };
     super::spawn(async move {
-        let _never_fails = axum::serve(Handed { handed, address }, app).with_graceful_shutdown(ended).await;
+        let _never_fails =
+            axum::serve(ChannelListener { connections, address }, app).with_graceful_shutdown(ended).await;
     });
     streams
 }
@@ -49,7 +50,7 @@ fn page(kind: &'static str, body: &'static str) -> impl IntoResponse {
     // Disable keep-alive, so that a browser holds no idle connection to a node that stops.
     let headers = [
         (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::CACHE_CONTROL, "no-store"),
         (header::CONNECTION, "close"),
     ];
@@ -86,20 +87,20 @@ fn same_host(headers: &HeaderMap) -> bool {
 }
 
 /// An axum listener fed by the cluster's accept loop, which owns the port across restarts.
-struct Handed {
-    handed: mpsc::Receiver<TcpStream>,
+struct ChannelListener {
+    connections: mpsc::Receiver<TcpStream>,
     address: SocketAddr,
 }
 
-impl axum::serve::Listener for Handed {
+impl axum::serve::Listener for ChannelListener {
     type Io = TcpStream;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (TcpStream, SocketAddr) {
-        match self.handed.recv().await {
+        match self.connections.recv().await {
             Some(stream) => {
                 // Disable Nagle's algorithm, which would delay small frames.
-                let _as_it_is = stream.set_nodelay(true);
+                let _best_effort = stream.set_nodelay(true);
                 let peer = stream.peer_addr().unwrap_or(self.address);
                 (stream, peer)
             }

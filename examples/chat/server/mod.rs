@@ -14,10 +14,10 @@ mod http;
 mod hub;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
-#[cfg(feature = "tcp")]
-pub(crate) mod one;
 mod outbox;
 mod session;
+#[cfg(feature = "tcp")]
+pub(crate) mod single_node;
 #[cfg(feature = "tcp")]
 pub(crate) mod tcp;
 pub(crate) mod wire;

@@ -20,7 +20,7 @@ pub(crate) struct Nats {
     /// The server process, if the chat started it. It is stopped on drop.
     server: Mutex<Option<NatsServer>>,
     /// The transport of each node's latest incarnation.
-    lives: Mutex<HashMap<String, NatsTransport>>,
+    transports: Mutex<HashMap<String, NatsTransport>>,
 }
 
 impl Nats {
@@ -36,22 +36,22 @@ impl Nats {
                 return Err("nats-server was not found: install it, or name a server with --nats URL".into());
             }
         };
-        Ok(Self { url, server: Mutex::new(server), lives: Mutex::default() })
+        Ok(Self { url, server: Mutex::new(server), transports: Mutex::default() })
     }
 
     pub(crate) fn transport(&self, name: &str) -> Result<Arc<dyn Transport>, Failure> {
         // A prefix per process isolates chats that share a server.
         let prefix = format!("muster-chat-{}", std::process::id());
         let transport = NatsTransport::builder(name).servers(&self.url).prefix(prefix).build()?;
-        self.lives.lock().insert(name.to_owned(), transport.clone());
+        self.transports.lock().insert(name.to_owned(), transport.clone());
         Ok(Arc::new(transport))
     }
 
     /// Stops a node's transport without notifying its peers.
     pub(crate) async fn crash(&self, name: &str) {
-        let life = self.lives.lock().remove(name);
-        if let Some(life) = life {
-            life.crash().await;
+        let transport = self.transports.lock().remove(name);
+        if let Some(transport) = transport {
+            transport.crash().await;
         }
     }
 

@@ -13,29 +13,29 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::cluster::{BroadcastId, Delivered, Message, Subscriber};
-use super::wire::{Compact, Event, Said};
+use super::wire::{BinaryItem, ChatMessage, Event};
 
 /// Queue capacity in bytes. A client that exceeds it is disconnected, then reconnects and reads the history.
 /// The alternatives would be unbounded memory or silent loss.
-const LIMIT: usize = 64 * 1024 * 1024;
+const MAX_QUEUED_BYTES: usize = 64 * 1024 * 1024;
 /// A frame is closed once it reaches this many bytes.
-const FRAME: usize = 256 * 1024;
+const FRAME_BYTES: usize = 256 * 1024;
 /// Number of recent items searched when coalescing. A node delivers a broadcast to all of its members
 /// consecutively, so the matching item is the last one unless several threads deliver at once.
-const LOOK_BACK: usize = 8;
+const COALESCE_WINDOW: usize = 8;
 
 enum Item {
     Event(String),
-    Compact(Compact),
+    Binary(BinaryItem),
     /// A message and its recipients, in the text protocol.
-    Said {
+    TextDelivery {
         id: BroadcastId,
         room: Arc<str>,
         payload: Bytes,
         to: Vec<Arc<str>>,
     },
     /// A message and its recipients, in the binary protocol.
-    Deliver {
+    BinaryDelivery {
         id: BroadcastId,
         room: u32,
         payload: Bytes,
@@ -44,7 +44,7 @@ enum Item {
 }
 
 #[derive(Default)]
-struct Waiting {
+struct Queue {
     items: Vec<Item>,
     bytes: usize,
     /// Once true, new items are rejected. Queued items are still written.
@@ -55,7 +55,7 @@ struct Waiting {
 /// The send queue of one websocket.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    waiting: Mutex<Waiting>,
+    queue: Mutex<Queue>,
     ready: Notify,
 }
 
@@ -65,28 +65,28 @@ impl Outbox {
         self.put(text.len(), Item::Event(text));
     }
 
-    pub(crate) fn compact(&self, item: Compact) {
-        self.put(32, Item::Compact(item));
+    pub(crate) fn push_binary(&self, item: BinaryItem) {
+        self.put(32, Item::Binary(item));
     }
 
     pub(crate) fn close(&self) {
-        self.waiting.lock().closed = true;
+        self.queue.lock().closed = true;
         self.ready.notify_one();
     }
 
     fn put(&self, bytes: usize, item: Item) {
-        let mut waiting = self.waiting.lock();
-        if waiting.take(bytes) {
-            waiting.items.push(item);
+        let mut queue = self.queue.lock();
+        if queue.reserve(bytes) {
+            queue.items.push(item);
         }
-        drop(waiting);
+        drop(queue);
         self.ready.notify_one();
     }
 
-    fn said(&self, message: &Message, room: &Arc<str>, user: &Arc<str>) -> Delivered {
-        let mut waiting = self.waiting.lock();
-        for item in waiting.items.iter_mut().rev().take(LOOK_BACK) {
-            if let Item::Said { id, room: known, to, .. } = item
+    fn deliver_text(&self, message: &Message, room: &Arc<str>, user: &Arc<str>) -> Delivered {
+        let mut queue = self.queue.lock();
+        for item in queue.items.iter_mut().rev().take(COALESCE_WINDOW) {
+            if let Item::TextDelivery { id, room: known, to, .. } = item
                 && id == message.id()
                 && known == room
             {
@@ -95,26 +95,26 @@ impl Outbox {
             }
         }
         let payload = message.payload().clone();
-        if !waiting.take(payload.len() + 200) {
-            drop(waiting);
+        if !queue.reserve(payload.len() + 200) {
+            drop(queue);
             self.ready.notify_one();
             return Delivered::Closed;
         }
-        waiting.items.push(Item::Said {
+        queue.items.push(Item::TextDelivery {
             id: message.id().clone(),
             room: room.clone(),
             payload,
             to: vec![user.clone()],
         });
-        drop(waiting);
+        drop(queue);
         self.ready.notify_one();
         Delivered::Accepted
     }
 
-    fn deliver(&self, message: &Message, room: u32, user: u32) -> Delivered {
-        let mut waiting = self.waiting.lock();
-        for item in waiting.items.iter_mut().rev().take(LOOK_BACK) {
-            if let Item::Deliver { id, room: known, to, .. } = item
+    fn deliver_binary(&self, message: &Message, room: u32, user: u32) -> Delivered {
+        let mut queue = self.queue.lock();
+        for item in queue.items.iter_mut().rev().take(COALESCE_WINDOW) {
+            if let Item::BinaryDelivery { id, room: known, to, .. } = item
                 && *known == room
                 && id == message.id()
             {
@@ -123,13 +123,13 @@ impl Outbox {
             }
         }
         let payload = message.payload().clone();
-        if !waiting.take(payload.len() + 64) {
-            drop(waiting);
+        if !queue.reserve(payload.len() + 64) {
+            drop(queue);
             self.ready.notify_one();
             return Delivered::Closed;
         }
-        waiting.items.push(Item::Deliver { id: message.id().clone(), room, payload, to: vec![user] });
-        drop(waiting);
+        queue.items.push(Item::BinaryDelivery { id: message.id().clone(), room, payload, to: vec![user] });
+        drop(queue);
         self.ready.notify_one();
         Delivered::Accepted
     }
@@ -164,19 +164,19 @@ impl Outbox {
     }
 
     fn drain(&self) -> (Vec<Item>, bool, bool) {
-        let mut waiting = self.waiting.lock();
-        waiting.bytes = 0;
-        (std::mem::take(&mut waiting.items), waiting.closed, waiting.overflowed)
+        let mut queue = self.queue.lock();
+        queue.bytes = 0;
+        (std::mem::take(&mut queue.items), queue.closed, queue.overflowed)
     }
 }
 
-impl Waiting {
+impl Queue {
     /// Reserves capacity for an item. Returns `false` if the queue is closed, or overflows and closes now.
-    fn take(&mut self, bytes: usize) -> bool {
+    fn reserve(&mut self, bytes: usize) -> bool {
         if self.closed {
             return false;
         }
-        if self.bytes + bytes > LIMIT {
+        if self.bytes + bytes > MAX_QUEUED_BYTES {
             self.closed = true;
             self.overflowed = true;
             return false;
@@ -194,8 +194,8 @@ fn frames(items: Vec<Item>) -> Vec<Frame> {
     for item in items {
         match item {
             Item::Event(event) => append(&mut text, &event, &mut frames),
-            Item::Said { id, room, payload, to } => {
-                if let Ok(said) = serde_json::from_slice::<Said>(&payload) {
+            Item::TextDelivery { id, room, payload, to } => {
+                if let Ok(said) = serde_json::from_slice::<ChatMessage>(&payload) {
                     let origin = id.origin.node.as_str();
                     append(
                         &mut text,
@@ -204,12 +204,12 @@ fn frames(items: Vec<Item>) -> Vec<Frame> {
                     );
                 }
             }
-            Item::Compact(item) => item.write(&mut binary),
-            Item::Deliver { room, payload, to, .. } => {
-                Compact::Deliver { room, payload, to }.write(&mut binary)
+            Item::Binary(item) => item.write(&mut binary),
+            Item::BinaryDelivery { room, payload, to, .. } => {
+                BinaryItem::Deliver { room, payload, to }.write(&mut binary)
             }
         }
-        if binary.len() >= FRAME {
+        if binary.len() >= FRAME_BYTES {
             frames.push(Frame::Binary(binary.split().freeze()));
         }
     }
@@ -226,7 +226,7 @@ fn frames(items: Vec<Item>) -> Vec<Frame> {
 fn append(text: &mut String, event: &str, frames: &mut Vec<Frame>) {
     text.push(if text.is_empty() { '[' } else { ',' });
     text.push_str(event);
-    if text.len() >= FRAME {
+    if text.len() >= FRAME_BYTES {
         text.push(']');
         frames.push(Frame::Text(std::mem::take(text).into()));
     }
@@ -241,24 +241,24 @@ pub(crate) struct TextMember {
 
 impl Subscriber for TextMember {
     fn deliver(&self, message: &Message) -> Delivered {
-        self.outbox.said(message, &self.room, &self.user)
+        self.outbox.deliver_text(message, &self.room, &self.user)
     }
 }
 
 /// The member for one user of the binary protocol in one room.
-pub(crate) struct CompactMember {
+pub(crate) struct BinaryMember {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) room: u32,
     pub(crate) user: u32,
 }
 
-impl Subscriber for CompactMember {
+impl Subscriber for BinaryMember {
     fn deliver(&self, message: &Message) -> Delivered {
-        self.outbox.deliver(message, self.room, self.user)
+        self.outbox.deliver_binary(message, self.room, self.user)
     }
 }
 
 /// Discards incoming frames until the stream ends, so that the closing handshake can complete.
-pub(crate) async fn swallow(mut stream: futures_util::stream::SplitStream<WebSocket>) {
+pub(crate) async fn discard_incoming(mut stream: futures_util::stream::SplitStream<WebSocket>) {
     while let Some(Ok(_)) = stream.next().await {}
 }

@@ -11,7 +11,7 @@ use super::Failure;
 
 /// The credentials that authenticate peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Trust {
+pub(crate) struct Credentials {
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) tls_dir: Option<PathBuf>,
 }
@@ -22,7 +22,7 @@ pub(crate) struct Mesh {
     /// Name and address.
     nodes: Vec<(Arc<str>, String)>,
     seeds: Vec<String>,
-    trust: Trust,
+    credentials: Credentials,
 }
 
 impl Mesh {
@@ -32,12 +32,17 @@ impl Mesh {
         let addresses = free_addresses(names.len())?;
         let nodes: Vec<_> = names.into_iter().zip(addresses.iter().map(SocketAddr::to_string)).collect();
         let seeds = nodes.iter().map(|(_, address)| address.clone()).collect();
-        Ok(Self { nodes, seeds, trust: Trust::default() })
+        Ok(Self { nodes, seeds, credentials: Credentials::default() })
     }
 
     /// Configures a single node whose peers run in other processes.
-    pub(crate) fn one(name: Arc<str>, listen: String, seeds: Vec<String>, trust: Trust) -> Self {
-        Self { nodes: vec![(name, listen)], seeds, trust }
+    pub(crate) fn single(
+        name: Arc<str>,
+        listen: String,
+        seeds: Vec<String>,
+        credentials: Credentials,
+    ) -> Self {
+        Self { nodes: vec![(name, listen)], seeds, credentials }
     }
 
     pub(crate) fn nodes(&self) -> &[(Arc<str>, String)] {
@@ -48,10 +53,10 @@ impl Mesh {
         let (_, listen) =
             self.nodes.iter().find(|(known, _)| **known == *name).ok_or("the node has no listen address")?;
         let mut builder = TcpTransport::builder(name).listen(listen).seeds(&self.seeds);
-        if let Some(file) = &self.trust.secret_file {
+        if let Some(file) = &self.credentials.secret_file {
             builder = builder.secret(Secret::from_file(file)?);
         }
-        if let Some(folder) = &self.trust.tls_dir {
+        if let Some(folder) = &self.credentials.tls_dir {
             builder = builder.tls(TlsOptions::from_dir(folder)?);
         }
         Ok(Arc::new(builder.build()?))

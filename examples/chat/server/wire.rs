@@ -2,7 +2,7 @@
 //!
 //! * **Text**, for the page: a client frame is one JSON [`Command`], and a server frame is a JSON array of
 //!   [`Event`]s, which lets the server batch them.
-//! * **Binary**, for gateways with many users: a frame in either direction is a sequence of [`Compact`]
+//! * **Binary**, for gateways with many users: a frame in either direction is a sequence of [`BinaryItem`]
 //!   items. Users and rooms are numbers, and payloads are opaque.
 //!
 //! Joins, leaves and deliveries name their users, so one socket can multiplex any number of users.
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{Decision, Picture};
+use super::cluster::{ClusterInfo, Decision};
 
 /// The longest room name, user id, display name and message id, in bytes.
 pub(crate) const MAX_NAME: usize = 200;
@@ -27,7 +27,7 @@ pub(crate) fn room_group(room: &str) -> String {
 }
 
 /// Returns the group in which a room's hubs exchange presence and history.
-pub(crate) fn seen_group(room: &str) -> String {
+pub(crate) fn presence_group(room: &str) -> String {
     format!("seen:{room}")
 }
 
@@ -87,7 +87,7 @@ pub(crate) enum Command {
 pub(crate) enum Event<'a> {
     Welcome {
         node: &'a str,
-        nodes: Vec<Place>,
+        nodes: Vec<NodeAddress>,
     },
     Ok {
         re: u64,
@@ -106,12 +106,12 @@ pub(crate) enum Event<'a> {
         room: &'a str,
         origin: &'a str,
         to: &'a [Arc<str>],
-        said: &'a Said,
+        said: &'a ChatMessage,
     },
     /// The recent history of a room.
     Past {
         room: &'a str,
-        said: Vec<&'a Past>,
+        said: Vec<&'a HistoryEntry>,
     },
     /// The users in a room, across all nodes.
     Who {
@@ -119,7 +119,7 @@ pub(crate) enum Event<'a> {
         people: Vec<Person>,
     },
     Cluster {
-        picture: &'a Picture,
+        picture: &'a ClusterInfo,
     },
     /// This node is about to stop, and the client should move to another one.
     Going,
@@ -139,7 +139,7 @@ impl Event<'_> {
 
 /// A node's name and HTTP port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct NodeAddress {
     pub(crate) name: Arc<str>,
     pub(crate) port: u16,
 }
@@ -154,7 +154,7 @@ pub(crate) struct Person {
 
 /// A chat message: the JSON payload of a broadcast made through the text protocol.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Said {
+pub(crate) struct ChatMessage {
     pub(crate) id: Arc<str>,
     pub(crate) user: Arc<str>,
     pub(crate) name: Arc<str>,
@@ -165,10 +165,10 @@ pub(crate) struct Said {
 
 /// A message in a room's history, with its origin node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Past {
+pub(crate) struct HistoryEntry {
     pub(crate) origin: Arc<str>,
     #[serde(flatten)]
-    pub(crate) said: Said,
+    pub(crate) said: ChatMessage,
 }
 
 /// Returns the name of a routing decision, as sent to clients and shown on the page.
@@ -184,7 +184,7 @@ pub(crate) fn decision_name(decision: Decision) -> &'static str {
 ///
 /// Clients send `Join`, `Leave` and `Say`. The server sends the other items.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Compact {
+pub(crate) enum BinaryItem {
     Join { user: u32, room: u32 },
     Leave { user: u32, room: u32 },
     Say { room: u32, number: u32, payload: Bytes },
@@ -199,37 +199,37 @@ pub(crate) enum Compact {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
-impl Compact {
+impl BinaryItem {
     pub(crate) fn room(&self) -> u32 {
         match self {
-            Compact::Join { room, .. }
-            | Compact::Leave { room, .. }
-            | Compact::Say { room, .. }
-            | Compact::Joined { room, .. }
-            | Compact::Left { room, .. }
-            | Compact::Sent { room, .. }
-            | Compact::Deliver { room, .. }
-            | Compact::Failed { room, .. } => *room,
+            BinaryItem::Join { room, .. }
+            | BinaryItem::Leave { room, .. }
+            | BinaryItem::Say { room, .. }
+            | BinaryItem::Joined { room, .. }
+            | BinaryItem::Left { room, .. }
+            | BinaryItem::Sent { room, .. }
+            | BinaryItem::Deliver { room, .. }
+            | BinaryItem::Failed { room, .. } => *room,
         }
     }
 
     pub(crate) fn write(&self, out: &mut BytesMut) {
         match self {
-            Compact::Join { user, room } => put(out, 1, &[*user, *room]),
-            Compact::Leave { user, room } => put(out, 2, &[*user, *room]),
-            Compact::Say { room, number, payload } => {
+            BinaryItem::Join { user, room } => put(out, 1, &[*user, *room]),
+            BinaryItem::Leave { user, room } => put(out, 2, &[*user, *room]),
+            BinaryItem::Say { room, number, payload } => {
                 put(out, 3, &[*room, *number, length(payload.len())]);
                 out.put_slice(payload);
             }
-            Compact::Joined { user, room } => put(out, 4, &[*user, *room]),
-            Compact::Left { user, room } => put(out, 5, &[*user, *room]),
-            Compact::Sent { room, number, flooded } => put(out, 6, &[*room, *number, u32::from(*flooded)]),
-            Compact::Deliver { room, payload, to } => {
+            BinaryItem::Joined { user, room } => put(out, 4, &[*user, *room]),
+            BinaryItem::Left { user, room } => put(out, 5, &[*user, *room]),
+            BinaryItem::Sent { room, number, flooded } => put(out, 6, &[*room, *number, u32::from(*flooded)]),
+            BinaryItem::Deliver { room, payload, to } => {
                 put(out, 7, &[*room, length(payload.len()), length(to.len())]);
                 out.put_slice(payload);
                 to.iter().for_each(|user| put_number(out, *user));
             }
-            Compact::Failed { room, why } => {
+            BinaryItem::Failed { room, why } => {
                 put(out, 8, &[*room, length(why.len())]);
                 out.put_slice(why.as_bytes());
             }
@@ -242,12 +242,12 @@ impl Compact {
         let kind = if frame.has_remaining() { frame.get_u8() } else { return Err(Malformed) };
         let first = number(frame)?;
         Ok(match kind {
-            1 => Compact::Join { user: first, room: number(frame)? },
-            2 => Compact::Leave { user: first, room: number(frame)? },
-            3 => Compact::Say { room: first, number: number(frame)?, payload: block(frame)? },
-            4 => Compact::Joined { user: first, room: number(frame)? },
-            5 => Compact::Left { user: first, room: number(frame)? },
-            6 => Compact::Sent { room: first, number: number(frame)?, flooded: number(frame)? != 0 },
+            1 => BinaryItem::Join { user: first, room: number(frame)? },
+            2 => BinaryItem::Leave { user: first, room: number(frame)? },
+            3 => BinaryItem::Say { room: first, number: number(frame)?, payload: block(frame)? },
+            4 => BinaryItem::Joined { user: first, room: number(frame)? },
+            5 => BinaryItem::Left { user: first, room: number(frame)? },
+            6 => BinaryItem::Sent { room: first, number: number(frame)?, flooded: number(frame)? != 0 },
             7 => {
                 let (bytes, users) = (number(frame)? as usize, number(frame)? as usize);
                 let payload = take(frame, bytes)?;
@@ -255,11 +255,11 @@ impl Compact {
                     return Err(Malformed);
                 }
                 let to = (0..users).map(|_| number(frame)).collect::<Result<_, _>>()?;
-                Compact::Deliver { room: first, payload, to }
+                BinaryItem::Deliver { room: first, payload, to }
             }
             8 => {
                 let why = block(frame)?;
-                Compact::Failed { room: first, why: String::from_utf8_lossy(&why).into_owned() }
+                BinaryItem::Failed { room: first, why: String::from_utf8_lossy(&why).into_owned() }
             }
             _ => return Err(Malformed),
         })

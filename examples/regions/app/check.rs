@@ -9,10 +9,10 @@ use muster_router::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::ledger::{Ledger, Totals};
-use super::node::Counts;
-use super::site::{Site, World};
-use super::wide::Wide;
-use super::{Broken, Failure};
+use super::node::Counters;
+use super::site::{Context, Site};
+use super::wan::Wan;
+use super::{Bug, Failure};
 
 /// The parameters of the scenario.
 #[derive(Clone, Debug)]
@@ -26,9 +26,9 @@ pub(crate) struct Plan {
     pub(crate) members: u64,
     /// One in this many responses between the regions is lost. Zero disables the loss.
     pub(crate) lose_one_in: u64,
-    pub(crate) broken: Broken,
+    pub(crate) bug: Bug,
     /// Whether to print each round.
-    pub(crate) tell: bool,
+    pub(crate) verbose: bool,
 }
 
 impl Default for Plan {
@@ -39,8 +39,8 @@ impl Default for Plan {
             groups: 24,
             members: 8,
             lose_one_in: 20,
-            broken: Broken::Nothing,
-            tell: false,
+            bug: Bug::None,
+            verbose: false,
         }
     }
 }
@@ -54,34 +54,35 @@ pub(crate) struct Report {
     cuts: u64,
     targeted: u64,
     flooded: u64,
-    again: u64,
-    copies: u64,
+    retried: u64,
+    duplicates: u64,
 }
 
 impl Report {
     /// Returns `true` if no delivery was missed or duplicated, and the run exercised cross-region delivery,
     /// targeting, flooding and deduplication.
     pub(crate) fn passed(&self) -> bool {
-        self.totals.missed == 0 && self.totals.duplicated == 0 && self.proves_something()
+        self.totals.missed == 0 && self.totals.duplicated == 0 && self.exercised_all_paths()
     }
 
-    fn proves_something(&self) -> bool {
-        self.totals.abroad > 0 && self.targeted > 0 && self.flooded > 0 && self.copies > 0
+    fn exercised_all_paths(&self) -> bool {
+        self.totals.cross_region > 0 && self.targeted > 0 && self.flooded > 0 && self.duplicates > 0
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { totals, changes, gateways_killed, cuts, targeted, flooded, again, copies } = self;
+        let Self { totals, changes, gateways_killed, cuts, targeted, flooded, retried, duplicates } = self;
         writeln!(
             f,
             "{changes} cluster changes, {gateways_killed} gateways killed, {cuts} links cut and healed"
         )?;
         writeln!(
             f,
-            "between regions: {targeted} targeted, {flooded} flooded, {again} retried, {copies} duplicates dropped"
+            "between regions: {targeted} targeted, {flooded} flooded, {retried} retried, \
+             {duplicates} duplicates dropped"
         )?;
-        let verdict = match (self.passed(), self.proves_something()) {
+        let verdict = match (self.passed(), self.exercised_all_paths()) {
             (true, _) => "check passed",
             (false, true) => "check FAILED",
             (false, false) => "check FAILED (not every path was exercised)",
@@ -91,24 +92,24 @@ impl fmt::Display for Report {
 }
 
 /// Timeout for the broadcasts between two rounds.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
-    let wide = Wide::default();
-    wide.lose_one_answer_in(plan.lose_one_in);
-    let world = World {
+    let wan = Wan::default();
+    wan.lose_one_response_in(plan.lose_one_in);
+    let context = Context {
         ledger: Arc::new(Ledger::default()),
-        wide,
-        counts: Arc::new(Counts::default()),
-        broken: plan.broken,
+        wan,
+        counters: Arc::new(Counters::default()),
+        bug: plan.bug,
         groups: plan.groups,
         members: plan.members,
-        quiet: Arc::default(),
+        stopping: Arc::default(),
     };
     let (eu, us) = (names("eu")?, names("us")?);
     let mut sites = [
-        Site::new(0, "eu", us[..3].to_vec(), world.clone()),
-        Site::new(1, "us", eu[..3].to_vec(), world.clone()),
+        Site::new(0, "eu", us[..3].to_vec(), context.clone()),
+        Site::new(1, "us", eu[..3].to_vec(), context.clone()),
     ];
     for (site, names) in sites.iter_mut().zip([&eu, &us]) {
         for name in &names[..3] {
@@ -117,36 +118,37 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     }
     let (mut changes, mut gateways_killed, mut cuts) = (0, 0, 0);
     for round in 0..plan.rounds {
-        until_sent(&world, plan.between).await?;
+        until_sent(&context, plan.between).await?;
         let [here, there] = &mut sites;
         let (one, other) = (Change::of(round), Change::of(round + 2 + round / 5));
-        if plan.tell {
-            println!("round {round}: eu: {one}, us: {other}; {}", world.ledger.count());
+        if plan.verbose {
+            println!("round {round}: eu: {one}, us: {other}; {}", context.ledger.count());
         }
-        tokio::try_join!(one.make(here, &eu[3]), other.make(there, &us[3]))?;
+        tokio::try_join!(one.apply(here, &eu[3]), other.apply(there, &us[3]))?;
         changes += 2;
         let both = |change| u64::from(one == change) + u64::from(other == change);
         gateways_killed += both(Change::KillGateway);
         cuts += both(Change::Cut);
     }
-    until_sent(&world, plan.between).await?;
-    world.quiet.store(true, Ordering::Relaxed);
+    until_sent(&context, plan.between).await?;
+    context.stopping.store(true, Ordering::Relaxed);
     for site in &mut sites {
-        site.quiet().await;
+        site.join_workload().await;
     }
     // Wait for late deliveries, as a receipt does not wait for a node whose link is suspect.
-    let patience = Instant::now() + Duration::from_secs(if plan.broken == Broken::Nothing { 10 } else { 1 });
-    while world.ledger.count().missed > 0 && Instant::now() < patience {
+    let deadline = Instant::now() + Duration::from_secs(if plan.bug == Bug::None { 10 } else { 1 });
+    while context.ledger.count().missed > 0 && Instant::now() < deadline {
         sleep(Duration::from_millis(20)).await;
     }
-    let totals = world.ledger.count();
+    let totals = context.ledger.count();
     for site in &mut sites {
         site.end().await;
     }
     let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
-    let Counts { targeted, flooded, again, copies } = &*world.counts;
-    let (targeted, flooded, again, copies) = (count(targeted), count(flooded), count(again), count(copies));
-    Ok(Report { totals, changes, gateways_killed, cuts, targeted, flooded, again, copies })
+    let Counters { targeted, flooded, retried, duplicates } = &*context.counters;
+    let (targeted, flooded, retried, duplicates) =
+        (count(targeted), count(flooded), count(retried), count(duplicates));
+    Ok(Report { totals, changes, gateways_killed, cuts, targeted, flooded, retried, duplicates })
 }
 
 fn names(region: &str) -> Result<Vec<NodeId>, Failure> {
@@ -154,13 +156,13 @@ fn names(region: &str) -> Result<Vec<NodeId>, Failure> {
 }
 
 /// Waits until `more` further broadcasts have completed.
-async fn until_sent(world: &World, more: u64) -> Result<(), Failure> {
-    let (wanted, deadline) = (world.ledger.sent() + more, Instant::now() + PATIENCE);
-    while world.ledger.sent() < wanted {
+async fn until_sent(context: &Context, more: u64) -> Result<(), Failure> {
+    let (wanted, deadline) = (context.ledger.sent() + more, Instant::now() + TIMEOUT);
+    while context.ledger.sent() < wanted {
         if Instant::now() > deadline {
             return Err(format!(
-                "{more} broadcasts did not complete within {PATIENCE:?}: {}",
-                world.ledger.count()
+                "{more} broadcasts did not complete within {TIMEOUT:?}: {}",
+                context.ledger.count()
             )
             .into());
         }
@@ -195,7 +197,7 @@ impl Change {
         }
     }
 
-    async fn make(self, site: &mut Site, fourth: &NodeId) -> Result<(), Failure> {
+    async fn apply(self, site: &mut Site, fourth: &NodeId) -> Result<(), Failure> {
         let nodes = site.nodes();
         let gateway = site.gateway();
         let other = nodes.iter().find(|node| Some(*node) != gateway.as_ref()).cloned();

@@ -15,13 +15,13 @@ const NEVER: u64 = u64::MAX;
 #[derive(Default)]
 pub(crate) struct Ledger {
     clock: AtomicU64,
-    casts: Mutex<Vec<Cast>>,
+    broadcasts: Mutex<Vec<Broadcast>>,
     sent: AtomicU64,
     members: Mutex<Vec<Arc<Member>>>,
 }
 
 #[derive(Clone)]
-struct Cast {
+struct Broadcast {
     region: usize,
     group: String,
     began: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Member {
     joined: AtomicU64,
     left: AtomicU64,
     /// Delivery count by broadcast number.
-    got: Mutex<BTreeMap<u64, u32>>,
+    deliveries: Mutex<BTreeMap<u64, u32>>,
 }
 
 impl Ledger {
@@ -45,17 +45,17 @@ impl Ledger {
 
     /// Records the start of a broadcast, and returns the number to send as its payload.
     pub(crate) fn begin(&self, region: usize, group: &str) -> u64 {
-        let mut casts = self.casts.lock();
-        casts.push(Cast { region, group: group.to_owned(), began: self.now(), ended: NEVER });
-        casts.len() as u64 - 1
+        let mut broadcasts = self.broadcasts.lock();
+        broadcasts.push(Broadcast { region, group: group.to_owned(), began: self.now(), ended: NEVER });
+        broadcasts.len() as u64 - 1
     }
 
     /// Records that a broadcast returned `Ok`.
-    pub(crate) fn end(&self, cast: u64) {
-        let mut casts = self.casts.lock();
+    pub(crate) fn end(&self, broadcast: u64) {
+        let mut broadcasts = self.broadcasts.lock();
         let now = self.now();
-        if let Some(cast) = casts.get_mut(cast as usize) {
-            cast.ended = now;
+        if let Some(broadcast) = broadcasts.get_mut(broadcast as usize) {
+            broadcast.ended = now;
             self.sent.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -72,7 +72,7 @@ impl Ledger {
             group: group.to_owned(),
             joined: AtomicU64::new(NEVER),
             left: AtomicU64::new(NEVER),
-            got: Mutex::default(),
+            deliveries: Mutex::default(),
         });
         self.members.lock().push(member.clone());
         member
@@ -88,22 +88,23 @@ impl Ledger {
     }
 
     pub(crate) fn count(&self) -> Totals {
-        let (casts, members) = (self.casts.lock().clone(), self.members.lock().clone());
-        let sent = casts.iter().filter(|cast| cast.ended != NEVER).count() as u64;
+        let (broadcasts, members) = (self.broadcasts.lock().clone(), self.members.lock().clone());
+        let sent = broadcasts.iter().filter(|broadcast| broadcast.ended != NEVER).count() as u64;
         let mut totals = Totals { sent, ..Totals::default() };
         for member in members {
             let joined = member.joined.load(Ordering::SeqCst);
             let left = member.left.load(Ordering::SeqCst);
-            let got = member.got.lock();
-            totals.duplicated += got.values().map(|copies| u64::from(copies - 1)).sum::<u64>();
-            for (number, cast) in (0u64..).zip(&casts) {
-                let due = cast.group == member.group && cast.began > joined && cast.ended < left;
-                if !due || cast.ended == NEVER {
+            let deliveries = member.deliveries.lock();
+            totals.duplicated += deliveries.values().map(|copies| u64::from(copies - 1)).sum::<u64>();
+            for (number, broadcast) in (0u64..).zip(&broadcasts) {
+                let expected =
+                    broadcast.group == member.group && broadcast.began > joined && broadcast.ended < left;
+                if !expected || broadcast.ended == NEVER {
                     continue;
                 }
-                totals.due += 1;
-                totals.abroad += u64::from(cast.region != member.region);
-                totals.missed += u64::from(!got.contains_key(&number));
+                totals.expected += 1;
+                totals.cross_region += u64::from(broadcast.region != member.region);
+                totals.missed += u64::from(!deliveries.contains_key(&number));
             }
         }
         totals
@@ -111,8 +112,8 @@ impl Ledger {
 }
 
 impl Member {
-    pub(crate) fn got(&self, cast: u64) {
-        *self.got.lock().entry(cast).or_default() += 1;
+    pub(crate) fn record_delivery(&self, broadcast: u64) {
+        *self.deliveries.lock().entry(broadcast).or_default() += 1;
     }
 }
 
@@ -120,18 +121,18 @@ impl Member {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) sent: u64,
-    pub(crate) due: u64,
+    pub(crate) expected: u64,
     /// Required deliveries whose origin is in the other region.
-    pub(crate) abroad: u64,
+    pub(crate) cross_region: u64,
     pub(crate) missed: u64,
     pub(crate) duplicated: u64,
 }
 
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { sent, due, abroad, missed, duplicated } = self;
-        let did = due - missed;
-        write!(f, "{sent} sent, {did} of {due} deliveries ({abroad} between regions), ")?;
+        let Self { sent, expected, cross_region, missed, duplicated } = self;
+        let delivered = expected - missed;
+        write!(f, "{sent} sent, {delivered} of {expected} deliveries ({cross_region} between regions), ")?;
         write!(f, "{missed} missed, {duplicated} duplicated")
     }
 }

@@ -1,10 +1,12 @@
 //! A node's three roles in cross-region broadcasts: origin, gateway and remote router.
 //!
 //! ```text
-//!   origin ──GATE──▶ gateway ──Wide──▶ router in the other region ──DOOR──▶ nodes with members ──▶ members
-//!     ▲                 │  ▲               │ if targets(group, tag) returns Flood: to every node
-//!     └──────BACK───────┘  └─── response ──┘
+//!   origin ──GATEWAY_GROUP──▶ gateway ──Wan──▶ remote router ──DELIVERY_GROUP──▶ holders ──▶ members
+//!     ▲                        │  ▲                 │
+//!     └───────ACK_GROUP────────┘  └─── response ────┘
 //! ```
+//!
+//! If `targets(group, tag)` returns `Flood`, the remote router sends to every node instead of the holders.
 //!
 //! Forwarding is at least once: the origin retransmits until the other region acknowledges, so the crash of a
 //! gateway or router loses nothing. Each receiving node deduplicates before it delivers to its members.
@@ -22,30 +24,31 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::hop::{Hop, Seen, WINDOW};
-use super::wide::{Answer, Question, Wide};
-use super::{Broken, Failure};
+use super::envelope::{Deduplicator, Envelope, SEND_WINDOW};
+use super::wan::{Request, Response, Wan};
+use super::{Bug, Failure};
 
-/// Carries hops from an origin to its gateway. Every node joins this group and the next two.
-const GATE: &str = "\0gate";
+/// Carries envelopes from an origin to its gateway. Every node joins this group and the next two.
+const GATEWAY_GROUP: &str = "\0gate";
 /// Carries acknowledgements from a gateway to the origin.
-const BACK: &str = "\0back";
-/// Carries hops from the remote router to the nodes of its region.
-const DOOR: &str = "\0door";
+const ACK_GROUP: &str = "\0back";
+/// Carries envelopes from the remote router to the nodes of its region.
+const DELIVERY_GROUP: &str = "\0door";
 /// The node that the ring assigns to this key is the gateway, so no election is needed.
-const GATEWAY: &str = "\0gateway";
+const GATEWAY_KEY: &str = "\0gateway";
 
 /// Number of that key's ring owners through which an origin rotates its retries.
-const GATEWAYS: usize = 3;
+const GATEWAY_CANDIDATES: usize = 3;
 
-/// Retransmission timeout of an unacknowledged hop.
-const AGAIN: Duration = Duration::from_millis(300);
-/// Capacity of a gateway's queue. Further hops are dropped, and their origins retransmit them.
-const AT_THE_GATE: usize = 4096;
-/// Maximum number of hops that a node processes concurrently, separately as gateway and as remote router.
-const IN_HAND: usize = 256;
-/// Timeout for processing one hop. The origin has retransmitted it by then.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Retransmission timeout of an unacknowledged envelope.
+const RETRANSMIT_AFTER: Duration = Duration::from_millis(300);
+/// Capacity of a gateway's queue. Further envelopes are dropped, and their origins retransmit them.
+const GATEWAY_QUEUE_CAPACITY: usize = 4096;
+/// Maximum number of envelopes that a node processes concurrently, separately as gateway and as remote
+/// router.
+const MAX_IN_FLIGHT: usize = 256;
+/// Timeout for processing one envelope. The origin has retransmitted it by then.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A gateway's cached view of the other region.
 struct Remote {
@@ -64,35 +67,35 @@ impl Remote {
 
 /// The origin's last sequence number, and its broadcasts that the other region has not acknowledged.
 #[derive(Default)]
-struct Open {
+struct SendWindow {
     last: u64,
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
 /// Counters of cross-region traffic.
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct Counters {
     pub(crate) targeted: AtomicU64,
     pub(crate) flooded: AtomicU64,
-    pub(crate) again: AtomicU64,
-    pub(crate) copies: AtomicU64,
+    pub(crate) retried: AtomicU64,
+    pub(crate) duplicates: AtomicU64,
 }
 
 pub(crate) struct Node {
     pub(crate) muster: Muster,
-    wide: Wide,
+    wan: Wan,
     /// Nodes of the other region to try while its view is unknown, or if no node of that view responds.
     seeds: Vec<NodeId>,
     remote: Mutex<Arc<Remote>>,
-    open: Mutex<Open>,
+    window: Mutex<SendWindow>,
     /// Notified when a sequence number is released, which may advance the send window.
-    settled: Notify,
-    seen: Mutex<Seen>,
-    gate: mpsc::Sender<Hop>,
+    window_advanced: Notify,
+    deduplicator: Mutex<Deduplicator>,
+    gateway_queue: mpsc::Sender<Envelope>,
     tasks: Mutex<JoinSet<()>>,
     memberships: Mutex<Vec<Membership>>,
-    counts: Arc<Counts>,
-    broken: Broken,
+    counters: Arc<Counters>,
+    bug: Bug,
 }
 
 // Lifecycle.
@@ -101,37 +104,38 @@ impl Node {
     /// could acknowledge for the whole region while it knows only itself.
     pub(crate) async fn start(
         muster: Muster,
-        wide: Wide,
+        wan: Wan,
         seeds: Vec<NodeId>,
-        counts: Arc<Counts>,
-        broken: Broken,
+        counters: Arc<Counters>,
+        bug: Bug,
     ) -> Result<Arc<Self>, Failure> {
-        let (gate, hops) = mpsc::channel(AT_THE_GATE);
+        let (gateway_queue, envelopes) = mpsc::channel(GATEWAY_QUEUE_CAPACITY);
         let node = Arc::new(Self {
             muster,
-            wide,
+            wan,
             seeds,
             remote: Mutex::new(Arc::new(Remote::of(View::new([])))),
-            open: Mutex::default(),
-            settled: Notify::new(),
-            seen: Mutex::new(Seen::new(broken)),
-            gate,
+            window: Mutex::default(),
+            window_advanced: Notify::new(),
+            deduplicator: Mutex::new(Deduplicator::new(bug)),
+            gateway_queue,
             tasks: Mutex::default(),
             memberships: Mutex::default(),
-            counts,
-            broken,
+            counters,
+            bug,
         });
-        node.hear(GATE, |node, hop| drop(node.gate.try_send(hop))).await?;
-        node.hear(DOOR, |node, hop| node.deliver(hop)).await?;
-        node.hear(BACK, |node, hop| node.answered(&hop)).await?;
+        node.join_internal(GATEWAY_GROUP, |node, envelope| drop(node.gateway_queue.try_send(envelope)))
+            .await?;
+        node.join_internal(DELIVERY_GROUP, |node, envelope| node.deliver(envelope)).await?;
+        node.join_internal(ACK_GROUP, |node, envelope| node.handle_ack(&envelope)).await?;
         node.muster.until_ready(Duration::from_secs(30)).await?;
-        let questions = node.wide.open(node.muster.node());
-        node.spawn(node.clone().serve(questions));
-        node.spawn(node.clone().guard(hops));
+        let requests = node.wan.listen(node.muster.node());
+        node.spawn(node.clone().serve(requests));
+        node.spawn(node.clone().run_gateway(envelopes));
         Ok(node)
     }
 
-    /// Stops forwarding. The origins retransmit the hops that this node was processing.
+    /// Stops forwarding. The origins retransmit the envelopes that this node was processing.
     pub(crate) async fn stop(&self) {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
@@ -144,27 +148,27 @@ impl Node {
         tasks.spawn(task);
     }
 
-    /// Joins an internal group, and calls `act` for each hop that it receives.
-    async fn hear(self: &Arc<Self>, group: &str, act: fn(&Self, Hop)) -> Result<(), Failure> {
+    /// Joins an internal group, and calls `act` for each envelope that it receives.
+    async fn join_internal(self: &Arc<Self>, group: &str, act: fn(&Self, Envelope)) -> Result<(), Failure> {
         let node: Weak<Self> = Arc::downgrade(self);
-        let hear = move |message: &Message| {
-            if let (Some(node), Some(hop)) = (node.upgrade(), Hop::decode(message.payload())) {
-                act(&node, hop);
+        let on_message = move |message: &Message| {
+            if let (Some(node), Some(envelope)) = (node.upgrade(), Envelope::decode(message.payload())) {
+                act(&node, envelope);
             }
         };
-        let membership = self.muster.join_fn(group, hear).await?;
+        let membership = self.muster.join_fn(group, on_message).await?;
         self.memberships.lock().push(membership);
         Ok(())
     }
 }
 
 /// Releases a sequence number on drop, so that a cancelled broadcast does not block the send window.
-struct Ticket<'a>(&'a Node, u64);
+struct WindowGuard<'a>(&'a Node, u64);
 
-impl Drop for Ticket<'_> {
+impl Drop for WindowGuard<'_> {
     fn drop(&mut self) {
-        self.0.open.lock().waiting.remove(&self.1);
-        self.0.settled.notify_waiters();
+        self.0.window.lock().waiting.remove(&self.1);
+        self.0.window_advanced.notify_waiters();
     }
 }
 
@@ -180,116 +184,117 @@ impl Node {
     /// If cancelled, the broadcast may reach only one region.
     pub(crate) async fn broadcast(&self, group: &str, payload: Bytes) -> Result<(), Failure> {
         let here = self.muster.broadcast(group.to_owned(), payload.clone());
-        let (here, ()) = tokio::join!(here, self.abroad(group, payload));
+        let (here, ()) = tokio::join!(here, self.send_remote(group, payload));
         here.map(drop).map_err(Failure::from)
     }
 
-    async fn abroad(&self, group: &str, payload: Bytes) {
-        let (number, oldest, mut answered) = self.number().await;
-        let _ticket = Ticket(self, number);
+    async fn send_remote(&self, group: &str, payload: Bytes) {
+        let (number, low_watermark, mut response_rx) = self.next_sequence().await;
+        let _guard = WindowGuard(self, number);
         let group = Bytes::copy_from_slice(group.as_bytes());
-        let hop = Hop { origin: self.muster.peer().clone(), number, oldest, group, payload };
+        let envelope = Envelope { origin: self.muster.peer().clone(), number, low_watermark, group, payload };
         for attempt in 0.. {
-            let handed_over = async {
-                self.hand_over(&hop, attempt).await;
+            let attempted = async {
+                self.send_to_gateway(&envelope, attempt).await;
                 std::future::pending::<()>().await;
             };
             tokio::select! {
-                _ = &mut answered => return,
-                _ = timeout(AGAIN, handed_over) => {}
+                _ = &mut response_rx => return,
+                _ = timeout(RETRANSMIT_AFTER, attempted) => {}
             }
-            self.counts.again.fetch_add(1, Ordering::Relaxed);
+            self.counters.retried.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Allocates the next sequence number, waiting while the send window is full. Returns it with the low
     /// watermark and a receiver for the acknowledgement.
-    async fn number(&self) -> (u64, u64, oneshot::Receiver<()>) {
+    async fn next_sequence(&self) -> (u64, u64, oneshot::Receiver<()>) {
         loop {
-            let settled = self.settled.notified();
+            let window_advanced = self.window_advanced.notified();
             {
-                let mut open = self.open.lock();
-                let oldest = open.waiting.keys().next().copied().unwrap_or(open.last + 1);
-                if open.last + 1 < oldest + WINDOW {
-                    open.last += 1;
-                    let (answer, answered) = oneshot::channel();
-                    let number = open.last;
-                    open.waiting.insert(number, answer);
-                    return (number, oldest, answered);
+                let mut window = self.window.lock();
+                let low_watermark = window.waiting.keys().next().copied().unwrap_or(window.last + 1);
+                if window.last + 1 < low_watermark + SEND_WINDOW {
+                    window.last += 1;
+                    let (response, response_rx) = oneshot::channel();
+                    let number = window.last;
+                    window.waiting.insert(number, response);
+                    return (number, low_watermark, response_rx);
                 }
             }
-            settled.await;
+            window_advanced.await;
         }
     }
 
-    /// Sends a hop to the current gateway, or to its ring successors on later attempts. Errors are ignored,
-    /// because the retransmission timeout detects all failures.
-    async fn hand_over(&self, hop: &Hop, attempt: usize) {
+    /// Sends an envelope to the current gateway, or to its ring successors on later attempts. Errors are
+    /// ignored, because the retransmission timeout detects all failures.
+    async fn send_to_gateway(&self, envelope: &Envelope, attempt: usize) {
         let ring = self.muster.ring();
-        let gateways = ring.owners(GATEWAY, GATEWAYS);
+        let gateways = ring.owners(GATEWAY_KEY, GATEWAY_CANDIDATES);
         match gateways.get(attempt % gateways.len().max(1)) {
             Some(gateway) if *gateway != self.muster.node() => {
-                let _ = self.muster.send_to_node(gateway.as_str(), GATE, hop.encode()).await;
+                let _ = self.muster.send_to_node(gateway.as_str(), GATEWAY_GROUP, envelope.encode()).await;
             }
-            _ => drop(self.gate.try_send(hop.clone())),
+            _ => drop(self.gateway_queue.try_send(envelope.clone())),
         }
     }
 
-    fn answered(&self, hop: &Hop) {
+    fn handle_ack(&self, envelope: &Envelope) {
         // Ignore acknowledgements for an earlier incarnation, which had its own sequence numbers.
-        if hop.origin == *self.muster.peer() {
-            let answer = self.open.lock().waiting.remove(&hop.number);
-            answer.map(|answer| answer.send(()));
-            self.settled.notify_waiters();
+        if envelope.origin == *self.muster.peer() {
+            let response = self.window.lock().waiting.remove(&envelope.number);
+            response.map(|response| response.send(()));
+            self.window_advanced.notify_waiters();
         }
     }
 }
 
 // The gateway.
 impl Node {
-    async fn guard(self: Arc<Self>, mut hops: mpsc::Receiver<Hop>) {
-        let hands = Arc::new(Semaphore::new(IN_HAND));
-        while let Some(hop) = hops.recv().await {
-            let Ok(hand) = Arc::clone(&hands).acquire_owned().await else { return };
+    async fn run_gateway(self: Arc<Self>, mut envelopes: mpsc::Receiver<Envelope>) {
+        let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
+        while let Some(envelope) = envelopes.recv().await {
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
             let node = Arc::clone(&self);
             self.spawn(async move {
-                let _ = timeout(PATIENCE, node.forward(&hop)).await;
-                drop(hand);
+                let _ = timeout(FORWARD_TIMEOUT, node.forward(&envelope)).await;
+                drop(permit);
             });
         }
     }
 
-    /// Sends a hop to the group's router in the cached remote view, falling back to the other known remote
-    /// nodes, and relays the acknowledgement. If no node responds, the origin times out and retransmits.
-    async fn forward(&self, hop: &Hop) {
+    /// Sends an envelope to the group's router in the cached remote view, falling back to the other known
+    /// remote nodes, and relays the acknowledgement. If no node responds, the origin times out and
+    /// retransmits.
+    async fn forward(&self, envelope: &Envelope) {
         let remote = self.remote.lock().clone();
-        let router = remote.ring.router_for(&hop.group);
-        let mut answer = match router {
-            Some(router) => self.wide.ask(router, hop, remote.hash).await,
+        let router = remote.ring.router_for(&envelope.group);
+        let mut response = match router {
+            Some(router) => self.wan.call(router, envelope, remote.hash).await,
             None => None,
         };
-        if answer.is_none() {
+        if response.is_none() {
             let known = remote.view.peers().map(|peer| &peer.node);
             for other in known.chain(&self.seeds).filter(|other| Some(*other) != router) {
-                answer = self.wide.ask(other, hop, ViewHash::UNSETTLED).await;
-                if answer.is_some() {
+                response = self.wan.call(other, envelope, ViewHash::UNSETTLED).await;
+                if response.is_some() {
                     break;
                 }
             }
         }
-        let Some(Answer { view }) = answer else { return };
-        self.learn(view);
-        if hop.origin == *self.muster.peer() {
-            self.answered(hop);
+        let Some(Response { view }) = response else { return };
+        self.update_remote_view(view);
+        if envelope.origin == *self.muster.peer() {
+            self.handle_ack(envelope);
         } else {
-            let back = Hop { group: Bytes::new(), payload: Bytes::new(), ..hop.clone() };
-            let _ = self.muster.send_to_node(hop.origin.node.as_str(), BACK, back.encode()).await;
+            let back = Envelope { group: Bytes::new(), payload: Bytes::new(), ..envelope.clone() };
+            let _ = self.muster.send_to_node(envelope.origin.node.as_str(), ACK_GROUP, back.encode()).await;
         }
     }
 
-    fn learn(&self, view: View) {
+    fn update_remote_view(&self, view: View) {
         let mut remote = self.remote.lock();
-        let old = self.broken == Broken::TrustsAnOldRing && !remote.view.is_empty();
+        let old = self.bug == Bug::StaleRing && !remote.view.is_empty();
         if remote.view != view && !old {
             *remote = Arc::new(Remote::of(view));
         }
@@ -297,59 +302,60 @@ impl Node {
 
     /// Returns the region's gateway according to this node's ring.
     pub(crate) fn gateway(&self) -> Option<NodeId> {
-        self.muster.ring().router_for(GATEWAY).cloned()
+        self.muster.ring().router_for(GATEWAY_KEY).cloned()
     }
 }
 
 // The remote router.
 impl Node {
-    async fn serve(self: Arc<Self>, mut questions: mpsc::Receiver<Question>) {
-        let hands = Arc::new(Semaphore::new(IN_HAND));
-        while let Some(Question { hop, tag, answer }) = questions.recv().await {
+    async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<Request>) {
+        let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
+        while let Some(Request { envelope, tag, response }) = requests.recv().await {
             // The gateway has timed out, and the origin will retransmit.
-            if answer.is_closed() {
+            if response.is_closed() {
                 continue;
             }
-            let Ok(hand) = Arc::clone(&hands).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
             let node = Arc::clone(&self);
             self.spawn(async move {
-                if let Ok(Some(())) = timeout(PATIENCE, node.enter(&hop, tag)).await {
-                    let _ = answer.send(Answer { view: node.muster.members() });
+                if let Ok(Some(())) = timeout(FORWARD_TIMEOUT, node.distribute(&envelope, tag)).await {
+                    let _ = response.send(Response { view: node.muster.members() });
                 }
-                drop(hand);
+                drop(permit);
             });
         }
     }
 
-    /// Distributes a hop within this region. If this node is `Ready` in the view `tag` and routes the group,
-    /// it sends to the holders only. Otherwise, or if a send fails, it sends to every node.
-    async fn enter(&self, hop: &Hop, tag: ViewHash) -> Option<()> {
-        let targets = match self.broken {
-            Broken::TrustsAnOldRing => Ok(self.muster.occupancy(&hop.group)),
-            _ => self.muster.targets(&hop.group, tag).map(|targets| targets.into_iter().collect()),
+    /// Distributes an envelope within this region. If this node is `Ready` in the view `tag` and routes the
+    /// group, it sends to the holders only. Otherwise, or if a send fails, it sends to every node.
+    async fn distribute(&self, envelope: &Envelope, tag: ViewHash) -> Option<()> {
+        let targets = match self.bug {
+            Bug::StaleRing => Ok(self.muster.occupancy(&envelope.group)),
+            _ => self.muster.targets(&envelope.group, tag).map(|targets| targets.into_iter().collect()),
         };
         if let Ok(targets) = targets {
-            let bytes = hop.encode();
-            let send = |target: &NodeId| self.muster.send_to_node(target.to_string(), DOOR, bytes.clone());
+            let bytes = envelope.encode();
+            let send =
+                |target: &NodeId| self.muster.send_to_node(target.to_string(), DELIVERY_GROUP, bytes.clone());
             let sent = join_all(targets.iter().map(send)).await;
             if sent.iter().all(Result::is_ok) {
-                self.counts.targeted.fetch_add(1, Ordering::Relaxed);
+                self.counters.targeted.fetch_add(1, Ordering::Relaxed);
                 return Some(());
             }
         }
-        self.muster.broadcast(DOOR, hop.encode()).await.ok()?;
-        self.counts.flooded.fetch_add(1, Ordering::Relaxed);
+        self.muster.broadcast(DELIVERY_GROUP, envelope.encode()).await.ok()?;
+        self.counters.flooded.fetch_add(1, Ordering::Relaxed);
         Some(())
     }
 
-    /// Delivers a hop to the local members, unless it is a duplicate.
-    fn deliver(&self, hop: Hop) {
-        if !self.seen.lock().first(&hop) {
-            self.counts.copies.fetch_add(1, Ordering::Relaxed);
-            if self.broken != Broken::ForgetsWhatItHad {
+    /// Delivers an envelope to the local members, unless it is a duplicate.
+    fn deliver(&self, envelope: Envelope) {
+        if !self.deduplicator.lock().insert(&envelope) {
+            self.counters.duplicates.fetch_add(1, Ordering::Relaxed);
+            if self.bug != Bug::NoDeduplication {
                 return;
             }
         }
-        self.muster.broadcast_local(Group::from(hop.group), hop.payload);
+        self.muster.broadcast_local(Group::from(envelope.group), envelope.payload);
     }
 }

@@ -10,13 +10,13 @@ const make = (tag, cls, text) => {
   return node;
 };
 
-const KEEP = 400;          // messages kept per room
-const PATIENCE = 8000;     // ms to wait for the welcome on a new connection
+const MAX_LINES = 400; // messages kept per room
+const CONNECT_TIMEOUT = 8000; // ms to wait for the welcome on a new connection
 
 const me = { user: crypto.randomUUID?.() ?? 'u' + Math.random().toString(36).slice(2), name: '', said: 0 };
 const rooms = new Map();   // name -> { lines, ids, people, unread }
 const outbox = new Map();  // id -> { room, text, at, over }: unacknowledged messages
-let places = [];           // all nodes, { name, port }
+let addresses = [];        // all nodes, { name, port }
 let current = null;        // name of the room that is shown
 let link = null;           // the active connection
 let next = null;           // the connection that will replace it
@@ -34,14 +34,14 @@ function connect(place) {
   const conn = { place, socket: null, waiting: new Map(), joined: new Set(), node: null, alive: true, going: false };
   const secure = location.protocol === 'https:' ? 'wss' : 'ws';
   conn.socket = new WebSocket(`${secure}://${location.hostname}:${place.port}/ws`);
-  conn.timer = setTimeout(() => conn.socket.close(), PATIENCE);
-  conn.socket.onmessage = (frame) => { for (const event of JSON.parse(frame.data)) hear(conn, event); };
+  conn.timer = setTimeout(() => conn.socket.close(), CONNECT_TIMEOUT);
+  conn.socket.onmessage = (frame) => { for (const event of JSON.parse(frame.data)) handleEvent(conn, event); };
   conn.socket.onclose = () => closed(conn);
   next = conn;
   return conn;
 }
 
-function ask(conn, command, done) {
+function request(conn, command, done) {
   const re = counter++;
   if (done) conn.waiting.set(re, done);
   conn.socket.send(JSON.stringify({ ...command, re }));
@@ -56,28 +56,28 @@ function closed(conn) {
   for (const answer of done) answer({ is: 'lost' });
   if (conn === next) next = null;
   if (conn === link) link = null;
-  if (!next && (!link || link.going)) again();
+  if (!next && (!link || link.going)) reconnect();
   show();
 }
 
 // Schedules a connection to the next node, preferring nodes that are up, with exponential backoff.
-function again() {
+function reconnect() {
   tries += 1;
   const up = (place) => (picture?.nodes.find((node) => node.name === place.name)?.state ?? 'up') === 'up';
-  const all = places.length ? places : [home];
-  const from = all.findIndex((place) => place.name === (again.last ?? link?.node));
+  const all = addresses.length ? addresses : [home];
+  const from = all.findIndex((place) => place.name === (reconnect.last ?? link?.node));
   const order = all.map((_, step) => all[(from + 1 + step) % all.length]);
   const place = (tries <= all.length && order.find(up)) || order[0];
-  again.last = place.name;
+  reconnect.last = place.name;
   const wait = tries <= 1 ? 0 : Math.min(2000, 120 * 2 ** Math.floor(tries / all.length));
   setTimeout(() => { if (!next && (!link || link.going)) connect(place); }, wait);
 }
 
 function move(conn) {
   conn.going = true;
-  again.last = conn.node;
+  reconnect.last = conn.node;
   tries = 0;
-  if (!next) again();
+  if (!next) reconnect();
   show();
 }
 
@@ -85,17 +85,17 @@ function move(conn) {
 function welcome(conn, event) {
   clearTimeout(conn.timer);
   conn.node = event.node;
-  places = event.nodes;
+  addresses = event.nodes;
   home.name ??= event.node;
   for (const room of rooms.keys()) joinOver(conn, room);
-  ready(conn);
+  promoteIfReady(conn);
 }
 
 function joinOver(conn, room) {
-  ask(conn, { do: 'join', user: me.user, name: me.name, room }, (answer) => {
+  request(conn, { do: 'join', user: me.user, name: me.name, room }, (answer) => {
     if (answer.is === 'ok') {
       conn.joined.add(room);
-      ready(conn);
+      promoteIfReady(conn);
     } else if (answer.is === 'failed' && conn.alive) {
       // A join can fail while the cluster changes. Retry after a delay.
       setTimeout(() => { if (conn.alive && rooms.has(room)) joinOver(conn, room); }, 400);
@@ -103,24 +103,24 @@ function joinOver(conn, room) {
   });
 }
 
-function ready(conn) {
+function promoteIfReady(conn) {
   if (conn !== next || [...rooms.keys()].some((room) => !conn.joined.has(room))) return;
   const old = link;
   next = null;
   link = conn;
   tries = 0;
-  again.last = null;
-  if (old || ready.before) tell(`Reconnected to ${conn.node}.`, 'good', 2500);
-  ready.before = true;
+  reconnect.last = null;
+  if (old || promoteIfReady.before) notify(`Reconnected to ${conn.node}.`, 'good', 2500);
+  promoteIfReady.before = true;
   watch();
   // Resend unacknowledged messages under their original ids.
   for (const [id, item] of outbox) if (!item.over?.alive) send(id, item);
-  if (old?.alive) leaveOver(old);
+  if (old?.alive) retire(old);
   show();
 }
 
 // Closes the old connection. Its pending messages get 700 ms to be acknowledged, and are then resent.
-function leaveOver(old) {
+function retire(old) {
   const end = () => { old.alive = false; old.socket.close(); for (const [id, item] of outbox) if (item.over === old) send(id, item); };
   const pending = [...outbox.values()].some((item) => item.over === old);
   if (pending) setTimeout(end, 700); else end();
@@ -146,11 +146,11 @@ function send(id, item) {
   const conn = link;
   if (!conn || conn.socket.readyState !== WebSocket.OPEN) return;
   item.over = conn;
-  ask(conn, { do: 'say', user: me.user, name: me.name, room: item.room, id, text: item.text }, (answer) => {
+  request(conn, { do: 'say', user: me.user, name: me.name, room: item.room, id, text: item.text }, (answer) => {
     if (answer.is === 'sent') {
       outbox.delete(id);
       lastReceipt = { ...answer, room: item.room, node: conn.node };
-      settle(item.room, id);
+      markAcknowledged(item.room, id);
       show();
     } else if (answer.is === 'failed' && outbox.has(id)) {
       setTimeout(() => { if (outbox.has(id) && link?.alive) send(id, item); }, 500);
@@ -158,14 +158,14 @@ function send(id, item) {
   });
 }
 
-function settle(room, id) {
+function markAcknowledged(room, id) {
   const line = rooms.get(room)?.lines.find((one) => one.id === id);
   if (!line?.waiting) return;
   line.waiting = false;
   line.element?.classList.remove('waiting');
 }
 
-function hear(conn, event) {
+function handleEvent(conn, event) {
   const done = event.re != null && conn.waiting.get(event.re);
   if (done) {
     conn.waiting.delete(event.re);
@@ -194,7 +194,7 @@ function add(name, said) {
   const room = rooms.get(name);
   if (!room) return;
   if (room.ids.has(said.id)) {
-    if (said.user === me.user) settle(name, said.id);
+    if (said.user === me.user) markAcknowledged(name, said.id);
     return;
   }
   room.ids.add(said.id);
@@ -203,7 +203,7 @@ function add(name, said) {
   let place = room.lines.length;
   while (place > 0 && said.old && room.lines[place - 1].at > said.at) place -= 1;
   room.lines.splice(place, 0, said);
-  if (room.lines.length > KEEP) {
+  if (room.lines.length > MAX_LINES) {
     const gone = room.lines.shift();
     gone.element?.remove();
   }
@@ -224,24 +224,24 @@ function enterRoom(name) {
     rooms.set(name, { lines: [], ids: new Set(), people: [], unread: 0 });
     for (const conn of [link, next]) if (conn?.alive && conn.node) joinOver(conn, name);
   }
-  look(name);
+  selectRoom(name);
 }
 
 function leaveRoom(name) {
   rooms.delete(name);
   for (const conn of [link, next]) {
-    if (conn?.alive && conn.node) ask(conn, { do: 'leave', user: me.user, room: name });
+    if (conn?.alive && conn.node) request(conn, { do: 'leave', user: me.user, room: name });
     conn?.joined.delete(name);
   }
-  if (next) ready(next);
-  if (current === name) look([...rooms.keys()][0] ?? null);
+  if (next) promoteIfReady(next);
+  if (current === name) selectRoom([...rooms.keys()][0] ?? null);
   show();
 }
 
-function look(name) {
+function selectRoom(name) {
   current = name;
   if (name) rooms.get(name).unread = 0;
-  close();
+  closeDrawers();
   watch();
   show();
   showLog();
@@ -255,7 +255,7 @@ function hue(text) {
   return sum;
 }
 
-function face(user, name) {
+function avatar(user, name) {
   const node = make('span', 'face', [...name.trim()][0]?.toUpperCase() ?? '?');
   node.style.setProperty('--hue', hue(user));
   node.setAttribute('aria-hidden', 'true');
@@ -279,7 +279,7 @@ function appendLine(before, said) {
   if (said.origin) from.append(make('span', 'tag', `via ${said.origin}`));
   const body = make('p', 'body', said.text);
   body.dir = 'auto';
-  line.append(face(said.user, said.name || '?'), from, body);
+  line.append(avatar(said.user, said.name || '?'), from, body);
   log.append(line);
   $('empty').hidden = true;
   if (low || said.mine) log.scrollTop = log.scrollHeight;
@@ -313,7 +313,7 @@ function showRooms() {
       count.setAttribute('aria-label', `${room.unread} unread`);
       go.append(count);
     }
-    go.onclick = () => look(name);
+    go.onclick = () => selectRoom(name);
     const leave = make('button', 'leave', '×');
     leave.type = 'button';
     leave.setAttribute('aria-label', `Leave ${name}`);
@@ -353,12 +353,12 @@ function showPeople() {
     const name = make('span', 'who', (person.name || 'anonymous') + (person.user === me.user ? ' (you)' : ''));
     name.dir = 'auto';
     name.title = person.name;
-    row.append(face(person.user, person.name || '?'), name, make('span', 'tag', person.node));
+    row.append(avatar(person.user, person.name || '?'), name, make('span', 'tag', person.node));
     return row;
   }));
 }
 
-const MOOD = { Ready: 'good', Converging: 'warn', Rebalancing: 'warn' };
+const STATUS_CLASS = { Ready: 'good', Converging: 'warn', Rebalancing: 'warn' };
 
 function chip(text, kind) { return make('span', kind ? `pill ${kind}` : 'pill', text); }
 
@@ -399,7 +399,7 @@ function nodeCard(node, alone) {
   const head = make('div', 'node-head');
   head.append(make('b', '', node.name));
   const status = node.state === 'up' ? node.status : node.state;
-  head.append(chip(status, node.state === 'up' ? MOOD[node.status] ?? 'warn' : node.state === 'down' ? 'bad' : 'warn'));
+  head.append(chip(status, node.state === 'up' ? STATUS_CLASS[node.status] ?? 'warn' : node.state === 'down' ? 'bad' : 'warn'));
   if (here) head.append(chip('you'));
   head.append(make('span', 'grow'));
   if (node.state === 'up') {
@@ -440,7 +440,7 @@ function manage(label, node, command) {
   if (!link) return;
   const began = performance.now();
   $('manage-note').textContent = `${label} ${node} …`;
-  ask(link, command, (answer) => {
+  request(link, command, (answer) => {
     const took = Math.round(performance.now() - began);
     $('manage-note').textContent =
       answer.is === 'failed' ? `${label} ${node}: ${answer.why}`
@@ -448,7 +448,7 @@ function manage(label, node, command) {
   });
 }
 
-function tell(text, kind, time) {
+function notify(text, kind, time) {
   clearTimeout(note?.timer);
   note = { text, kind, timer: time ? setTimeout(() => { note = null; showBanner(); }, time) : 0 };
   showBanner();
@@ -489,7 +489,7 @@ function show() {
 
 const drawers = { 'open-rooms': 'rooms', 'open-people': 'people', 'open-cluster': 'cluster' };
 
-function close() {
+function closeDrawers() {
   for (const [button, pane] of Object.entries(drawers)) {
     $(pane).classList.remove('open');
     $(button).setAttribute('aria-expanded', 'false');
@@ -499,26 +499,26 @@ function close() {
 
 for (const [button, pane] of Object.entries(drawers)) {
   $(button).onclick = () => {
-    close();
+    closeDrawers();
     $(pane).classList.add('open');
     $(button).setAttribute('aria-expanded', 'true');
     $('shade').hidden = false;
     $(pane).querySelector('.close').focus();
   };
-  $(pane).querySelector('.close').onclick = () => { close(); $(button).focus(); };
+  $(pane).querySelector('.close').onclick = () => { closeDrawers(); $(button).focus(); };
 }
-$('shade').onclick = close;
-document.addEventListener('keydown', (event) => { if (event.key === 'Escape') close(); });
+$('shade').onclick = closeDrawers;
+document.addEventListener('keydown', (event) => { if (event.key === 'Escape') closeDrawers(); });
 
 $('enter').onsubmit = (event) => {
   event.preventDefault();
   me.name = $('name').value.trim();
-  if (!me.name || !$('first').value.trim()) { $('door-note').textContent = 'Enter a name and a room.'; return; }
+  if (!me.name || !$('first').value.trim()) { $('login-note').textContent = 'Enter a name and a room.'; return; }
   try { localStorage.setItem('name', me.name); } catch { /* storage may be disabled */ }
-  $('door').hidden = true;
+  $('login').hidden = true;
   $('app').hidden = false;
   for (const room of $('first').value.split(',')) enterRoom(room);
-  look([...rooms.keys()][0] ?? null);
+  selectRoom([...rooms.keys()][0] ?? null);
   connect(home);
   show();
   $('text').focus();
@@ -531,7 +531,7 @@ $('add-room').onsubmit = (event) => {
   $('text').focus();
 };
 
-function grow() {
+function resizeInput() {
   const text = $('text');
   text.style.height = 'auto';
   text.style.height = `${Math.min(160, text.scrollHeight + 2)}px`;
@@ -543,9 +543,9 @@ $('say').onsubmit = (event) => {
   if (!text || !current) return;
   say(text);
   $('text').value = '';
-  grow();
+  resizeInput();
 };
-$('text').oninput = grow;
+$('text').oninput = resizeInput;
 $('text').onkeydown = (event) => {
   if (event.key === 'Enter' && !event.shiftKey && !event.isComposing) { event.preventDefault(); $('say').requestSubmit(); }
 };

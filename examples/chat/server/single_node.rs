@@ -4,15 +4,15 @@ use std::io::Write;
 use std::sync::Arc;
 
 use super::Failure;
-use super::cluster::{Cluster, Net, Node, Ports, Status};
-use super::tcp::{Mesh, Trust};
+use super::cluster::{Backend, Cluster, Node, Ports, Status};
+use super::tcp::{Credentials, Mesh};
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct NodeOptions {
     pub(crate) id: String,
     pub(crate) listen: String,
     pub(crate) seeds: Vec<String>,
-    pub(crate) trust: Trust,
+    pub(crate) credentials: Credentials,
     /// Set when the check is the parent. The node then reports its state on standard output, and stops when
     /// standard input closes.
     pub(crate) managed: bool,
@@ -21,26 +21,31 @@ pub(crate) struct NodeOptions {
 /// Runs until Ctrl-C or SIGTERM (if managed, until standard input closes), then stops gracefully.
 pub(crate) async fn run(options: &NodeOptions, ports: Ports) -> Result<(), Failure> {
     let name: Arc<str> = options.id.as_str().into();
-    let mesh = Mesh::one(name.clone(), options.listen.clone(), options.seeds.clone(), options.trust.clone());
-    let cluster = Cluster::start_on(Net::Tcp(mesh), vec![name], ports).await?;
+    let mesh = Mesh::single(
+        name.clone(),
+        options.listen.clone(),
+        options.seeds.clone(),
+        options.credentials.clone(),
+    );
+    let cluster = Cluster::start_on(Backend::Tcp(mesh), vec![name], ports).await?;
     let node = cluster.first().ok_or("the node did not start")?;
     if options.managed {
         tokio::select! {
-            () = tell(&node) => {}
-            () = input_ends() => {}
+            () = report_state(&node) => {}
+            () = until_stdin_closes() => {}
         }
     } else {
         for (name, address) in cluster.addresses() {
             println!("{name} listens on {} and serves http://{address}/ (Ctrl-C to stop).", options.listen);
         }
-        end_signal().await?;
+        shutdown_signal().await?;
     }
-    cluster.stop_orderly(&node).await;
+    cluster.stop_gracefully(&node).await;
     Ok(())
 }
 
 /// Prints `state ready N` or `state busy N` at every state change, where `N` is the size of the view.
-async fn tell(node: &Node) {
+async fn report_state(node: &Node) {
     let mut changes = node.muster.changes();
     loop {
         let line = {
@@ -56,7 +61,7 @@ async fn tell(node: &Node) {
     }
 }
 
-async fn input_ends() {
+async fn until_stdin_closes() {
     let (ended, end) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || {
         // A read error counts as the end of input.
@@ -66,7 +71,7 @@ async fn input_ends() {
     let _end = end.await;
 }
 
-async fn end_signal() -> Result<(), Failure> {
+async fn shutdown_signal() -> Result<(), Failure> {
     #[cfg(unix)]
     {
         use tokio::signal::unix::{SignalKind, signal};

@@ -22,7 +22,7 @@ use crate::server::wire::Command;
 use crate::server::{Failure, spawn};
 
 /// A trace event for a gateway to perform.
-enum Act {
+enum Action {
     Join { user: Arc<str>, room: Arc<str> },
     Leave { user: Arc<str>, room: Arc<str> },
     Say { user: Arc<str>, room: Arc<str>, text: String },
@@ -50,38 +50,38 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, file: &Path, speed: f64) -> Resu
     }
     steps.sort_by_key(|(step, ..)| step.minute);
     let began = Instant::now();
-    for (count, (step, room, people)) in steps.into_iter().enumerate() {
+    for (count, (step, room, trace_room)) in steps.into_iter().enumerate() {
         let due = began + Duration::from_secs_f64(f64::from(step.minute) / speed);
         tokio::time::sleep_until(due).await;
         if count % 200 == 0 {
             // A minute can contain thousands of joins. Pause so that the nodes keep up.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        let user: Arc<str> = people.users[step.user].as_str().into();
+        let user: Arc<str> = trace_room.users[step.user].as_str().into();
         let node = node_of(&user, gateways.len());
-        let act = match step.kind {
-            Kind::Join => Act::Join { user, room },
-            Kind::Leave => Act::Leave { user, room },
-            Kind::Say => Act::Say { user, room, text: words(count, step.bytes) },
+        let action = match step.kind {
+            Kind::Join => Action::Join { user, room },
+            Kind::Leave => Action::Leave { user, room },
+            Kind::Say => Action::Say { user, room, text: filler_text(count, step.bytes) },
         };
-        gateways[node].send(act).map_err(|_| "a gateway stopped unexpectedly")?;
+        gateways[node].send(action).map_err(|_| "a gateway stopped unexpectedly")?;
     }
     Ok(())
 }
 
 /// Generates filler text of at least `bytes` bytes, because the trace records only message sizes.
-fn words(seed: usize, bytes: usize) -> String {
+fn filler_text(seed: usize, bytes: usize) -> String {
     const WORDS: [&str; 16] = [
         "has", "anyone", "tried", "the", "new", "kernel", "with", "this", "driver", "it", "works", "here",
         "after", "a", "clean", "install",
     ];
-    let mut below = super::seeded(seed as u64);
+    let mut random_below = super::seeded(seed as u64);
     let mut text = String::new();
     while text.len() < bytes.max(1) {
         if !text.is_empty() {
             text.push(' ');
         }
-        text.push_str(WORDS[below(WORDS.len())]);
+        text.push_str(WORDS[random_below(WORDS.len())]);
     }
     text
 }
@@ -90,33 +90,34 @@ struct Gateway {
     home: usize,
     addresses: Vec<SocketAddr>,
     /// The (user, room) pairs to rejoin after a reconnect.
-    seats: HashSet<(Arc<str>, Arc<str>)>,
+    memberships: HashSet<(Arc<str>, Arc<str>)>,
     /// Encoded `Say` commands without a receipt, by request id (`re`).
-    open: BTreeMap<u64, String>,
+    unacknowledged: BTreeMap<u64, String>,
     next: u64,
 }
 
 #[derive(Deserialize)]
-struct Answer<'a> {
+struct Response<'a> {
     is: &'a str,
     re: Option<u64>,
 }
 
 impl Gateway {
-    fn start(home: usize, addresses: Vec<SocketAddr>) -> mpsc::UnboundedSender<Act> {
-        let (sender, acts) = mpsc::unbounded_channel();
-        let gateway = Self { home, addresses, seats: HashSet::new(), open: BTreeMap::new(), next: 1 };
-        spawn(gateway.run(acts));
+    fn start(home: usize, addresses: Vec<SocketAddr>) -> mpsc::UnboundedSender<Action> {
+        let (sender, actions) = mpsc::unbounded_channel();
+        let gateway =
+            Self { home, addresses, memberships: HashSet::new(), unacknowledged: BTreeMap::new(), next: 1 };
+        spawn(gateway.run(actions));
         sender
     }
 
-    async fn run(mut self, mut acts: mpsc::UnboundedReceiver<Act>) {
+    async fn run(mut self, mut actions: mpsc::UnboundedReceiver<Action>) {
         let mut at = self.home;
         loop {
             match client::connect(self.addresses[at]).await {
                 Ok((sink, stream)) => {
                     // However the connection ends, the next one restores the memberships and resends.
-                    let _ended = self.serve(sink, stream, &mut acts).await;
+                    let _ended = self.serve(sink, stream, &mut actions).await;
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
@@ -129,20 +130,20 @@ impl Gateway {
         &mut self,
         mut sink: Sink,
         mut stream: Stream,
-        acts: &mut mpsc::UnboundedReceiver<Act>,
+        actions: &mut mpsc::UnboundedReceiver<Action>,
     ) -> Result<(), Failure> {
-        for (user, room) in self.seats.clone() {
+        for (user, room) in self.memberships.clone() {
             let command = self.join(user, room);
             self.send(&mut sink, &command).await?;
         }
-        for text in self.open.values() {
+        for text in self.unacknowledged.values() {
             client::send(&mut sink, text.clone()).await?;
         }
         loop {
             tokio::select! {
                 frame = stream.next() => match frame {
                     Some(Ok(Frame::Text(text))) => {
-                        if self.hear(&text) {
+                        if self.handle_frame(&text) {
                             return client::send(&mut sink, Frame::Close(None)).await;
                         }
                     }
@@ -150,26 +151,26 @@ impl Gateway {
                     Some(Ok(_)) => {}
                 },
                 // After the trace ends, its users stay in their rooms.
-                Some(act) = acts.recv() => self.act(&mut sink, act).await?,
+                Some(action) = actions.recv() => self.perform(&mut sink, action).await?,
             }
         }
     }
 
-    async fn act(&mut self, sink: &mut Sink, act: Act) -> Result<(), Failure> {
-        let command = match act {
-            Act::Join { user, room } => {
-                self.seats.insert((user.clone(), room.clone()));
+    async fn perform(&mut self, sink: &mut Sink, action: Action) -> Result<(), Failure> {
+        let command = match action {
+            Action::Join { user, room } => {
+                self.memberships.insert((user.clone(), room.clone()));
                 self.join(user, room)
             }
-            Act::Leave { user, room } => {
-                self.seats.remove(&(user.clone(), room.clone()));
-                Command::Leave { re: self.number(), user, room }
+            Action::Leave { user, room } => {
+                self.memberships.remove(&(user.clone(), room.clone()));
+                Command::Leave { re: self.next_request_id(), user, room }
             }
-            Act::Say { user, room, text } => {
-                let re = self.number();
+            Action::Say { user, room, text } => {
+                let re = self.next_request_id();
                 let id = format!("{}-{re}", self.home).into();
                 let command = Command::Say { re, name: user.clone(), user, room, id, text };
-                self.open.insert(re, serde_json::to_string(&command)?);
+                self.unacknowledged.insert(re, serde_json::to_string(&command)?);
                 command
             }
         };
@@ -181,22 +182,24 @@ impl Gateway {
     }
 
     fn join(&mut self, user: Arc<str>, room: Arc<str>) -> Command {
-        Command::Join { re: self.number(), name: user.clone(), user, room, quiet: false }
+        Command::Join { re: self.next_request_id(), name: user.clone(), user, room, quiet: false }
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_request_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
     /// Processes the receipts in a frame. Returns `true` if the node announced that it is stopping.
-    fn hear(&mut self, text: &str) -> bool {
-        let Ok(answers) = serde_json::from_slice::<Vec<Answer<'_>>>(text.as_bytes()) else { return false };
-        for answer in &answers {
-            if let ("sent", Some(re)) = (answer.is, answer.re) {
-                self.open.remove(&re);
+    fn handle_frame(&mut self, text: &str) -> bool {
+        let Ok(responses) = serde_json::from_slice::<Vec<Response<'_>>>(text.as_bytes()) else {
+            return false;
+        };
+        for response in &responses {
+            if let ("sent", Some(re)) = (response.is, response.re) {
+                self.unacknowledged.remove(&re);
             }
         }
-        answers.iter().any(|answer| answer.is == "going")
+        responses.iter().any(|response| response.is == "going")
     }
 }

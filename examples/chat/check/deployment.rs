@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 #[cfg(feature = "tcp")]
-use super::fleet::Fleet;
+use super::process_cluster::ProcessCluster;
 use crate::server::Failure;
 use crate::server::cluster::{Cluster, Ports, Stop};
 
 /// Where the nodes run, and which transport connects them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Placement {
     /// In this process, on a memory network.
     #[default]
     Memory,
@@ -27,77 +27,79 @@ pub(crate) enum Place {
 }
 
 /// The running cluster.
-pub(crate) enum Stage {
-    Here(Arc<Cluster>),
+pub(crate) enum Deployment {
+    InProcess(Arc<Cluster>),
     #[cfg(feature = "tcp")]
-    Apart {
-        fleet: Fleet,
+    Processes {
+        cluster: ProcessCluster,
         kill: bool,
     },
 }
 
-impl Stage {
-    pub(crate) async fn start(place: Place, nodes: usize) -> Result<Self, Failure> {
-        Ok(match place {
-            Place::Memory => Self::Here(Cluster::start(nodes, Ports::Any).await?),
+impl Deployment {
+    pub(crate) async fn start(placement: Placement, nodes: usize) -> Result<Self, Failure> {
+        Ok(match placement {
+            Placement::Memory => Self::InProcess(Cluster::start(nodes, Ports::Any).await?),
             #[cfg(feature = "tcp")]
-            Place::Tcp => Self::Here(Cluster::start_tcp(nodes, Ports::Any).await?),
+            Placement::Tcp => Self::InProcess(Cluster::start_tcp(nodes, Ports::Any).await?),
             #[cfg(feature = "nats")]
-            Place::Nats { url } => Self::Here(Cluster::start_nats(nodes, Ports::Any, url).await?),
+            Placement::Nats { url } => Self::InProcess(Cluster::start_nats(nodes, Ports::Any, url).await?),
             #[cfg(feature = "tcp")]
-            Place::Processes { kill } => Self::Apart { fleet: Fleet::start(nodes).await?, kill },
+            Placement::Processes { kill } => {
+                Self::Processes { cluster: ProcessCluster::start(nodes).await?, kill }
+            }
         })
     }
 
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let named = match self {
-            Self::Here(cluster) => cluster.addresses(),
+            Self::InProcess(cluster) => cluster.addresses(),
             #[cfg(feature = "tcp")]
-            Self::Apart { fleet, .. } => fleet.addresses(),
+            Self::Processes { cluster, .. } => cluster.addresses(),
         };
         named.into_iter().map(|(_, address)| address).collect()
     }
 
     pub(crate) async fn start_node(&self, name: &str) -> Result<(), Failure> {
         match self {
-            Self::Here(cluster) => cluster.start_node(name).await,
+            Self::InProcess(cluster) => cluster.start_node(name).await,
             #[cfg(feature = "tcp")]
-            Self::Apart { fleet, .. } => fleet.start_node(name).await,
+            Self::Processes { cluster, .. } => cluster.start_node(name).await,
         }
     }
 
     pub(crate) async fn stop_node(&self, name: &str, stop: Stop) -> Result<(), Failure> {
         match self {
-            Self::Here(cluster) => cluster.stop_node(name, stop).await,
+            Self::InProcess(cluster) => cluster.stop_node(name, stop).await,
             #[cfg(feature = "tcp")]
-            Self::Apart { fleet, kill: true } => fleet.stop_node(name, stop).await,
+            Self::Processes { cluster, kill: true } => cluster.stop_node(name, stop).await,
             #[cfg(feature = "tcp")]
-            Self::Apart { fleet, kill: false } => fleet.stop_node(name, Stop::Orderly).await,
+            Self::Processes { cluster, kill: false } => cluster.stop_node(name, Stop::Graceful).await,
         }
     }
 
     /// Restarts the NATS server if the chat started it. Does nothing for other transports.
     pub(crate) async fn restart_network(&self) -> Result<(), Failure> {
         match self {
-            Self::Here(cluster) => cluster.restart_network().await,
+            Self::InProcess(cluster) => cluster.restart_network().await,
             #[cfg(feature = "tcp")]
-            Self::Apart { .. } => Ok(()),
+            Self::Processes { .. } => Ok(()),
         }
     }
 
     pub(crate) async fn until_all_ready(&self) -> Result<(), Failure> {
         match self {
-            Self::Here(cluster) => cluster.until_all_ready().await,
+            Self::InProcess(cluster) => cluster.until_all_ready().await,
             #[cfg(feature = "tcp")]
-            Self::Apart { fleet, .. } => fleet.until_all_ready().await,
+            Self::Processes { cluster, .. } => cluster.until_all_ready().await,
         }
     }
 
     pub(crate) async fn shutdown(&self) {
         match self {
-            Self::Here(cluster) => cluster.shutdown().await,
+            Self::InProcess(cluster) => cluster.shutdown().await,
             #[cfg(feature = "tcp")]
-            Self::Apart { fleet, .. } => fleet.shutdown().await,
+            Self::Processes { cluster, .. } => cluster.shutdown().await,
         }
     }
 }
