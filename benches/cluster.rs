@@ -1,7 +1,9 @@
-//! Real processes over TCP on loopback, each figure beside its floor of the same run. This program is the conductor;
-//! started again with `MUSTER_BENCH_CHILD` it is a node, or the bare end of a floor.
+//! Benchmarks of real processes over loopback TCP, each paired with a baseline from the same run.
 //!
-//! `cargo bench --features tcp --bench cluster -- latency` runs the rows of one name.
+//! This program is the controller. It starts itself again with `MUSTER_BENCH_CHILD` set, and that child runs
+//! a node or the remote end of a baseline.
+//!
+//! `cargo bench --features tcp --bench cluster -- latency` runs only the cases whose name contains `latency`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, reason = "a bench")]
 
 mod support;
@@ -17,13 +19,13 @@ fn main() {
     again_with_tcp();
 }
 
-/// So that a plain `cargo bench` prints the whole table.
+/// Reruns this benchmark with the `tcp` feature, so that a plain `cargo bench` prints the whole table.
 #[cfg(not(feature = "tcp"))]
 fn again_with_tcp() {
     let mut cargo = std::process::Command::new(env!("CARGO"));
     cargo.args(["bench", "--features", "tcp", "--bench", "cluster", "--"]);
     cargo.args(std::env::args().skip(1).filter(|arg| arg != "--bench"));
     cargo.env(support::report::RUN, support::report::run()).current_dir(env!("CARGO_MANIFEST_DIR"));
-    let ended = cargo.status().expect("cargo runs");
+    let ended = cargo.status().expect("failed to run cargo");
     std::process::exit(ended.code().unwrap_or(1));
 }

@@ -29,7 +29,7 @@ use support::Round;
 use support::report::{Report, Row, Target, Unit};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Turns of ours and the floor in one sample.
+/// How often a round alternates between the library and the baseline.
 const TURNS: u64 = 4;
 /// Rounds per row. The report shows their median.
 const ROUNDS: usize = 30;
@@ -40,7 +40,7 @@ struct Bench {
     report: Report,
 }
 
-/// What a row shows: the time of one, or how many in a second.
+/// Whether a row shows the time per operation or the operations per second.
 #[derive(Clone, Copy)]
 enum As {
     Time,
@@ -48,8 +48,9 @@ enum As {
 }
 
 impl Bench {
-    /// Both take a number of iterations, of `each` units, and say how long they took.
-    #[allow(clippy::too_many_arguments, reason = "a row")]
+    /// Measures and reports one row, unless the filter excludes `name`. `ours` and `floor` run a given number
+    /// of iterations and return the time taken. One iteration performs `each` operations.
+    #[allow(clippy::too_many_arguments, reason = "the arguments describe one row")]
     fn pair(
         &mut self,
         (name, what): (&str, &str),
@@ -103,8 +104,8 @@ fn calibrate(round_time: Duration, mut round: impl FnMut(u64) -> Round) -> u64 {
     }
 }
 
-/// How long so many calls keep this thread's processor busy, which leaves out what other processes take of it; each is
-/// given its number.
+/// Returns the thread's CPU time for `iterations` calls, which excludes time lost to other processes. Each
+/// call receives its index.
 fn timed<R>(iterations: u64, mut call: impl FnMut(usize) -> R) -> Duration {
     let start = ThreadTime::now();
     for at in 0..iterations {
@@ -113,7 +114,7 @@ fn timed<R>(iterations: u64, mut call: impl FnMut(usize) -> R) -> Duration {
     start.elapsed()
 }
 
-/// A thousand and some names, so that more than one line of a cache is used, and all of them fit into it.
+/// The number of distinct groups: enough to span many cache lines, and few enough to stay in the CPU cache.
 const NAMES: usize = 1024;
 
 fn router(bench: &mut Bench) {
@@ -127,11 +128,11 @@ fn router(bench: &mut Bench) {
     ring.batch_add((0..100).flat_map(|node| (0..128).map(move |vnode| (node, vnode))).collect());
     assert!(matches!(nodes[0].router(&groups[0]), Route::Router(_)));
     bench.pair(
-        ("router", "`router(group)`, 100 nodes x 128 vnodes"),
+        ("router", "`router(group)`, 100 nodes with 128 tokens each"),
         (As::Time, Target::AtMost(60e-9)),
         1.0,
         |count| timed(count, |at| nodes[0].router(&groups[at % NAMES])),
-        "`HashRing::get` of 12,800 entries with the same hash",
+        "`HashRing::get`, 12,800 entries, same hash",
         |count| timed(count, |at| ring.get(&groups[at % NAMES].as_bytes()).copied()),
     );
 }
@@ -160,7 +161,7 @@ fn targets(bench: &mut Bench) {
         (As::Time, Target::AtMost(250e-9)),
         1.0,
         |count| timed(count, |at| nodes[0].targets(&groups[at % groups.len()], sender)),
-        "one read of a `DashMap` with as many rows",
+        "one `DashMap` read, as many rows",
         |count| timed(count, |at| held.get(groups[at % groups.len()].as_bytes()).map(|row| row.len())),
     );
     drop(members);
@@ -176,7 +177,7 @@ fn local_members(bench: &mut Bench) {
         (0..1000).map(|_| runtime.block_on(nodes[0].join_fn("hall", |_| ())).unwrap()).collect();
     let bare: Vec<Arc<MemberId>> = members.iter().map(|m| Arc::new(m.id().clone())).collect();
     bench.pair(
-        ("local_members", "`local_members(group)`, visit 1000: each"),
+        ("local_members", "`local_members(group)`, per member of 1,000"),
         (As::Time, Target::AtMost(10e-9)),
         1000.0,
         |count| {
@@ -190,8 +191,8 @@ fn local_members(bench: &mut Bench) {
     );
 }
 
-/// Joins and leaves in one time, in rows of as many as there are groups: each joins a group of its own, and all leave
-/// again.
+/// Reports one row for joins and one for leaves. Each batch joins every entry of `groups` and then leaves
+/// them all. The node must already hold the groups, so that a join completes without waiting.
 fn joins_and_leaves(
     bench: &mut Bench,
     node: &Muster,
@@ -201,11 +202,11 @@ fn joins_and_leaves(
 ) {
     let join = |group: &Group| {
         let joined = node.join_fn(group.clone(), |_| ()).now_or_never();
-        joined.expect("a held group is joined at once").unwrap()
+        joined.expect("the join of a held group had to wait").unwrap()
     };
     let map: Mutex<HashMap<u64, u64>> = Mutex::new((0..groups.len() as u64).map(|at| (at, at)).collect());
     let added = |at: usize| (groups.len() + at) as u64;
-    // what is timed of each row: all joins, or all leaves
+    // `which` selects the timed half of each batch: 0 for the joins, 1 for the leaves.
     let in_rows = |count: u64, of: &dyn Fn(usize) -> [Duration; 2], which: usize| {
         let (mut left, mut time) = (count as usize, Duration::ZERO);
         while left > 0 {
@@ -234,7 +235,7 @@ fn joins_and_leaves(
         }
         [joined.duration_since(start), joined.elapsed()]
     };
-    let floors = ["a free mutex and an insert into its map", "a free mutex and a removal from its map"];
+    let floors = ["an uncontended mutex and a map insert", "an uncontended mutex and a map removal"];
     for (which, (row, against)) in rows.into_iter().zip(floors).enumerate() {
         if support::wanted(row.0) {
             bench.pair(
@@ -249,7 +250,7 @@ fn joins_and_leaves(
     }
 }
 
-/// How many join before they leave again.
+/// The number of joins before the members leave again.
 const ROW: usize = 1000;
 
 fn join_and_leave(bench: &mut Bench) {
@@ -261,12 +262,12 @@ fn join_and_leave(bench: &mut Bench) {
     let groups = names(ROW);
     let join = |group: &Group| runtime.block_on(node.join_fn(group.clone(), |_| ())).unwrap();
     let held: Vec<_> = groups.iter().map(join).collect();
-    let rows = [("join_held", "join of a held group, one thread"), ("leave", "leave, one thread")];
+    let rows = [("join_held", "joins of a held group, one thread"), ("leave", "leaves, one thread")];
     joins_and_leaves(bench, &node, &groups, rows, 2e6);
     drop(held);
 }
 
-/// Broadcasts in runs that fit into the mailboxes; emptying them is not timed.
+/// Broadcasts per batch. A batch fits into the mailboxes, which are drained untimed between batches.
 const RUN: u64 = 64;
 
 fn in_runs(count: u64, mut run: impl FnMut(u64) -> Duration) -> Duration {
@@ -281,15 +282,15 @@ fn in_runs(count: u64, mut run: impl FnMut(u64) -> Duration) -> Duration {
 fn emptied(receivers: &mut [mpsc::Receiver<Message>], expected: u64) {
     for receiver in receivers {
         for _ in 0..expected {
-            receiver.try_recv().expect("delivered");
+            receiver.try_recv().expect("a message was not delivered");
         }
     }
 }
 
 const HALL: &str = "hall";
-const BARE_LOOP: &str = "the same loop over bare `tokio::sync::mpsc` senders";
+const BARE_LOOP: &str = "a loop over plain `mpsc` senders";
 
-/// A message to each of so many channels.
+/// Returns the fan-out baseline, which sends each message to `members` plain channels.
 fn bare_loop(node: &Muster, members: usize) -> impl FnMut(u64) -> Duration + use<> {
     let (payload, id) = (payload(), BroadcastId::new(node.peer().clone(), 0));
     let (senders, mut receivers) = bare_senders(members);
@@ -305,13 +306,13 @@ fn bare_loop(node: &Muster, members: usize) -> impl FnMut(u64) -> Duration + use
     }
 }
 
-/// A broadcast to as many mailboxes.
+/// Times `count` local broadcasts to the mailboxes.
 fn mailbox_loop(node: &Muster, inboxes: &mut [Subscription], count: u64) -> Duration {
     in_runs(count, |run| {
         let time = timed(run, |_| node.broadcast_local(HALL, payload()));
         for inbox in &mut *inboxes {
             for _ in 0..run {
-                inbox.try_recv().expect("delivered");
+                inbox.try_recv().expect("a message was not delivered");
             }
         }
         time
@@ -339,7 +340,7 @@ fn fan_out(bench: &mut Bench) {
                 time
             })
         };
-        let what = "local fan-out to 1000 members that are mpsc senders";
+        let what = "deliveries to 1,000 `mpsc` senders";
         bench.pair(("fan_out_mpsc", what), shown, MEMBERS as f64, ours, BARE_LOOP, &mut floor);
         drop(members);
     }
@@ -347,12 +348,12 @@ fn fan_out(bench: &mut Bench) {
         let mut inboxes: Vec<_> =
             (0..MEMBERS).map(|_| runtime.block_on(node.subscribe(HALL)).unwrap()).collect();
         let ours = |count| mailbox_loop(&node, &mut inboxes, count);
-        let what = "local fan-out to 1000 mailboxes";
+        let what = "deliveries to 1,000 mailboxes";
         bench.pair(("fan_out_mailboxes", what), shown, MEMBERS as f64, ours, BARE_LOOP, &mut floor);
     }
 }
 
-/// A record by its key on the node that serves it, and a put there that waits for nobody.
+/// Measures gets and `Async` puts on a single node, which is the primary of every key and has no replicas.
 fn cache(bench: &mut Bench) {
     const KEYS: usize = 1000;
     if !support::wanted("cache_get") && !support::wanted("cache_put") {
@@ -368,33 +369,34 @@ fn cache(bench: &mut Bench) {
     runtime.block_on(cache.put_batch((0..KEYS).map(of))).unwrap();
     let map: DashMap<Term, Record> = (0..KEYS).map(|at| (keys[at].clone(), of(at))).collect();
     if support::wanted("cache_get") {
-        let get =
-            |at: usize| cache.get_key(keys[at % KEYS].clone()).now_or_never().expect("at once").unwrap();
+        let get = |at: usize| {
+            cache.get_key(keys[at % KEYS].clone()).now_or_never().expect("a local call had to wait").unwrap()
+        };
         let floor = |at: usize| map.get(&keys[at % KEYS]).map(|record| vec![record.clone()]);
         let shown = (As::Rate, Target::AtLeast(5e6));
-        let names = ("cache_get", "cache: get by key on its owner");
-        let against = "a read of a `DashMap`, the record cloned";
+        let names = ("cache_get", "cache: gets by key on the owner");
+        let against = "a `DashMap` read that clones the record";
         bench.pair(names, shown, 1.0, |n| timed(n, get), against, |n| timed(n, floor));
     }
     if support::wanted("cache_put") {
-        let put = |at: usize| cache.put(of(at)).now_or_never().expect("at once").unwrap();
+        let put = |at: usize| cache.put(of(at)).now_or_never().expect("a local call had to wait").unwrap();
         let floor = |at: usize| map.insert(keys[at % KEYS].clone(), of(at));
         let shown = (As::Rate, Target::Shown);
-        let names = ("cache_put", "cache: async put on its owner, no replica");
-        bench.pair(names, shown, 1.0, |n| timed(n, put), "an insert into a `DashMap`", |n| timed(n, floor));
+        let names = ("cache_put", "cache: `Async` puts on the owner, not replicated");
+        bench.pair(names, shown, 1.0, |n| timed(n, put), "a `DashMap` insert", |n| timed(n, floor));
     }
 }
 
-/// Instructions of one call, which say the same on every machine.
+/// Reports the instructions per call, which do not depend on the machine's load.
 fn instructions(report: &mut Report) {
     if !support::wanted("instructions") || !counted::available() {
         return;
     }
     for (case, what, against) in [
-        ("router", "instructions: `router(group)`, 4 nodes", "`HashRing::get` of as many entries"),
-        ("targets", "instructions: `targets(group)`, 3 holders", "a read of a `DashMap`"),
-        ("join", "instructions: join of a held group and leave", "a mutex, an insert and a removal"),
-        ("fan_out", "instructions: broadcast to a mailbox, read", "mpsc `try_send` and `try_recv`"),
+        ("router", "instructions: `router(group)`, 4 nodes", "`HashRing::get`, as many entries"),
+        ("targets", "instructions: `targets(group)`, 3 holders", "a `DashMap` read"),
+        ("join", "instructions: join and leave of a held group", "a mutex, an insert and a removal"),
+        ("fan_out", "instructions: broadcast to a mailbox, and its read", "`mpsc` `try_send` and `try_recv`"),
     ] {
         if support::smoke() && case != "join" {
             continue;

@@ -1,5 +1,5 @@
-//! What is kept and allocated, by a counting allocator: of the whole handle, as a server uses it. The bounds
-//! are asserted in `tests/footprint.rs`.
+//! Retained memory and allocations per call, measured with a counting allocator. `tests/footprint/memory.rs`
+//! asserts bounds on the same measurements.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, reason = "a bench")]
 
 #[path = "memory/pair.rs"]
@@ -18,13 +18,13 @@ use pair::{Kept, Pair, allocations};
 use support::Round;
 use support::report::{Report, Row, Target, Unit};
 
-/// Tables grow in steps: several sizes, of which the worst one counts.
+/// Returns five table sizes that span a doubling. Hash tables grow in steps, so the report shows the worst.
 fn sizes() -> Vec<usize> {
     let largest = if support::smoke() { 2_000 } else { 100_000 };
     (4..=8).map(|eighths| largest * eighths / 8).collect()
 }
 
-/// The routing core alone: what it keeps for a group with one member.
+/// Returns the bytes that the routing core alone retains per group with one member.
 fn core_kept(groups: &[Group]) -> f64 {
     let me = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
     let node: Node<u64> = Node::new(me, Settings::from(&Config::default()), Duration::ZERO);
@@ -41,6 +41,7 @@ fn core_kept(groups: &[Group]) -> f64 {
     info.bytes_current as f64 / groups.len() as f64
 }
 
+/// Returns the bytes that a plain `HashMap` retains per entry.
 fn map_kept<K: std::hash::Hash + Eq + Clone>(keys: &[K]) -> f64 {
     let mut map: HashMap<K, u64> = HashMap::new();
     let info = measure(|| map.extend(keys.iter().map(|key| (key.clone(), 1))));
@@ -59,12 +60,12 @@ fn memory(report: &mut Report) {
         rows[2].push(Round { ours: group, floor: of_map });
         rows[3].push(Round { ours: member, floor: map_kept(&numbers) });
     }
-    let of_map = "`HashMap<Group, u64>`, an entry";
+    let of_map = "an entry of `HashMap<Group, u64>`";
     let shown = [
-        ("memory: a row at the router, whole handle", of_map, Target::AtMost(120.0)),
-        ("memory: a held group with one member, routing core", of_map, Target::AtMost(250.0)),
-        ("memory: a held group with one member, whole handle", of_map, Target::AtMost(250.0)),
-        ("memory: a further member of a group, whole handle", "`HashMap<u64, u64>`, an entry", Target::Shown),
+        ("memory: a row at the router", of_map, Target::AtMost(120.0)),
+        ("memory: a held group with one member, routing core only", of_map, Target::AtMost(250.0)),
+        ("memory: a held group with one member", of_map, Target::AtMost(250.0)),
+        ("memory: a further member", "an entry of `HashMap<u64, u64>`", Target::Shown),
     ];
     for (rounds, (what, against, target)) in rows.iter().zip(shown) {
         report.row(Row::worst(what, Unit::Bytes, rounds, against, target));
@@ -88,13 +89,13 @@ fn counts(report: &mut Report) {
             allocations(|| drop(a.local_members(&own))),
             Target::AtMost(0.0),
         ),
-        ("allocations: broadcast to 2 nodes, the caller routes", pair.broadcast_alone(&own), Target::Shown),
-        ("allocations: broadcast to 2 nodes, the other routes", pair.broadcast_alone(&others), Target::Shown),
+        ("allocations: one broadcast to 2 nodes, local router", pair.broadcast_alone(&own), Target::Shown),
         (
-            "allocations: the same by 256 callers, each broadcast",
-            pair.broadcast_under_load(&others),
+            "allocations: one broadcast to 2 nodes, remote router",
+            pair.broadcast_alone(&others),
             Target::Shown,
         ),
+        ("allocations: per broadcast with 256 callers", pair.broadcast_under_load(&others), Target::Shown),
     ] {
         report.row(Row::alone(what, Unit::Count, counted, "none; counted on all nodes and tasks", target));
     }

@@ -1,12 +1,15 @@
-//! The floors: what the same machine does with bare tokio sockets, between the conductor and a bare process.
+//! Socket baselines: plain Tokio TCP connections between the controller and one child process.
 //!
-//! A connection says by its first byte what it is for; all numbers are little-endian.
+//! The first byte of a connection selects its service. All integers are little-endian.
 //!
 //! ```text
-//! e: requests | length: u32 | length of the answer: u32 | bytes |, answered in order by so many bytes
-//! s: frames   | length: u32 | bytes |, counted; after the end their number comes back
-//! f: the same on the other listener: each frame is given to 100 channels, and what their tasks read is counted
+//! e  echo     | length: u32 | response length: u32 | bytes |   each gets a response of that length, in order
+//! s  sink     | length: u32 | bytes |                          counts the frames
+//! f  fan-out  | length: u32 | bytes |                          sends each to 100 channels; counts the reads
 //! ```
+//!
+//! At the end of the stream, `s` and `f` respond with two `u64`s: the count, and the CPU time in nanoseconds
+//! (always 0 for `f`).
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -25,11 +28,11 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use super::words::*;
 use super::worker::Worker;
 
-/// How much is read or written at once, in bytes.
+/// The size of a read or write buffer, in bytes.
 const CHUNK: usize = 64 << 10;
 const CHANNELS: usize = 100;
 
-/// The bare process.
+/// Runs the child: a single-threaded listener for echo and sink, and a multi-threaded one for fan-out.
 pub(crate) fn main() {
     let (sender, fan) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -90,7 +93,7 @@ fn header(input: &[u8]) -> Option<(usize, usize)> {
     Some((word(0)?, word(4)?))
 }
 
-/// Calls back with each frame, without a copy, until the other end has sent its last.
+/// Calls `each` with every frame, without copying it, until the end of the stream.
 async fn frames(socket: &mut TcpStream, mut each: impl FnMut(Bytes)) -> std::io::Result<()> {
     let mut input = BytesMut::with_capacity(CHUNK);
     loop {
@@ -137,12 +140,12 @@ async fn fan(mut socket: TcpStream) -> std::io::Result<()> {
     socket.write_u64_le(0).await
 }
 
-/// The conductor's end.
+/// The controller's end of the socket baselines.
 pub(crate) struct Bare {
     _worker: Worker,
     echo: String,
     fan: String,
-    /// As many workers as a node has.
+    /// Has one worker thread per core, as a node has by default.
     many: Runtime,
     one: Runtime,
 }
@@ -150,29 +153,33 @@ pub(crate) struct Bare {
 impl Bare {
     pub(crate) fn start() -> Self {
         let mut worker = Worker::spawn("bare", "bare");
-        let Answer::Listening { echo, fan } = worker.recv() else { panic!("no address") };
+        let Answer::Listening { echo, fan } = worker.recv() else {
+            panic!("expected the listening addresses")
+        };
         let many = Builder::new_multi_thread().enable_all().build().unwrap();
         let one = Builder::new_current_thread().enable_all().build().unwrap();
         Self { _worker: worker, echo, fan, many, one }
     }
 
-    /// Answers a second to so many callers on one connection, each of whom waits for one at a time.
+    /// Returns the responses per second of `callers` closed-loop callers that share one connection. `request`
+    /// and `answer` are sizes in bytes.
     pub(crate) fn ping_pongs(&self, callers: usize, request: usize, answer: usize, time: Duration) -> f64 {
         let socket = self.many.block_on(connect(&self.echo, b'e'));
         self.many.block_on(ping_pongs(socket, callers, request.max(8), answer.max(1), time))
     }
 
-    /// Frames a second of one sender that fills whole buffers, and the processor time of a frame at both ends.
+    /// Returns the frames per second of one sender that writes full buffers, and the CPU seconds per frame at
+    /// both ends together.
     pub(crate) fn frames(&self, size: usize, time: Duration) -> (f64, f64) {
         self.one.block_on(async { send_frames(connect(&self.echo, b's').await, size, time).await })
     }
 
-    /// Deliveries a second of one sender whose frames go to 100 channels each.
+    /// Returns the deliveries per second of one sender whose frames each go to 100 channels.
     pub(crate) fn fan_out(&self, size: usize, time: Duration) -> f64 {
         self.one.block_on(async { send_frames(connect(&self.fan, b'f').await, size, time).await }).0
     }
 
-    /// How long so many bytes take, until the other end says that it has them.
+    /// Returns the time to send `bytes` bytes and receive the other end's confirmation.
     pub(crate) fn transfer(&self, bytes: usize) -> Duration {
         self.one.block_on(async {
             let mut socket = connect(&self.echo, b's').await;
@@ -192,7 +199,7 @@ impl Bare {
         })
     }
 
-    /// There and back at fixed times; one and ninety-nine hundredths take no longer than these.
+    /// Returns the p50 and p99 of round trips at a fixed rate, measured from their scheduled times.
     pub(crate) fn round_trips(&self, a_second: u64, size: usize, time: Duration) -> (Nanos, Nanos) {
         let mut histogram: Histogram<u64> = Histogram::new(3).unwrap();
         self.one.block_on(async {
@@ -211,10 +218,12 @@ impl Bare {
         (histogram.value_at_quantile(0.5), histogram.value_at_quantile(0.99))
     }
 
-    /// How long after a `kill -9` of the other end its socket says that it is closed.
+    /// Returns the time from a `kill -9` of the other end until the socket reports the close.
     pub(crate) fn close(&self) -> Duration {
         let mut worker = Worker::spawn("bare", "killed");
-        let Answer::Listening { echo, .. } = worker.recv() else { panic!("no address") };
+        let Answer::Listening { echo, .. } = worker.recv() else {
+            panic!("expected the listening addresses")
+        };
         self.many.block_on(async {
             let mut socket = connect(&echo, b'e').await;
             let closed = tokio::spawn(async move {
@@ -235,7 +244,7 @@ async fn connect(address: &str, purpose: u8) -> TcpStream {
     socket
 }
 
-/// Its whole length is `length`, if that is enough for the header.
+/// Builds an echo request of `length` bytes in total. `length` must cover the 8-byte header.
 fn request(length: usize, answer: usize) -> Vec<u8> {
     let mut request = Vec::with_capacity(length);
     request.put_u32_le(u32::try_from(length - 8).unwrap());
@@ -264,6 +273,7 @@ async fn send_frames(mut socket: TcpStream, size: usize, time: Duration) -> (f64
     (count / took, seconds(spent) / count)
 }
 
+/// The state that the callers, the writer and the reader of one ping-pong connection share.
 #[derive(Default)]
 struct Shared {
     output: Mutex<Vec<u8>>,
@@ -299,7 +309,7 @@ async fn ping_pongs(socket: TcpStream, callers: usize, length: usize, answer: us
                 input.advance(come * answer);
                 let ready: Vec<_> = shared.waiting.lock().drain(..come).collect();
                 for waiter in ready {
-                    // all of them wait until their answer has come
+                    // A caller keeps its receiver until the response arrives, so the send cannot fail.
                     waiter.send(()).unwrap();
                 }
             }
@@ -315,7 +325,7 @@ async fn ping_pongs(socket: TcpStream, callers: usize, length: usize, answer: us
             while began.elapsed() < time {
                 let (sender, receiver) = oneshot::channel();
                 {
-                    // in the order of the requests
+                    // Queue the waiter under the output lock, so that waiters are in request order.
                     let mut output = shared.output.lock();
                     output.extend_from_slice(&request);
                     shared.waiting.lock().push_back(sender);

@@ -1,4 +1,4 @@
-//! Puts and gets of a cache whose primary is another process.
+//! Throughput and CPU cost of cache puts and gets whose primary is another process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,16 +24,17 @@ fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-// ---- the node
+// ---- node side
 
-/// Opens the cache, and waits until all its partitions have so many copies as they should.
+/// Opens the cache with `Async` writes and waits until it is ready.
 pub(crate) async fn open(muster: &Muster) -> Result<Cache, String> {
     let cache = muster.cache(CacheConfig::new("bench").write_mode(WriteMode::Async)).await.map_err(text)?;
     cache.until_ready(PATIENCE).await.map_err(text)?;
     Ok(cache)
 }
 
-/// So many callers put or get, each one after the other, records that another node serves.
+/// Runs closed-loop puts or gets until `until`, on keys whose primary is another node. Returns the number of
+/// operations and the elapsed time.
 pub(crate) async fn call(
     cache: &Cache,
     puts: bool,
@@ -71,9 +72,9 @@ pub(crate) async fn call(
     Ok((all, now() - began))
 }
 
-// ---- the conductor
+// ---- controller side
 
-/// On a node that serves none of these records, and has a copy of each.
+/// Measures from node `a`, which holds a replica of every key but is the primary of none of them.
 pub(crate) fn rows(report: &mut Report, bare: &Bare) {
     if !wanted("cache_tcp") {
         return;
@@ -82,14 +83,16 @@ pub(crate) fn rows(report: &mut Report, bare: &Bare) {
     lab.ask_all(&["a", "b"], &Act::Open);
     let mut passers = Passers::of(2);
     for (what, puts, target) in [
-        ("cache: async puts of 100 B at another node, 2 copies, TCP", true, Target::AtLeast(200e3)),
-        ("cache: gets by key from another node, TCP", false, Target::Shown),
+        ("cache: remote 100-byte `Async` puts, 2 replicas", true, Target::AtLeast(200e3)),
+        ("cache: remote gets by key", false, Target::Shown),
     ] {
         let (mut done, mut spent, mut passed) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..many(5, 1) {
             let (before, busy) = (lab.bytes("a"), lab.busy());
             let act = Act::Call { puts, callers: CALLERS, millis: many(700, 50) as u64 };
-            let Answer::Took { count, nanos } = lab.ask("a", act) else { panic!("no count") };
+            let Answer::Took { count, nanos } = lab.ask("a", act) else {
+                panic!("expected an operation count")
+            };
             let (after, busy) = (lab.bytes("a"), lab.busy() - busy);
             let each = |after: u64, before: u64| ((after - before) / count) as usize;
             let (answer, request) = (each(after.0, before.0), each(after.1, before.1));
@@ -106,20 +109,20 @@ pub(crate) fn rows(report: &mut Report, bare: &Bare) {
                 passed.push(passers.run(&act, 1));
             }
         }
-        let against = "ping-pong of as many bytes by as many callers";
-        report.row(Row::paired(&format!("{what}, 64 callers"), Unit::PerSecond, &done, against, target));
-        let what = format!("one of those {}, processor time of both", if puts { "puts" } else { "gets" });
+        let against = "ping-pong with the same bytes and callers";
+        report.row(Row::paired(what, Unit::PerSecond, &done, against, target));
+        let what = format!("CPU time per {}, both processes", if puts { "put" } else { "get" });
         if !puts {
             report.row(Row::alone(&what, Unit::Seconds, median(spent), "none", Target::Shown));
             continue;
         }
-        let against = "two processes that pass as many bytes over the same hops, and nothing else";
+        let against = "2 processes that only relay the same bytes";
         let same = "the same puts";
         let rates: Vec<_> =
             done.iter().zip(&passed).map(|(round, (rate, _))| Round { floor: *rate, ..*round }).collect();
         report.row(Row::paired(same, Unit::PerSecond, &rates, against, Target::Shown));
         let times = spent.into_iter().zip(&passed).map(|(ours, (_, floor))| Round { ours, floor: *floor });
         let times: Vec<_> = times.collect();
-        report.row(Row::paired(&what, Unit::Seconds, &times, "that of the two", Target::Shown));
+        report.row(Row::paired(&what, Unit::Seconds, &times, "the same relay", Target::Shown));
     }
 }

@@ -1,4 +1,4 @@
-//! The router of a busy group dies, hangs or drains: what is lost, and when the last of it comes.
+//! Lost and delayed deliveries when the router of a busy group is killed, frozen or drained.
 
 use std::collections::HashMap;
 
@@ -11,9 +11,10 @@ use crate::support::{Round, wanted};
 
 const A_SECOND: u64 = 5000;
 const SIZE: usize = 100;
+/// The link layer's default `suspect_after`, in seconds. A frozen router cannot be detected sooner.
 const SUSPECT_AFTER: f64 = 0.5;
 
-/// Caller a, router b, members on a and c.
+/// Starts a cluster in which `a` broadcasts, `b` routes, and `a` and `c` have one member each.
 fn lab() -> (Lab, Groups) {
     let mut lab = Lab::of(&["a", "b", "c"]);
     let groups = one("busy", "b");
@@ -21,6 +22,7 @@ fn lab() -> (Lab, Groups) {
     (lab, groups)
 }
 
+/// Totals over all rounds. `sent` and `failed` count broadcasts; each broadcast has two deliveries.
 #[derive(Default)]
 struct Books {
     sent: u64,
@@ -31,7 +33,7 @@ struct Books {
 
 impl Books {
     fn show(&self) -> String {
-        format!("of {} deliveries; {} came twice, {} were refused", self.sent * 2, self.twice, self.failed)
+        format!("none; {} duplicated, {} refused", self.twice, self.failed)
     }
 }
 
@@ -40,8 +42,8 @@ fn begin(lab: &mut Lab, groups: &Groups) {
     let_run(many(500, 100) as u64);
 }
 
-/// Ends the load and closes the books; how long after the fault, or after its own moment if that was later, the
-/// latest broadcast came that was due before the fault or in the second after it.
+/// Stops the load and adds the round to `books`. Returns the longest delay of a broadcast scheduled up to one
+/// second after the fault, measured from the fault or from its scheduled time, whichever is later.
 fn end(lab: &mut Lab, fault: Nanos, books: &mut Books) -> Nanos {
     let (sent, failed) = lab.rest("a");
     books.sent += sent;
@@ -49,7 +51,7 @@ fn end(lab: &mut Lab, fault: Nanos, books: &mut Books) -> Nanos {
     let mut latest = 0;
     for name in ["a", "c"] {
         let mut met: HashMap<u64, u64> = HashMap::new();
-        // what a suspect node is kept waiting for comes when its link resumes
+        // Poll for up to 2 s: frames queued for a suspect node arrive only when its link resumes.
         for _ in 0..100 {
             for (number, due, at) in lab.noted(name, true).all {
                 *met.entry(number).or_default() += 1;
@@ -68,9 +70,10 @@ fn end(lab: &mut Lab, fault: Nanos, books: &mut Books) -> Nanos {
     latest
 }
 
-fn lost(what: &str, books: &Books) -> Row {
+fn lost(fault: &str, books: &Books) -> Row {
+    let what = format!("{fault}: lost, of {} deliveries", books.sent * 2);
     let target = Target::AtMost(0.0);
-    Row::alone(what, Unit::Count, books.lost as f64, &books.show(), target)
+    Row::alone(&what, Unit::Count, books.lost as f64, &books.show(), target)
 }
 
 pub(crate) fn kill(report: &mut Report, bare: &Bare) {
@@ -92,10 +95,10 @@ pub(crate) fn kill(report: &mut Report, bare: &Bare) {
         let latest = end(&mut lab, fault, &mut books);
         done.push(Round { ours: seconds(latest), floor: bare.close().as_secs_f64() });
     }
-    let what = "`kill -9` of the router at 5000 broadcasts/s: the latest delivery (worst of 5)";
-    let against = "until the socket of a killed process says so";
+    let what = "`kill -9`: slowest delivery (worst of 5)";
+    let against = "the time until the socket reports the kill";
     report.row(Row::worst(what, Unit::Seconds, &done, against, Target::AtMost(0.025)));
-    report.row(lost("`kill -9` of the router: lost", &books));
+    report.row(lost("`kill -9`", &books));
 }
 
 pub(crate) fn freeze(report: &mut Report) {
@@ -115,9 +118,9 @@ pub(crate) fn freeze(report: &mut Report) {
         let latest = end(&mut lab, fault, &mut books);
         done.push(Round { ours: seconds(latest), floor: SUSPECT_AFTER });
     }
-    let what = "`SIGSTOP` of the router at 5000 broadcasts/s: the latest delivery (worst of 3)";
+    let what = "`SIGSTOP`: slowest delivery (worst of 3)";
     report.row(Row::worst(what, Unit::Seconds, &done, "`suspect_after`", Target::AtMost(0.6)));
-    report.row(lost("`SIGSTOP` of the router: lost", &books));
+    report.row(lost("`SIGSTOP`", &books));
 }
 
 pub(crate) fn drain(report: &mut Report, bare: &Bare) {
@@ -132,7 +135,9 @@ pub(crate) fn drain(report: &mut Report, bare: &Bare) {
         }
         begin(&mut lab, &groups);
         let fault = now();
-        let Answer::Took { nanos, .. } = lab.ask("b", Act::Drain) else { panic!("no end") };
+        let Answer::Took { nanos, .. } = lab.ask("b", Act::Drain) else {
+            panic!("expected the drain's duration")
+        };
         let mut router = lab.remove("b");
         router.ask(&Act::Shutdown);
         lab.ready();
@@ -142,9 +147,9 @@ pub(crate) fn drain(report: &mut Report, bare: &Bare) {
         took.push(Round { ours: seconds(nanos), floor });
         late.push(Round { ours: seconds(latest), floor });
     }
-    let against = "a bare round trip";
+    let against = "a plain round trip";
     let row = |what: &str, rounds: &[Round]| Row::worst(what, Unit::Seconds, rounds, against, Target::Shown);
-    report.row(row("drain of the router at 5000 broadcasts/s (worst of 3)", &took));
-    report.row(row("drain of the router: the slowest delivery (worst of 3)", &late));
-    report.row(lost("drain of the router: lost", &books));
+    report.row(row("drain: duration (worst of 3)", &took));
+    report.row(row("drain: slowest delivery (worst of 3)", &late));
+    report.row(lost("drain", &books));
 }

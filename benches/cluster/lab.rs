@@ -1,4 +1,4 @@
-//! A cluster of processes.
+//! The controller's handle to a cluster of node processes, with typed wrappers for its requests.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,12 @@ use super::words::*;
 use super::worker::Worker;
 
 pub(crate) struct Lab {
+    /// Each node's process and listening address.
     nodes: BTreeMap<&'static str, (Worker, String)>,
 }
 
 impl Lab {
-    /// These nodes, each ready with all of them.
+    /// Starts these nodes and waits until they are `Ready` in a common view.
     pub(crate) fn of(names: &[&'static str]) -> Self {
         let mut lab = Self { nodes: BTreeMap::new() };
         for name in names {
@@ -20,7 +21,8 @@ impl Lab {
         lab
     }
 
-    /// Starts a node in a process that waits for it; when it began.
+    /// Starts a node in an idle process, with all running nodes as seeds. Returns the time at which the node
+    /// began to start, which excludes spawning the process.
     pub(crate) fn start(&mut self, name: &'static str, mut worker: Worker) -> Nanos {
         let seeds = self.nodes.values().map(|(_, address)| address.clone()).collect();
         match worker.ask(&Act::Start { name: name.into(), seeds }) {
@@ -32,7 +34,7 @@ impl Lab {
         }
     }
 
-    /// A process of this name is put in the place of one that has ended.
+    /// Replaces a removed node with a new process of the same name, and waits until the cluster is ready.
     pub(crate) fn restart(&mut self, name: &'static str) {
         self.start(name, Worker::spawn("node", name));
         self.ready();
@@ -43,19 +45,19 @@ impl Lab {
     }
 
     pub(crate) fn node(&mut self, name: &str) -> &mut Worker {
-        &mut self.nodes.get_mut(name).expect("it runs").0
+        &mut self.nodes.get_mut(name).expect("no running node has this name").0
     }
 
-    /// Takes a node out, for instance because it is to die.
+    /// Stops tracking a node and returns its process, so that the caller can kill it or shut it down.
     pub(crate) fn remove(&mut self, name: &str) -> Worker {
-        self.nodes.remove(name).expect("it runs").0
+        self.nodes.remove(name).expect("no running node has this name").0
     }
 
     pub(crate) fn ask(&mut self, name: &str, act: Act) -> Answer {
         self.node(name).ask(&act)
     }
 
-    /// Asks these at the same time.
+    /// Sends the request to all these nodes before it reads any response, so that they run it concurrently.
     pub(crate) fn ask_all(&mut self, names: &[&str], act: &Act) -> Vec<Answer> {
         for name in names {
             self.node(name).send(act);
@@ -63,12 +65,12 @@ impl Lab {
         names.iter().map(|name| self.node(name).recv()).collect()
     }
 
-    /// Waits until all are ready with all; when the last one was.
+    /// Waits until every node is `Ready` with the full view. Returns the time of the last confirmation.
     pub(crate) fn ready(&mut self) -> Nanos {
         let names = self.names();
         let ready = self.ask_all(&names, &Act::Ready { nodes: names.len() });
         let at = |answer| if let Answer::At(at) = answer { at } else { panic!("{answer:?}") };
-        ready.into_iter().map(at).max().expect("somebody")
+        ready.into_iter().map(at).max().expect("the cluster has no nodes")
     }
 
     pub(crate) fn join(&mut self, names: &[&str], groups: &Groups, members: usize, kind: Kind) {
@@ -76,7 +78,8 @@ impl Lab {
         self.ask_all(names, &act);
     }
 
-    /// Deliveries to all members of these since their start; waits for so many.
+    /// Waits until each node has counted an equal share of `at_least` deliveries, or its wait times out.
+    /// Returns each node's total and the time at which it was read.
     pub(crate) fn counted(&mut self, names: &[&str], at_least: u64) -> Vec<(u64, Nanos)> {
         let each = at_least / names.len() as u64;
         let answers = self.ask_all(names, &Act::Counted { at_least: each });
@@ -87,6 +90,7 @@ impl Lab {
         answers.into_iter().map(counted).collect()
     }
 
+    /// Returns the bytes that a node's transport has received and sent.
     pub(crate) fn bytes(&mut self, name: &str) -> (u64, u64) {
         match self.ask(name, Act::Stats) {
             Answer::Stats { bytes_in, bytes_out, .. } => (bytes_in, bytes_out),
@@ -94,7 +98,7 @@ impl Lab {
         }
     }
 
-    /// The processor time of all nodes until now.
+    /// Returns the CPU time used so far, summed over all nodes.
     pub(crate) fn busy(&mut self) -> Nanos {
         let names = self.names();
         let busy = |answer| if let Answer::Stats { busy, .. } = answer { busy } else { panic!("{answer:?}") };
@@ -115,7 +119,7 @@ impl Lab {
         }
     }
 
-    /// Ends the paced broadcasts of this node: how many there were.
+    /// Stops a node's paced load. Returns the numbers of attempted and of failed broadcasts.
     pub(crate) fn rest(&mut self, name: &str) -> (u64, u64) {
         match self.ask(name, Act::Rest) {
             Answer::Sent { sent, failed } => (sent, failed),
@@ -124,7 +128,7 @@ impl Lab {
     }
 }
 
-/// One group that this node routes.
+/// Selects a single group that `router` routes.
 pub(crate) fn one(prefix: &str, router: &str) -> Groups {
     Groups { prefix: prefix.into(), count: 1, router: Some(router.into()) }
 }

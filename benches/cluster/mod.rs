@@ -1,4 +1,5 @@
-//! The conductor, its nodes and its floors.
+//! The entry point of the cluster benchmark: selects the role of this process and, in the controller, runs
+//! the cases in the order of the table.
 
 mod bare;
 mod cache;
@@ -45,14 +46,15 @@ fn conduct() {
     report.finish();
 }
 
-/// A wish for so many of them, or for a few if the run only shows that everything works.
+/// Returns `count`, or `smoke` in a smoke run.
 fn many(count: usize, smoke: usize) -> usize {
     if crate::support::smoke() { smoke } else { count }
 }
 
-/// Before the moment by so much a sleeper wakes, and waits for the rest on the processor: sleep itself is late.
+/// How long before its deadline a precise wait stops sleeping and spins, because a sleep overshoots.
 const EARLY: Nanos = 100_000;
 
+/// Blocks until `due`, spinning for the last [`EARLY`] nanoseconds.
 fn wait_until(due: Nanos) {
     loop {
         match due.saturating_sub(now()) {

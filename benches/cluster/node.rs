@@ -1,4 +1,6 @@
-//! The process that is a node: it does what the conductor asks, one act after the other.
+//! The node process: runs the controller's requests one at a time.
+//!
+//! `MUSTER_BENCH_WORKERS` sets the number of worker threads; the default is one per core.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use super::words::*;
 use super::{EARLY, cache, replay};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Tasks that probe, so that one slow call does not hide the next.
+/// Concurrent probe tasks, so that one slow call does not hide the next.
 const PROBES: usize = 4;
 
 pub(crate) fn main() {
@@ -29,11 +31,11 @@ pub(crate) fn main() {
         let (acts, mut coming) = tokio::sync::mpsc::unbounded_channel();
         std::thread::spawn(move || {
             for line in std::io::stdin().lines().map_while(Result::ok) {
-                if acts.send(serde_json::from_str(&line).expect("an act")).is_err() {
+                if acts.send(serde_json::from_str(&line).expect("malformed request")).is_err() {
                     return;
                 }
             }
-            // nobody conducts any more
+            // Standard input has closed, so the controller is gone.
             std::process::exit(0);
         });
         let mut node = Node::default();
@@ -47,6 +49,7 @@ pub(crate) fn main() {
     });
 }
 
+/// A started node, with the deliveries that its members have counted or recorded.
 #[derive(Clone)]
 pub(crate) struct Life {
     pub(crate) muster: Muster,
@@ -64,7 +67,7 @@ struct Node {
     probe: Option<Running<Probed>>,
 }
 
-/// Goes on until it is told to stop.
+/// A background task that runs until its stop flag is set.
 struct Running<R> {
     stop: Arc<AtomicBool>,
     ended: tokio::task::JoinHandle<R>,
@@ -86,9 +89,11 @@ impl Node {
         if let Act::Start { name, seeds } = act {
             return self.start(name, seeds).await;
         }
-        let life = self.life.clone().ok_or("not started")?;
+        let life = self.life.clone().ok_or("the node is not started")?;
         match act {
-            Act::Start { .. } | Act::Listen | Act::Pass { .. } => Err("not now".into()),
+            Act::Start { .. } | Act::Listen | Act::Pass { .. } => {
+                Err("a node does not support this request".into())
+            }
             Act::Ready { nodes } => {
                 let ready =
                     life.muster.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == nodes);
@@ -124,7 +129,7 @@ impl Node {
                 Ok(Answer::Done)
             }
             Act::Rest => {
-                let (sent, failed) = self.pace.take().ok_or("no pace")?.end().await?;
+                let (sent, failed) = self.pace.take().ok_or("no paced load is running")?.end().await?;
                 while life.muster.summary().broadcasts_open > 0 {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
@@ -137,14 +142,14 @@ impl Node {
                 self.probe = Some(Running { stop, ended });
                 Ok(Answer::Done)
             }
-            Act::ProbeEnd => Ok(Answer::Probed(self.probe.take().ok_or("no probe")?.end().await?)),
+            Act::ProbeEnd => Ok(Answer::Probed(self.probe.take().ok_or("no probe is running")?.end().await?)),
             Act::Counted { at_least } => {
                 let counted = async {
                     while life.counted.load(Ordering::SeqCst) < at_least {
                         tokio::time::sleep(Duration::from_micros(200)).await;
                     }
                 };
-                // one that stays below is the conductor's to judge
+                // A timeout is no error here: the controller checks the count.
                 let _late = tokio::time::timeout(Duration::from_secs(10), counted).await;
                 Ok(Answer::Took { count: life.counted.load(Ordering::SeqCst), nanos: now() })
             }
@@ -156,7 +161,7 @@ impl Node {
                 Ok(Answer::Done)
             }
             Act::Call { puts, callers, millis } => {
-                let opened = self.cache.as_ref().ok_or("no cache")?;
+                let opened = self.cache.as_ref().ok_or("the cache is not open")?;
                 let (count, nanos) = cache::call(opened, puts, callers, now() + millis * 1_000_000).await?;
                 Ok(Answer::Took { count, nanos })
             }
@@ -189,6 +194,7 @@ impl Node {
     }
 }
 
+/// Expands `groups` into names, using the node's current ring.
 fn list(life: &Life, groups: &Groups) -> Vec<Group> {
     let ring = life.muster.ring();
     let fits = |name: &String| match &groups.router {
@@ -296,7 +302,8 @@ struct Pace {
 }
 
 impl Pace {
-    /// On a thread of its own. How many were sent, and how many of them were refused or failed.
+    /// Broadcasts on schedule until `stop` is set, blocking its thread. Returns the numbers of attempted and
+    /// of failed broadcasts.
     fn run(&self, stop: &AtomicBool) -> (u64, u64) {
         let began = now() + self.period;
         let failed = Arc::new(AtomicU64::new(0));
@@ -312,7 +319,7 @@ impl Pace {
             let group = self.names[number as usize % self.names.len()].clone();
             match self.life.muster.try_broadcast(group.clone(), payload.clone()) {
                 Ok(()) => {}
-                // it waits for room, as a server's task would
+                // Wait for capacity in a separate task, as a server would, and keep to the schedule.
                 Err(TryBroadcastError::Busy) => {
                     let (muster, failed) = (self.life.muster.clone(), failed.clone());
                     tokio::spawn(async move {
@@ -329,6 +336,7 @@ impl Pace {
         (0, 0)
     }
 
+    /// Blocks until `due`. Returns false if `stop` is set first.
     fn wait(&self, due: Nanos, stop: &AtomicBool) -> bool {
         let early = if self.exactly { EARLY } else { 0 };
         loop {
@@ -346,8 +354,8 @@ impl Pace {
     }
 }
 
-/// Latencies count from the moment at which a broadcast was due, not from when it was made: one that waits behind
-/// another is late, and is counted as late.
+/// Summarizes latencies. Each counts from the scheduled time rather than the actual send, so that queueing
+/// behind an earlier broadcast is included (no coordinated omission).
 fn noted(all: Vec<(u64, Nanos, Nanos)>, wanted: bool) -> Noted {
     let mut histogram: Histogram<u64> = Histogram::new(3).unwrap();
     for (_, due, at) in &all {
@@ -362,7 +370,8 @@ fn noted(all: Vec<(u64, Nanos, Nanos)>, wanted: bool) -> Noted {
     }
 }
 
-/// One joins a new group, then broadcasts to it, then rests for a moment.
+/// Runs the probe tasks until `stop` is set. Each repeatedly joins a new group, broadcasts to it and sleeps
+/// for 1 ms.
 async fn probe(life: Life, prefix: String, stop: Arc<AtomicBool>) -> Probed {
     let mut tasks = JoinSet::new();
     for task in 0..PROBES {

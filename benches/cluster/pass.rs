@@ -1,14 +1,18 @@
-//! The floor of broadcasts and of puts: processes that pass as many bytes over the same hops, many frames in one write,
-//! and do nothing else. No names, no table, no second copies to drop, nothing kept for the case that a node dies.
+//! The relay baseline for broadcasts and puts: processes that send the same bytes over the same hops, with
+//! many frames per write. They have no group names, routing table, deduplication or retention for failover.
 //!
 //! ```text
-//! | length: u32, little-endian | kind: u8 | bytes |      the length counts from the kind on
-//! r: to a router, which passes it on to the third process      d: to be counted, as a member would
-//! p: a put, of which the primary sends a copy back             h: so many d have been counted     a: so many r or p are done
+//! | length: u32, little-endian | kind: u8 | bytes |      the length includes the kind
+//!
+//! r  a broadcast for the router, which forwards it to the third process as d
+//! d  a delivery, which the receiver counts
+//! p  a put; the primary sends a replicated write back as d
+//! h  acknowledges a number of d frames
+//! a  acknowledges a number of r or p frames
 //! ```
 //!
-//! A broadcast is r and d, or two d if its caller is the router; a put is p and, on its way back, d. The acknowledgements h
-//! and a are numbers, one of each for all that one read has brought. All is in order, so nobody has to be named.
+//! A broadcast is one `r` and one `d`, or two `d` if the origin is the router. A put is one `p` and one `d`.
+//! One acknowledgement covers all frames of a read. Frames are acknowledged in order, so they need no ids.
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -28,25 +32,27 @@ use super::words::*;
 use super::worker::Worker;
 
 const CHUNK: usize = 64 << 10;
-/// As the links do: what is written next by one that has rested for less waits for the tasks that are ready.
+/// A writer that was idle for less than this yields to the ready tasks before it writes, which batches their
+/// frames. The library's links do the same.
 const BUSY: Duration = Duration::from_micros(100);
 
-// ---- the process
+// ---- child side
 
-/// Who waits for a frame to be counted at the other end.
+/// The party to notify when a `d` frame is acknowledged.
 enum Errand {
     Caller(oneshot::Sender<()>),
-    /// The broadcast of another process.
+    /// The process with this index, whose broadcast was forwarded.
     Passed(usize),
+    /// A replicated write, which no caller waits for.
     Nobody,
 }
 
 #[derive(Default)]
 struct Queue {
     output: Vec<u8>,
-    /// Of the d that were sent there.
+    /// One entry per unacknowledged `d` frame, in send order.
     errands: VecDeque<Errand>,
-    /// Of the r and p that were sent there.
+    /// One entry per unacknowledged `r` or `p` frame, in send order.
     callers: VecDeque<oneshot::Sender<()>>,
 }
 
@@ -84,7 +90,7 @@ pub(crate) fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let passer = Arc::new(Passer::default());
     for line in std::io::stdin().lines().map_while(Result::ok) {
-        let answer = runtime.block_on(passer.act(serde_json::from_str(&line).expect("an act")));
+        let answer = runtime.block_on(passer.act(serde_json::from_str(&line).expect("malformed request")));
         let mut out = std::io::stdout();
         writeln!(out, "{}", serde_json::to_string(&answer).unwrap()).and_then(|()| out.flush()).unwrap();
     }
@@ -94,7 +100,9 @@ pub(crate) fn main() {
 impl Passer {
     async fn act(self: &Arc<Self>, act: Act) -> Answer {
         match act {
-            Act::Start { name, seeds } => self.start(name.parse().expect("a number"), seeds).await,
+            Act::Start { name, seeds } => {
+                self.start(name.parse().expect("the name is not an index"), seeds).await
+            }
             Act::Pass { shape, callers, frame, millis } => {
                 let began = now();
                 let count = self.pass(shape, callers, frame, Duration::from_millis(millis)).await;
@@ -107,7 +115,7 @@ impl Passer {
 
     async fn start(self: &Arc<Self>, me: usize, seeds: Vec<String>) -> Answer {
         let began = now();
-        self.me.set(me).expect("once");
+        self.me.set(me).expect("started twice");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         for (index, seed) in seeds.iter().enumerate() {
@@ -131,18 +139,18 @@ impl Passer {
         let (reading, writing) = socket.into_split();
         let peer = Arc::new(Peer::default());
         tokio::spawn(write(peer.clone(), writing));
-        assert!(self.peers[index].set(peer).is_ok(), "one connection of each");
+        assert!(self.peers[index].set(peer).is_ok(), "second connection from the same peer");
         let passer = self.clone();
         tokio::spawn(async move { passer.read(index, reading).await });
     }
 
     fn peer(&self, index: usize) -> &Peer {
-        self.peers[index].get().expect("all are connected")
+        self.peers[index].get().expect("the peer is not connected")
     }
 
     async fn read(&self, from: usize, mut socket: OwnedReadHalf) -> std::io::Result<()> {
-        // of three, the one that is neither this nor that
-        let third = 3 - from - self.me.get().expect("started");
+        // The indices 0, 1 and 2 sum to 3.
+        let third = 3 - from - self.me.get().expect("not started");
         let mut input = BytesMut::with_capacity(CHUNK);
         loop {
             let mut burst = Burst::default();
@@ -162,6 +170,7 @@ impl Passer {
         }
     }
 
+    /// Forwards, acknowledges and completes the frames of one read from process `from`.
     fn follow(&self, from: usize, third: usize, burst: Burst) {
         self.counted.fetch_add(u64::from(burst.delivered + burst.passed + burst.puts), Ordering::Relaxed);
         if burst.passed > 0 {
@@ -182,7 +191,7 @@ impl Passer {
             }
             done.extend(queue.callers.drain(..burst.answered as usize));
         }
-        done.into_iter().for_each(|caller| caller.send(()).expect("it waits"));
+        done.into_iter().for_each(|caller| caller.send(()).expect("the caller stopped waiting"));
         answers[from] += burst.puts;
         for (index, count) in answers.into_iter().enumerate().filter(|(_, count)| *count > 0) {
             self.peer(index).add(|queue| number(b'a', count, &mut queue.output));
@@ -198,7 +207,7 @@ impl Passer {
         }
     }
 
-    /// So many callers, each of which waits for the end of one before it begins the next.
+    /// Runs `callers` closed-loop callers for `time`. Returns the number of completed operations.
     async fn pass(self: &Arc<Self>, shape: Shape, callers: usize, size: usize, time: Duration) -> u64 {
         let others = match shape {
             Shape::Broadcasts { .. } => 2,
@@ -235,7 +244,7 @@ impl Passer {
     }
 
     async fn broadcast(&self, router: usize, bytes: &[u8]) {
-        let me = *self.me.get().expect("started");
+        let me = *self.me.get().expect("not started");
         self.counted.fetch_add(1, Ordering::Relaxed);
         if router != me {
             return self.ask(router, b'r', bytes).await;
@@ -252,15 +261,15 @@ impl Passer {
             })
             .collect();
         for wait in waits {
-            wait.await.expect("all are answered");
+            wait.await.expect("the frame was never acknowledged");
         }
     }
 
     async fn put(&self, copy: usize, bytes: &[u8]) {
         let mut bytes = bytes.to_vec();
         bytes[..4].copy_from_slice(&(copy as u32).to_le_bytes());
-        // the two processes of this shape are the first ones
-        self.ask(1 - self.me.get().expect("started"), b'p', &bytes).await;
+        // Puts run between processes 0 and 1.
+        self.ask(1 - self.me.get().expect("not started"), b'p', &bytes).await;
     }
 
     async fn ask(&self, to: usize, kind: u8, bytes: &[u8]) {
@@ -269,25 +278,29 @@ impl Passer {
             frame(kind, bytes, &mut queue.output);
             queue.callers.push_back(sender);
         });
-        receiver.await.expect("all are answered");
+        receiver.await.expect("the frame was never acknowledged");
     }
 }
 
-/// What one read has brought.
+/// The frames of one read: counts by kind, and the frames to send as a result.
 #[derive(Default)]
 struct Burst {
+    /// The number of `r` frames, which `to_third` forwards.
     passed: u32,
     to_third: Vec<u8>,
     delivered: u32,
+    /// The number of `p` frames, whose replicated writes are in `back`.
     puts: u32,
     back: Vec<u8>,
+    /// The sum of the `h` acknowledgements.
     handled: u32,
+    /// The sum of the `a` acknowledgements.
     answered: u32,
 }
 
 impl Burst {
     fn take(&mut self, kind: u8, bytes: &[u8]) {
-        let count = || u32::from_le_bytes(*bytes.first_chunk().expect("a number"));
+        let count = || u32::from_le_bytes(*bytes.first_chunk().expect("the frame has no count"));
         match kind {
             b'r' => {
                 self.passed += 1;
@@ -324,9 +337,9 @@ async fn write(peer: Arc<Peer>, mut socket: OwnedWriteHalf) -> std::io::Result<(
     }
 }
 
-// ---- the conductor
+// ---- controller side
 
-/// So many processes, each connected with all.
+/// A full mesh of relay processes.
 pub(crate) struct Passers(Vec<Worker>);
 
 impl Passers {
@@ -335,22 +348,26 @@ impl Passers {
         for index in 0..count {
             let mut worker = Worker::spawn("pass", "pass");
             let act = Act::Start { name: index.to_string(), seeds: seeds.clone() };
-            let Answer::Started { address, .. } = worker.ask(&act) else { panic!("no address") };
+            let Answer::Started { address, .. } = worker.ask(&act) else {
+                panic!("expected the listening address")
+            };
             processes.push(worker);
             seeds.push(address);
         }
         Self(processes)
     }
 
-    /// The first `callers` of the processes call; how many a second were done, and the processor time of one in all
-    /// processes, in seconds.
+    /// Runs the load on the first `callers` processes. Returns the operations per second, and the CPU seconds
+    /// per operation over all processes.
     pub(crate) fn run(&mut self, act: &Act, callers: usize) -> (f64, f64) {
         let before = self.busy();
         let calling = &mut self.0[..callers];
         calling.iter_mut().for_each(|worker| worker.send(act));
         let (mut count, mut longest) = (0, 0);
         for worker in calling {
-            let Answer::Took { count: done, nanos } = worker.recv() else { panic!("no count") };
+            let Answer::Took { count: done, nanos } = worker.recv() else {
+                panic!("expected an operation count")
+            };
             count += done;
             longest = longest.max(nanos);
         }

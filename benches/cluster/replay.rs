@@ -1,6 +1,8 @@
-//! A recorded chat: who joined, spoke and left in which room, replayed as fast as the cluster takes it. The trace is a
-//! table of tab-separated columns (minute, room, event, user, bytes; events are join, msg and leave), named by
-//! `MUSTER_BENCH_TRACE`; without it one of the same shape is made up.
+//! Replays a chat trace as fast as the cluster accepts it.
+//!
+//! `MUSTER_BENCH_TRACE` names a file with one header line and the tab-separated columns minute, room, event,
+//! user and bytes. The events are `join`, `msg` and `leave`; the minute is ignored. Without the variable, the
+//! benchmark generates a synthetic trace.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +31,7 @@ struct Event {
     bytes: usize,
 }
 
-/// Rooms of the trace that is made up, and its events.
+/// The size of the synthetic trace.
 const ROOMS: usize = 187;
 const EVENTS: usize = 120_000;
 
@@ -51,7 +53,8 @@ fn load() -> Result<Vec<Event>, String> {
     lines.map(|(at, line)| event(line).ok_or_else(|| format!("line {}: {line:?}", at + 1))).collect()
 }
 
-/// As recorded ones are: few rooms are busy, one event in eight is a join and few are leaves, and lines are short.
+/// Generates a trace shaped like recorded ones: a few rooms are busy, about one event in eight is a join,
+/// leaves are rare and messages are short. The seed is fixed, so all nodes generate the same trace.
 fn made_up() -> Vec<Event> {
     let mut random = SplitMix64::seed_from_u64(1);
     let mut roll = move |below: usize| (random.next_u64() % below as u64) as usize;
@@ -78,6 +81,7 @@ fn made_up() -> Vec<Event> {
     events
 }
 
+/// FNV-1a without its low byte. All processes must agree on this hash, which assigns users to nodes.
 fn hash(name: &str) -> usize {
     name.bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -85,7 +89,8 @@ fn hash(name: &str) -> usize {
         >> 8
 }
 
-/// What happens in one room to the users of one node, in order; all rooms at the same time, as far as callers reach.
+/// Replays the events of the users on node `index`. Rooms are spread over `callers` concurrent tasks, and the
+/// events of one room stay in order on this node.
 pub(crate) async fn run(life: &Life, nodes: usize, index: usize, callers: usize) -> Result<Replayed, String> {
     let mut events = load()?;
     if crate::support::smoke() {

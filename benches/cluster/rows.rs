@@ -1,4 +1,4 @@
-//! Joins, broadcasts and a change of the cluster, with everybody alive.
+//! The cases without faults: joins, broadcasts, latency, fan-out, view changes and the chat replay.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn took(answer: &Answer) -> (u64, Nanos) {
     }
 }
 
-/// Members of groups that nobody held, on a node that does not route them.
+/// Measures first joins: each joins a new group that another node routes.
 pub(crate) fn joins(report: &mut Report, bare: &Bare) {
     if !wanted("joins") {
         return;
@@ -46,17 +46,18 @@ pub(crate) fn joins(report: &mut Report, bare: &Bare) {
         spent.push(seconds(busy) / joined as f64);
     }
     report.row(Row::paired(
-        "first joins, remote router, TCP, 64 callers",
+        "first joins at a remote router, 64 callers",
         Unit::PerSecond,
         &done,
-        "ping-pong of as many bytes by as many callers",
+        "ping-pong with the same bytes and callers",
         Target::AtLeast(150e3),
     ));
-    let what = "one first join, processor time of both processes";
+    let what = "CPU time per first join, both processes";
     report.row(Row::alone(what, Unit::Seconds, median(spent), "none", Target::Shown));
 }
 
-/// Broadcasts that are acknowledged, from all nodes at once, as many as they take.
+/// Runs closed-loop broadcasts on all nodes and checks the delivery count. Returns the number of broadcasts,
+/// the longest duration of a node's load, and the time until all deliveries were counted.
 fn saturate(
     lab: &mut Lab,
     groups: &Groups,
@@ -69,17 +70,17 @@ fn saturate(
     let act = Act::Saturate { groups: groups.clone(), callers, size: SIZE, millis };
     let done: Vec<_> = lab.ask_all(&NODES, &act).iter().map(took).collect();
     let sent: u64 = done.iter().map(|(count, _)| count).sum();
-    let longest = done.iter().map(|(_, nanos)| *nanos).max().expect("somebody");
+    let longest = done.iter().map(|(_, nanos)| *nanos).max().expect("the cluster has no nodes");
     let expected = before + sent * members * NODES.len() as u64;
     let counted = lab.counted(&NODES, expected);
     let all: u64 = counted.iter().map(|(count, _)| count).sum();
-    assert_eq!(all, expected, "every broadcast reaches every member once");
-    let last = counted.iter().map(|(_, at)| *at).max().expect("somebody");
+    assert_eq!(all, expected, "expected one delivery per broadcast and member");
+    let last = counted.iter().map(|(_, at)| *at).max().expect("the cluster has no nodes");
     (sent, longest, last - began)
 }
 
 fn shown(groups: usize) -> String {
-    if groups == 1 { "those to one group".into() } else { format!("those to {groups}") }
+    if groups == 1 { "to one group".into() } else { format!("over {groups} groups") }
 }
 
 pub(crate) fn broadcasts(report: &mut Report, bare: &Bare) {
@@ -92,8 +93,8 @@ pub(crate) fn broadcasts(report: &mut Report, bare: &Bare) {
     let (rest, millis) = (many(300, 20) as u64, many(700, 50) as u64);
     let mut frames = Vec::new();
     for (what, prefix, count, routers) in [
-        ("broadcasts, 3 processes, 100 B, 1 member a node, one group", "hot", 1, 1),
-        ("broadcasts, the same over 96 groups", "wide", 96, NODES.len()),
+        ("100-byte broadcasts to one group, 3 processes, 1 member each", "hot", 1, 1),
+        ("the same broadcasts over 96 groups", "wide", 96, NODES.len()),
     ] {
         let groups = Groups { prefix: prefix.into(), count, router: None };
         lab.join(&NODES, &groups, 1, Kind::Counts);
@@ -102,7 +103,7 @@ pub(crate) fn broadcasts(report: &mut Report, bare: &Bare) {
             let (before, sent_before) = (lab.busy(), written(&mut lab));
             let (sent, nanos, _) = saturate(&mut lab, &groups, 1, CALLERS, millis);
             let busy = seconds(lab.busy() - before) / sent as f64;
-            // the payload goes over two hops, whoever routes it
+            // The payload crosses two hops, whichever node routes it.
             let frame = ((written(&mut lab) - sent_before) / sent / 2) as usize;
             let shape = Shape::Broadcasts { routers };
             let act = Act::Pass { shape, callers: CALLERS, frame, millis };
@@ -111,21 +112,21 @@ pub(crate) fn broadcasts(report: &mut Report, bare: &Bare) {
             spent.push(Round { ours: busy, floor: busy_floor });
             frames.push(bare.frames(SIZE, Duration::from_millis(rest)).0);
         }
-        let against = "three processes that pass as many bytes over the same hops, and nothing else";
+        let against = "3 processes that only relay the same bytes";
         report.row(Row::paired(what, Unit::PerSecond, &done, against, Target::AtLeast(450e3)));
-        let what = format!("one broadcast of {}, processor time of all processes", shown(count));
-        report.row(Row::paired(&what, Unit::Seconds, &spent, "that of the three", Target::Shown));
+        let what = format!("CPU time per broadcast {}, all processes", shown(count));
+        report.row(Row::paired(&what, Unit::Seconds, &spent, "the same relay", Target::Shown));
     }
-    let what = "frames of 100 B from a bare process that fills its buffers to one that counts them";
+    let what = "for reference: 100-byte frames over one saturated plain connection";
     report.row(Row::alone(what, Unit::PerSecond, median(frames), "none", Target::Shown));
 }
 
-/// What all nodes have written so far, in bytes.
+/// Returns the bytes sent so far, summed over all nodes.
 fn written(lab: &mut Lab) -> u64 {
     NODES.iter().map(|name| lab.bytes(name).1).sum()
 }
 
-/// From a caller by another router to a third node that has the only member.
+/// Measures the latency from origin `a` through router `b` to the only member, on `c`.
 pub(crate) fn latency(report: &mut Report, bare: &Bare) {
     if !wanted("latency") {
         return;
@@ -140,21 +141,21 @@ pub(crate) fn latency(report: &mut Report, bare: &Bare) {
         let_run(millis);
         let (sent, failed) = lab.rest("a");
         let noted = lab.noted("c", false);
-        assert_eq!((noted.count, failed), (sent, 0), "every broadcast arrives once");
+        assert_eq!((noted.count, failed), (sent, 0), "expected one delivery per broadcast and no failures");
         let (p50, p99) = bare.round_trips(1000, SIZE, Duration::from_millis(millis));
         half.push(Round { ours: seconds(noted.p50), floor: seconds(p50) });
         most.push(Round { ours: seconds(noted.p99), floor: seconds(p99) });
     }
-    let against = "a bare round trip at the same pace";
+    let against = "a plain round trip at that rate";
     let row = |quantile, rounds, target| {
-        let what = format!("broadcast to a third node, 1000/s, {quantile}");
-        Row::paired(&what, Unit::Seconds, rounds, &format!("{quantile} of {against}"), target)
+        let what = format!("latency to a third node at 1,000/s, {quantile}");
+        Row::paired(&what, Unit::Seconds, rounds, &format!("{against}, {quantile}"), target)
     };
     report.row(row("p50", &half, Target::RatioAtMost(2.5)));
     report.row(row("p99", &most, Target::Shown));
 }
 
-/// A hundred tasks with channels on each node.
+/// Measures deliveries to 100 members per node, each a channel with a reading task.
 pub(crate) fn fan_out(report: &mut Report, bare: &Bare) {
     if !wanted("fan_out_cluster") {
         return;
@@ -173,19 +174,20 @@ pub(crate) fn fan_out(report: &mut Report, bare: &Bare) {
         casts.push(sent as f64 / seconds(nanos));
     }
     let what = format!(
-        "deliveries, 100 reading tasks on each of 3 nodes ({:.1} k broadcasts/s)",
+        "deliveries to 100 reading tasks on each of 3 nodes ({:.1} k broadcasts/s)",
         median(casts) / 1000.0
     );
-    let against = "a bare connection into 100 channels that tasks read, one process";
+    let against = "one connection feeding 100 channels in one process";
     report.row(Row::paired(&what, Unit::PerSecond, &done, against, Target::Shown));
 }
 
-/// A third node comes and goes while the first one holds many groups, and the second one works.
+/// Measures view changes: `c` joins and then drains, while `a` holds `count` groups and `b` times its own
+/// joins and broadcasts.
 pub(crate) fn rebalance(report: &mut Report, bare: &Bare, count: usize) {
     if !wanted("rebalance") {
         return;
     }
-    let (shown, ready_target) = if count > 100_000 { ("1 M", 1.5) } else { ("100 k", 0.1) };
+    let (shown, ready_target) = if count > 100_000 { ("1 million", 1.5) } else { ("100,000", 0.1) };
     let mut lab = Lab::of(&["a", "b"]);
     let groups = Groups { prefix: "held".into(), count: many(count, 2_000), router: None };
     lab.join(&["a"], &groups, 1, Kind::Counts);
@@ -194,7 +196,7 @@ pub(crate) fn rebalance(report: &mut Report, bare: &Bare, count: usize) {
     for round in 0..many(3, 1) {
         let worker = super::worker::Worker::spawn("node", "c");
         let rest = many(400, 50) as u64;
-        // the same probes while nothing happens
+        // The baseline: the same probes in a stable cluster.
         lab.ask("b", Act::Probe { prefix: format!("calm{round}:") });
         let_run(rest);
         let calm = lab.probed("b");
@@ -221,21 +223,21 @@ pub(crate) fn rebalance(report: &mut Report, bare: &Bare, count: usize) {
         calls += busy.joins + busy.casts;
     }
     let sent = "the same bytes over one connection";
-    let calm = "the slowest of as many while nothing happens";
-    // each time, and not mostly
+    let calm = "the slowest in a stable cluster";
+    // These bounds must hold in every round, so report the worst.
     let mut row = |what: &str, rounds: &[Round], against: &str, target| {
-        let what = format!("{shown} groups held, {what} (worst of {})", rounds.len());
+        let what = format!("{shown} groups: {what}");
         report.row(Row::worst(&what, Unit::Seconds, rounds, against, target));
     };
-    row("a node joins: all Ready", &joining, sent, Target::AtMost(ready_target));
-    row("it drains and leaves: all Ready", &leaving, sent, Target::AtMost(ready_target));
+    row("a node joins, until all are `Ready`", &joining, sent, Target::AtMost(ready_target));
+    row("it drains and leaves, until all are `Ready`", &leaving, sent, Target::AtMost(ready_target));
     row("slowest join meanwhile", &join_stall, calm, Target::AtMost(0.02));
     row("slowest broadcast meanwhile", &cast_stall, calm, Target::AtMost(0.02));
-    let what = format!("{shown} groups held, calls that failed meanwhile, of {calls}");
+    let what = format!("{shown} groups: failed calls, of {calls}");
     report.row(Row::alone(&what, Unit::Count, failed as f64, "none", Target::AtMost(0.0)));
 }
 
-/// Whole rooms, whose users live on three nodes.
+/// Replays the chat trace with its users spread over three nodes.
 pub(crate) fn trace(report: &mut Report, bare: &Bare) {
     if !wanted("trace") {
         return;
@@ -249,7 +251,9 @@ pub(crate) fn trace(report: &mut Report, bare: &Bare) {
         }
         let mut all = Replayed::default();
         for name in NODES {
-            let Answer::Replayed(one) = lab.node(name).recv() else { panic!("no end") };
+            let Answer::Replayed(one) = lab.node(name).recv() else {
+                panic!("expected the replay's results")
+            };
             all.events += one.events;
             all.says += one.says;
             all.bytes += one.bytes;
@@ -263,11 +267,11 @@ pub(crate) fn trace(report: &mut Report, bare: &Bare) {
         done.push(Round { ours: all.events as f64 / seconds(all.nanos), floor });
         heard.push(deliveries as f64 / seconds(all.nanos));
     }
-    let kind = if std::env::var_os("MUSTER_BENCH_TRACE").is_some() { "recorded" } else { "made up" };
+    let kind = if std::env::var_os("MUSTER_BENCH_TRACE").is_some() { "recorded" } else { "synthetic" };
     let what = format!(
-        "chat trace ({kind}), 3 nodes: events, {:.1} M deliveries/s, {failed} failed",
+        "{kind} chat trace: events on 3 nodes ({:.1} M deliveries/s, {failed} failed)",
         median(heard) / 1e6
     );
-    let against = "ping-pong of as many bytes by as many callers";
+    let against = "ping-pong with the same bytes and callers";
     report.row(Row::paired(&what, Unit::PerSecond, &done, against, Target::Shown));
 }

@@ -1,66 +1,71 @@
-//! What the conductor and its processes say to each other: one JSON value a line, one answer for each act.
+//! The protocol between the controller and its child processes: one JSON value per line, and one response per
+//! request, in order.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds of the machine's clock, which all processes share.
+/// A duration in nanoseconds, or a time since the Unix epoch. All processes share the machine's clock, so
+/// their timestamps are comparable.
 pub(crate) type Nanos = u64;
 
 pub(crate) fn now() -> Nanos {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    u64::try_from(since.as_nanos()).expect("before the year 2554")
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is before 1970");
+    u64::try_from(since.as_nanos()).expect("the time overflows u64")
 }
 
-/// The processor time of this process.
+/// Returns the CPU time that this process has used.
 pub(crate) fn busy() -> Nanos {
-    u64::try_from(cpu_time::ProcessTime::now().as_duration().as_nanos()).expect("not 500 years")
+    u64::try_from(cpu_time::ProcessTime::now().as_duration().as_nanos()).expect("the CPU time overflows u64")
 }
 
 pub(crate) fn seconds(nanos: Nanos) -> f64 {
     nanos as f64 / 1e9
 }
 
-/// Names that every node with the same view derives alike.
+/// The first `count` group names of the form `{prefix}{number}`. Nodes with the same view derive the same
+/// list.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Groups {
     pub(crate) prefix: String,
     pub(crate) count: usize,
-    /// Only those that this node routes.
+    /// If set, only groups that this node routes are included.
     pub(crate) router: Option<String>,
 }
 
-/// What a member does with what it gets.
+/// How a member handles a delivery.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Kind {
-    /// Counts it, on the thread that brought it.
+    /// Increments a counter on the delivering thread.
     Counts,
-    /// A channel without a bound, read by a task that counts.
+    /// Sends to an unbounded channel, whose reading task increments a counter.
     Reads,
-    /// Notes when it came, for broadcasts of [`Act::Pace`].
+    /// Records the arrival time of a broadcast from [`Act::Pace`].
     Notes,
 }
 
-/// Which way a frame goes through the processes that only pass it.
+/// The path of a frame through the processes of the relay baseline.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Shape {
-    /// To the second process, or to each in turn, and from there to the third.
+    /// From the caller through a router to the third process. With `routers` = 1 the router is always process
+    /// 1; otherwise the role rotates over all three.
     Broadcasts { routers: usize },
-    /// To the other process, from which a copy of so many bytes comes back.
+    /// To the other process, which sends back a replicated write of `copy` bytes.
     Puts { copy: usize },
 }
 
+/// A request from the controller to a child.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Act {
     Start {
         name: String,
         seeds: Vec<String>,
     },
-    /// Waits until it is ready with so many in its view.
+    /// Waits until the node is `Ready` with `nodes` nodes in its view.
     Ready {
         nodes: usize,
     },
-    /// So many callers make members in all groups, so many in each.
+    /// Joins `members` members to each group, from `callers` concurrent tasks.
     Join {
         groups: Groups,
         members: usize,
@@ -68,50 +73,54 @@ pub(crate) enum Act {
         kind: Kind,
     },
     LeaveAll,
-    /// So many callers broadcast, each one after the other, for a while.
+    /// Closed-loop load for `millis`: each of `callers` tasks awaits a receipt before its next broadcast.
     Saturate {
         groups: Groups,
         callers: usize,
         size: usize,
         millis: u64,
     },
-    /// Broadcasts at fixed times, whether or not earlier ones have ended, until [`Act::Rest`].
+    /// Open-loop load until [`Act::Rest`]: broadcasts on a fixed schedule, without waiting for receipts.
     Pace {
         groups: Groups,
+        /// Broadcasts per second.
         a_second: u64,
         size: usize,
-        /// Waits for each moment on the processor, so that the sleep's own lateness is not measured.
+        /// Spins before each scheduled time, which keeps the sleep's overshoot out of the latency.
         exactly: bool,
     },
+    /// Stops the load of [`Act::Pace`] and waits until no broadcast is open.
     Rest,
-    /// What the noting members have noted since they were last asked.
+    /// Takes the arrivals that [`Kind::Notes`] members have recorded since the previous such request.
     Noted {
-        /// Each delivery, and not only the quantiles.
+        /// Includes every delivery in the response, besides the quantiles.
         all: bool,
     },
-    /// First joins and broadcasts, one after the other, until [`Act::ProbeEnd`].
+    /// Times first joins and broadcasts in a loop, until [`Act::ProbeEnd`].
     Probe {
         prefix: String,
     },
     ProbeEnd,
-    /// Waits until the members here have had so many deliveries, since their start.
+    /// Waits up to 10 s until the node's total of counted deliveries reaches `at_least`. The response has the
+    /// total and the current time.
     Counted {
         at_least: u64,
     },
+    /// Replays the share of the chat trace that belongs to node `index` of `nodes`.
     Replay {
         nodes: usize,
         index: usize,
         callers: usize,
     },
-    /// Opens the cache.
+    /// Opens the cache and waits until it is ready.
     Open,
-    /// So many callers put records that another node serves, or get them, each one after the other, for a while.
+    /// Closed-loop puts or gets for `millis`, on keys whose primary is another node.
     Call {
         puts: bool,
         callers: usize,
         millis: u64,
     },
-    /// Of a process that passes frames: so many callers send ones of so many bytes, each one after the other.
+    /// For a relay process only: closed-loop load for `millis`, with frames of `frame` bytes.
     Pass {
         shape: Shape,
         callers: usize,
@@ -121,10 +130,11 @@ pub(crate) enum Act {
     Stats,
     Drain,
     Shutdown,
-    /// Of a bare process: where it listens.
+    /// Not sent: the socket baseline's process reports [`Answer::Listening`] unprompted.
     Listen,
 }
 
+/// A child's response. `busy` is the CPU time of its process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Done,
@@ -140,16 +150,19 @@ pub(crate) enum Answer {
     Listening { echo: String, fan: String },
 }
 
+/// Delivery latencies, measured from each broadcast's scheduled time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Noted {
     pub(crate) count: u64,
     pub p50: Nanos,
     pub p99: Nanos,
+    /// The maximum.
     pub(crate) most: Nanos,
-    /// The broadcast's number, when it was due, and when it came.
+    /// The number, scheduled time and arrival time of each delivered broadcast.
     pub(crate) all: Vec<(u64, Nanos, Nanos)>,
 }
 
+/// The results of [`Act::Probe`]. `casts` counts broadcasts.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Probed {
     pub(crate) joins: u64,
@@ -159,6 +172,7 @@ pub(crate) struct Probed {
     pub(crate) slowest_cast: Nanos,
 }
 
+/// The results of [`Act::Replay`]. `says` counts chat messages, and `bytes` their payloads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Replayed {
     pub(crate) events: u64,

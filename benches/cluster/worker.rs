@@ -1,4 +1,4 @@
-//! The conductor's side of the request and response protocol with its child processes.
+//! The controller's side of the request and response protocol with its child processes.
 
 use std::process::Command;
 use std::time::Duration;

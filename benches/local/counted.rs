@@ -1,12 +1,13 @@
-//! Instructions of one call, counted by callgrind: figures that no busy machine changes. This program is started again
-//! under it, once for so many calls of a case and once for twice as many. `tests/footprint/instructions.rs` holds the same counts
-//! against bounds.
+//! Instructions per call, counted by callgrind and therefore independent of the machine's load.
+//!
+//! The program runs itself under callgrind twice, with `n` and `2n` calls of a case. The difference cancels
+//! the setup cost. `tests/footprint/instructions.rs` asserts bounds on the same counts.
 #![allow(
     unreachable_pub,
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a helper of a bench"
+    reason = "benchmark support code"
 )]
 
 use std::collections::HashMap;
@@ -25,35 +26,36 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
+/// The environment variable that gives a child its case and number of calls, separated by a space.
 const ASKED: &str = "MUSTER_BENCH_COUNT";
-/// Tells that this machine must have callgrind.
+/// The environment variable that turns a missing valgrind into a failure.
 const REQUIRED: &str = "MUSTER_REQUIRE_ALL";
 pub const CALLS: u64 = 2000;
 const NODES: usize = 4;
 const MAILBOXES: usize = 100;
-/// Messages that wait for a member before they are taken out.
+/// The number of messages that accumulate in a mailbox before it is drained.
 const WAITING: u64 = 100;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// If this process is one that is counted: does what it is for. `false` if it is not.
+/// If this process is a child under callgrind, runs its case and returns true.
 pub fn counted() -> bool {
     let Ok(asked) = std::env::var(ASKED) else { return false };
-    let (case, calls) = asked.split_once(' ').expect("a case and a number");
-    run(case, calls.parse().expect("a number"));
+    let (case, calls) = asked.split_once(' ').expect("expected a case and a call count");
+    run(case, calls.parse().expect("invalid call count"));
     true
 }
 
-/// Whether there is a callgrind here; with `MUSTER_REQUIRE_ALL=1` there must be.
+/// True if valgrind is installed. With `MUSTER_REQUIRE_ALL=1`, panics if it is not.
 pub fn available() -> bool {
     let found = Command::new("valgrind").arg("--version").output().is_ok();
     if !found {
-        assert!(std::env::var_os(REQUIRED).is_none(), "callgrind is not installed");
-        println!("instructions are not counted: there is no valgrind here");
+        assert!(std::env::var_os(REQUIRED).is_none(), "valgrind is not installed");
+        println!("instructions are not counted: valgrind is not installed");
     }
     found
 }
 
-/// Of one call, the mean of so many.
+/// Returns the mean instructions per call over `calls` calls.
 pub fn instructions(case: &str, calls: u64) -> f64 {
     let [once, twice] = [calls, 2 * calls].map(|calls| collected(case, calls));
     (twice - once) / calls as f64
@@ -118,7 +120,7 @@ fn run(case: &str, calls: u64) {
             });
         }
         "fan_out" | "bare_fan_out" => fan_out(case == "fan_out", calls),
-        other => panic!("no case {other}"),
+        other => panic!("unknown case {other}"),
     }
 }
 
@@ -135,7 +137,7 @@ fn targets(calls: u64) {
     drop(members);
 }
 
-/// One call is one mailbox.
+/// Delivers to mailboxes, or to plain channels if `ours` is false. One call is one delivery and its read.
 fn fan_out(ours: bool, calls: u64) {
     let runtime = runtime();
     let node = cluster(&runtime, 1).remove(0);
@@ -164,12 +166,13 @@ fn fan_out(ours: bool, calls: u64) {
     }
 }
 
-/// Nothing runs on it but what is waited for: no task disturbs a measurement.
+/// Returns a single-threaded runtime. Its tasks run only inside `block_on`, so they cannot disturb a
+/// measurement outside it.
 pub fn runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// Nodes of one network, ready, each with all of them in its view.
+/// Starts `count` nodes on one in-memory network and waits until all are `Ready` with the full view.
 pub fn cluster(runtime: &Runtime, count: usize) -> Vec<Muster> {
     runtime.block_on(async {
         let network = Network::new();
@@ -190,7 +193,7 @@ pub fn names(count: usize) -> Vec<Group> {
     (0..count).map(|number| Group::from(format!("room:{number:08}"))).collect()
 }
 
-/// A channel for each of so many.
+/// Creates `count` bounded channels.
 pub fn bare_senders(count: usize) -> (Vec<mpsc::Sender<Message>>, Vec<mpsc::Receiver<Message>>) {
     (0..count).map(|_| mpsc::channel(1024)).unzip()
 }

@@ -1,4 +1,5 @@
-//! One group with 100,000 members on one node: what a broadcast costs for each of them, and what it does to others.
+//! One group with 100,000 members on one node: the cost of joins, leaves and deliveries, and the delay that
+//! its broadcasts cause for concurrent joins.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +26,20 @@ pub(crate) fn rows(bench: &mut Bench) {
     }
 }
 
+/// Measures joins, leaves and fan-out on one thread, with no reading tasks.
 fn still(bench: &mut Bench) {
     let runtime = runtime();
     let node = cluster(&runtime, 1).remove(0);
     let mut inboxes: Vec<_> =
         (0..members()).map(|_| runtime.block_on(node.subscribe(HALL)).unwrap()).collect();
     let rows = [
-        ("crowd_join", "join of a group with 100,000 members, one thread"),
-        ("crowd_leave", "leave of it, one thread"),
+        ("crowd_join", "joins of a group of 100,000, one thread"),
+        ("crowd_leave", "leaves of that group, one thread"),
     ];
     crate::joins_and_leaves(bench, &node, &vec![HALL.into(); ROW], rows, 1e6);
     if wanted("crowd_fan_out") {
         bench.pair(
-            ("crowd_fan_out", "local fan-out to 100,000 mailboxes of one group: each"),
+            ("crowd_fan_out", "one delivery among 100,000 mailboxes"),
             (As::Time, Target::RatioAtMost(1.25)),
             members() as f64,
             |count| crate::mailbox_loop(&node, &mut inboxes, count),
@@ -47,8 +49,8 @@ fn still(bench: &mut Bench) {
     }
 }
 
-/// Everybody reads, in a task each. Whoever joins meanwhile waits for his turn among them, as he does where the same
-/// tasks read bare channels; he is to wait for nothing else.
+/// Measures the slowest join while every member has a reading task. A join must queue behind those tasks in
+/// the scheduler, as it does when they read plain channels. The ratio shows any delay beyond that.
 fn busy(bench: &mut Bench) {
     let workers = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let node = cluster(&workers, 1).remove(0);
@@ -63,7 +65,9 @@ fn busy(bench: &mut Bench) {
     let _held = workers.block_on(node.join_fn("room", |_| ())).unwrap();
     let rounds = if smoke() { 1 } else { 5 };
     let senders: Arc<[_]> = senders.into();
-    for (group, what) in [(HALL, "it"), ("room", "another group")] {
+    for (group, what) in
+        [(HALL, "a group while 100,000 tasks read from it"), ("room", "another group meanwhile")]
+    {
         let round = |_| {
             let (caller, origin, senders) = (node.clone(), node.peer().clone(), senders.clone());
             let ours = move || {
@@ -74,9 +78,9 @@ fn busy(bench: &mut Bench) {
             Round::times(ours, workers.block_on(slowest_join(&node, group, floor)))
         };
         let rounds: Vec<Round> = (0..rounds).map(round).collect();
-        let what = format!("100,000 tasks read what is said in a group: the slowest join of {what}");
-        let against = "the same while a bare loop sends to as many tasks";
-        // the slowest of a thousand is never the same twice
+        let what = format!("slowest join of {what}");
+        let against = "the same while a plain loop sends to the tasks";
+        // The maximum of 1,000 samples is noisy, so report the median of the rounds.
         bench.report.row(Row::paired(&what, Unit::Seconds, &rounds, against, Target::RatioAtMost(1.5)));
     }
 }
@@ -86,7 +90,8 @@ fn bare_broadcast(origin: Peer, senders: &[mpsc::Sender<Message>]) {
     senders.iter().for_each(|sender| sender.try_send(message.clone()).unwrap());
 }
 
-/// A join each millisecond, counted from when it was due, while a task sends to everybody again and again.
+/// Joins once per millisecond while another task calls `send` every 100 ms. Returns the longest time from a
+/// join's scheduled start to its completion.
 async fn slowest_join(node: &Muster, group: &'static str, send: impl Fn() + Send + 'static) -> Duration {
     const JOINS: usize = 1000;
     const PAUSE: Duration = Duration::from_millis(100);

@@ -1,4 +1,5 @@
-//! Whole handles under a counting allocator: for the bench, which shows the figures, and `tests/footprint.rs`, which bounds them.
+//! Measures complete `Muster` nodes under a counting allocator. The `memory` benchmark prints the figures,
+//! and `tests/footprint/memory.rs` asserts bounds on them.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tokio::runtime::Runtime;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Two nodes on one thread, where every allocation is counted.
+/// Two nodes on one thread. The allocator counts per thread, so it sees every allocation of both.
 pub(crate) struct Pair {
     runtime: Runtime,
     pub(crate) nodes: [Muster; 2],
@@ -22,7 +23,8 @@ impl Pair {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let nodes = runtime.block_on(async {
             let network = Network::new();
-            // by default it follows the number of cores, and with it where tables grow
+            // The default shard count depends on the number of cores, and moves the sizes at which tables
+            // grow.
             let mut config = Config::default();
             config.shards = 8;
             let start = |name: &str| {
@@ -38,7 +40,7 @@ impl Pair {
         Self { runtime, nodes }
     }
 
-    /// So many groups that this node routes.
+    /// Returns `count` groups that the node with index `node` routes.
     pub(crate) fn routed_by(&self, node: usize, count: usize) -> Vec<Group> {
         let wanted = self.nodes[node].node();
         let routed =
@@ -46,7 +48,8 @@ impl Pair {
         (0u64..).map(|i| Group::from(format!("room:{i:010}"))).filter(routed).take(count).collect()
     }
 
-    /// What is kept after a member of the first node has joined each of these, guards aside: in bytes for each.
+    /// Joins each group on the first node. Returns the bytes retained per join on both nodes, excluding the
+    /// `Membership` guards.
     fn kept(&self, groups: &[Group]) -> f64 {
         let mut members: Vec<Membership> = Vec::with_capacity(groups.len());
         let info = measure(|| {
@@ -59,7 +62,7 @@ impl Pair {
         info.bytes_current as f64 / groups.len() as f64
     }
 
-    /// A group that this node routes, with a member on each node.
+    /// Returns a group that the node with index `router` routes, with one member on each node.
     pub(crate) fn held_by_both(&self, router: usize) -> (Group, [Membership; 2]) {
         let group = self.routed_by(router, 1).remove(0);
         let join = |node: &Muster| self.runtime.block_on(node.join_fn(group.clone(), |_| ())).unwrap();
@@ -72,12 +75,12 @@ impl Pair {
         assert_eq!(receipt.unwrap().nodes, Some(2));
     }
 
-    /// Allocations of a broadcast of the first node, on all nodes and tasks.
+    /// Returns the allocations per sequential broadcast from the first node, over all nodes and tasks.
     pub(crate) fn broadcast_alone(&self, group: &Group) -> f64 {
         allocations(|| self.runtime.block_on(self.broadcast(group)))
     }
 
-    /// The same with 256 callers.
+    /// Returns the allocations per broadcast with 256 concurrent callers.
     pub(crate) fn broadcast_under_load(&self, group: &Group) -> f64 {
         const CALLERS: usize = 256;
         const EACH: usize = 100;
@@ -91,23 +94,24 @@ impl Pair {
     }
 }
 
-/// Bytes, beyond those of names.
+/// Retained bytes per item, excluding the group's name.
 #[derive(Debug)]
 pub(crate) struct Kept {
+    /// A row at the router.
     pub(crate) row: f64,
-    /// With one member.
+    /// A held group with one member.
     pub(crate) group: f64,
-    /// A further one.
+    /// Each further member of a group.
     pub(crate) member: f64,
 }
 
 impl Kept {
-    /// For each of so many.
+    /// Measures the averages over `size` items.
     pub(crate) fn of(size: usize) -> Self {
         let pair = Pair::new();
         let (own, others) = (pair.routed_by(0, size), pair.routed_by(1, size));
         let group = pair.kept(&own);
-        // the router's row is what is kept in addition when another node routes, but for its own copy of the name
+        // A remote router adds its row and its own copy of the name to the cost of the group.
         let row = Pair::new().kept(&others) - group - name_kept(size);
         let member = Pair::new().kept(&vec![own[0].clone(); size]);
         Self { row, group, member }
@@ -121,7 +125,7 @@ fn name_kept(count: usize) -> f64 {
         / count as f64
 }
 
-/// Of one call, after enough of them.
+/// Returns the mean allocations per call, after a warm-up.
 pub(crate) fn allocations(mut call: impl FnMut()) -> f64 {
     const CALLS: u64 = 1000;
     (0..CALLS).for_each(|_| call());

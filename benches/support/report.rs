@@ -1,7 +1,8 @@
-//! The table of all benches: printed, and kept as `target/muster-bench.json`.
+//! The table of results, which is printed and saved as `target/muster-bench.json`.
 //!
-//! Each bench is a program of its own. It replaces its part of the file, and the program that completes a run prints
-//! all parts, so that `cargo bench` ends with the whole table.
+//! Each benchmark is a separate program and replaces its own part of the file. The program that completes a
+//! run prints all parts, so `cargo bench` ends with the whole table. A filtered run saves nothing, and a
+//! smoke run saves to `muster-bench-smoke.json`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,7 +16,7 @@ use super::{Round, filter, median, smoke};
 /// The programs, in the order of the table.
 const PARTS: [&str; 3] = ["local", "memory", "cluster"];
 
-/// What a figure counts; figures are kept in seconds, events a second, bytes, or plain numbers.
+/// The unit of a row's value and baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Unit {
     Seconds,
@@ -24,27 +25,28 @@ pub(crate) enum Unit {
     Count,
 }
 
-/// What a row has to reach.
+/// The goal for a row. A missed target is reported and does not fail the run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Target {
     AtMost(f64),
     AtLeast(f64),
-    /// Of the ratio to the floor.
+    /// A bound on the ratio of the value to the baseline.
     RatioAtMost(f64),
     RatioAtLeast(f64),
-    /// Shown to place the others.
+    /// No target: the row is informational.
     Shown,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Row {
+    /// The row's label. Keep it equal to the label in `src/guide/performance.md`.
     pub(crate) what: String,
     pub(crate) unit: Unit,
     pub(crate) value: f64,
     pub(crate) floor: Option<f64>,
-    /// What the floor does.
+    /// A description of the baseline, or a note if there is none.
     pub(crate) against: String,
-    /// The median of the rounds' ratios, value to floor.
+    /// The median over the rounds of value divided by baseline.
     pub(crate) ratio: Option<f64>,
     pub(crate) target: Target,
     /// `None` if there is no target.
@@ -52,7 +54,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// The medians of rounds in which both were measured.
+    /// Reports the medians of the rounds' values, baselines and ratios.
     pub(crate) fn paired(what: &str, unit: Unit, rounds: &[Round], against: &str, target: Target) -> Self {
         let value = median(rounds.iter().map(|round| round.ours));
         let floor = median(rounds.iter().map(|round| round.floor));
@@ -60,13 +62,13 @@ impl Row {
         Self::new(what, unit, value, Some((floor, ratio)), against, target)
     }
 
-    /// The worst of the rounds, with its own floor: for what is to hold each time, "none later than".
+    /// Reports the round with the highest value and that round's baseline, for bounds that must always hold.
     pub(crate) fn worst(what: &str, unit: Unit, rounds: &[Round], against: &str, target: Target) -> Self {
         let worst = rounds.iter().max_by(|a, b| a.ours.total_cmp(&b.ours));
         Self::paired(what, unit, worst.map_or(rounds, std::slice::from_ref), against, target)
     }
 
-    /// A figure without a floor.
+    /// Reports a value without a baseline.
     pub(crate) fn alone(what: &str, unit: Unit, value: f64, against: &str, target: Target) -> Self {
         Self::new(what, unit, value, None, against, target)
     }
@@ -139,7 +141,7 @@ impl Unit {
     }
 }
 
-/// Three digits that count.
+/// Formats a value with about three significant digits. Integers and values from 100 up have no decimals.
 fn digits(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 || value.fract() == 0.0 => format!("{value:.0}"),
@@ -150,11 +152,11 @@ fn digits(value: f64) -> String {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Part {
-    /// The parts of one `cargo bench` have the same.
+    /// Identifies the `cargo bench` invocation that produced this part.
     run: String,
-    /// Seconds since 1970 at the end.
+    /// The finish time, in seconds since the Unix epoch.
     at: u64,
-    /// The load average of the last minute before and after: what else the machine was doing.
+    /// The one-minute load average before and after, which shows interference from other processes.
     load: [String; 2],
     smoke: bool,
     rows: Vec<Row>,
@@ -166,7 +168,7 @@ struct File {
     parts: BTreeMap<String, Part>,
 }
 
-/// The rows of one program, as they come.
+/// Collects the rows of one benchmark program.
 pub(crate) struct Report {
     name: &'static str,
     part: Part,
@@ -178,14 +180,14 @@ impl Report {
         Self { name, part: Part { run: run(), load, smoke: smoke(), ..Part::default() } }
     }
 
-    /// Prints a row and keeps it.
+    /// Prints a row at once and keeps it for the table.
     pub(crate) fn row(&mut self, row: Row) {
         let [what, value, floor, ratio, target, met, against] = row.cells();
-        println!("{what}: {value}; floor {floor} ({against}), ratio {ratio}; target {target}, met: {met}");
+        println!("{what}: {value}; baseline {floor} ({against}), ratio {ratio}; target {target}, met: {met}");
         self.part.rows.push(row);
     }
 
-    /// Writes this part, and prints the table: all of it if this completes a run.
+    /// Prints this part, or all parts if it completes a run, and saves it unless a filter is set.
     pub(crate) fn finish(mut self) {
         self.part.at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         self.part.load[1] = load_average();
@@ -220,9 +222,10 @@ fn table(machine: &str, parts: &[&Part]) -> String {
     let loads: Vec<String> = parts.iter().map(|part| part.load.join(" to ")).collect();
     let _ = writeln!(out, "{machine}; load average {}", loads.join(", "));
     if parts.iter().any(|part| part.smoke) {
-        let _ = writeln!(out, "A run that only shows that everything works: its figures mean nothing.");
+        let _ = writeln!(out, "Smoke run: these figures are not meaningful.");
     }
-    let head = ["what", "value", "floor", "ratio", "target", "met", "the floor is"].map(str::to_owned);
+    let head =
+        ["measurement", "result", "baseline", "ratio", "target", "met", "the baseline is"].map(str::to_owned);
     let rows: Vec<[String; 7]> = parts.iter().flat_map(|part| part.rows.iter().map(Row::cells)).collect();
     let width = |at: usize| {
         std::iter::once(&head).chain(&rows).map(|cells| cells[at].chars().count()).max().unwrap_or(0)
@@ -250,7 +253,7 @@ fn table(machine: &str, parts: &[&Part]) -> String {
     out
 }
 
-/// `target/muster-bench.json`, wherever `target` is: this program is `target/PROFILE/deps/NAME`.
+/// Returns the results file in the target directory, given that this program is `target/PROFILE/deps/NAME`.
 fn path(smoke: bool) -> PathBuf {
     let name = if smoke { "muster-bench-smoke.json" } else { "muster-bench.json" };
     let here = std::env::current_exe().ok();
@@ -258,10 +261,10 @@ fn path(smoke: bool) -> PathBuf {
     target.map_or_else(|| PathBuf::from(name), |target| target.join(name))
 }
 
-/// The variable by which a program that starts another `cargo bench` makes it part of its own run.
+/// The environment variable that passes the run id to a nested `cargo bench`.
 pub(crate) const RUN: &str = "MUSTER_BENCH_RUN";
 
-/// Which `cargo bench` this is.
+/// Returns the id of this run: the inherited one, or else the process id of the parent `cargo`.
 pub(crate) fn run() -> String {
     std::env::var(RUN).unwrap_or_else(|_| std::os::unix::process::parent_id().to_string())
 }

@@ -1,9 +1,9 @@
-//! `examples/node.rs`, as one starts it: processes that find each other, talk, and leave.
+//! Runs `examples/node.rs` as a user would: three processes connect and exchange a message, and one leaves.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a test that cannot go on says so by panicking"
+    reason = "a panic in a helper fails the test"
 )]
 
 use std::path::{Path, PathBuf};
@@ -13,17 +13,18 @@ use std::time::{Duration, Instant};
 use crate::process::{Process, WATCHDOG};
 use crate::turn::Turn;
 
-/// The example, built with the features of this test: nothing is to be done if all targets were built.
+/// Builds the example with this test's features and returns its path. Cargo reuses an up-to-date build.
 fn example() -> PathBuf {
     let features = [("tcp", cfg!(feature = "tcp")), ("gossip", cfg!(feature = "gossip"))]
         .into_iter()
         .chain([("nats", cfg!(feature = "nats")), ("cache", cfg!(feature = "cache"))])
         .chain([("consensus", cfg!(feature = "consensus")), ("testing", cfg!(feature = "testing"))]);
     let features: Vec<&str> = features.filter(|(_, on)| *on).map(|(name, _)| name).collect();
-    // target/debug/deps/processes-0123
+    // The test binary is `target/PROFILE/deps/processes-HASH`.
     let own = std::env::current_exe().unwrap();
-    let folder = own.parent().and_then(|deps| deps.parent()).expect("a folder of builds");
-    let target = folder.parent().expect("the target folder");
+    let folder =
+        own.parent().and_then(|deps| deps.parent()).expect("the test binary is not in a profile directory");
+    let target = folder.parent().expect("the profile directory has no parent");
     let mut build = Command::new(env!("CARGO"));
     build.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--quiet", "--example", "node"]);
     build.arg("--features").arg(features.join(",")).arg("--target-dir").arg(target);

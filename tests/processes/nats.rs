@@ -1,10 +1,13 @@
-//! Whole scopes over NATS, against a real server: what is lost when a node or the server goes away under load.
-//! Each scenario prints a line.
+//! Clusters over a real NATS server, under load: node crashes, server outages, slow consumers and small
+//! payload limits. The nodes run in the test process.
+//!
+//! A member must receive a broadcast exactly once if it joined before the call, its node had not crashed when
+//! the receipt arrived, and the call overlaps no declared outage. Each scenario prints its totals.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "helpers of tests are no test functions"
+    reason = "a panic in a helper fails the test"
 )]
 
 use std::collections::{BTreeMap, HashMap};
@@ -25,7 +28,7 @@ use crate::turn::Turn;
 const PATIENCE: Duration = Duration::from_secs(120);
 const GROUPS: usize = 12;
 
-/// One broadcast, as its sender knows it.
+/// The origin's record of one broadcast.
 #[derive(Clone, Debug)]
 struct Sent {
     group: usize,
@@ -33,7 +36,7 @@ struct Sent {
     confirmed: Option<Instant>,
 }
 
-/// One member of one group, with what it got.
+/// One member of one group, with the number of times that it received each payload.
 struct Listener {
     node: String,
     group: usize,
@@ -42,7 +45,7 @@ struct Listener {
     got: Mutex<HashMap<Bytes, usize>>,
 }
 
-/// The nodes, what they send, and what their members get.
+/// A cluster, with the records of its broadcasts and deliveries.
 struct Lab {
     scenario: &'static str,
     url: String,
@@ -55,7 +58,7 @@ struct Lab {
     confirmed: AtomicUsize,
     listeners: Mutex<Vec<Arc<Listener>>>,
     memberships: Mutex<Vec<(String, Membership)>>,
-    /// Broadcasts that began or were open in these are not due.
+    /// Broadcasts that overlap one of these intervals need not be delivered.
     outages: Mutex<Vec<(Instant, Instant)>>,
 }
 
@@ -84,8 +87,9 @@ impl Lab {
             .link(self.link.clone())
             .limits(self.limits.clone())
             .build()
-            .expect("valid");
-        let muster = Muster::builder("räume 1.*").transport(transport.clone()).start().await.expect("starts");
+            .expect("invalid transport configuration");
+        let muster =
+            Muster::builder("räume 1.*").transport(transport.clone()).start().await.expect("failed to start");
         self.nodes.lock().insert(name.to_owned(), (muster, transport));
     }
 
@@ -100,14 +104,14 @@ impl Lab {
     }
 
     fn muster(&self, name: &str) -> Muster {
-        self.nodes.lock().get(name).expect("it runs").0.clone()
+        self.nodes.lock().get(name).expect("no running node has this name").0.clone()
     }
 
     fn transport(&self, name: &str) -> NatsTransport {
-        self.nodes.lock().get(name).expect("it runs").1.clone()
+        self.nodes.lock().get(name).expect("no running node has this name").1.clone()
     }
 
-    /// Every node that runs is ready, and sees every other.
+    /// Waits until every running node is `Ready` with the full view.
     async fn until_whole(&self) {
         let all: Vec<Muster> = self.nodes.lock().values().map(|(muster, _)| muster.clone()).collect();
         for muster in &all {
@@ -118,7 +122,7 @@ impl Lab {
         }
     }
 
-    /// A member of every group.
+    /// Joins one member to every group on this node.
     async fn join(&self, name: &str) {
         let muster = self.muster(name);
         for group in 0..GROUPS {
@@ -133,27 +137,27 @@ impl Lab {
             let hear = move |message: &Message| {
                 *heard.got.lock().entry(message.payload().clone()).or_default() += 1;
             };
-            let membership = muster.join_fn(format!("group-{group}"), hear).await.expect("joins");
-            // due from now on
-            listener.joined.set(Instant::now()).expect("once");
+            let membership = muster.join_fn(format!("group-{group}"), hear).await.expect("failed to join");
+            // Broadcasts that begin after this time must reach the member.
+            listener.joined.set(Instant::now()).expect("the join time is already set");
             self.listeners.lock().push(listener);
             self.memberships.lock().push((name.to_owned(), membership));
         }
     }
 
-    /// Ends a node as `kill -9` would; its members are due nothing from now on.
+    /// Stops a node abruptly, as `kill -9` would. Broadcasts confirmed later need not reach its members.
     async fn crash(&self, name: &str) {
         let now = Instant::now();
         for listener in self.listeners.lock().iter().filter(|listener| listener.node == name) {
             listener.left.lock().get_or_insert(now);
         }
-        let (muster, transport) = self.nodes.lock().remove(name).expect("it runs");
+        let (muster, transport) = self.nodes.lock().remove(name).expect("no running node has this name");
         transport.crash().await;
         self.memberships.lock().retain(|(node, _)| node != name);
         muster.shutdown().await;
     }
 
-    /// Sends on this node until told to stop, in all groups in turn.
+    /// Starts a closed-loop load on this node, which cycles through the groups. Every payload is unique.
     fn load(self: &Arc<Self>, name: &str) -> Load {
         let (lab, muster, name) = (self.clone(), self.muster(name), name.to_owned());
         static LAST: AtomicUsize = AtomicUsize::new(0);
@@ -173,10 +177,11 @@ impl Lab {
                 let sent = Sent { group, began: Instant::now(), confirmed: None };
                 lab.sent.lock().insert(body.clone(), sent);
                 if muster.broadcast(format!("group-{group}"), body.clone()).await.is_err() {
-                    // the node has ended
+                    // The node has shut down.
                     return;
                 }
-                lab.sent.lock().get_mut(&body).expect("just sent").confirmed = Some(Instant::now());
+                lab.sent.lock().get_mut(&body).expect("the broadcast is not recorded").confirmed =
+                    Some(Instant::now());
                 lab.confirmed.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -184,7 +189,7 @@ impl Lab {
         Load { stop, task }
     }
 
-    /// Until so many more broadcasts have been confirmed.
+    /// Waits until `count` more broadcasts have been confirmed.
     async fn flow(&self, count: usize) {
         let until = self.confirmed.load(Ordering::SeqCst) + count;
         self.eventually("broadcasts are confirmed", || self.confirmed.load(Ordering::SeqCst) >= until).await;
@@ -193,12 +198,17 @@ impl Lab {
     async fn eventually(&self, what: &str, mut holds: impl FnMut() -> bool) {
         let start = Instant::now();
         while !holds() {
-            assert!(start.elapsed() < PATIENCE, "{}: never: {what}; {}", self.scenario, self.verdict());
+            assert!(
+                start.elapsed() < PATIENCE,
+                "{}: timed out waiting until {what}; {}",
+                self.scenario,
+                self.verdict()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// Expected, delivered of those, missed, and duplicated.
+    /// Returns the numbers of required, delivered, missed and duplicated deliveries.
     fn count(&self) -> [usize; 4] {
         let [mut expected, mut delivered, mut duplicated] = [0; 3];
         let outages = self.outages.lock().clone();
@@ -206,7 +216,7 @@ impl Lab {
         for listener in self.listeners.lock().iter() {
             let (got, left) = (listener.got.lock(), *listener.left.lock());
             duplicated += got.values().filter(|count| **count > 1).count();
-            let joined = *listener.joined.get().expect("joined");
+            let joined = *listener.joined.get().expect("the join time is not set");
             for (body, sent) in sent.iter().filter(|(_, sent)| sent.group == listener.group) {
                 let Some(confirmed) = sent.confirmed else { continue };
                 let away = |(from, to): &(Instant, Instant)| sent.began < *to && confirmed > *from;
@@ -231,16 +241,19 @@ impl Lab {
         )
     }
 
-    /// All loads end, everything due arrives, and nothing twice.
+    /// Stops the loads, checks that every required delivery arrives exactly once, and shuts the nodes down.
     async fn close(&self, loads: Vec<Load>) {
         for load in loads {
             load.stop.store(true, Ordering::SeqCst);
-            tokio::time::timeout(PATIENCE, load.task).await.expect("a load ends").expect("and not badly");
+            tokio::time::timeout(PATIENCE, load.task)
+                .await
+                .expect("a load did not stop")
+                .expect("a load panicked");
         }
-        self.eventually("everything due has arrived", || self.count()[2] == 0).await;
+        self.eventually("all required deliveries have arrived", || self.count()[2] == 0).await;
         println!("{}: {}", self.scenario, self.verdict());
         let [expected, _, missed, duplicated] = self.count();
-        assert!(expected > 0, "nothing was due");
+        assert!(expected > 0, "no delivery was required");
         assert_eq!((missed, duplicated), (0, 0));
         let nodes = std::mem::take(&mut *self.nodes.lock());
         for (muster, _) in nodes.into_values() {
@@ -296,7 +309,7 @@ async fn a_server_that_restarts_under_load_loses_nothing() {
         lab.flow(300).await;
         server.kill();
         let down = || ["a", "b", "c"].iter().all(|name| !lab.transport(name).stats().connected);
-        lab.eventually("all have lost NATS", down).await;
+        lab.eventually("all nodes are disconnected from NATS", down).await;
         server.run();
         let all = ["a", "b", "c"].map(|name| lab.transport(name));
         lab.eventually("all links have resumed", || {
@@ -308,7 +321,7 @@ async fn a_server_that_restarts_under_load_loses_nothing() {
     for name in ["a", "b", "c"] {
         let stats = lab.transport(name).stats();
         assert!(stats.disconnects >= 2 && stats.connected, "{stats:?}");
-        // nobody was given up: the scope has its first view still
+        // The node has both peers again.
         assert_eq!(stats.peers, 2);
     }
     lab.close(loads).await;
@@ -316,12 +329,12 @@ async fn a_server_that_restarts_under_load_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_server_that_stays_away_for_longer_than_the_grace() {
-    if !is_installed("a server that stays away") {
+    if !is_installed("a long server outage") {
         return;
     }
     let _turn = Turn::shared();
     let mut server = NatsServer::start();
-    let mut lab = Lab::new("the server is away for longer than the grace", &server);
+    let mut lab = Lab::new("a server outage longer than `reconnect_grace`", &server);
     lab.link.reconnect_grace = Duration::from_secs(1);
     let lab = Arc::new(lab);
     lab.start_all(&["a", "b", "c"]).await;
@@ -330,17 +343,17 @@ async fn a_server_that_stays_away_for_longer_than_the_grace() {
     let from = Instant::now();
     server.kill();
     let alone = || ["a", "b", "c"].iter().all(|name| lab.transport(name).stats().peers == 0);
-    lab.eventually("everyone is down for everyone", alone).await;
+    lab.eventually("no node has a peer", alone).await;
     server.run();
     let together = || ["a", "b", "c"].iter().all(|name| lab.transport(name).stats().peers == 2);
-    lab.eventually("everyone is up again", together).await;
+    lab.eventually("every node has both peers again", together).await;
     lab.until_whole().await;
     lab.outages.lock().push((from, Instant::now()));
     lab.flow(300).await;
     lab.close(loads).await;
 }
 
-/// The client drops what a small subscription cannot hold, as it does when a node is too slow.
+/// A small subscription buffer makes the NATS client drop messages, as it does for a slow consumer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_slow_consumer_loses_nothing() {
     if !is_installed("a slow consumer") {
@@ -359,7 +372,7 @@ async fn a_slow_consumer_loses_nothing() {
         let stats = lab.transport("b").stats();
         stats.slow_consumers > 3 && stats.gaps > 3
     };
-    lab.eventually("the client has dropped messages and it was noticed", dropped).await;
+    lab.eventually("the transport has detected dropped messages", dropped).await;
     lab.close(loads).await;
 }
 
@@ -369,9 +382,9 @@ async fn a_server_that_takes_small_messages_only() {
         return;
     }
     let config = std::env::temp_dir().join(format!("muster-nats-small-{}.conf", std::process::id()));
-    std::fs::write(&config, "max_payload: 1024\n").expect("a file");
+    std::fs::write(&config, "max_payload: 1024\n").expect("failed to write the server configuration");
     let _turn = Turn::shared();
-    let server = NatsServer::start_with(&["-c", config.to_str().expect("UTF-8")]);
+    let server = NatsServer::start_with(&["-c", config.to_str().expect("the path is not UTF-8")]);
     let mut lab = Lab::new("max_payload of 1 KiB, broadcasts of 100 KB", &server);
     lab.body = 100_000;
     let lab = Arc::new(lab);
@@ -380,5 +393,5 @@ async fn a_server_that_takes_small_messages_only() {
     lab.flow(60).await;
     assert_eq!(lab.transport("a").stats().gaps, 0);
     lab.close(loads).await;
-    std::fs::remove_file(config).expect("removed");
+    std::fs::remove_file(config).expect("failed to remove the server configuration");
 }

@@ -1,19 +1,23 @@
-//! Clusters of processes in network namespaces: split, cut one way, with loss, at a low rate, with delay.
+//! Clusters of processes under network faults: splits, one-way cuts, packet loss, rate limits and delay.
+//!
+//! Each node has its own network namespace, and the bridges share another. The delay test uses proxies on
+//! loopback instead, and needs no privileges.
 //!
 //! ```text
 //!   a ── veth ──┐                          ┌── veth ── c
-//!               bridge "left" ── veth ── bridge "right"        each node and the bridges in a namespace of its own
+//!               bridge "left" ── veth ── bridge "right"
 //!   b ── veth ──┘                          └── veth ── d
 //! ```
 //!
-//! Needs root, `ip`, `tc` and `nft`, and says so where it skips; with `MUSTER_REQUIRE_ALL=1` a skip is a failure.
-//! It touches only namespaces that it has made, and removes them.
+//! The namespaces need root, `ip`, `ss`, `tc` and `nft`. A test that cannot create them prints the reason and
+//! is skipped; with `MUSTER_REQUIRE_ALL=1` it fails. A test touches only its own namespaces, and removes
+//! them.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "what is not as expected fails the test"
+    reason = "a panic in a helper fails the test"
 )]
 
 use std::process::Command;
@@ -23,7 +27,7 @@ use crate::agent::lab::{Lab, Times, millis_since};
 use crate::agent::words::{Happened, now};
 use crate::relay;
 
-/// Runs a program; what it says if it fails.
+/// Runs a command line, split at whitespace. The error includes the command's standard error.
 fn run(line: &str) -> Result<(), String> {
     let mut words = line.split_whitespace();
     let program = words.next().unwrap();
@@ -38,7 +42,7 @@ fn must(line: &str) {
     run(line).unwrap();
 }
 
-/// Namespaces and the wires between them.
+/// The namespaces and virtual links of one test. Dropping it deletes them.
 struct Wires {
     tag: String,
     nodes: Vec<String>,
@@ -47,7 +51,7 @@ struct Wires {
 static WIRES: AtomicU32 = AtomicU32::new(0);
 
 impl Wires {
-    /// The first nodes on the left, the others on the right; `None`, with a reason, where that is impossible.
+    /// Attaches the nodes to the left and right bridges. Returns `None` if the test must be skipped.
     fn new(left: &[&str], right: &[&str]) -> Option<Self> {
         let tag = format!("mr{}-{}", std::process::id(), WIRES.fetch_add(1, Ordering::SeqCst));
         let mut wires = Self { tag, nodes: Vec::new() };
@@ -100,7 +104,7 @@ impl Wires {
         format!("10.77.0.{}", place + 1)
     }
 
-    /// A cluster of all nodes, whole.
+    /// Starts a node in each namespace and waits until the cluster converges.
     fn lab(&self, scenario: &'static str) -> Lab {
         self.start(Lab::new(scenario))
     }
@@ -124,7 +128,7 @@ impl Wires {
         lab
     }
 
-    /// Left from right.
+    /// Brings the link between the two bridges up or down.
     fn trunk(&self, up: bool) {
         let state = if up { "up" } else { "down" };
         must(&format!("ip -n {} link set trunk0 {state}", self.namespace("hub")));
@@ -134,7 +138,7 @@ impl Wires {
         must(&format!("ip netns exec {} {line}", self.namespace(node)));
     }
 
-    /// The ports of the connection between two nodes, the first one's own before the other's.
+    /// Returns the local and the remote port of `node`'s connection to `other`.
     fn ports(&self, node: &str, other: &str) -> (String, String) {
         let namespace = self.namespace(node);
         let listing = ["netns", "exec", &namespace, "ss", "-Htn", "state", "established"];
@@ -149,18 +153,21 @@ impl Wires {
         found.unwrap_or_else(|| panic!("no connection from {here} to {there}:\n{lines}"))
     }
 
-    /// A filter of what comes in.
+    /// Drops the node's incoming packets that match an nftables rule.
     fn filter(&self, node: &str, rule: &str) {
         self.in_node(node, "nft add table inet cut");
         self.in_node(node, "nft add chain inet cut input { type filter hook input priority 0 ; }");
         self.in_node(node, &format!("nft add rule inet cut input {rule} counter drop"));
     }
 
-    /// Ends the filter, which must have dropped something: a fault that never bit proves nothing.
+    /// Removes the filter. Asserts that it dropped packets, since otherwise the test injected no fault.
     fn heal(&self, node: &str) {
         let dropped = self.read(node, "nft list table inet cut");
         let dropped = number_after(&dropped, "counter packets");
-        assert!(dropped.is_some_and(|packets| packets > 0), "the filter of {node} has dropped {dropped:?}");
+        assert!(
+            dropped.is_some_and(|packets| packets > 0),
+            "the filter on {node} dropped no packets: {dropped:?}"
+        );
         self.in_node(node, "nft delete table inet cut");
     }
 
@@ -176,20 +183,20 @@ impl Wires {
 impl Drop for Wires {
     fn drop(&mut self) {
         for node in self.nodes.iter().map(String::as_str).chain(["hub"]) {
-            // one that was never made is no trouble
+            // After a failed setup, the namespace may not exist.
             let _gone = run(&format!("ip netns delete {}", self.namespace(node)));
         }
     }
 }
 
-/// The number that follows these words.
+/// Parses the number that follows `words` in `text`.
 fn number_after(text: &str, words: &str) -> Option<u64> {
     text.split_once(words)?.1.split_whitespace().next()?.trim_end_matches(')').parse().ok()
 }
 
 const ALL: [&str; 4] = ["a", "b", "c", "d"];
 
-/// Both sides go on alone, with joins and leaves of their own, and are one again.
+/// Both sides of a split keep working, with their own joins and leaves, and merge when it heals.
 #[test]
 fn hazard_15_a_full_split_by_link_down_heals() {
     let Some(wires) = Wires::new(&["a", "b"], &["c", "d"]) else { return };
@@ -220,7 +227,7 @@ fn hazard_15_a_full_split_by_link_down_heals() {
     });
 }
 
-/// Shorter than the time that a link is kept: nothing is lost between the two sides either.
+/// A split shorter than the link timeouts loses nothing, even between the two sides.
 #[test]
 fn hazard_14_a_short_split_loses_nothing() {
     let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
@@ -245,7 +252,7 @@ fn hazard_14_a_short_split_loses_nothing() {
     });
 }
 
-/// Nothing comes from a to c, all the rest does; b and d see both.
+/// Packets from `a` to `c` are dropped. All other paths work, so `b` and `d` stay connected to both.
 #[test]
 fn hazard_14_a_one_way_cut_is_down_at_both_ends_and_heals() {
     let Some(wires) = Wires::new(&["a", "b"], &["c", "d"]) else { return };
@@ -261,7 +268,7 @@ fn hazard_14_a_one_way_cut_is_down_at_both_ends_and_heals() {
         Happened::Down,
         fault,
     ));
-    // those who are connected with everybody still hear and reach everybody
+    // Meanwhile, the oracle still requires all deliveries except those between `a` and `c`.
     lab.let_run(2000);
     let healed = now();
     wires.heal("c");
@@ -275,12 +282,12 @@ fn hazard_14_a_one_way_cut_is_down_at_both_ends_and_heals() {
     });
 }
 
-/// One connection goes silent without a close, as behind a firewall that has forgotten it; new ones pass.
+/// One connection goes silent without closing, as when a firewall drops its state. New connections work.
 #[test]
 fn bc_23_a_connection_that_went_silent_does_not_block_the_next() {
     let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab("a connection gone silent");
+    let mut lab = wires.lab("a silent connection");
     lab.join_on(&all, "one");
     lab.load(&all, "one", 40, 64);
     lab.let_run(500);
@@ -303,7 +310,7 @@ fn bc_23_a_connection_that_went_silent_does_not_block_the_next() {
     });
 }
 
-/// Every twentieth packet is lost on its way in, on every node.
+/// Every node drops 5% of its incoming packets at random.
 #[test]
 fn loss_of_5_percent_costs_time_and_no_message() {
     let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
@@ -323,7 +330,7 @@ fn loss_of_5_percent_costs_time_and_no_message() {
     lab.close(Times::default());
 }
 
-/// 4 Mbit/s in and out of each node, and about two thirds of that to carry.
+/// Each node's outgoing traffic is limited to 4 Mbit/s, and the load needs about two thirds of that.
 #[test]
 fn a_low_rate_by_tbf_costs_time_and_no_message() {
     let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
@@ -339,12 +346,12 @@ fn a_low_rate_by_tbf_costs_time_and_no_message() {
     lab.until_whole(&all);
     for node in all {
         let held = number_after(&wires.read(node, "tc -s qdisc show dev eth0"), "overlimits");
-        assert!(held.is_some_and(|times| times > 0), "the rate limit of {node} has held up {held:?} packets");
+        assert!(held.is_some_and(|times| times > 0), "the rate limit on {node} delayed no packets: {held:?}");
     }
     lab.close(Times::default());
 }
 
-/// Every connection passes a relay that holds each piece for 50 ms and up to 30 ms more, by a seed.
+/// Every connection passes through a proxy that delays each chunk by 50 ms plus up to 30 ms of seeded jitter.
 #[test]
 fn a_delay_of_50_ms_with_jitter_costs_time_and_no_message() {
     let all = ["a", "b", "c"];
@@ -373,6 +380,10 @@ fn a_delay_of_50_ms_with_jitter_costs_time_and_no_message() {
     lab.let_run(1000);
     lab.rest(&["a", "b"]);
     let (account, _) = lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
-    assert!(account.latest >= 50_000, "the delay was not felt: {} us, since {began}", account.latest);
-    assert!(relays.iter().all(|relay| relay.carried() > 0), "a relay was passed by");
+    assert!(
+        account.latest >= 50_000,
+        "no delivery was delayed: slowest {} us, load began at {began}",
+        account.latest
+    );
+    assert!(relays.iter().all(|relay| relay.carried() > 0), "a proxy carried no traffic");
 }

@@ -1,5 +1,5 @@
-//! A relay that holds back what it passes on: a delay with jitter, drawn from a seed.
-#![allow(unreachable_pub, clippy::unwrap_used, reason = "a helper of tests")]
+//! A TCP proxy that adds a fixed delay and seeded jitter in both directions, and preserves byte order.
+#![allow(unreachable_pub, clippy::unwrap_used, reason = "test support code")]
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -12,6 +12,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 const DELAY: Duration = Duration::from_millis(50);
+/// The upper bound of the additional random delay, in microseconds.
 const JITTER: u64 = 30_000;
 
 pub struct Relay {
@@ -21,7 +22,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Takes connections at `from` and makes one to `to` for each.
+    /// Listens at `from` and forwards each connection to `to`.
     pub fn start(from: &str, to: &str, seed: u64) -> Self {
         let listener = TcpListener::bind(from).unwrap();
         let (ended, carried) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -33,7 +34,7 @@ impl Relay {
                 if ended.load(Ordering::SeqCst) {
                     return;
                 }
-                // nobody there: the one who dials finds the connection closed, as without a relay
+                // If the target is down, close the client's connection, so that the dial still fails.
                 let Ok(onward) = TcpStream::connect(&to) else { continue };
                 for (from, to) in [(&stream, &onward), (&onward, &stream)] {
                     seed += 1;
@@ -44,7 +45,7 @@ impl Relay {
         relay
     }
 
-    /// Bytes so far.
+    /// Returns the bytes forwarded so far, in both directions.
     pub fn carried(&self) -> u64 {
         self.carried.load(Ordering::SeqCst)
     }
@@ -53,14 +54,14 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::SeqCst);
-        // wakes the one who accepts
+        // Unblock the accepting thread, so that it sees the flag.
         let _woken = TcpStream::connect(&self.address);
     }
 }
 
-/// One direction of one connection: each piece leaves at its time, in order.
+/// Forwards one direction of a connection. Each chunk is written when its delay has passed, in order.
 fn pass(mut from: TcpStream, mut to: TcpStream, seed: u64, carried: Arc<AtomicU64>) {
-    // at most 256 pieces wait, as in the buffers of a network
+    // The bound applies backpressure, as a network's buffers would.
     let (sender, pieces) = mpsc::sync_channel::<(Instant, Vec<u8>)>(256);
     std::thread::spawn(move || {
         let mut random = SplitMix64::seed_from_u64(seed);

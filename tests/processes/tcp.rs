@@ -1,27 +1,29 @@
-//! Clusters of processes on loopback: killed, frozen, restarted, drained, many at once, and one that never reads.
+//! Clusters of processes over loopback TCP: kills, freezes, restarts, drains, mass starts and a peer that
+//! never reads.
 //!
-//! Each scenario prints a line: what was sent, what had to arrive and did, and how long others took to notice and to
-//! be ready again.
+//! Each scenario checks its deliveries against the oracle, and prints the totals with the times to detect the
+//! fault and to recover from it.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "what is not as expected fails the test"
+    reason = "a panic in a helper fails the test"
 )]
 
 use crate::agent::lab::{Lab, Times, check_time, millis_since};
 use crate::agent::words::{Happened, now};
 
-/// A killed process closes its connections, so it is missed at once; a frozen one is suspect after half a second.
+/// The bound on the slowest delivery, in microseconds. A killed process is detected at once, because its
+/// connections close; a frozen one becomes suspect after 500 ms.
 const LATEST: u64 = 600_000;
 
-/// Names of many nodes.
 fn names(count: usize) -> Vec<String> {
     (1..=count).map(|number| format!("n{number:02}")).collect()
 }
 
-/// The router of a busy group is killed: what its callers were told and what comes later arrives everywhere.
+/// Kills the router of a busy group. Broadcasts from before, during and after the fault must reach all
+/// surviving members.
 fn kill_the_router(mut lab: Lab) {
     let (all, rest) = (["a", "b", "c", "d"], ["a", "b", "d"]);
     let group = lab.routed_by("a", "c", "busy");
@@ -38,7 +40,7 @@ fn kill_the_router(mut lab: Lab) {
     let times =
         Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, whole)) };
     let (account, lag) = lab.close(times);
-    assert!(account.flooded > 0, "the router was killed with broadcasts in hand");
+    assert!(account.flooded > 0, "no broadcast was flooded after the router was killed");
     check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
@@ -53,7 +55,7 @@ fn hazard_13_kill_9_of_the_router_with_gossip() {
     kill_the_router(Lab::gossiping("kill -9 of the router, gossip", ["a", "b", "c", "d"]));
 }
 
-/// For less than the time after which a silent peer is down: it stays a member and misses nothing.
+/// A freeze shorter than the link timeouts: the router stays in the view and misses nothing.
 #[test]
 fn hazard_27_a_router_under_sigstop_for_a_moment_loses_nothing() {
     let (all, rest) = (["a", "b", "c"], ["a", "b"]);
@@ -86,7 +88,7 @@ fn hazard_27_a_router_under_sigstop_for_a_moment_loses_nothing() {
     check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
-/// For longer: the others go on without it, and it is a member again when it wakes.
+/// A freeze longer than the link timeouts: the others remove the router, and it rejoins when it resumes.
 #[test]
 fn hazard_27_a_router_under_sigstop_for_long_comes_back() {
     let (all, rest) = (["a", "b", "c"], ["a", "b"]);
@@ -106,8 +108,8 @@ fn hazard_27_a_router_under_sigstop_for_long_comes_back() {
     lab.agent("c").thaw();
     let thawed = now();
     let back = lab.until_whole(&all);
-    println!("    woken, it was a member again after {} ms", millis_since(thawed, back));
-    // it had lost the others, and what was said meanwhile, until both ends had met again
+    println!("    rejoined the view {} ms after SIGCONT", millis_since(thawed, back));
+    // Deliveries to and from `c` are not required until the views have merged again.
     lab.ledger.lost("c", fault, back);
     lab.ledger.frozen("c", fault, back);
     lab.load(&["c"], &group, 100, 64);
@@ -119,7 +121,7 @@ fn hazard_27_a_router_under_sigstop_for_long_comes_back() {
     check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
-/// Killed and back in less than a second, as its process manager would do it.
+/// Kills a node and restarts it immediately, as a process supervisor would.
 fn restart(scenario: &'static str, clock_set_back: bool) {
     let (all, rest) = (["a", "b", "c"], ["a", "b"]);
     let mut lab = Lab::of(scenario, all);
@@ -166,7 +168,7 @@ fn hazard_16_rolling_restart_with_drain_misses_nothing() {
     let mut slowest = 0;
     for name in all {
         lab.let_run(300);
-        // those who talk on it stop first, those who listen stay until the end
+        // Stop the node's load first. Its members stay until the shutdown.
         lab.rest(&[name]);
         let stopped = lab.stop(name);
         lab.launch(&[name]);
@@ -204,7 +206,7 @@ fn hazard_16_all_nodes_killed_and_started_at_once() {
     lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
 }
 
-/// All know all as seeds, or (with gossip) only the first one.
+/// Starts 20 nodes. Each has all nodes as seeds or, with gossip, only the first.
 fn twenty_at_once(mut lab: Lab) {
     let names = names(20);
     let all: Vec<_> = names.iter().map(String::as_str).collect();
@@ -239,11 +241,12 @@ fn hazard_16_twenty_nodes_up_at_once_with_gossip_and_one_seed() {
     twenty_at_once(lab);
 }
 
-/// A node is started into a busy cluster and joins at once: what begins after the join has returned arrives.
+/// A node starts in a busy cluster and joins immediately. Every broadcast that begins after the join returns
+/// must reach it.
 #[test]
 fn hazard_25_joins_in_the_first_moments_of_a_process_are_known() {
     let busy = ["a", "b", "c"];
-    let mut lab = Lab::of("joins in the first moments", busy);
+    let mut lab = Lab::of("joins during startup", busy);
     for group in ["one", "two"] {
         lab.load(&busy, group, 100, 64);
     }
@@ -263,7 +266,8 @@ fn hazard_25_joins_in_the_first_moments_of_a_process_are_known() {
     lab.close(Times { detection: None, recovery: Some(millis_since(began, whole)) });
 }
 
-/// A process that keeps its sockets open and reads nothing costs bounded memory, is given up, and holds up nobody.
+/// A peer that keeps its sockets open but never reads is declared down. It costs the senders bounded memory
+/// and does not block deliveries between them.
 #[test]
 fn hazard_20_a_process_that_never_reads() {
     const QUEUE: usize = 4 << 20;
@@ -271,7 +275,7 @@ fn hazard_20_a_process_that_never_reads() {
     let mut lab = Lab::new("a peer that never reads");
     for name in all {
         let link = &mut lab.setup(name).link;
-        // silence alone must not end it: this is about a socket that does not drain
+        // Keep the ping timeout out of the way, so that the stalled socket is what takes the link down.
         link.ping_timeout = Some(30_000);
         link.stall_timeout = Some(4000);
         link.queue_bytes = Some(QUEUE);
@@ -286,7 +290,7 @@ fn hazard_20_a_process_that_never_reads() {
     lab.agent("c").freeze();
     let seen = lab.until_event(&rest, "c", Happened::Suspect, fault);
     let down = lab.until_event(&rest, "c", Happened::Down, fault);
-    println!("    given up after {} ms", millis_since(fault, down));
+    println!("    declared down after {} ms", millis_since(fault, down));
     let whole = lab.until_whole(&rest);
     lab.let_run(500);
     let peak = rest.map(|name| lab.memory(name).1);
@@ -300,13 +304,13 @@ fn hazard_20_a_process_that_never_reads() {
     let (account, lag) = lab.close(times);
     for (before, peak) in before.iter().zip(&peak) {
         let grown = peak.saturating_sub(*before);
-        println!("    memory of a sender: {before} KiB before, at most {peak} KiB");
+        println!("    memory of a sender: {before} KiB before, peak {peak} KiB");
         assert!(grown <= 8 * QUEUE as u64 / 1024, "{before} KiB grew to {peak} KiB");
     }
     check_time("slowest delivery", account.latest, LATEST, lag);
 }
 
-/// The others die, come back without knowing anybody, and are found by the one who stayed.
+/// A node's peers are killed and restart without seeds. The survivor must reconnect to them.
 #[test]
 fn mem_10_a_process_that_lost_all_peers_finds_them_again() {
     let (all, others) = (["a", "b", "c"], ["b", "c"]);
@@ -335,7 +339,7 @@ fn mem_10_a_process_that_lost_all_peers_finds_them_again() {
     });
 }
 
-/// A node dies and comes back under its name at another address.
+/// A node is killed and restarts under the same name at another address.
 #[test]
 fn mem_07_the_same_name_at_another_address() {
     let (all, rest) = (["a", "b", "c"], ["a", "b"]);
@@ -351,7 +355,7 @@ fn mem_07_the_same_name_at_another_address() {
     lab.join("c", "one");
     lab.load(&["c"], "one", 50, 64);
     lab.let_run(500);
-    // and the others find it there, too, when they are the ones who come back
+    // A peer that restarts, with the old address among its seeds, must also connect to the moved node.
     lab.kill("b");
     lab.launch(&["b"]);
     lab.until_whole(&all);
@@ -359,11 +363,12 @@ fn mem_07_the_same_name_at_another_address() {
     lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
 }
 
-/// The same name twice, both alive: the later one wins or is refused, the cluster stays whole.
+/// Two running processes share a name. The later incarnation supersedes the earlier, and the cluster
+/// converges.
 #[test]
 fn hazard_11_two_live_processes_of_one_name() {
     let all = ["a", "b", "c"];
-    let mut lab = Lab::of("two live processes of one name", all);
+    let mut lab = Lab::of("two running processes with one name", all);
     lab.join_on(&["a", "b"], "one");
     lab.load(&["a", "b"], "one", 50, 64);
     let fault = now();

@@ -1,4 +1,4 @@
-//! A real `nats-server`, and a wire to it that can be cut, for the tests of the NATS transport.
+//! A real `nats-server` and a fault-injecting TCP proxy, for the tests of the NATS transport.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 #[path = "../../examples/support/nats_server.rs"]
@@ -17,16 +17,16 @@ pub use process::{NatsServer, is_installed};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Open,
-    /// Nothing moves, and nobody is told.
+    /// Connections stay open but carry no data.
     Frozen,
-    /// No connection, and none is made.
+    /// Existing connections are closed, and new ones are dropped once accepted.
     Cut,
 }
 
-/// Stands between one client and the server.
+/// A TCP proxy between one client and the server. Dropping it closes its connections.
 pub struct Proxy {
     address: SocketAddr,
-    /// With a number that tells two cuts apart.
+    /// The mode and a generation number. A connection closes when the generation changes.
     mode: Arc<watch::Sender<(Mode, u64)>>,
     accepting: tokio::task::JoinHandle<()>,
 }
@@ -40,8 +40,8 @@ impl Drop for Proxy {
 
 impl Proxy {
     pub async fn to(server: SocketAddr) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-        let address = listener.local_addr().expect("bound");
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("failed to bind the proxy");
+        let address = listener.local_addr().expect("the proxy has no local address");
         let mode = Arc::new(watch::Sender::new((Mode::Open, 0)));
         let accepting = tokio::spawn(accept(listener, server, mode.clone()));
         Self { address, mode, accepting }
@@ -51,6 +51,7 @@ impl Proxy {
         format!("nats://{}", self.address)
     }
 
+    /// Closes all connections and drops new ones until [`Self::heal`].
     pub fn cut(&self) {
         self.mode.send_modify(|(mode, number)| (*mode, *number) = (Mode::Cut, *number + 1));
     }
@@ -59,11 +60,12 @@ impl Proxy {
         self.mode.send_modify(|(mode, _)| *mode = Mode::Open);
     }
 
-    /// Breaks the connection once.
+    /// Closes the current connections without changing the mode, so the client can reconnect.
     pub fn blip(&self) {
         self.mode.send_modify(|(_, number)| *number += 1);
     }
 
+    /// Stops forwarding, without closing any connection, until [`Self::heal`].
     pub fn freeze(&self) {
         self.mode.send_modify(|(mode, _)| *mode = Mode::Frozen);
     }

@@ -1,4 +1,4 @@
-//! The node process.
+//! The node process: runs the test's commands, and reports state changes, events and completed broadcasts.
 
 use std::collections::HashMap;
 use std::io::{BufRead, Write};
@@ -16,11 +16,12 @@ use tokio::time::Instant;
 
 use super::words::*;
 
-/// The test that is a node if it is asked to be one, and the variable that asks.
+/// The test that serves as the entry point of a node process.
 pub const TEST: &str = "agent::child::a_node_process";
+/// The environment variable that makes [`TEST`] run a node.
 pub const ASKED: &str = "MUSTER_TEST_NODE";
 
-/// How many broadcasts of one node may be under way.
+/// The maximum number of broadcasts in flight on one node. More means that the cluster is overloaded.
 const UNDER_WAY: usize = 100_000;
 
 /// The entry point of a node process. In an ordinary test run it does nothing.
@@ -31,7 +32,7 @@ fn a_node_process() {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(run());
-    // not to wait for tasks that have nobody to work for
+    // Exit without waiting for the remaining tasks: the test has closed standard input.
     std::process::exit(0);
 }
 
@@ -42,7 +43,7 @@ async fn run() {
     let (commands, mut coming) = tokio::sync::mpsc::unbounded_channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
-            let command: Command = serde_json::from_str(&line).expect("a command");
+            let command: Command = serde_json::from_str(&line).expect("malformed command");
             if commands.send(command).is_err() {
                 return;
             }
@@ -59,10 +60,10 @@ async fn run() {
     }
 }
 
-/// One line a word; whatever waits is written at once.
+/// Writes one line per message, and all queued messages in one write.
 fn write(saying: &mpsc::Receiver<Word>) {
     let mut out = std::io::stdout();
-    // ends the line in which the test harness says what it runs
+    // Terminate the line on which the test runner prints the test's name.
     let _ended = out.write_all(b"\n");
     while let Ok(word) = saying.recv() {
         let mut lines = Vec::new();
@@ -91,15 +92,18 @@ struct Life {
 
 #[derive(Default)]
 struct Load {
-    /// Ends the generator.
+    /// The stop signal and task of each load generator.
     running: Mutex<Vec<(watch::Sender<bool>, tokio::task::JoinHandle<()>)>>,
+    /// The number of the next broadcast.
     number: AtomicU64,
     under_way: AtomicUsize,
+    /// Notified when the last broadcast in flight returns.
     ended: Notify,
     got: Mutex<Got>,
     lag: AtomicU64,
 }
 
+/// The deliveries to this node's members, in the format of [`Report`].
 #[derive(Default)]
 struct Got {
     origins: Vec<Peer>,
@@ -108,12 +112,12 @@ struct Got {
 
 impl Node {
     fn say(&self, word: Word) {
-        // the writer ends the process when nobody reads
+        // A send fails only if the writer has ended, and the writer exits the process when its pipe closes.
         let _ended = self.said.send(word);
     }
 
     fn life(&self) -> Result<Life, String> {
-        self.life.lock().clone().ok_or_else(|| "not started".into())
+        self.life.lock().clone().ok_or_else(|| "the node is not started".into())
     }
 
     async fn act(self: &Arc<Self>, act: Act) -> Result<Answer, String> {
@@ -148,7 +152,7 @@ impl Node {
                 let ring = self.life()?.muster.ring();
                 let routed = |group: &String| ring.router_for(group).is_some_and(|r| r.as_str() == node);
                 let group = (0..100_000).map(|i| format!("{prefix}{i}")).find(routed);
-                group.map(Answer::Group).ok_or_else(|| format!("{node} routes nothing"))
+                group.map(Answer::Group).ok_or_else(|| format!("{node} routes no group with this prefix"))
             }
             Act::Report => Ok(Answer::Report(self.report())),
             Act::Dump => {
@@ -161,7 +165,7 @@ impl Node {
                 Ok(Answer::Done)
             }
             Act::Shutdown => {
-                let life = self.life.lock().take().ok_or("not started")?;
+                let life = self.life.lock().take().ok_or("the node is not started")?;
                 self.members.lock().clear();
                 life.muster.shutdown().await;
                 Ok(Answer::Done)
@@ -193,7 +197,7 @@ impl Node {
     fn hear(&self, member: u32, message: &Message) {
         let at = now();
         let number = message.payload().get(..8).and_then(|head| head.try_into().ok()).map(u64::from_le_bytes);
-        let number = number.expect("our own payload");
+        let number = number.expect("the payload has no broadcast number");
         let mut got = self.load.got.lock();
         let origin = &message.id().origin;
         let place = got.origins.iter().position(|known| known == origin).unwrap_or_else(|| {
@@ -250,7 +254,7 @@ fn transport(setup: &Setup) -> Result<TcpTransport, String> {
         builder = builder.dns(name, Duration::from_secs(1));
     }
     if let Some(incarnation) = setup.incarnation {
-        builder = builder.incarnation(Incarnation::new(incarnation).ok_or("no incarnation")?);
+        builder = builder.incarnation(Incarnation::new(incarnation).ok_or("invalid incarnation")?);
     }
     #[cfg(feature = "gossip")]
     if setup.gossip {
@@ -299,7 +303,7 @@ async fn tell_events(node: Arc<Node>, muster: Muster) {
     }
 }
 
-/// Open loop: each broadcast begins at its time, or as soon after as the machine allows.
+/// Generates an open-loop load: each broadcast starts on schedule, whether or not earlier ones have returned.
 async fn generate(
     node: Arc<Node>,
     muster: Muster,
@@ -317,7 +321,7 @@ async fn generate(
             () = tokio::time::sleep_until(due) => {}
         }
         let under_way = node.load.under_way.fetch_add(1, Ordering::SeqCst);
-        assert!(under_way < UNDER_WAY, "the load is more than the cluster takes");
+        assert!(under_way < UNDER_WAY, "too many broadcasts in flight: the cluster is overloaded");
         tokio::spawn(cast(node.clone(), muster.clone(), group.clone(), size));
     }
 }
@@ -338,8 +342,8 @@ async fn cast(node: Arc<Node>, muster: Muster, group: String, size: usize) {
     }
 }
 
-/// A task that wants to wake every 10 ms knows how long the others of this runtime had to wait for a core. (A thread of
-/// its own that sleeps most of the time is favoured by the scheduler, and knows of no delay.)
+/// Records the scheduling lag as the longest overshoot of a 10 ms sleep. This must be a task on the node's
+/// runtime: the kernel favours a mostly idle thread, which would see no delay.
 async fn watch_lag(node: Arc<Node>, stopped: watch::Receiver<bool>) {
     const REST: Duration = Duration::from_millis(10);
     while !*stopped.borrow() {
@@ -350,7 +354,7 @@ async fn watch_lag(node: Arc<Node>, stopped: watch::Receiver<bool>) {
     }
 }
 
-/// KiB in use, and the most that ever was.
+/// Returns the current and the peak resident memory, in KiB.
 fn memory() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let field = |name: &str| {

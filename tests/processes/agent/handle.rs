@@ -1,4 +1,4 @@
-//! One node process, seen from the test.
+//! The test's handle to one node process: sends commands and records the node's output.
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
@@ -16,7 +16,7 @@ pub struct Agent {
     next: u64,
 }
 
-/// All that it has said.
+/// The node's output so far. A response is removed when it is claimed.
 #[derive(Default)]
 pub struct Heard {
     answers: Vec<(u64, Result<Answer, String>)>,
@@ -42,7 +42,7 @@ impl Agent {
         Self { name: name.to_owned(), process, heard: RefCell::default(), next: 1 }
     }
 
-    /// Says it without waiting; [`Agent::answer`] waits.
+    /// Sends a command without waiting. Returns the request id to pass to [`Agent::answer`].
     pub fn tell(&mut self, act: Act) -> u64 {
         let re = self.next;
         self.next += 1;
@@ -51,11 +51,11 @@ impl Agent {
     }
 
     pub fn answer(&mut self, re: u64) -> Result<Answer, String> {
-        let found = self.wait("an answer", |heard| {
+        let found = self.wait("a response", |heard| {
             let place = heard.answers.iter().position(|(about, _)| *about == re)?;
             Some(heard.answers.swap_remove(place).1)
         });
-        found.unwrap_or_else(|| Err(format!("{} ended without an answer", self.name)))
+        found.unwrap_or_else(|| Err(format!("{} exited without a response", self.name)))
     }
 
     pub fn ask(&mut self, act: Act) -> Answer {
@@ -64,7 +64,8 @@ impl Agent {
         self.answer(re).unwrap_or_else(|error| panic!("{}: {what}: {error}", self.name))
     }
 
-    /// Waits until `look` finds something; `None` if the process ended before.
+    /// Waits until `look` returns a value. Returns `None` if the process exits first, and panics when the
+    /// watchdog expires.
     pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&mut Heard) -> Option<T>) -> Option<T> {
         let deadline = Instant::now() + WATCHDOG;
         loop {
@@ -85,7 +86,7 @@ impl Agent {
         look(&self.heard.borrow())
     }
 
-    /// What it has said of the cluster, in order, for a failure.
+    /// Formats the node's states and events in time order, for a failure message.
     pub fn history(&self) -> String {
         self.catch_up();
         let heard = self.heard.borrow();
@@ -96,25 +97,25 @@ impl Agent {
         all.iter().map(|(at, what)| format!("  {at} {what}\n")).collect()
     }
 
-    /// `kill -9`. What it said before is still read; returns when that is done.
+    /// Sends `SIGKILL` and reads the remaining output.
     pub fn kill(&mut self) {
         self.process.kill().unwrap();
         self.read_to_end();
     }
 
-    /// Lets it end by itself.
+    /// Closes standard input, waits for the process to exit and reads the remaining output.
     pub fn end(&mut self) {
         self.process.close_input();
         self.process.wait().unwrap();
         self.read_to_end();
     }
 
-    /// `SIGSTOP`; returns when it has been sent.
+    /// Stops the process with `SIGSTOP`.
     pub fn freeze(&mut self) {
         self.process.freeze().unwrap();
     }
 
-    /// `SIGCONT`; returns when it has been sent.
+    /// Resumes the process with `SIGCONT`.
     pub fn thaw(&mut self) {
         self.process.thaw().unwrap();
     }

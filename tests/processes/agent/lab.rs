@@ -1,4 +1,5 @@
-//! A cluster of processes, its loads and its books.
+//! A cluster of node processes: starts nodes, applies load and faults, and records the outcome in a
+//! [`Ledger`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -18,11 +19,12 @@ pub struct Lab {
     pub agents: BTreeMap<String, Agent>,
     pub ledger: Ledger,
     scenario: &'static str,
-    /// Each lab and node has a loopback address of its own, so that fixed ports are free.
+    /// This cluster's number. It is part of the nodes' loopback addresses, which keeps the fixed port free.
     lab: u32,
     setups: BTreeMap<String, Setup>,
     incarnations: BTreeMap<String, u64>,
     next_member: u32,
+    /// The longest scheduling delay reported by a node that was never frozen.
     lag: Micros,
     pub gossip: bool,
     /// The network namespaces of nodes that have one.
@@ -30,7 +32,7 @@ pub struct Lab {
     _turn: Turn,
 }
 
-/// Detection and recovery of a scenario, in milliseconds after the fault.
+/// A scenario's detection time from the fault, and its recovery time from the fault or the repair, in ms.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Times {
     pub detection: Option<u64>,
@@ -73,7 +75,7 @@ impl Lab {
         }
     }
 
-    /// A cluster of these nodes, each the seed of all, whole.
+    /// Starts these nodes, each with all of them as seeds, and waits until they converge.
     pub fn of<const N: usize>(scenario: &'static str, names: [&str; N]) -> Self {
         let mut lab = Self::new(scenario);
         lab.start_all(&names);
@@ -81,7 +83,7 @@ impl Lab {
         lab
     }
 
-    /// The same of nodes that gossip and know one of them.
+    /// Starts these nodes with gossip and the first as the only seed, and waits until they converge.
     pub fn gossiping<const N: usize>(scenario: &'static str, names: [&str; N]) -> Self {
         let mut lab = Self::new(scenario);
         lab.gossip = true;
@@ -107,9 +109,9 @@ impl Lab {
         }
     }
 
-    /// Starts another process of this name at another address; the old one goes on as "old NAME".
+    /// Starts a second process with this node name at another address. The first keeps running as "old NAME".
     pub fn impostor(&mut self, name: &str) {
-        let there = self.agents.remove(name).expect("it runs");
+        let there = self.agents.remove(name).expect("no running node has this name");
         self.agents.insert(format!("old {name}"), there);
         let elsewhere = self.address("impostor");
         self.setup(name).listen = elsewhere;
@@ -120,10 +122,10 @@ impl Lab {
         let seen = self.agent(name).wait("superseded", |heard| {
             heard.events.iter().find(|(_, what, _)| *what == Happened::Superseded).map(|(at, ..)| *at)
         });
-        seen.expect("it has ended")
+        seen.expect("the node exited before it was superseded")
     }
 
-    /// Where this node listens: the same in all its lives.
+    /// Returns a node's listening address, which is allocated on first use and kept across restarts.
     pub fn address(&mut self, name: &str) -> String {
         let place = match self.setups.keys().position(|known| known == name) {
             Some(_) => return self.setups[name].listen.clone(),
@@ -143,13 +145,13 @@ impl Lab {
         listen
     }
 
-    /// What a node of this name is started with.
+    /// Returns the configuration for the node's next start.
     pub fn setup(&mut self, name: &str) -> &mut Setup {
         self.address(name);
         self.setups.get_mut(name).unwrap()
     }
 
-    /// Starts processes for all of these at once; each knows the addresses of all.
+    /// Starts these nodes concurrently, each with all of them as seeds.
     pub fn start_all(&mut self, names: &[&str]) {
         let seeds: Vec<_> = names.iter().map(|name| self.address(name)).collect();
         for name in names {
@@ -158,7 +160,7 @@ impl Lab {
         self.launch(names);
     }
 
-    /// Starts processes for these, each with its setup.
+    /// Starts these nodes concurrently, each with its stored configuration.
     pub fn launch(&mut self, names: &[&str]) {
         let mut starting = Vec::new();
         for name in names {
@@ -179,33 +181,35 @@ impl Lab {
     }
 
     pub fn agent(&mut self, name: &str) -> &mut Agent {
-        self.agents.get_mut(name).expect("it runs")
+        self.agents.get_mut(name).expect("no running node has this name")
     }
 
     pub fn incarnation(&self, name: &str) -> u64 {
         self.incarnations[name]
     }
 
-    /// Waits until each of these is ready with a view of just these lives; when the last one was.
+    /// Waits until each node is `Ready` with a view of exactly these nodes, in their latest incarnations.
+    /// Returns the time at which the last one reached that state.
     pub fn until_whole(&mut self, names: &[&str]) -> Micros {
         self.until_view(names, names)
     }
 
-    /// The same for some who should see others.
+    /// Like [`Self::until_whole`], but waits only for the nodes in `who`.
     pub fn until_view(&mut self, who: &[&str], view: &[&str]) -> Micros {
         let mut wanted: Vec<_> =
             view.iter().map(|name| ((*name).to_owned(), self.incarnations[*name])).collect();
         wanted.sort();
         let whole = |name: &&str| {
-            let seen = self.agents[*name].wait("ready with the whole view", |heard| {
+            let seen = self.agents[*name].wait("`Ready` with the given view", |heard| {
                 heard.states.last().filter(|state| state.ready && state.view == wanted).map(|state| state.at)
             });
-            seen.unwrap_or_else(|| panic!("{name} has ended"))
+            seen.unwrap_or_else(|| panic!("{name} has exited"))
         };
-        who.iter().map(whole).max().expect("somebody")
+        who.iter().map(whole).max().expect("no nodes were given")
     }
 
-    /// When the last of these saw that happen to `node` at or after `since`.
+    /// Waits until each node in `who` has reported the event for `node` at or after `since`. Returns the time
+    /// of the last of these reports.
     pub fn until_event(&mut self, who: &[&str], node: &str, what: Happened, since: Micros) -> Micros {
         let saw = |name: &&str| {
             let seen = self.agents[*name].wait(&format!("{what:?} of {node}"), |heard| {
@@ -214,26 +218,26 @@ impl Lab {
                 };
                 heard.events.iter().find(fits).map(|(at, ..)| *at)
             });
-            seen.unwrap_or_else(|| panic!("{name} has ended"))
+            seen.unwrap_or_else(|| panic!("{name} has exited"))
         };
-        who.iter().map(saw).max().expect("somebody")
+        who.iter().map(saw).max().expect("no nodes were given")
     }
 
-    /// When the last of these had `node` again, up anew or resumed.
+    /// Like [`Self::until_event`], for either `Up` or `Resumed`.
     pub fn until_back(&mut self, who: &[&str], node: &str, since: Micros) -> Micros {
         let saw = |name: &&str| {
-            let seen = self.agents[*name].wait(&format!("{node} is back"), |heard| {
+            let seen = self.agents[*name].wait(&format!("Up or Resumed of {node}"), |heard| {
                 let back = |(at, what, about): &&(Micros, Happened, String)| {
                     *at >= since && matches!(what, Happened::Up | Happened::Resumed) && about == node
                 };
                 heard.events.iter().find(back).map(|(at, ..)| *at)
             });
-            seen.unwrap_or_else(|| panic!("{name} has ended"))
+            seen.unwrap_or_else(|| panic!("{name} has exited"))
         };
-        who.iter().map(saw).max().expect("somebody")
+        who.iter().map(saw).max().expect("no nodes were given")
     }
 
-    /// A new member of the group on this node, that has joined.
+    /// Joins a new member on `node`, waits for the join and returns the member's id.
     pub fn join(&mut self, node: &str, group: &str) -> u32 {
         let member = self.next_member;
         self.next_member += 1;
@@ -243,7 +247,7 @@ impl Lab {
         member
     }
 
-    /// The same on many nodes at once, before any of them answers.
+    /// Joins one new member on each node, concurrently.
     pub fn join_on(&mut self, nodes: &[&str], group: &str) {
         let mut waiting = Vec::new();
         for node in nodes {
@@ -265,14 +269,14 @@ impl Lab {
         self.agent(node).ask(Act::Leave { member });
     }
 
-    /// Broadcasts from each of these, so many a second each.
+    /// Starts a load of `a_second` broadcasts per second on each node.
     pub fn load(&mut self, nodes: &[&str], group: &str, a_second: u64, size: usize) {
         for node in nodes {
             self.agent(node).ask(Act::Load { group: group.into(), every: 1_000_000 / a_second, size });
         }
     }
 
-    /// Ends the loads and waits for what is under way.
+    /// Stops the nodes' loads and waits for their broadcasts in flight.
     pub fn rest(&mut self, nodes: &[&str]) {
         let waiting: Vec<_> = nodes.iter().map(|node| (*node, self.agent(node).tell(Act::Rest))).collect();
         for (node, re) in waiting {
@@ -290,14 +294,14 @@ impl Lab {
         }
     }
 
-    /// Lets the load run.
+    /// Sleeps while the load continues.
     pub fn let_run(&self, millis: u64) {
         std::thread::sleep(Duration::from_millis(millis));
     }
 
-    /// `kill -9`; when.
+    /// Kills a node with `SIGKILL` and returns the time of the fault.
     pub fn kill(&mut self, name: &str) -> Micros {
-        let mut agent = self.agents.remove(name).expect("it runs");
+        let mut agent = self.agents.remove(name).expect("no running node has this name");
         let fault = now();
         self.ledger.crashed(name);
         agent.kill();
@@ -305,20 +309,21 @@ impl Lab {
         fault
     }
 
-    /// Drains, stops and ends a node in order; its load must rest. Returns when it was told to stop.
+    /// Drains a node, shuts it down and waits for its exit. Its load must be stopped first. Returns the time
+    /// of the shutdown request.
     pub fn stop(&mut self, name: &str) -> Micros {
         self.agent(name).ask(Act::Drain { millis: 20_000 });
         let at = now();
         self.ledger.gone(name, at);
         self.agent(name).ask(Act::Shutdown);
         self.report(name);
-        let mut agent = self.agents.remove(name).expect("it runs");
+        let mut agent = self.agents.remove(name).expect("no running node has this name");
         agent.end();
         agent.heard(|heard| self.ledger.casts(name, heard.casts.iter().cloned()));
         at
     }
 
-    /// Takes what has come to this node into the books.
+    /// Fetches a node's deliveries and records them in the ledger.
     fn report(&mut self, name: &str) -> Report {
         match self.agent(name).ask(Act::Report) {
             Answer::Report(report) => {
@@ -332,6 +337,7 @@ impl Lab {
         }
     }
 
+    /// Returns a node's current and peak resident memory, in KiB.
     pub fn memory(&mut self, name: &str) -> (u64, u64) {
         match self.agent(name).ask(Act::Report) {
             Answer::Report(report) => (report.resident, report.peak),
@@ -339,7 +345,7 @@ impl Lab {
         }
     }
 
-    /// Everything that a node says of itself, for a failure.
+    /// Returns a node's state dump and transport statistics, for a failure message.
     pub fn dump(&mut self, name: &str) -> String {
         match self.agent(name).ask(Act::Dump) {
             Answer::Text(text) => text,
@@ -357,14 +363,17 @@ impl Lab {
         panic!("{}: {why}", self.scenario);
     }
 
-    /// Closes the books: the loads must rest. Prints the line of the scenario and fails if anything was lost.
+    /// Ends the scenario, whose loads must be stopped. Prints a summary, and panics if a broadcast failed or
+    /// a delivery was missed or duplicated. Returns the totals and the scheduling lag.
+    ///
+    /// `MUSTER_HISTORY=1` also prints each node's states and events.
     pub fn close(mut self, times: Times) -> (Account, Micros) {
         let names: Vec<_> = self.agents.keys().cloned().collect();
         for name in &names {
             let casts = self.agents[name].heard(|heard| heard.casts.clone());
             self.ledger.casts(name, casts);
         }
-        // What has a receipt has been delivered, but for nodes that were suspect: those get a moment.
+        // A receipt does not wait for a suspect node, so a delivery can follow it. Poll for those.
         let deadline = Instant::now() + WATCHDOG;
         loop {
             for name in &names {
@@ -383,7 +392,7 @@ impl Lab {
         let account = self.ledger.account();
         let show = |time: Option<u64>| time.map_or("-".into(), |time| time.to_string());
         let line = format!(
-            "{}: {} sent, {} flooded, {} expected, {} delivered, missed {}, duplicated {}, latest {} ms, \
+            "{}: {} sent, {} flooded, {} expected, {} delivered, missed {}, duplicated {}, slowest {} ms, \
              detection {} ms, recovery {} ms",
             self.scenario,
             account.sent,

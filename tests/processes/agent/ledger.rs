@@ -1,28 +1,34 @@
-//! Who had to get what, and who did.
+//! The delivery oracle: derives the required deliveries from the guarantee and compares them with the actual
+//! ones.
 //!
-//! From the promise alone: a member whose join had returned before a broadcast began, and that had not left when the
-//! broadcast had its receipt, must get it, once, unless its node or the sender's had been killed, or the two had lost
-//! each other meanwhile. The test says when that was ([`Ledger::lost`]); nothing is taken from the nodes' own view.
+//! A member must receive a broadcast exactly once if its join returned before the call began and it had not
+//! started to leave when the receipt arrived. There are two exceptions: the member's node was killed, or it
+//! was disconnected from the origin during the call. The test declares disconnections ([`Ledger::lost`]); the
+//! oracle does not consult the nodes' views.
+//!
+//! A broadcast with a receipt stays required if its origin is killed later. A duplicate or a failed call is
+//! always a violation.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::words::*;
 
-/// A life of a node: its name and incarnation.
+/// A node's name and incarnation.
 pub type Life = (String, u64);
 
 #[derive(Default)]
 pub struct Ledger {
     members: BTreeMap<u32, Member>,
     casts: Vec<(Life, Cast)>,
+    /// Arrival times by member, origin and broadcast number.
     got: HashMap<(u32, Life, u64), Vec<Micros>>,
-    /// Pairs of nodes that were not connected.
+    /// The intervals in which nodes were disconnected.
     lost: Vec<(Ends, Micros, Micros)>,
-    /// Nodes that were frozen: what they send or get then may be late.
+    /// The intervals in which a node was stalled. Its deliveries are still required, but may be late.
     frozen: Vec<(String, Micros, Micros)>,
 }
 
-/// One node and another, or one node and all others.
+/// Two nodes, or with `None`, one node and all others.
 type Ends = (String, Option<String>);
 
 struct Member {
@@ -32,7 +38,7 @@ struct Member {
     until: Micros,
 }
 
-/// What came out.
+/// The oracle's totals for a scenario.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Account {
     pub sent: usize,
@@ -41,8 +47,9 @@ pub struct Account {
     pub delivered: usize,
     pub missed: usize,
     pub duplicated: usize,
-    /// The longest from the call of a broadcast to a member that had to get it.
+    /// The longest time from a broadcast call to a required delivery, excluding stalled nodes.
     pub latest: Micros,
+    /// A description of each violation.
     pub trouble: Vec<String>,
 }
 
@@ -51,33 +58,33 @@ impl Ledger {
         let known = self
             .members
             .insert(member, Member { node: node.into(), group: group.into(), since, until: Micros::MAX });
-        assert!(known.is_none(), "each membership has a number of its own");
+        assert!(known.is_none(), "member id {member} is already in use");
     }
 
-    /// From here on nothing more is due to it.
+    /// Records that a member began to leave at `at`. Broadcasts that end later need not reach it.
     pub fn left(&mut self, member: u32, at: Micros) {
-        let member = self.members.get_mut(&member).expect("it joined");
+        let member = self.members.get_mut(&member).expect("the member never joined");
         member.until = member.until.min(at);
     }
 
-    /// The same for all members of a node.
+    /// Records that all members on a node left at `at`.
     pub fn gone(&mut self, node: &str, at: Micros) {
         for member in self.members.values_mut().filter(|member| member.node == node) {
             member.until = member.until.min(at);
         }
     }
 
-    /// It was killed, and with it what its members had got: nothing is due to them.
+    /// Records a kill. The node's delivery log died with it, so no delivery to its members is required.
     pub fn crashed(&mut self, node: &str) {
         self.gone(node, 0);
     }
 
-    /// The node was not connected with the others all the time from then to then.
+    /// Records that a node may have been disconnected from all others during this interval.
     pub fn lost(&mut self, node: &str, from: Micros, until: Micros) {
         self.lost.push(((node.into(), None), from, until));
     }
 
-    /// Nor these two.
+    /// Records that two nodes may have been disconnected from each other during this interval.
     pub fn lost_between(&mut self, one: &str, other: &str, from: Micros, until: Micros) {
         self.lost.push(((one.into(), Some(other.into())), from, until));
     }
@@ -90,7 +97,7 @@ impl Ledger {
         self.casts.extend(casts.into_iter().map(|cast| ((node.to_owned(), cast.incarnation), cast)));
     }
 
-    /// All that has come to the members of one process so far: in place of what it reported before.
+    /// Records all deliveries of one process so far, replacing those of its earlier reports.
     pub fn reported(&mut self, report: &Report) {
         let mut got: HashMap<_, Vec<Micros>> = HashMap::new();
         for (member, origin, number, at) in &report.got {
@@ -103,14 +110,14 @@ impl Ledger {
         self.frozen.iter().any(|(frozen, ..)| frozen == node)
     }
 
-    /// Settles everything as it is now.
+    /// Compares the required deliveries with those reported so far.
     pub fn account(&self) -> Account {
         let mut account = Account { sent: self.casts.len(), ..Account::default() };
         for ((member, origin, number), times) in &self.got {
             account.duplicated += times.len() - 1;
             if times.len() > 1 {
                 account.note(format!(
-                    "duplicated: {number} of {origin:?} came to member {member} on {} at {times:?}",
+                    "duplicated: {number} of {origin:?} reached member {member} on {} at {times:?}",
                     self.members[member].node
                 ));
             }
@@ -128,6 +135,7 @@ impl Ledger {
         account
     }
 
+    /// True if the guarantee requires this broadcast to reach this member.
     fn must(&self, member: &Member, (origin, _): &Life, cast: &Cast) -> bool {
         let apart = self.lost.iter().any(|((one, other), from, until)| {
             let ends = match other {
@@ -169,6 +177,7 @@ impl Ledger {
     }
 }
 
+/// True if the broadcast call overlaps the interval.
 fn under_way(cast: &Cast, from: Micros, until: Micros) -> bool {
     cast.ended >= from && cast.sent <= until
 }
@@ -181,7 +190,7 @@ impl Account {
     pub fn check(&self, scenario: &str) {
         let shown: Vec<_> = self.trouble.iter().take(20).collect();
         assert!(self.trouble.is_empty(), "{scenario}: {self:?}\n{shown:#?}");
-        assert!(self.expected > 0, "{scenario}: nothing was due");
+        assert!(self.expected > 0, "{scenario}: no delivery was required");
         assert_eq!((self.missed, self.duplicated, self.delivered), (0, 0, self.expected), "{scenario}");
     }
 }
@@ -209,7 +218,8 @@ mod tests {
         ledger.left(1, 65);
         ledger.reported(&report(&[(1, 1, 25), (1, 1, 26), (2, 3, 90)]));
         let account = ledger.account();
-        // 1 and 2 are due to member 1 (not 0, before its join, nor 3, during its leave); 2 and 3 to member 2
+        // Member 1 must get 1 and 2; 0 began before its join and 3 overlaps its leave. Member 2 must get 2
+        // and 3.
         assert_eq!((account.expected, account.delivered, account.missed, account.duplicated), (4, 2, 2, 1));
         assert_eq!((account.trouble.len(), account.latest), (3, 30));
     }

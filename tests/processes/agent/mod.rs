@@ -1,19 +1,19 @@
-//! Nodes in processes of their own, for tests that kill, freeze and cut them.
+//! Runs nodes as child processes, for tests that kill, freeze and disconnect them.
 //!
 //! ```text
-//!   test ── Lab ── Agent ── pipe, JSON lines ──▶ the same test binary again, as one node (child)
-//!             └── Ledger: who sent what when, who had to get it, who did
+//!   test ── Lab ── Agent ── pipe, JSON lines ──▶ the test binary, running one node (child)
+//!             └── Ledger: broadcasts, required deliveries and actual deliveries
 //! ```
 //!
-//! A child is the test binary itself, run for the one test [`child::TEST`]. It ends when its
-//! standard input ends, so no child outlives its test.
+//! A child is the test binary, started with only the test [`child::TEST`]. It exits when its standard input
+//! closes, so it does not outlive its test.
 #![allow(
     dead_code,
     unreachable_pub,
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "shared by several tests; what is not as expected fails the test"
+    reason = "support code shared by several tests; a panic fails the test"
 )]
 
 pub mod child;

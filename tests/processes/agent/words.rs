@@ -1,18 +1,20 @@
-//! What a test and its nodes say to each other, one JSON value a line.
+//! The protocol between a test and its node processes: one JSON value per line. A node runs commands
+//! concurrently, so each response carries the id of its command.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// Microseconds of the machine's clock, which all processes share.
+/// A duration in microseconds, or a time since the Unix epoch. All processes share the machine's clock, so
+/// their timestamps are comparable.
 pub type Micros = u64;
 
 pub fn now() -> Micros {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    u64::try_from(since.as_micros()).expect("before the year 500,000")
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is before 1970");
+    u64::try_from(since.as_micros()).expect("the time overflows u64")
 }
 
-/// How a node is started.
+/// The configuration of a node process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Setup {
     pub name: String,
@@ -22,12 +24,12 @@ pub struct Setup {
     pub dns: Option<String>,
     pub gossip: bool,
     pub secret: Option<String>,
-    /// The incarnation that its clock would give; for clocks that were set back.
+    /// Overrides the incarnation derived from the clock, to simulate a clock that was set back.
     pub incarnation: Option<u64>,
     pub link: LinkSetup,
 }
 
-/// What differs from the default, in milliseconds and bytes.
+/// Overrides of the default `LinkConfig`. Timeouts are in milliseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LinkSetup {
     pub ping_timeout: Option<u64>,
@@ -37,6 +39,7 @@ pub struct LinkSetup {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Command {
+    /// The request id, which the response repeats.
     pub re: u64,
     pub act: Act,
 }
@@ -51,15 +54,15 @@ pub enum Act {
     Leave {
         member: u32,
     },
-    /// Broadcasts to the group at these times until told to rest, whatever becomes of the earlier ones.
+    /// Starts an open-loop load: one broadcast per interval `every`, until [`Act::Rest`].
     Load {
         group: String,
         every: Micros,
         size: usize,
     },
-    /// Ends the load; answered when nothing is under way.
+    /// Stops all loads. The node responds once no broadcast is in flight.
     Rest,
-    /// A group of this prefix that `node` routes.
+    /// Finds a group with this prefix that `node` routes.
     RoutedBy {
         node: String,
         prefix: String,
@@ -72,7 +75,7 @@ pub enum Act {
     Shutdown,
 }
 
-/// What a node says.
+/// A line of a node's output: a response, or an unsolicited notification.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Word {
     Answer { re: u64, result: Result<Answer, String> },
@@ -91,12 +94,13 @@ pub enum Answer {
     Text(String),
 }
 
+/// A node's state, sent whenever its readiness or its view changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     pub at: Micros,
     pub ready: bool,
     pub superseded: bool,
-    /// Name and incarnation of each.
+    /// The name and incarnation of each view member.
     pub view: Vec<(String, u64)>,
 }
 
@@ -110,13 +114,13 @@ pub enum Happened {
     Partitioned,
 }
 
-/// A broadcast that came to its end.
+/// A broadcast call that has returned, with a receipt or an error.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Cast {
     pub incarnation: u64,
     pub group: String,
     pub number: u64,
-    /// Just before the call, and just after it.
+    /// The times just before the call and just after it returned.
     pub sent: Micros,
     pub ended: Micros,
     pub flooded: bool,
@@ -125,13 +129,13 @@ pub struct Cast {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// Node, incarnation of each origin that is named below by its place.
+    /// The name and incarnation of each origin. `got` refers to them by index.
     pub origins: Vec<(String, u64)>,
-    /// Member, origin, number of the broadcast, when.
+    /// Every delivery so far: member, origin index, broadcast number and arrival time.
     pub got: Vec<(u32, usize, u64, Micros)>,
-    /// The longest that a thread of this process overslept since the load began: how busy the machine was.
+    /// The longest scheduling delay of a task since the load began, which shows how busy the machine was.
     pub lag: Micros,
-    /// Memory in use, and the most that ever was, in KiB.
+    /// The current and the peak resident memory, in KiB.
     pub resident: u64,
     pub peak: u64,
 }
