@@ -16,16 +16,16 @@ fn main() {
     #[cfg(feature = "tcp")]
     cluster::main();
     #[cfg(not(feature = "tcp"))]
-    again_with_tcp();
+    rerun_with_tcp();
 }
 
 /// Reruns this benchmark with the `tcp` feature, so that a plain `cargo bench` prints the whole table.
 #[cfg(not(feature = "tcp"))]
-fn again_with_tcp() {
+fn rerun_with_tcp() {
     let mut cargo = std::process::Command::new(env!("CARGO"));
     cargo.args(["bench", "--features", "tcp", "--bench", "cluster", "--"]);
     cargo.args(std::env::args().skip(1).filter(|arg| arg != "--bench"));
-    cargo.env(support::report::RUN, support::report::run()).current_dir(env!("CARGO_MANIFEST_DIR"));
-    let ended = cargo.status().expect("failed to run cargo");
-    std::process::exit(ended.code().unwrap_or(1));
+    cargo.env(support::report::RUN_ID_VAR, support::report::run_id()).current_dir(env!("CARGO_MANIFEST_DIR"));
+    let status = cargo.status().expect("failed to run cargo");
+    std::process::exit(status.code().unwrap_or(1));
 }

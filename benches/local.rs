@@ -4,8 +4,8 @@
 
 #[path = "local/counted.rs"]
 mod counted;
-#[path = "local/crowd.rs"]
-mod crowd;
+#[path = "local/large_group.rs"]
+mod large_group;
 mod support;
 
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ use counted::{bare_senders, cluster, names, runtime};
 use support::Round;
 use support::report::{Report, Row, Target, Unit};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a round alternates between the library and the baseline.
 const TURNS: u64 = 4;
 /// Rounds per row. The report shows their median.
@@ -42,48 +42,48 @@ struct Bench {
 
 /// Whether a row shows the time per operation or the operations per second.
 #[derive(Clone, Copy)]
-enum As {
+enum Metric {
     Time,
     Rate,
 }
 
 impl Bench {
-    /// Measures and reports one row, unless the filter excludes `name`. `ours` and `floor` run a given number
-    /// of iterations and return the time taken. One iteration performs `each` operations.
+    /// Measures and reports one row, unless the filter excludes `name`. `ours` and `baseline` run a given
+    /// number of iterations and return the time taken. One iteration performs `each` operations.
     #[allow(clippy::too_many_arguments, reason = "the arguments describe one row")]
     fn pair(
         &mut self,
         (name, what): (&str, &str),
-        (shown, target): (As, Target),
+        (metric, target): (Metric, Target),
         each: f64,
         mut ours: impl FnMut(u64) -> Duration,
         against: &str,
-        mut floor: impl FnMut(u64) -> Duration,
+        mut baseline: impl FnMut(u64) -> Duration,
     ) {
-        if !support::wanted(name) {
+        if !support::selected(name) {
             return;
         }
         let mut round = |iterations: u64| {
-            let (mut our_time, mut floor_time) = (Duration::ZERO, Duration::ZERO);
+            let (mut our_time, mut baseline_time) = (Duration::ZERO, Duration::ZERO);
             for turn in 0..TURNS.min(iterations) {
                 let share = iterations / TURNS + u64::from(turn < iterations % TURNS);
                 our_time += ours(share);
-                floor_time += floor(share);
+                baseline_time += baseline(share);
             }
             let per = |time: Duration| time.as_secs_f64() / iterations as f64 / each;
-            let (ours, floor) = (per(our_time), per(floor_time));
-            match shown {
-                As::Time => Round { ours, floor },
-                As::Rate => Round { ours: 1.0 / ours, floor: 1.0 / floor },
+            let (ours, baseline) = (per(our_time), per(baseline_time));
+            match metric {
+                Metric::Time => Round { ours, baseline },
+                Metric::Rate => Round { ours: 1.0 / ours, baseline: 1.0 / baseline },
             }
         };
         let (rounds, round_time) =
             if support::smoke() { (1, Duration::from_millis(1)) } else { (ROUNDS, ROUND_TIME) };
         let iterations = calibrate(round_time, &mut round);
         let rounds: Vec<Round> = (0..rounds).map(|_| round(iterations)).collect();
-        let unit = match shown {
-            As::Time => Unit::Seconds,
-            As::Rate => Unit::PerSecond,
+        let unit = match metric {
+            Metric::Time => Unit::Seconds,
+            Metric::Rate => Unit::PerSecond,
         };
         self.report.row(Row::paired(what, unit, &rounds, against, target));
     }
@@ -118,7 +118,7 @@ fn timed<R>(iterations: u64, mut call: impl FnMut(usize) -> R) -> Duration {
 const NAMES: usize = 1024;
 
 fn router(bench: &mut Bench) {
-    if !support::wanted("router") {
+    if !support::selected("router") {
         return;
     }
     let runtime = runtime();
@@ -129,7 +129,7 @@ fn router(bench: &mut Bench) {
     assert!(matches!(nodes[0].router(&groups[0]), Route::Router(_)));
     bench.pair(
         ("router", "`router(group)`, 100 nodes with 128 tokens each"),
-        (As::Time, Target::AtMost(60e-9)),
+        (Metric::Time, Target::AtMost(60e-9)),
         1.0,
         |count| timed(count, |at| nodes[0].router(&groups[at % NAMES])),
         "`HashRing::get`, 12,800 entries, same hash",
@@ -138,7 +138,7 @@ fn router(bench: &mut Bench) {
 }
 
 fn targets(bench: &mut Bench) {
-    if !support::wanted("targets") {
+    if !support::selected("targets") {
         return;
     }
     let runtime = runtime();
@@ -158,7 +158,7 @@ fn targets(bench: &mut Bench) {
     assert!(groups.iter().all(|group| nodes[0].targets(group, sender).unwrap().len() == 3));
     bench.pair(
         ("targets", "`targets(group)`, 3 holders"),
-        (As::Time, Target::AtMost(250e-9)),
+        (Metric::Time, Target::AtMost(250e-9)),
         1.0,
         |count| timed(count, |at| nodes[0].targets(&groups[at % groups.len()], sender)),
         "one `DashMap` read, as many rows",
@@ -168,7 +168,7 @@ fn targets(bench: &mut Bench) {
 }
 
 fn local_members(bench: &mut Bench) {
-    if !support::wanted("local_members") {
+    if !support::selected("local_members") {
         return;
     }
     let runtime = runtime();
@@ -178,7 +178,7 @@ fn local_members(bench: &mut Bench) {
     let bare: Vec<Arc<MemberId>> = members.iter().map(|m| Arc::new(m.id().clone())).collect();
     bench.pair(
         ("local_members", "`local_members(group)`, per member of 1,000"),
-        (As::Time, Target::AtMost(10e-9)),
+        (Metric::Time, Target::AtMost(10e-9)),
         1000.0,
         |count| {
             timed(count, |_| {
@@ -198,7 +198,7 @@ fn joins_and_leaves(
     node: &Muster,
     groups: &[Group],
     rows: [(&str, &str); 2],
-    a_second: f64,
+    min_per_second: f64,
 ) {
     let join = |group: &Group| {
         let joined = node.join_fn(group.clone(), |_| ()).now_or_never();
@@ -207,7 +207,7 @@ fn joins_and_leaves(
     let map: Mutex<HashMap<u64, u64>> = Mutex::new((0..groups.len() as u64).map(|at| (at, at)).collect());
     let added = |at: usize| (groups.len() + at) as u64;
     // `which` selects the timed half of each batch: 0 for the joins, 1 for the leaves.
-    let in_rows = |count: u64, of: &dyn Fn(usize) -> [Duration; 2], which: usize| {
+    let time_batches = |count: u64, of: &dyn Fn(usize) -> [Duration; 2], which: usize| {
         let (mut left, mut time) = (count as usize, Duration::ZERO);
         while left > 0 {
             let row = left.min(groups.len());
@@ -224,7 +224,7 @@ fn joins_and_leaves(
         members.clear();
         [joined.duration_since(start), joined.elapsed()]
     };
-    let floor = |row: usize| {
+    let baseline = |row: usize| {
         let start = ThreadTime::now();
         for at in 0..row {
             black_box(map.lock().insert(added(at), 1));
@@ -235,31 +235,31 @@ fn joins_and_leaves(
         }
         [joined.duration_since(start), joined.elapsed()]
     };
-    let floors = ["an uncontended mutex and a map insert", "an uncontended mutex and a map removal"];
-    for (which, (row, against)) in rows.into_iter().zip(floors).enumerate() {
-        if support::wanted(row.0) {
+    let baselines = ["an uncontended mutex and a map insert", "an uncontended mutex and a map removal"];
+    for (which, (row, against)) in rows.into_iter().zip(baselines).enumerate() {
+        if support::selected(row.0) {
             bench.pair(
                 row,
-                (As::Rate, Target::AtLeast(a_second)),
+                (Metric::Rate, Target::AtLeast(min_per_second)),
                 1.0,
-                |count| in_rows(count, &ours, which),
+                |count| time_batches(count, &ours, which),
                 against,
-                |count| in_rows(count, &floor, which),
+                |count| time_batches(count, &baseline, which),
             );
         }
     }
 }
 
 /// The number of joins before the members leave again.
-const ROW: usize = 1000;
+const JOIN_BATCH: usize = 1000;
 
 fn join_and_leave(bench: &mut Bench) {
-    if !support::wanted("join_held") && !support::wanted("leave") {
+    if !support::selected("join_held") && !support::selected("leave") {
         return;
     }
     let runtime = runtime();
     let node = cluster(&runtime, 1).remove(0);
-    let groups = names(ROW);
+    let groups = names(JOIN_BATCH);
     let join = |group: &Group| runtime.block_on(node.join_fn(group.clone(), |_| ())).unwrap();
     let held: Vec<_> = groups.iter().map(join).collect();
     let rows = [("join_held", "joins of a held group, one thread"), ("leave", "leaves, one thread")];
@@ -268,18 +268,18 @@ fn join_and_leave(bench: &mut Bench) {
 }
 
 /// Broadcasts per batch. A batch fits into the mailboxes, which are drained untimed between batches.
-const RUN: u64 = 64;
+const BROADCAST_BATCH: u64 = 64;
 
-fn in_runs(count: u64, mut run: impl FnMut(u64) -> Duration) -> Duration {
+fn in_batches(count: u64, mut batch: impl FnMut(u64) -> Duration) -> Duration {
     let (mut left, mut time) = (count, Duration::ZERO);
     while left > 0 {
-        time += run(left.min(RUN));
-        left -= left.min(RUN);
+        time += batch(left.min(BROADCAST_BATCH));
+        left -= left.min(BROADCAST_BATCH);
     }
     time
 }
 
-fn emptied(receivers: &mut [mpsc::Receiver<Message>], expected: u64) {
+fn drain_receivers(receivers: &mut [mpsc::Receiver<Message>], expected: u64) {
     for receiver in receivers {
         for _ in 0..expected {
             receiver.try_recv().expect("a message was not delivered");
@@ -287,20 +287,20 @@ fn emptied(receivers: &mut [mpsc::Receiver<Message>], expected: u64) {
     }
 }
 
-const HALL: &str = "hall";
-const BARE_LOOP: &str = "a loop over plain `mpsc` senders";
+const GROUP: &str = "hall";
+const FAN_OUT_BASELINE: &str = "a loop over plain `mpsc` senders";
 
 /// Returns the fan-out baseline, which sends each message to `members` plain channels.
 fn bare_loop(node: &Muster, members: usize) -> impl FnMut(u64) -> Duration + use<> {
     let (payload, id) = (payload(), BroadcastId::new(node.peer().clone(), 0));
     let (senders, mut receivers) = bare_senders(members);
     move |count| {
-        in_runs(count, |run| {
-            let time = timed(run, |_| {
-                let message = Message::new(HALL, payload.clone(), id.clone(), Vec::new());
+        in_batches(count, |batch| {
+            let time = timed(batch, |_| {
+                let message = Message::new(GROUP, payload.clone(), id.clone(), Vec::new());
                 senders.iter().filter(|sender| sender.try_send(message.clone()).is_ok()).count()
             });
-            emptied(&mut receivers, run);
+            drain_receivers(&mut receivers, batch);
             time
         })
     }
@@ -308,10 +308,10 @@ fn bare_loop(node: &Muster, members: usize) -> impl FnMut(u64) -> Duration + use
 
 /// Times `count` local broadcasts to the mailboxes.
 fn mailbox_loop(node: &Muster, inboxes: &mut [Subscription], count: u64) -> Duration {
-    in_runs(count, |run| {
-        let time = timed(run, |_| node.broadcast_local(HALL, payload()));
+    in_batches(count, |batch| {
+        let time = timed(batch, |_| node.broadcast_local(GROUP, payload()));
         for inbox in &mut *inboxes {
-            for _ in 0..run {
+            for _ in 0..batch {
                 inbox.try_recv().expect("a message was not delivered");
             }
         }
@@ -327,69 +327,76 @@ fn fan_out(bench: &mut Bench) {
     const MEMBERS: usize = 1000;
     let runtime = runtime();
     let node = cluster(&runtime, 1).remove(0);
-    let mut floor = bare_loop(&node, MEMBERS);
-    let shown = (As::Rate, Target::RatioAtLeast(0.8));
-    if support::wanted("fan_out_mpsc") {
+    let mut baseline = bare_loop(&node, MEMBERS);
+    let metric = (Metric::Rate, Target::RatioAtLeast(0.8));
+    if support::selected("fan_out_mpsc") {
         let (senders, mut receivers) = bare_senders(MEMBERS);
-        let join = |sender| runtime.block_on(node.join(HALL, sender)).unwrap();
+        let join = |sender| runtime.block_on(node.join(GROUP, sender)).unwrap();
         let members: Vec<_> = senders.into_iter().map(join).collect();
         let ours = |count| {
-            in_runs(count, |run| {
-                let time = timed(run, |_| node.broadcast_local(HALL, payload()));
-                emptied(&mut receivers, run);
+            in_batches(count, |batch| {
+                let time = timed(batch, |_| node.broadcast_local(GROUP, payload()));
+                drain_receivers(&mut receivers, batch);
                 time
             })
         };
         let what = "deliveries to 1,000 `mpsc` senders";
-        bench.pair(("fan_out_mpsc", what), shown, MEMBERS as f64, ours, BARE_LOOP, &mut floor);
+        bench.pair(("fan_out_mpsc", what), metric, MEMBERS as f64, ours, FAN_OUT_BASELINE, &mut baseline);
         drop(members);
     }
-    if support::wanted("fan_out_mailboxes") {
+    if support::selected("fan_out_mailboxes") {
         let mut inboxes: Vec<_> =
-            (0..MEMBERS).map(|_| runtime.block_on(node.subscribe(HALL)).unwrap()).collect();
+            (0..MEMBERS).map(|_| runtime.block_on(node.subscribe(GROUP)).unwrap()).collect();
         let ours = |count| mailbox_loop(&node, &mut inboxes, count);
         let what = "deliveries to 1,000 mailboxes";
-        bench.pair(("fan_out_mailboxes", what), shown, MEMBERS as f64, ours, BARE_LOOP, &mut floor);
+        bench.pair(
+            ("fan_out_mailboxes", what),
+            metric,
+            MEMBERS as f64,
+            ours,
+            FAN_OUT_BASELINE,
+            &mut baseline,
+        );
     }
 }
 
 /// Measures gets and `Async` puts on a single node, which is the primary of every key and has no replicas.
 fn cache(bench: &mut Bench) {
     const KEYS: usize = 1000;
-    if !support::wanted("cache_get") && !support::wanted("cache_put") {
+    if !support::selected("cache_get") && !support::selected("cache_put") {
         return;
     }
     let runtime = runtime();
     let node = cluster(&runtime, 1).remove(0);
     let config = CacheConfig::new("bench").write_mode(WriteMode::Async);
     let cache = runtime.block_on(node.cache(config)).unwrap();
-    runtime.block_on(cache.until_ready(PATIENCE)).unwrap();
+    runtime.block_on(cache.until_ready(TIMEOUT)).unwrap();
     let keys: Vec<Term> = (0..KEYS).map(|number| Term::from(format!("user:{number:08}"))).collect();
     let of = |at: usize| record![keys[at % KEYS].clone(), &[7_u8; 100][..]];
     runtime.block_on(cache.put_batch((0..KEYS).map(of))).unwrap();
     let map: DashMap<Term, Record> = (0..KEYS).map(|at| (keys[at].clone(), of(at))).collect();
-    if support::wanted("cache_get") {
+    if support::selected("cache_get") {
         let get = |at: usize| {
             cache.get_key(keys[at % KEYS].clone()).now_or_never().expect("a local call had to wait").unwrap()
         };
-        let floor = |at: usize| map.get(&keys[at % KEYS]).map(|record| vec![record.clone()]);
-        let shown = (As::Rate, Target::AtLeast(5e6));
+        let baseline = |at: usize| map.get(&keys[at % KEYS]).map(|record| vec![record.clone()]);
+        let metric = (Metric::Rate, Target::AtLeast(5e6));
         let names = ("cache_get", "cache: gets by key on the owner");
         let against = "a `DashMap` read that clones the record";
-        bench.pair(names, shown, 1.0, |n| timed(n, get), against, |n| timed(n, floor));
+        bench.pair(names, metric, 1.0, |n| timed(n, get), against, |n| timed(n, baseline));
     }
-    if support::wanted("cache_put") {
+    if support::selected("cache_put") {
         let put = |at: usize| cache.put(of(at)).now_or_never().expect("a local call had to wait").unwrap();
-        let floor = |at: usize| map.insert(keys[at % KEYS].clone(), of(at));
-        let shown = (As::Rate, Target::Shown);
+        let baseline = |at: usize| map.insert(keys[at % KEYS].clone(), of(at));
+        let metric = (Metric::Rate, Target::Shown);
         let names = ("cache_put", "cache: `Async` puts on the owner, not replicated");
-        bench.pair(names, shown, 1.0, |n| timed(n, put), "a `DashMap` insert", |n| timed(n, floor));
+        bench.pair(names, metric, 1.0, |n| timed(n, put), "a `DashMap` insert", |n| timed(n, baseline));
     }
 }
 
 /// Reports the instructions per call, which do not depend on the machine's load.
 fn instructions(report: &mut Report) {
-    if !support::wanted("instructions") || !counted::available() {
+    if !support::selected("instructions") || !counted::available() {
         return;
     }
     for (case, what, against) in [
@@ -403,7 +410,7 @@ fn instructions(report: &mut Report) {
         }
         let calls = if support::smoke() { counted::CALLS / 10 } else { counted::CALLS };
         let count = |case: &str| counted::instructions(case, calls);
-        let round = Round { ours: count(case), floor: count(&format!("bare_{case}")) };
+        let round = Round { ours: count(case), baseline: count(&format!("bare_{case}")) };
         report.row(Row::paired(what, Unit::Count, &[round], against, Target::Shown));
     }
 }
@@ -418,7 +425,7 @@ fn main() {
     local_members(&mut bench);
     join_and_leave(&mut bench);
     fan_out(&mut bench);
-    crowd::rows(&mut bench);
+    large_group::rows(&mut bench);
     cache(&mut bench);
     instructions(&mut bench.report);
     bench.report.finish();

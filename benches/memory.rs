@@ -25,7 +25,7 @@ fn sizes() -> Vec<usize> {
 }
 
 /// Returns the bytes that the routing core alone retains per group with one member.
-fn core_kept(groups: &[Group]) -> f64 {
+fn core_bytes_per_group(groups: &[Group]) -> f64 {
     let me = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
     let node: Node<u64> = Node::new(me, Settings::from(&Config::default()), Duration::ZERO);
     let now = Duration::from_millis(1);
@@ -42,7 +42,7 @@ fn core_kept(groups: &[Group]) -> f64 {
 }
 
 /// Returns the bytes that a plain `HashMap` retains per entry.
-fn map_kept<K: std::hash::Hash + Eq + Clone>(keys: &[K]) -> f64 {
+fn map_bytes_per_entry<K: std::hash::Hash + Eq + Clone>(keys: &[K]) -> f64 {
     let mut map: HashMap<K, u64> = HashMap::new();
     let info = measure(|| map.extend(keys.iter().map(|key| (key.clone(), 1))));
     info.bytes_current as f64 / keys.len() as f64
@@ -54,11 +54,11 @@ fn memory(report: &mut Report) {
         let own = Pair::new().routed_by(0, size);
         let Kept { row, group, member } = Kept::of(size);
         let numbers: Vec<u64> = (0..size as u64).collect();
-        let of_map = map_kept(&own);
-        rows[0].push(Round { ours: row, floor: of_map });
-        rows[1].push(Round { ours: core_kept(&own), floor: of_map });
-        rows[2].push(Round { ours: group, floor: of_map });
-        rows[3].push(Round { ours: member, floor: map_kept(&numbers) });
+        let of_map = map_bytes_per_entry(&own);
+        rows[0].push(Round { ours: row, baseline: of_map });
+        rows[1].push(Round { ours: core_bytes_per_group(&own), baseline: of_map });
+        rows[2].push(Round { ours: group, baseline: of_map });
+        rows[3].push(Round { ours: member, baseline: map_bytes_per_entry(&numbers) });
     }
     let of_map = "an entry of `HashMap<Group, u64>`";
     let shown = [
@@ -97,16 +97,16 @@ fn counts(report: &mut Report) {
         ),
         ("allocations: per broadcast with 256 callers", pair.broadcast_under_load(&others), Target::Shown),
     ] {
-        report.row(Row::alone(what, Unit::Count, counted, "none; counted on all nodes and tasks", target));
+        report.row(Row::unpaired(what, Unit::Count, counted, "none; counted on all nodes and tasks", target));
     }
 }
 
 fn main() {
     let mut report = Report::new("memory");
-    if support::wanted("memory") {
+    if support::selected("memory") {
         memory(&mut report);
     }
-    if support::wanted("allocations") {
+    if support::selected("allocations") {
         counts(&mut report);
     }
     report.finish();

@@ -7,18 +7,18 @@ use muster_router::cache::{Cache, CacheConfig, Term, WriteMode};
 use muster_router::{Muster, record};
 use tokio::task::JoinSet;
 
-use super::bare::Bare;
-use super::lab::Lab;
-use super::many;
-use super::pass::Passers;
-use super::words::*;
+use super::harness::Cluster;
+use super::protocol::*;
+use super::relay_baseline::RelayBaseline;
+use super::scaled;
+use super::socket_baseline::SocketBaseline;
 use crate::support::report::{Report, Row, Target, Unit};
-use crate::support::{Round, median, wanted};
+use crate::support::{Round, median, selected};
 
 const SIZE: usize = 100;
 const CALLERS: usize = 64;
 const KEYS: usize = 10_000;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
@@ -29,7 +29,7 @@ fn text(error: impl std::fmt::Display) -> String {
 /// Opens the cache with `Async` writes and waits until it is ready.
 pub(crate) async fn open(muster: &Muster) -> Result<Cache, String> {
     let cache = muster.cache(CacheConfig::new("bench").write_mode(WriteMode::Async)).await.map_err(text)?;
-    cache.until_ready(PATIENCE).await.map_err(text)?;
+    cache.until_ready(TIMEOUT).await.map_err(text)?;
     Ok(cache)
 }
 
@@ -75,53 +75,55 @@ pub(crate) async fn call(
 // ---- controller side
 
 /// Measures from node `a`, which holds a replica of every key but is the primary of none of them.
-pub(crate) fn rows(report: &mut Report, bare: &Bare) {
-    if !wanted("cache_tcp") {
+pub(crate) fn rows(report: &mut Report, sockets: &SocketBaseline) {
+    if !selected("cache_tcp") {
         return;
     }
-    let mut lab = Lab::of(&["a", "b"]);
-    lab.ask_all(&["a", "b"], &Act::Open);
-    let mut passers = Passers::of(2);
+    let mut cluster = Cluster::launch(&["a", "b"]);
+    cluster.ask_all(&["a", "b"], &Request::Open);
+    let mut relays = RelayBaseline::launch(2);
     for (what, puts, target) in [
         ("cache: remote 100-byte `Async` puts, 2 replicas", true, Target::AtLeast(200e3)),
         ("cache: remote gets by key", false, Target::Shown),
     ] {
         let (mut done, mut spent, mut passed) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..many(5, 1) {
-            let (before, busy) = (lab.bytes("a"), lab.busy());
-            let act = Act::Call { puts, callers: CALLERS, millis: many(700, 50) as u64 };
-            let Answer::Took { count, nanos } = lab.ask("a", act) else {
+        for _ in 0..scaled(5, 1) {
+            let (before, busy) = (cluster.bytes("a"), cluster.cpu_time());
+            let request = Request::Call { puts, callers: CALLERS, millis: scaled(700, 50) as u64 };
+            let Response::Took { count, nanos } = cluster.ask("a", request) else {
                 panic!("expected an operation count")
             };
-            let (after, busy) = (lab.bytes("a"), lab.busy() - busy);
+            let (after, busy) = (cluster.bytes("a"), cluster.cpu_time() - busy);
             let each = |after: u64, before: u64| ((after - before) / count) as usize;
-            let (answer, request) = (each(after.0, before.0), each(after.1, before.1));
-            let floor = bare.ping_pongs(CALLERS, request, answer, Duration::from_nanos(nanos));
-            done.push(Round { ours: count as f64 / seconds(nanos), floor });
+            let (response_bytes, request_bytes) = (each(after.0, before.0), each(after.1, before.1));
+            let baseline =
+                sockets.ping_pongs(CALLERS, request_bytes, response_bytes, Duration::from_nanos(nanos));
+            done.push(Round { ours: count as f64 / seconds(nanos), baseline });
             spent.push(seconds(busy) / count as f64);
             if puts {
-                let act = Act::Pass {
-                    shape: Shape::Puts { copy: answer },
+                let request = Request::Pass {
+                    shape: Topology::Puts { copy: response_bytes },
                     callers: CALLERS,
-                    frame: request,
+                    frame: request_bytes,
                     millis: nanos / 1_000_000,
                 };
-                passed.push(passers.run(&act, 1));
+                passed.push(relays.run(&request, 1));
             }
         }
         let against = "ping-pong with the same bytes and callers";
         report.row(Row::paired(what, Unit::PerSecond, &done, against, target));
         let what = format!("CPU time per {}, both processes", if puts { "put" } else { "get" });
         if !puts {
-            report.row(Row::alone(&what, Unit::Seconds, median(spent), "none", Target::Shown));
+            report.row(Row::unpaired(&what, Unit::Seconds, median(spent), "none", Target::Shown));
             continue;
         }
         let against = "2 processes that only relay the same bytes";
         let same = "the same puts";
         let rates: Vec<_> =
-            done.iter().zip(&passed).map(|(round, (rate, _))| Round { floor: *rate, ..*round }).collect();
+            done.iter().zip(&passed).map(|(round, (rate, _))| Round { baseline: *rate, ..*round }).collect();
         report.row(Row::paired(same, Unit::PerSecond, &rates, against, Target::Shown));
-        let times = spent.into_iter().zip(&passed).map(|(ours, (_, floor))| Round { ours, floor: *floor });
+        let times =
+            spent.into_iter().zip(&passed).map(|(ours, (_, baseline))| Round { ours, baseline: *baseline });
         let times: Vec<_> = times.collect();
         report.row(Row::paired(&what, Unit::Seconds, &times, "the same relay", Target::Shown));
     }

@@ -1,65 +1,67 @@
 //! The entry point of the cluster benchmark: selects the role of this process and, in the controller, runs
 //! the cases in the order of the table.
 
-mod bare;
 mod cache;
+mod cases;
 mod faults;
-mod lab;
+mod harness;
 mod node;
-mod pass;
 #[path = "../../examples/support/process.rs"]
 mod process;
+mod protocol;
+mod relay_baseline;
 mod replay;
-mod rows;
-mod words;
+mod socket_baseline;
 mod worker;
 
 use crate::support::report::Report;
 
-use words::{Nanos, now};
+use protocol::{Nanos, now};
 
 pub(crate) fn main() {
-    match std::env::var(worker::CHILD).as_deref() {
+    match std::env::var(worker::ROLE_VAR).as_deref() {
         Ok("node") => node::main(),
-        Ok("pass") => pass::main(),
-        Ok(_) => bare::main(),
-        Err(_) => conduct(),
+        Ok("pass") => relay_baseline::main(),
+        Ok(_) => socket_baseline::main(),
+        Err(_) => run_controller(),
     }
 }
 
-fn conduct() {
+fn run_controller() {
     let mut report = Report::new("cluster");
-    let bare = bare::Bare::start();
-    rows::joins(&mut report, &bare);
-    rows::broadcasts(&mut report, &bare);
-    rows::latency(&mut report, &bare);
-    rows::fan_out(&mut report, &bare);
-    rows::rebalance(&mut report, &bare, 100_000);
+    let sockets = socket_baseline::SocketBaseline::start();
+    cases::joins(&mut report, &sockets);
+    cases::broadcasts(&mut report, &sockets);
+    cases::latency(&mut report, &sockets);
+    cases::fan_out(&mut report, &sockets);
+    cases::rebalance(&mut report, &sockets, 100_000);
     if crate::support::full() {
-        rows::rebalance(&mut report, &bare, 1_000_000);
+        cases::rebalance(&mut report, &sockets, 1_000_000);
     }
-    faults::kill(&mut report, &bare);
+    faults::kill(&mut report, &sockets);
     faults::freeze(&mut report);
-    faults::drain(&mut report, &bare);
-    rows::trace(&mut report, &bare);
-    cache::rows(&mut report, &bare);
+    faults::drain(&mut report, &sockets);
+    cases::trace(&mut report, &sockets);
+    cache::rows(&mut report, &sockets);
     report.finish();
 }
 
 /// Returns `count`, or `smoke` in a smoke run.
-fn many(count: usize, smoke: usize) -> usize {
+fn scaled(count: usize, smoke: usize) -> usize {
     if crate::support::smoke() { smoke } else { count }
 }
 
 /// How long before its deadline a precise wait stops sleeping and spins, because a sleep overshoots.
-const EARLY: Nanos = 100_000;
+const SPIN_WINDOW: Nanos = 100_000;
 
-/// Blocks until `due`, spinning for the last [`EARLY`] nanoseconds.
+/// Blocks until `due`, spinning for the last [`SPIN_WINDOW`] nanoseconds.
 fn wait_until(due: Nanos) {
     loop {
         match due.saturating_sub(now()) {
             0 => return,
-            left if left > EARLY => std::thread::sleep(std::time::Duration::from_nanos(left - EARLY)),
+            left if left > SPIN_WINDOW => {
+                std::thread::sleep(std::time::Duration::from_nanos(left - SPIN_WINDOW))
+            }
             _ => std::hint::spin_loop(),
         }
     }

@@ -15,10 +15,10 @@ use muster_router::{Group, Membership, Message, Muster, Status, TryBroadcastErro
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::words::*;
-use super::{EARLY, cache, replay};
+use super::protocol::*;
+use super::{SPIN_WINDOW, cache, replay};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Concurrent probe tasks, so that one slow call does not hide the next.
 const PROBES: usize = 4;
 
@@ -28,10 +28,10 @@ pub(crate) fn main() {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(workers.unwrap_or(cores)).enable_all().build().unwrap();
     runtime.block_on(async {
-        let (acts, mut coming) = tokio::sync::mpsc::unbounded_channel();
+        let (requests, mut incoming) = tokio::sync::mpsc::unbounded_channel();
         std::thread::spawn(move || {
             for line in std::io::stdin().lines().map_while(Result::ok) {
-                if acts.send(serde_json::from_str(&line).expect("malformed request")).is_err() {
+                if requests.send(serde_json::from_str(&line).expect("malformed request")).is_err() {
                     return;
                 }
             }
@@ -39,9 +39,9 @@ pub(crate) fn main() {
             std::process::exit(0);
         });
         let mut node = Node::default();
-        while let Some(act) = coming.recv().await {
-            let answer = node.act(act).await.unwrap_or_else(Answer::Failed);
-            let mut line = serde_json::to_vec(&answer).unwrap();
+        while let Some(request) = incoming.recv().await {
+            let response = node.handle(request).await.unwrap_or_else(Response::Failed);
+            let mut line = serde_json::to_vec(&response).unwrap();
             line.push(b'\n');
             let mut out = std::io::stdout();
             out.write_all(&line).and_then(|()| out.flush()).unwrap();
@@ -51,7 +51,7 @@ pub(crate) fn main() {
 
 /// A started node, with the deliveries that its members have counted or recorded.
 #[derive(Clone)]
-pub(crate) struct Life {
+pub(crate) struct Instance {
     pub(crate) muster: Muster,
     transport: Arc<TcpTransport>,
     pub(crate) counted: Arc<AtomicU64>,
@@ -60,20 +60,20 @@ pub(crate) struct Life {
 
 #[derive(Default)]
 struct Node {
-    life: Option<Life>,
+    instance: Option<Instance>,
     members: Vec<Membership>,
     cache: Option<Cache>,
-    pace: Option<Running<(u64, u64)>>,
-    probe: Option<Running<Probed>>,
+    pace: Option<BackgroundTask<(u64, u64)>>,
+    probe: Option<BackgroundTask<ProbeStats>>,
 }
 
 /// A background task that runs until its stop flag is set.
-struct Running<R> {
+struct BackgroundTask<R> {
     stop: Arc<AtomicBool>,
     ended: tokio::task::JoinHandle<R>,
 }
 
-impl<R> Running<R> {
+impl<R> BackgroundTask<R> {
     async fn end(self) -> Result<R, String> {
         self.stop.store(true, Ordering::SeqCst);
         self.ended.await.map_err(text)
@@ -85,118 +85,123 @@ fn text(error: impl std::fmt::Display) -> String {
 }
 
 impl Node {
-    async fn act(&mut self, act: Act) -> Result<Answer, String> {
-        if let Act::Start { name, seeds } = act {
+    async fn handle(&mut self, request: Request) -> Result<Response, String> {
+        if let Request::Start { name, seeds } = request {
             return self.start(name, seeds).await;
         }
-        let life = self.life.clone().ok_or("the node is not started")?;
-        match act {
-            Act::Start { .. } | Act::Listen | Act::Pass { .. } => {
+        let instance = self.instance.clone().ok_or("the node is not started")?;
+        match request {
+            Request::Start { .. } | Request::Listen | Request::Pass { .. } => {
                 Err("a node does not support this request".into())
             }
-            Act::Ready { nodes } => {
+            Request::Ready { nodes } => {
                 let ready =
-                    life.muster.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == nodes);
-                ready.await.map_err(|error| format!("{error}\n{}", life.muster.dump()))?;
-                Ok(Answer::At(now()))
+                    instance.muster.until(TIMEOUT, |s| s.status == Status::Ready && s.view.len() == nodes);
+                ready.await.map_err(|error| format!("{error}\n{}", instance.muster.dump()))?;
+                Ok(Response::At(now()))
             }
-            Act::Join { groups, members, callers, kind } => {
-                let names = list(&life, &groups);
+            Request::Join { groups, members, callers, kind } => {
+                let names = group_names(&instance, &groups);
                 let count = (names.len() * members) as u64;
                 let began = now();
-                self.members.extend(join(&life, names, members, callers, kind).await?);
-                Ok(Answer::Took { count, nanos: now() - began })
+                self.members.extend(join(&instance, names, members, callers, kind).await?);
+                Ok(Response::Took { count, nanos: now() - began })
             }
-            Act::LeaveAll => {
+            Request::LeaveAll => {
                 self.members = Vec::new();
-                Ok(Answer::Done)
+                Ok(Response::Done)
             }
-            Act::Saturate { groups, callers, size, millis } => {
+            Request::Saturate { groups, callers, size, millis } => {
                 let until = now() + millis * 1_000_000;
                 let began = now();
-                let count = saturate(&life, list(&life, &groups), callers, size, until).await?;
-                Ok(Answer::Took { count, nanos: now() - began })
+                let count =
+                    saturate(&instance, group_names(&instance, &groups), callers, size, until).await?;
+                Ok(Response::Took { count, nanos: now() - began })
             }
-            Act::Pace { groups, a_second, size, exactly } => {
+            Request::Pace { groups, a_second, size, exactly } => {
                 let stop = Arc::new(AtomicBool::new(false));
-                let names = list(&life, &groups);
-                let pace = Pace { life, names, period: 1_000_000_000 / a_second, size, exactly };
+                let names = group_names(&instance, &groups);
+                let pace = Pace { instance, names, period: 1_000_000_000 / a_second, size, exactly };
                 let ended = tokio::task::spawn_blocking({
                     let stop = stop.clone();
                     move || pace.run(&stop)
                 });
-                self.pace = Some(Running { stop, ended });
-                Ok(Answer::Done)
+                self.pace = Some(BackgroundTask { stop, ended });
+                Ok(Response::Done)
             }
-            Act::Rest => {
+            Request::Rest => {
                 let (sent, failed) = self.pace.take().ok_or("no paced load is running")?.end().await?;
-                while life.muster.summary().broadcasts_open > 0 {
+                while instance.muster.summary().broadcasts_open > 0 {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
-                Ok(Answer::Sent { sent, failed })
+                Ok(Response::Sent { sent, failed })
             }
-            Act::Noted { all } => Ok(Answer::Noted(noted(std::mem::take(&mut *life.noted.lock()), all))),
-            Act::Probe { prefix } => {
+            Request::Noted { all } => {
+                Ok(Response::Noted(noted(std::mem::take(&mut *instance.noted.lock()), all)))
+            }
+            Request::Probe { prefix } => {
                 let stop = Arc::new(AtomicBool::new(false));
-                let ended = tokio::spawn(probe(life, prefix, stop.clone()));
-                self.probe = Some(Running { stop, ended });
-                Ok(Answer::Done)
+                let ended = tokio::spawn(probe(instance, prefix, stop.clone()));
+                self.probe = Some(BackgroundTask { stop, ended });
+                Ok(Response::Done)
             }
-            Act::ProbeEnd => Ok(Answer::Probed(self.probe.take().ok_or("no probe is running")?.end().await?)),
-            Act::Counted { at_least } => {
+            Request::ProbeEnd => {
+                Ok(Response::Probed(self.probe.take().ok_or("no probe is running")?.end().await?))
+            }
+            Request::Counted { at_least } => {
                 let counted = async {
-                    while life.counted.load(Ordering::SeqCst) < at_least {
+                    while instance.counted.load(Ordering::SeqCst) < at_least {
                         tokio::time::sleep(Duration::from_micros(200)).await;
                     }
                 };
                 // A timeout is no error here: the controller checks the count.
                 let _late = tokio::time::timeout(Duration::from_secs(10), counted).await;
-                Ok(Answer::Took { count: life.counted.load(Ordering::SeqCst), nanos: now() })
+                Ok(Response::Took { count: instance.counted.load(Ordering::SeqCst), nanos: now() })
             }
-            Act::Replay { nodes, index, callers } => {
-                Ok(Answer::Replayed(replay::run(&life, nodes, index, callers).await?))
+            Request::Replay { nodes, index, callers } => {
+                Ok(Response::Replayed(replay::run(&instance, nodes, index, callers).await?))
             }
-            Act::Open => {
-                self.cache = Some(cache::open(&life.muster).await?);
-                Ok(Answer::Done)
+            Request::Open => {
+                self.cache = Some(cache::open(&instance.muster).await?);
+                Ok(Response::Done)
             }
-            Act::Call { puts, callers, millis } => {
+            Request::Call { puts, callers, millis } => {
                 let opened = self.cache.as_ref().ok_or("the cache is not open")?;
                 let (count, nanos) = cache::call(opened, puts, callers, now() + millis * 1_000_000).await?;
-                Ok(Answer::Took { count, nanos })
+                Ok(Response::Took { count, nanos })
             }
-            Act::Stats => {
-                let stats = life.transport.stats();
-                Ok(Answer::Stats { bytes_in: stats.bytes_in, bytes_out: stats.bytes_out, busy: busy() })
+            Request::Stats => {
+                let stats = instance.transport.stats();
+                Ok(Response::Stats { bytes_in: stats.bytes_in, bytes_out: stats.bytes_out, busy: cpu_time() })
             }
-            Act::Drain => {
+            Request::Drain => {
                 let began = now();
-                life.muster.drain(PATIENCE).await.map_err(text)?;
-                Ok(Answer::Took { count: 1, nanos: now() - began })
+                instance.muster.drain(TIMEOUT).await.map_err(text)?;
+                Ok(Response::Took { count: 1, nanos: now() - began })
             }
-            Act::Shutdown => {
+            Request::Shutdown => {
                 self.members.clear();
-                life.muster.shutdown().await;
-                self.life = None;
-                Ok(Answer::At(now()))
+                instance.muster.shutdown().await;
+                self.instance = None;
+                Ok(Response::At(now()))
             }
         }
     }
 
-    async fn start(&mut self, name: String, seeds: Vec<String>) -> Result<Answer, String> {
+    async fn start(&mut self, name: String, seeds: Vec<String>) -> Result<Response, String> {
         let builder = TcpTransport::builder(&name).listen("127.0.0.1:0").seeds(&seeds).insecure();
         let transport = Arc::new(builder.build().map_err(text)?);
         let began = now();
         let muster = Muster::builder("bench").transport(transport.clone()).start().await.map_err(text)?;
         let address = transport.local_addr().map(|address| address.to_string()).unwrap_or_default();
-        self.life = Some(Life { muster, transport, counted: Arc::default(), noted: Arc::default() });
-        Ok(Answer::Started { address, began })
+        self.instance = Some(Instance { muster, transport, counted: Arc::default(), noted: Arc::default() });
+        Ok(Response::Started { address, began })
     }
 }
 
 /// Expands `groups` into names, using the node's current ring.
-fn list(life: &Life, groups: &Groups) -> Vec<Group> {
-    let ring = life.muster.ring();
+fn group_names(instance: &Instance, groups: &Groups) -> Vec<Group> {
+    let ring = instance.muster.ring();
     let fits = |name: &String| match &groups.router {
         None => true,
         Some(router) => ring.router_for(name).is_some_and(|node| node.as_str() == router),
@@ -205,55 +210,55 @@ fn list(life: &Life, groups: &Groups) -> Vec<Group> {
     names.filter(fits).take(groups.count).map(Group::from).collect()
 }
 
-async fn member(life: &Life, group: Group, kind: Kind) -> Result<Membership, String> {
-    let counted = life.counted.clone();
+async fn member(instance: &Instance, group: Group, kind: MemberKind) -> Result<Membership, String> {
+    let counted = instance.counted.clone();
     let joined = match kind {
-        Kind::Counts => {
+        MemberKind::Counts => {
             let count = move |_: &Message| {
                 counted.fetch_add(1, Ordering::Relaxed);
             };
-            life.muster.join_fn(group, count).await
+            instance.muster.join_fn(group, count).await
         }
-        Kind::Notes => {
-            let noted = life.noted.clone();
+        MemberKind::Notes => {
+            let noted = instance.noted.clone();
             let note = move |message: &Message| {
                 let at = now();
-                let word = |from: usize| message.payload().get(from..from + 8)?.try_into().ok();
-                let (number, due) = (word(0).map(u64::from_le_bytes), word(8).map(u64::from_le_bytes));
+                let field = |from: usize| message.payload().get(from..from + 8)?.try_into().ok();
+                let (number, due) = (field(0).map(u64::from_le_bytes), field(8).map(u64::from_le_bytes));
                 noted.lock().push((number.unwrap_or(u64::MAX), due.unwrap_or(0), at));
             };
-            life.muster.join_fn(group, note).await
+            instance.muster.join_fn(group, note).await
         }
-        Kind::Reads => {
+        MemberKind::Reads => {
             let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
             tokio::spawn(async move {
                 while receiver.recv().await.is_some() {
                     counted.fetch_add(1, Ordering::Relaxed);
                 }
             });
-            life.muster.join(group, sender).await
+            instance.muster.join(group, sender).await
         }
     };
     joined.map_err(text)
 }
 
 async fn join(
-    life: &Life,
+    instance: &Instance,
     names: Vec<Group>,
     members: usize,
     callers: usize,
-    kind: Kind,
+    kind: MemberKind,
 ) -> Result<Vec<Membership>, String> {
     let (names, next) = (Arc::new(names), Arc::new(AtomicUsize::new(0)));
     let mut tasks = JoinSet::new();
     for _ in 0..callers {
-        let (life, names, next) = (life.clone(), names.clone(), next.clone());
+        let (instance, names, next) = (instance.clone(), names.clone(), next.clone());
         tasks.spawn(async move {
             let mut joined = Vec::new();
             loop {
                 let at = next.fetch_add(1, Ordering::Relaxed);
                 let Some(name) = names.get(at / members) else { return Ok::<_, String>(joined) };
-                joined.push(member(&life, name.clone(), kind).await?);
+                joined.push(member(&instance, name.clone(), kind).await?);
             }
         });
     }
@@ -265,7 +270,7 @@ async fn join(
 }
 
 async fn saturate(
-    life: &Life,
+    instance: &Instance,
     names: Vec<Group>,
     callers: usize,
     size: usize,
@@ -275,7 +280,7 @@ async fn saturate(
     let payload = Bytes::from(vec![b'.'; size]);
     let mut tasks = JoinSet::new();
     for caller in 0..callers {
-        let (muster, names, payload) = (life.muster.clone(), names.clone(), payload.clone());
+        let (muster, names, payload) = (instance.muster.clone(), names.clone(), payload.clone());
         tasks.spawn(async move {
             let mut count = 0;
             while now() < until {
@@ -294,7 +299,7 @@ async fn saturate(
 }
 
 struct Pace {
-    life: Life,
+    instance: Instance,
     names: Vec<Group>,
     period: Nanos,
     size: usize,
@@ -317,11 +322,11 @@ impl Pace {
             payload.resize(self.size.max(16), b'.');
             let payload = Bytes::from(payload);
             let group = self.names[number as usize % self.names.len()].clone();
-            match self.life.muster.try_broadcast(group.clone(), payload.clone()) {
+            match self.instance.muster.try_broadcast(group.clone(), payload.clone()) {
                 Ok(()) => {}
                 // Wait for capacity in a separate task, as a server would, and keep to the schedule.
                 Err(TryBroadcastError::Busy) => {
-                    let (muster, failed) = (self.life.muster.clone(), failed.clone());
+                    let (muster, failed) = (self.instance.muster.clone(), failed.clone());
                     tokio::spawn(async move {
                         if muster.broadcast(group, payload).await.is_err() {
                             failed.fetch_add(1, Ordering::SeqCst);
@@ -338,7 +343,7 @@ impl Pace {
 
     /// Blocks until `due`. Returns false if `stop` is set first.
     fn wait(&self, due: Nanos, stop: &AtomicBool) -> bool {
-        let early = if self.exactly { EARLY } else { 0 };
+        let early = if self.exactly { SPIN_WINDOW } else { 0 };
         loop {
             if stop.load(Ordering::SeqCst) {
                 return false;
@@ -356,34 +361,34 @@ impl Pace {
 
 /// Summarizes latencies. Each counts from the scheduled time rather than the actual send, so that queueing
 /// behind an earlier broadcast is included (no coordinated omission).
-fn noted(all: Vec<(u64, Nanos, Nanos)>, wanted: bool) -> Noted {
+fn noted(all: Vec<(u64, Nanos, Nanos)>, include_all: bool) -> Latencies {
     let mut histogram: Histogram<u64> = Histogram::new(3).unwrap();
     for (_, due, at) in &all {
         histogram.record(at.saturating_sub(*due).max(1)).unwrap();
     }
-    Noted {
+    Latencies {
         count: all.len() as u64,
         p50: histogram.value_at_quantile(0.5),
         p99: histogram.value_at_quantile(0.99),
         most: histogram.max(),
-        all: if wanted { all } else { Vec::new() },
+        all: if include_all { all } else { Vec::new() },
     }
 }
 
 /// Runs the probe tasks until `stop` is set. Each repeatedly joins a new group, broadcasts to it and sleeps
 /// for 1 ms.
-async fn probe(life: Life, prefix: String, stop: Arc<AtomicBool>) -> Probed {
+async fn probe(instance: Instance, prefix: String, stop: Arc<AtomicBool>) -> ProbeStats {
     let mut tasks = JoinSet::new();
     for task in 0..PROBES {
-        let (life, prefix, stop) = (life.clone(), prefix.clone(), stop.clone());
+        let (instance, prefix, stop) = (instance.clone(), prefix.clone(), stop.clone());
         tasks.spawn(async move {
-            let (mut probed, mut members) = (Probed::default(), Vec::new());
+            let (mut probed, mut members) = (ProbeStats::default(), Vec::new());
             let mut number = task;
             while !stop.load(Ordering::SeqCst) {
                 let group = Group::from(format!("{prefix}{number}"));
                 number += PROBES;
                 let began = now();
-                let joined = member(&life, group.clone(), Kind::Counts).await;
+                let joined = member(&instance, group.clone(), MemberKind::Counts).await;
                 let then = now();
                 probed.joins += 1;
                 probed.slowest_join = probed.slowest_join.max(then - began);
@@ -391,7 +396,7 @@ async fn probe(life: Life, prefix: String, stop: Arc<AtomicBool>) -> Probed {
                     Ok(member) => members.push(member),
                     Err(_) => probed.failed += 1,
                 }
-                let receipt = life.muster.broadcast(group, "probe").await;
+                let receipt = instance.muster.broadcast(group, "probe").await;
                 probed.casts += 1;
                 probed.failed += u64::from(receipt.is_err());
                 probed.slowest_cast = probed.slowest_cast.max(now() - then);
@@ -400,7 +405,7 @@ async fn probe(life: Life, prefix: String, stop: Arc<AtomicBool>) -> Probed {
             probed
         });
     }
-    let mut all = Probed::default();
+    let mut all = ProbeStats::default();
     while let Some(Ok(one)) = tasks.join_next().await {
         all.joins += one.joins;
         all.casts += one.casts;

@@ -14,19 +14,19 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 
-use super::node::Life;
-use super::words::*;
+use super::node::Instance;
+use super::protocol::*;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum EventKind {
     Join,
-    Say,
+    Broadcast,
     Leave,
 }
 
 struct Event {
     room: String,
-    kind: Kind,
+    kind: EventKind,
     user: String,
     bytes: usize,
 }
@@ -36,15 +36,15 @@ const ROOMS: usize = 187;
 const EVENTS: usize = 120_000;
 
 fn load() -> Result<Vec<Event>, String> {
-    let Some(path) = std::env::var_os("MUSTER_BENCH_TRACE") else { return Ok(made_up()) };
+    let Some(path) = std::env::var_os("MUSTER_BENCH_TRACE") else { return Ok(synthetic()) };
     let text = std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let event = |line: &str| {
         let mut fields = line.split('\t').skip(1);
         let room = fields.next()?.to_owned();
         let kind = match fields.next()? {
-            "join" => Kind::Join,
-            "msg" => Kind::Say,
-            "leave" => Kind::Leave,
+            "join" => EventKind::Join,
+            "msg" => EventKind::Broadcast,
+            "leave" => EventKind::Leave,
             _ => return None,
         };
         Some(Event { room, kind, user: fields.next()?.to_owned(), bytes: fields.next()?.parse().ok()? })
@@ -55,27 +55,27 @@ fn load() -> Result<Vec<Event>, String> {
 
 /// Generates a trace shaped like recorded ones: a few rooms are busy, about one event in eight is a join,
 /// leaves are rare and messages are short. The seed is fixed, so all nodes generate the same trace.
-fn made_up() -> Vec<Event> {
+fn synthetic() -> Vec<Event> {
     let mut random = SplitMix64::seed_from_u64(1);
     let mut roll = move |below: usize| (random.next_u64() % below as u64) as usize;
     let mut present: Vec<Vec<usize>> = vec![Vec::new(); ROOMS];
-    let mut met = vec![0; ROOMS];
+    let mut users_seen = vec![0; ROOMS];
     let mut events = Vec::with_capacity(EVENTS);
     while events.len() < EVENTS {
         let widest = roll(ROOMS) + 1;
         let room = roll(widest);
         let here = &mut present[room];
         let (kind, user) = match roll(100) {
-            _ if here.is_empty() => (Kind::Join, met[room]),
-            0..12 => (Kind::Join, met[room]),
-            12 if here.len() > 3 => (Kind::Leave, here.swap_remove(roll(here.len()))),
-            _ => (Kind::Say, here[roll(here.len())]),
+            _ if here.is_empty() => (EventKind::Join, users_seen[room]),
+            0..12 => (EventKind::Join, users_seen[room]),
+            12 if here.len() > 3 => (EventKind::Leave, here.swap_remove(roll(here.len()))),
+            _ => (EventKind::Broadcast, here[roll(here.len())]),
         };
-        if kind == Kind::Join {
-            met[room] += 1;
+        if kind == EventKind::Join {
+            users_seen[room] += 1;
             here.push(user);
         }
-        let bytes = if kind == Kind::Say { 10 + roll(50) + roll(50) } else { 0 };
+        let bytes = if kind == EventKind::Broadcast { 10 + roll(50) + roll(50) } else { 0 };
         events.push(Event { room: format!("r{room}"), kind, user: format!("r{room}u{user}"), bytes });
     }
     events
@@ -91,7 +91,12 @@ fn hash(name: &str) -> usize {
 
 /// Replays the events of the users on node `index`. Rooms are spread over `callers` concurrent tasks, and the
 /// events of one room stay in order on this node.
-pub(crate) async fn run(life: &Life, nodes: usize, index: usize, callers: usize) -> Result<Replayed, String> {
+pub(crate) async fn run(
+    instance: &Instance,
+    nodes: usize,
+    index: usize,
+    callers: usize,
+) -> Result<ReplayStats, String> {
     let mut events = load()?;
     if crate::support::smoke() {
         events.truncate(2000);
@@ -103,9 +108,9 @@ pub(crate) async fn run(life: &Life, nodes: usize, index: usize, callers: usize)
     let began = now();
     let mut tasks = JoinSet::new();
     for lane in lanes {
-        tasks.spawn(replay(life.clone(), lane));
+        tasks.spawn(replay(instance.clone(), lane));
     }
-    let mut all = Replayed::default();
+    let mut all = ReplayStats::default();
     while let Some(one) = tasks.join_next().await {
         let one = one.map_err(|error| error.to_string())?;
         all.events += one.events;
@@ -118,31 +123,31 @@ pub(crate) async fn run(life: &Life, nodes: usize, index: usize, callers: usize)
     Ok(all)
 }
 
-async fn replay(life: Life, events: Vec<Event>) -> Replayed {
+async fn replay(instance: Instance, events: Vec<Event>) -> ReplayStats {
     let line = Bytes::from(vec![b'.'; 64 << 10]);
     let mut members: HashMap<String, Membership> = HashMap::new();
-    let mut done = Replayed::default();
+    let mut done = ReplayStats::default();
     for Event { room, kind, user, bytes } in events {
         done.events += 1;
         match kind {
-            Kind::Join => {
-                let counted = Arc::clone(&life.counted);
-                let hear = move |_: &Message| {
+            EventKind::Join => {
+                let counted = Arc::clone(&instance.counted);
+                let count = move |_: &Message| {
                     counted.fetch_add(1, Ordering::Relaxed);
                 };
                 done.joins += 1;
-                match life.muster.join_fn(Group::from(room), hear).await {
+                match instance.muster.join_fn(Group::from(room), count).await {
                     Ok(member) => drop(members.insert(user, member)),
                     Err(_) => done.failed += 1,
                 }
             }
-            Kind::Say => {
+            EventKind::Broadcast => {
                 let text = line.slice(..bytes.min(line.len()));
                 done.says += 1;
                 done.bytes += text.len() as u64;
-                done.failed += u64::from(life.muster.broadcast(room, text).await.is_err());
+                done.failed += u64::from(instance.muster.broadcast(room, text).await.is_err());
             }
-            Kind::Leave => drop(members.remove(&user)),
+            EventKind::Leave => drop(members.remove(&user)),
         }
     }
     done

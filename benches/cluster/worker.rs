@@ -4,10 +4,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::process::Process;
-use super::words::{Act, Answer};
+use super::protocol::{Request, Response};
 
 /// The environment variable that selects the role of a child.
-pub(crate) const CHILD: &str = "MUSTER_BENCH_CHILD";
+pub(crate) const ROLE_VAR: &str = "MUSTER_BENCH_CHILD";
 
 /// One response can take a whole measurement, such as a million joins.
 const WATCHDOG: Duration = Duration::from_secs(900);
@@ -20,22 +20,22 @@ pub(crate) struct Worker {
 impl Worker {
     pub(crate) fn spawn(role: &str, name: &str) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        Self { process: Process::spawn(name, command.env(CHILD, role)).unwrap().with_watchdog(WATCHDOG) }
+        Self { process: Process::spawn(name, command.env(ROLE_VAR, role)).unwrap().with_watchdog(WATCHDOG) }
     }
 
-    pub(crate) fn send(&mut self, act: &Act) {
-        self.process.send_json(act).unwrap();
+    pub(crate) fn send(&mut self, request: &Request) {
+        self.process.send_json(request).unwrap();
     }
 
-    pub(crate) fn recv(&mut self) -> Answer {
+    pub(crate) fn recv(&mut self) -> Response {
         match self.process.recv_json().unwrap() {
-            Answer::Failed(reason) => panic!("{}: {reason}", self.process.name()),
-            answer => answer,
+            Response::Failed(reason) => panic!("{}: {reason}", self.process.name()),
+            response => response,
         }
     }
 
-    pub(crate) fn ask(&mut self, act: &Act) -> Answer {
-        self.send(act);
+    pub(crate) fn ask(&mut self, request: &Request) -> Response {
+        self.send(request);
         self.recv()
     }
 }

@@ -27,20 +27,20 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
 /// The environment variable that gives a child its case and number of calls, separated by a space.
-const ASKED: &str = "MUSTER_BENCH_COUNT";
+const CASE_VAR: &str = "MUSTER_BENCH_COUNT";
 /// The environment variable that turns a missing valgrind into a failure.
-const REQUIRED: &str = "MUSTER_REQUIRE_ALL";
+const REQUIRE_ALL_VAR: &str = "MUSTER_REQUIRE_ALL";
 pub const CALLS: u64 = 2000;
 const NODES: usize = 4;
 const MAILBOXES: usize = 100;
 /// The number of messages that accumulate in a mailbox before it is drained.
-const WAITING: u64 = 100;
-const PATIENCE: Duration = Duration::from_secs(60);
+const BACKLOG: u64 = 100;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// If this process is a child under callgrind, runs its case and returns true.
 pub fn counted() -> bool {
-    let Ok(asked) = std::env::var(ASKED) else { return false };
-    let (case, calls) = asked.split_once(' ').expect("expected a case and a call count");
+    let Ok(spec) = std::env::var(CASE_VAR) else { return false };
+    let (case, calls) = spec.split_once(' ').expect("expected a case and a call count");
     run(case, calls.parse().expect("invalid call count"));
     true
 }
@@ -49,7 +49,7 @@ pub fn counted() -> bool {
 pub fn available() -> bool {
     let found = Command::new("valgrind").arg("--version").output().is_ok();
     if !found {
-        assert!(std::env::var_os(REQUIRED).is_none(), "valgrind is not installed");
+        assert!(std::env::var_os(REQUIRE_ALL_VAR).is_none(), "valgrind is not installed");
         println!("instructions are not counted: valgrind is not installed");
     }
     found
@@ -68,10 +68,10 @@ fn collected(case: &str, calls: u64) -> f64 {
     valgrind
         .arg(std::env::current_exe().unwrap())
         .arg("instructions::")
-        .env(ASKED, format!("{case} {calls}"));
-    let said = String::from_utf8(valgrind.output().unwrap().stderr).unwrap();
-    let collected = said.lines().find_map(|line| line.split_once("Collected : "));
-    let (_, count) = collected.unwrap_or_else(|| panic!("{said}"));
+        .env(CASE_VAR, format!("{case} {calls}"));
+    let stderr = String::from_utf8(valgrind.output().unwrap().stderr).unwrap();
+    let collected = stderr.lines().find_map(|line| line.split_once("Collected : "));
+    let (_, count) = collected.unwrap_or_else(|| panic!("{stderr}"));
     count.trim().parse().unwrap()
 }
 
@@ -142,20 +142,20 @@ fn fan_out(ours: bool, calls: u64) {
     let runtime = runtime();
     let node = cluster(&runtime, 1).remove(0);
     let payload = Bytes::from(vec![7; 100]);
-    let casts = calls / MAILBOXES as u64;
+    let broadcasts = calls / MAILBOXES as u64;
     let mut inboxes: Vec<_> =
         (0..MAILBOXES).map(|_| runtime.block_on(node.subscribe("hall")).unwrap()).collect();
     let (senders, mut receivers) = bare_senders(MAILBOXES);
     let id = BroadcastId::new(node.peer().clone(), 0);
-    for cast in 0..casts {
+    for broadcast in 0..broadcasts {
         if ours {
             assert_eq!(node.broadcast_local("hall", payload.clone()), MAILBOXES);
         } else {
             let message = Message::new("hall", payload.clone(), id.clone(), Vec::new());
             senders.iter().for_each(|sender| sender.try_send(message.clone()).unwrap());
         }
-        if cast % WAITING == WAITING - 1 || cast == casts - 1 {
-            for _ in 0..=cast % WAITING {
+        if broadcast % BACKLOG == BACKLOG - 1 || broadcast == broadcasts - 1 {
+            for _ in 0..=broadcast % BACKLOG {
                 if ours {
                     inboxes.iter_mut().for_each(|inbox| drop(inbox.try_recv().unwrap()));
                 } else {
@@ -182,8 +182,8 @@ pub fn cluster(runtime: &Runtime, count: usize) -> Vec<Muster> {
             nodes.push(Muster::builder("bench").transport(transport).start().await.unwrap());
         }
         for node in &nodes {
-            let whole = node.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == count);
-            whole.await.unwrap();
+            let ready = node.until(TIMEOUT, |s| s.status == Status::Ready && s.view.len() == count);
+            ready.await.unwrap();
         }
         nodes
     })

@@ -10,7 +10,7 @@ use muster_router::transport::memory::Network;
 use muster_router::{Config, Group, Membership, Muster, Route, Status};
 use tokio::runtime::Runtime;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Two nodes on one thread. The allocator counts per thread, so it sees every allocation of both.
 pub(crate) struct Pair {
@@ -32,8 +32,8 @@ impl Pair {
             };
             let nodes = [start("a").await.unwrap(), start("b").await.unwrap()];
             for node in &nodes {
-                let whole = node.until(PATIENCE, |s| s.status == Status::Ready && s.view.len() == 2);
-                whole.await.unwrap();
+                let ready = node.until(TIMEOUT, |s| s.status == Status::Ready && s.view.len() == 2);
+                ready.await.unwrap();
             }
             nodes
         });
@@ -50,7 +50,7 @@ impl Pair {
 
     /// Joins each group on the first node. Returns the bytes retained per join on both nodes, excluding the
     /// `Membership` guards.
-    fn kept(&self, groups: &[Group]) -> f64 {
+    fn bytes_per_join(&self, groups: &[Group]) -> f64 {
         let mut members: Vec<Membership> = Vec::with_capacity(groups.len());
         let info = measure(|| {
             self.runtime.block_on(async {
@@ -110,15 +110,15 @@ impl Kept {
     pub(crate) fn of(size: usize) -> Self {
         let pair = Pair::new();
         let (own, others) = (pair.routed_by(0, size), pair.routed_by(1, size));
-        let group = pair.kept(&own);
+        let group = pair.bytes_per_join(&own);
         // A remote router adds its row and its own copy of the name to the cost of the group.
-        let row = Pair::new().kept(&others) - group - name_kept(size);
-        let member = Pair::new().kept(&vec![own[0].clone(); size]);
+        let row = Pair::new().bytes_per_join(&others) - group - bytes_per_name(size);
+        let member = Pair::new().bytes_per_join(&vec![own[0].clone(); size]);
         Self { row, group, member }
     }
 }
 
-fn name_kept(count: usize) -> f64 {
+fn bytes_per_name(count: usize) -> f64 {
     let names: Vec<String> = (0..count).map(|i| format!("room:{i:010}")).collect();
     let mut groups: Vec<Group> = Vec::with_capacity(count);
     measure(|| groups.extend(names.iter().map(|name| Group::from(name.as_str())))).bytes_current as f64

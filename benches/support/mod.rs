@@ -21,7 +21,7 @@ pub(crate) fn filter() -> Option<String> {
 }
 
 /// True if there is no filter or the case's name contains it.
-pub(crate) fn wanted(name: &str) -> bool {
+pub(crate) fn selected(name: &str) -> bool {
     filter().is_none_or(|word| name.contains(&word))
 }
 
@@ -36,11 +36,11 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Round {
     pub(crate) ours: f64,
-    pub(crate) floor: f64,
+    pub(crate) baseline: f64,
 }
 
 impl Round {
-    pub(crate) fn times(ours: Duration, floor: Duration) -> Self {
-        Self { ours: ours.as_secs_f64(), floor: floor.as_secs_f64() }
+    pub(crate) fn times(ours: Duration, baseline: Duration) -> Self {
+        Self { ours: ours.as_secs_f64(), baseline: baseline.as_secs_f64() }
     }
 }

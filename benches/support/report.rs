@@ -43,7 +43,8 @@ pub(crate) struct Row {
     pub(crate) what: String,
     pub(crate) unit: Unit,
     pub(crate) value: f64,
-    pub(crate) floor: Option<f64>,
+    #[serde(rename = "floor")]
+    pub(crate) baseline: Option<f64>,
     /// A description of the baseline, or a note if there is none.
     pub(crate) against: String,
     /// The median over the rounds of value divided by baseline.
@@ -57,9 +58,9 @@ impl Row {
     /// Reports the medians of the rounds' values, baselines and ratios.
     pub(crate) fn paired(what: &str, unit: Unit, rounds: &[Round], against: &str, target: Target) -> Self {
         let value = median(rounds.iter().map(|round| round.ours));
-        let floor = median(rounds.iter().map(|round| round.floor));
-        let ratio = median(rounds.iter().map(|round| round.ours / round.floor));
-        Self::new(what, unit, value, Some((floor, ratio)), against, target)
+        let baseline = median(rounds.iter().map(|round| round.baseline));
+        let ratio = median(rounds.iter().map(|round| round.ours / round.baseline));
+        Self::new(what, unit, value, Some((baseline, ratio)), against, target)
     }
 
     /// Reports the round with the highest value and that round's baseline, for bounds that must always hold.
@@ -69,7 +70,7 @@ impl Row {
     }
 
     /// Reports a value without a baseline.
-    pub(crate) fn alone(what: &str, unit: Unit, value: f64, against: &str, target: Target) -> Self {
+    pub(crate) fn unpaired(what: &str, unit: Unit, value: f64, against: &str, target: Target) -> Self {
         Self::new(what, unit, value, None, against, target)
     }
 
@@ -77,11 +78,11 @@ impl Row {
         what: &str,
         unit: Unit,
         value: f64,
-        floor: Option<(f64, f64)>,
+        baseline: Option<(f64, f64)>,
         against: &str,
         target: Target,
     ) -> Self {
-        let ratio = floor.map(|(_, ratio)| ratio);
+        let ratio = baseline.map(|(_, ratio)| ratio);
         let met = match target {
             Target::AtMost(most) => Some(value <= most),
             Target::AtLeast(least) => Some(value >= least),
@@ -89,8 +90,8 @@ impl Row {
             Target::RatioAtLeast(least) => ratio.map(|ratio| ratio >= least),
             Target::Shown => None,
         };
-        let floor = floor.map(|(floor, _)| floor);
-        Self { what: what.into(), unit, value, floor, against: against.into(), ratio, target, met }
+        let baseline = baseline.map(|(baseline, _)| baseline);
+        Self { what: what.into(), unit, value, baseline, against: against.into(), ratio, target, met }
     }
 
     fn cells(&self) -> [String; 7] {
@@ -110,7 +111,7 @@ impl Row {
         [
             self.what.clone(),
             self.unit.show(self.value),
-            self.floor.map_or_else(none, |floor| self.unit.show(floor)),
+            self.baseline.map_or_else(none, |baseline| self.unit.show(baseline)),
             self.ratio.map_or_else(none, ratio),
             target,
             met,
@@ -163,7 +164,7 @@ struct Part {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct File {
+struct ResultsFile {
     machine: String,
     parts: BTreeMap<String, Part>,
 }
@@ -177,13 +178,15 @@ pub(crate) struct Report {
 impl Report {
     pub(crate) fn new(name: &'static str) -> Self {
         let load = [load_average(), String::new()];
-        Self { name, part: Part { run: run(), load, smoke: smoke(), ..Part::default() } }
+        Self { name, part: Part { run: run_id(), load, smoke: smoke(), ..Part::default() } }
     }
 
     /// Prints a row at once and keeps it for the table.
     pub(crate) fn row(&mut self, row: Row) {
-        let [what, value, floor, ratio, target, met, against] = row.cells();
-        println!("{what}: {value}; baseline {floor} ({against}), ratio {ratio}; target {target}, met: {met}");
+        let [what, value, baseline, ratio, target, met, against] = row.cells();
+        println!(
+            "{what}: {value}; baseline {baseline} ({against}), ratio {ratio}; target {target}, met: {met}"
+        );
         self.part.rows.push(row);
     }
 
@@ -192,17 +195,17 @@ impl Report {
         self.part.at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         self.part.load[1] = load_average();
         let path = path(self.part.smoke);
-        let mut file: File = std::fs::read(&path)
+        let mut file: ResultsFile = std::fs::read(&path)
             .ok()
             .and_then(|bytes| serde_json::from_slice(&bytes).ok())
             .unwrap_or_default();
         file.machine = machine();
         let run = self.part.run.clone();
         file.parts.insert(self.name.into(), self.part);
-        let whole = PARTS.iter().all(|name| file.parts.get(*name).is_some_and(|part| part.run == run));
+        let complete = PARTS.iter().all(|name| file.parts.get(*name).is_some_and(|part| part.run == run));
         let shown: Vec<&Part> = PARTS
             .iter()
-            .filter(|name| whole || **name == self.name)
+            .filter(|name| complete || **name == self.name)
             .filter_map(|name| file.parts.get(*name))
             .collect();
         println!("\n{}", table(&file.machine, &shown));
@@ -244,12 +247,12 @@ fn table(machine: &str, parts: &[&Part]) -> String {
     for row in &rows {
         let _ = writeln!(out, "{}", line(row));
     }
-    let (met, with) = rows.iter().fold((0, 0), |(met, with), cells| match cells[5].as_str() {
-        "yes" => (met + 1, with + 1),
-        "NO" => (met, with + 1),
-        _ => (met, with),
+    let (met, total) = rows.iter().fold((0, 0), |(met, total), cells| match cells[5].as_str() {
+        "yes" => (met + 1, total + 1),
+        "NO" => (met, total + 1),
+        _ => (met, total),
     });
-    let _ = write!(out, "{met} of {with} targets met");
+    let _ = write!(out, "{met} of {total} targets met");
     out
 }
 
@@ -262,11 +265,11 @@ fn path(smoke: bool) -> PathBuf {
 }
 
 /// The environment variable that passes the run id to a nested `cargo bench`.
-pub(crate) const RUN: &str = "MUSTER_BENCH_RUN";
+pub(crate) const RUN_ID_VAR: &str = "MUSTER_BENCH_RUN";
 
 /// Returns the id of this run: the inherited one, or else the process id of the parent `cargo`.
-pub(crate) fn run() -> String {
-    std::env::var(RUN).unwrap_or_else(|_| std::os::unix::process::parent_id().to_string())
+pub(crate) fn run_id() -> String {
+    std::env::var(RUN_ID_VAR).unwrap_or_else(|_| std::os::unix::process::parent_id().to_string())
 }
 
 fn machine() -> String {

@@ -3,6 +3,7 @@
 //! The tests assert counts and print times. `MUSTER_TIMING=1` also enforces their time bounds.
 
 mod agent;
+mod delay_proxy;
 mod example_node;
 mod harness;
 #[path = "../../examples/support/logging.rs"]
@@ -15,7 +16,6 @@ mod nats_server;
 mod netns;
 #[path = "../../examples/support/process.rs"]
 mod process;
-mod relay;
 mod tcp;
 mod turn;
 #[cfg(feature = "consensus")]

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use crate::nats_server::{NatsServer, is_installed};
 use crate::turn::Turn;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const GROUPS: usize = 12;
 
 /// The origin's record of one broadcast.
@@ -37,16 +37,16 @@ struct Sent {
 }
 
 /// One member of one group, with the number of times that it received each payload.
-struct Listener {
+struct Member {
     node: String,
     group: usize,
     joined: OnceLock<Instant>,
     left: Mutex<Option<Instant>>,
-    got: Mutex<HashMap<Bytes, usize>>,
+    received: Mutex<HashMap<Bytes, usize>>,
 }
 
 /// A cluster, with the records of its broadcasts and deliveries.
-struct Lab {
+struct Cluster {
     scenario: &'static str,
     url: String,
     client: fn() -> async_nats::ConnectOptions,
@@ -56,13 +56,13 @@ struct Lab {
     nodes: Mutex<BTreeMap<String, (Muster, NatsTransport)>>,
     sent: Mutex<HashMap<Bytes, Sent>>,
     confirmed: AtomicUsize,
-    listeners: Mutex<Vec<Arc<Listener>>>,
+    members: Mutex<Vec<Arc<Member>>>,
     memberships: Mutex<Vec<(String, Membership)>>,
     /// Broadcasts that overlap one of these intervals need not be delivered.
     outages: Mutex<Vec<(Instant, Instant)>>,
 }
 
-impl Lab {
+impl Cluster {
     fn new(scenario: &'static str, server: &NatsServer) -> Self {
         Self {
             scenario,
@@ -74,7 +74,7 @@ impl Lab {
             nodes: Mutex::default(),
             sent: Mutex::default(),
             confirmed: AtomicUsize::new(0),
-            listeners: Mutex::default(),
+            members: Mutex::default(),
             memberships: Mutex::default(),
             outages: Mutex::default(),
         }
@@ -97,7 +97,7 @@ impl Lab {
         for name in names {
             self.start(name).await;
         }
-        self.until_whole().await;
+        self.until_converged().await;
         for name in names {
             self.join(name).await;
         }
@@ -112,11 +112,11 @@ impl Lab {
     }
 
     /// Waits until every running node is `Ready` with the full view.
-    async fn until_whole(&self) {
+    async fn until_converged(&self) {
         let all: Vec<Muster> = self.nodes.lock().values().map(|(muster, _)| muster.clone()).collect();
         for muster in &all {
             muster
-                .until(PATIENCE, |state| state.status == Status::Ready && state.view.len() == all.len())
+                .until(TIMEOUT, |state| state.status == Status::Ready && state.view.len() == all.len())
                 .await
                 .unwrap_or_else(|error| panic!("{}: {error}\n{}", self.scenario, muster.dump()));
         }
@@ -126,21 +126,21 @@ impl Lab {
     async fn join(&self, name: &str) {
         let muster = self.muster(name);
         for group in 0..GROUPS {
-            let listener = Arc::new(Listener {
+            let member = Arc::new(Member {
                 node: name.to_owned(),
                 group,
                 joined: OnceLock::new(),
                 left: Mutex::new(None),
-                got: Mutex::default(),
+                received: Mutex::default(),
             });
-            let heard = listener.clone();
-            let hear = move |message: &Message| {
-                *heard.got.lock().entry(message.payload().clone()).or_default() += 1;
+            let recorder = member.clone();
+            let record = move |message: &Message| {
+                *recorder.received.lock().entry(message.payload().clone()).or_default() += 1;
             };
-            let membership = muster.join_fn(format!("group-{group}"), hear).await.expect("failed to join");
+            let membership = muster.join_fn(format!("group-{group}"), record).await.expect("failed to join");
             // Broadcasts that begin after this time must reach the member.
-            listener.joined.set(Instant::now()).expect("the join time is already set");
-            self.listeners.lock().push(listener);
+            member.joined.set(Instant::now()).expect("the join time is already set");
+            self.members.lock().push(member);
             self.memberships.lock().push((name.to_owned(), membership));
         }
     }
@@ -148,8 +148,8 @@ impl Lab {
     /// Stops a node abruptly, as `kill -9` would. Broadcasts confirmed later need not reach its members.
     async fn crash(&self, name: &str) {
         let now = Instant::now();
-        for listener in self.listeners.lock().iter().filter(|listener| listener.node == name) {
-            listener.left.lock().get_or_insert(now);
+        for member in self.members.lock().iter().filter(|member| member.node == name) {
+            member.left.lock().get_or_insert(now);
         }
         let (muster, transport) = self.nodes.lock().remove(name).expect("no running node has this name");
         transport.crash().await;
@@ -159,30 +159,30 @@ impl Lab {
 
     /// Starts a closed-loop load on this node, which cycles through the groups. Every payload is unique.
     fn load(self: &Arc<Self>, name: &str) -> Load {
-        let (lab, muster, name) = (self.clone(), self.muster(name), name.to_owned());
-        static LAST: AtomicUsize = AtomicUsize::new(0);
-        let load = LAST.fetch_add(1, Ordering::Relaxed);
+        let (cluster, muster, name) = (self.clone(), self.muster(name), name.to_owned());
+        static NEXT_LOAD: AtomicUsize = AtomicUsize::new(0);
+        let load = NEXT_LOAD.fetch_add(1, Ordering::Relaxed);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let task = tokio::spawn(async move {
-            let life = muster.peer().incarnation;
+            let incarnation = muster.peer().incarnation;
             for number in 0_usize.. {
                 if stopped.load(Ordering::SeqCst) {
                     return;
                 }
                 let group = number % GROUPS;
-                let mut text = format!("{name} {life} {load} {number} ").into_bytes();
-                text.resize(text.len().max(lab.body), b'.');
+                let mut text = format!("{name} {incarnation} {load} {number} ").into_bytes();
+                text.resize(text.len().max(cluster.body), b'.');
                 let body = Bytes::from(text);
                 let sent = Sent { group, began: Instant::now(), confirmed: None };
-                lab.sent.lock().insert(body.clone(), sent);
+                cluster.sent.lock().insert(body.clone(), sent);
                 if muster.broadcast(format!("group-{group}"), body.clone()).await.is_err() {
                     // The node has shut down.
                     return;
                 }
-                lab.sent.lock().get_mut(&body).expect("the broadcast is not recorded").confirmed =
+                cluster.sent.lock().get_mut(&body).expect("the broadcast is not recorded").confirmed =
                     Some(Instant::now());
-                lab.confirmed.fetch_add(1, Ordering::SeqCst);
+                cluster.confirmed.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });
@@ -190,7 +190,7 @@ impl Lab {
     }
 
     /// Waits until `count` more broadcasts have been confirmed.
-    async fn flow(&self, count: usize) {
+    async fn until_confirmed(&self, count: usize) {
         let until = self.confirmed.load(Ordering::SeqCst) + count;
         self.eventually("broadcasts are confirmed", || self.confirmed.load(Ordering::SeqCst) >= until).await;
     }
@@ -199,10 +199,10 @@ impl Lab {
         let start = Instant::now();
         while !holds() {
             assert!(
-                start.elapsed() < PATIENCE,
+                start.elapsed() < TIMEOUT,
                 "{}: timed out waiting until {what}; {}",
                 self.scenario,
-                self.verdict()
+                self.totals()
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -213,27 +213,27 @@ impl Lab {
         let [mut expected, mut delivered, mut duplicated] = [0; 3];
         let outages = self.outages.lock().clone();
         let sent = self.sent.lock();
-        for listener in self.listeners.lock().iter() {
-            let (got, left) = (listener.got.lock(), *listener.left.lock());
-            duplicated += got.values().filter(|count| **count > 1).count();
-            let joined = *listener.joined.get().expect("the join time is not set");
-            for (body, sent) in sent.iter().filter(|(_, sent)| sent.group == listener.group) {
+        for member in self.members.lock().iter() {
+            let (received, left) = (member.received.lock(), *member.left.lock());
+            duplicated += received.values().filter(|count| **count > 1).count();
+            let joined = *member.joined.get().expect("the join time is not set");
+            for (body, sent) in sent.iter().filter(|(_, sent)| sent.group == member.group) {
                 let Some(confirmed) = sent.confirmed else { continue };
-                let away = |(from, to): &(Instant, Instant)| sent.began < *to && confirmed > *from;
+                let overlaps = |(from, to): &(Instant, Instant)| sent.began < *to && confirmed > *from;
                 if sent.began < joined
                     || left.is_some_and(|left| left < confirmed)
-                    || outages.iter().any(away)
+                    || outages.iter().any(overlaps)
                 {
                     continue;
                 }
                 expected += 1;
-                delivered += usize::from(got.contains_key(body));
+                delivered += usize::from(received.contains_key(body));
             }
         }
         [expected, delivered, expected - delivered, duplicated]
     }
 
-    fn verdict(&self) -> String {
+    fn totals(&self) -> String {
         let [expected, delivered, missed, duplicated] = self.count();
         format!(
             "sent {}, expected {expected}, delivered {delivered}, missed {missed}, duplicated {duplicated}",
@@ -242,16 +242,16 @@ impl Lab {
     }
 
     /// Stops the loads, checks that every required delivery arrives exactly once, and shuts the nodes down.
-    async fn close(&self, loads: Vec<Load>) {
+    async fn finish(&self, loads: Vec<Load>) {
         for load in loads {
             load.stop.store(true, Ordering::SeqCst);
-            tokio::time::timeout(PATIENCE, load.task)
+            tokio::time::timeout(TIMEOUT, load.task)
                 .await
                 .expect("a load did not stop")
                 .expect("a load panicked");
         }
         self.eventually("all required deliveries have arrived", || self.count()[2] == 0).await;
-        println!("{}: {}", self.scenario, self.verdict());
+        println!("{}: {}", self.scenario, self.totals());
         let [expected, _, missed, duplicated] = self.count();
         assert!(expected > 0, "no delivery was required");
         assert_eq!((missed, duplicated), (0, 0));
@@ -274,21 +274,21 @@ async fn a_node_that_is_killed_under_load_and_comes_back() {
     }
     let _turn = Turn::shared();
     let server = NatsServer::start();
-    let lab = Arc::new(Lab::new("a node is killed and comes back", &server));
-    lab.start_all(&["a", "b", "c", "d"]).await;
-    let mut loads: Vec<Load> = ["a", "b", "c", "d"].map(|name| lab.load(name)).into();
-    lab.flow(300).await;
+    let cluster = Arc::new(Cluster::new("a node is killed and comes back", &server));
+    cluster.start_all(&["a", "b", "c", "d"]).await;
+    let mut loads: Vec<Load> = ["a", "b", "c", "d"].map(|name| cluster.load(name)).into();
+    cluster.until_confirmed(300).await;
     for _ in 0..2 {
-        lab.crash("c").await;
-        lab.flow(100).await;
-        lab.until_whole().await;
-        lab.start("c").await;
-        lab.until_whole().await;
-        lab.join("c").await;
-        loads.push(lab.load("c"));
-        lab.flow(300).await;
+        cluster.crash("c").await;
+        cluster.until_confirmed(100).await;
+        cluster.until_converged().await;
+        cluster.start("c").await;
+        cluster.until_converged().await;
+        cluster.join("c").await;
+        loads.push(cluster.load("c"));
+        cluster.until_confirmed(300).await;
     }
-    lab.close(loads).await;
+    cluster.finish(loads).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -298,33 +298,34 @@ async fn a_server_that_restarts_under_load_loses_nothing() {
     }
     let _turn = Turn::shared();
     let mut server = NatsServer::start();
-    let mut lab = Lab::new("the server restarts twice", &server);
+    let mut cluster = Cluster::new("the server restarts twice", &server);
     // The links must outlast the restart, however slow the machine is.
-    (lab.link.reconnect_grace, lab.link.ping_timeout, lab.link.stall_timeout) =
-        (PATIENCE, PATIENCE, PATIENCE);
-    let lab = Arc::new(lab);
-    lab.start_all(&["a", "b", "c"]).await;
-    let loads: Vec<Load> = ["a", "b", "c"].map(|name| lab.load(name)).into();
+    (cluster.link.reconnect_grace, cluster.link.ping_timeout, cluster.link.stall_timeout) =
+        (TIMEOUT, TIMEOUT, TIMEOUT);
+    let cluster = Arc::new(cluster);
+    cluster.start_all(&["a", "b", "c"]).await;
+    let loads: Vec<Load> = ["a", "b", "c"].map(|name| cluster.load(name)).into();
     for round in 1..=2 {
-        lab.flow(300).await;
+        cluster.until_confirmed(300).await;
         server.kill();
-        let down = || ["a", "b", "c"].iter().all(|name| !lab.transport(name).stats().connected);
-        lab.eventually("all nodes are disconnected from NATS", down).await;
+        let down = || ["a", "b", "c"].iter().all(|name| !cluster.transport(name).stats().connected);
+        cluster.eventually("all nodes are disconnected from NATS", down).await;
         server.run();
-        let all = ["a", "b", "c"].map(|name| lab.transport(name));
-        lab.eventually("all links have resumed", || {
-            all.iter().all(|transport| transport.stats().link.resumed >= 2 * round)
-        })
-        .await;
+        let all = ["a", "b", "c"].map(|name| cluster.transport(name));
+        cluster
+            .eventually("all links have resumed", || {
+                all.iter().all(|transport| transport.stats().link.resumed >= 2 * round)
+            })
+            .await;
     }
-    lab.flow(300).await;
+    cluster.until_confirmed(300).await;
     for name in ["a", "b", "c"] {
-        let stats = lab.transport(name).stats();
+        let stats = cluster.transport(name).stats();
         assert!(stats.disconnects >= 2 && stats.connected, "{stats:?}");
         // The node has both peers again.
         assert_eq!(stats.peers, 2);
     }
-    lab.close(loads).await;
+    cluster.finish(loads).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -334,23 +335,23 @@ async fn a_server_that_stays_away_for_longer_than_the_grace() {
     }
     let _turn = Turn::shared();
     let mut server = NatsServer::start();
-    let mut lab = Lab::new("a server outage longer than `reconnect_grace`", &server);
-    lab.link.reconnect_grace = Duration::from_secs(1);
-    let lab = Arc::new(lab);
-    lab.start_all(&["a", "b", "c"]).await;
-    let loads: Vec<Load> = ["a", "b", "c"].map(|name| lab.load(name)).into();
-    lab.flow(300).await;
+    let mut cluster = Cluster::new("a server outage longer than `reconnect_grace`", &server);
+    cluster.link.reconnect_grace = Duration::from_secs(1);
+    let cluster = Arc::new(cluster);
+    cluster.start_all(&["a", "b", "c"]).await;
+    let loads: Vec<Load> = ["a", "b", "c"].map(|name| cluster.load(name)).into();
+    cluster.until_confirmed(300).await;
     let from = Instant::now();
     server.kill();
-    let alone = || ["a", "b", "c"].iter().all(|name| lab.transport(name).stats().peers == 0);
-    lab.eventually("no node has a peer", alone).await;
+    let alone = || ["a", "b", "c"].iter().all(|name| cluster.transport(name).stats().peers == 0);
+    cluster.eventually("no node has a peer", alone).await;
     server.run();
-    let together = || ["a", "b", "c"].iter().all(|name| lab.transport(name).stats().peers == 2);
-    lab.eventually("every node has both peers again", together).await;
-    lab.until_whole().await;
-    lab.outages.lock().push((from, Instant::now()));
-    lab.flow(300).await;
-    lab.close(loads).await;
+    let together = || ["a", "b", "c"].iter().all(|name| cluster.transport(name).stats().peers == 2);
+    cluster.eventually("every node has both peers again", together).await;
+    cluster.until_converged().await;
+    cluster.outages.lock().push((from, Instant::now()));
+    cluster.until_confirmed(300).await;
+    cluster.finish(loads).await;
 }
 
 /// A small subscription buffer makes the NATS client drop messages, as it does for a slow consumer.
@@ -361,19 +362,19 @@ async fn a_slow_consumer_loses_nothing() {
     }
     let _turn = Turn::shared();
     let server = NatsServer::start();
-    let mut lab = Lab::new("a slow consumer", &server);
-    lab.client = || NatsTransport::connect_options().subscription_capacity(6);
-    lab.body = 20_000;
-    lab.limits.message = 1024;
-    let lab = Arc::new(lab);
-    lab.start_all(&["a", "b"]).await;
-    let loads: Vec<Load> = ["a", "a", "b"].map(|name| lab.load(name)).into();
+    let mut cluster = Cluster::new("a slow consumer", &server);
+    cluster.client = || NatsTransport::connect_options().subscription_capacity(6);
+    cluster.body = 20_000;
+    cluster.limits.message = 1024;
+    let cluster = Arc::new(cluster);
+    cluster.start_all(&["a", "b"]).await;
+    let loads: Vec<Load> = ["a", "a", "b"].map(|name| cluster.load(name)).into();
     let dropped = || {
-        let stats = lab.transport("b").stats();
+        let stats = cluster.transport("b").stats();
         stats.slow_consumers > 3 && stats.gaps > 3
     };
-    lab.eventually("the transport has detected dropped messages", dropped).await;
-    lab.close(loads).await;
+    cluster.eventually("the transport has detected dropped messages", dropped).await;
+    cluster.finish(loads).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -385,13 +386,13 @@ async fn a_server_that_takes_small_messages_only() {
     std::fs::write(&config, "max_payload: 1024\n").expect("failed to write the server configuration");
     let _turn = Turn::shared();
     let server = NatsServer::start_with(&["-c", config.to_str().expect("the path is not UTF-8")]);
-    let mut lab = Lab::new("max_payload of 1 KiB, broadcasts of 100 KB", &server);
-    lab.body = 100_000;
-    let lab = Arc::new(lab);
-    lab.start_all(&["a", "b"]).await;
-    let loads: Vec<Load> = ["a", "b"].map(|name| lab.load(name)).into();
-    lab.flow(60).await;
-    assert_eq!(lab.transport("a").stats().gaps, 0);
-    lab.close(loads).await;
+    let mut cluster = Cluster::new("max_payload of 1 KiB, broadcasts of 100 KB", &server);
+    cluster.body = 100_000;
+    let cluster = Arc::new(cluster);
+    cluster.start_all(&["a", "b"]).await;
+    let loads: Vec<Load> = ["a", "b"].map(|name| cluster.load(name)).into();
+    cluster.until_confirmed(60).await;
+    assert_eq!(cluster.transport("a").stats().gaps, 0);
+    cluster.finish(loads).await;
     std::fs::remove_file(config).expect("failed to remove the server configuration");
 }

@@ -23,9 +23,9 @@
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::agent::lab::{Lab, Times, millis_since};
-use crate::agent::words::{Happened, now};
-use crate::relay;
+use crate::agent::cluster::{Cluster, Times, millis_since};
+use crate::agent::protocol::{EventKind, now};
+use crate::delay_proxy;
 
 /// Runs a command line, split at whitespace. The error includes the command's standard error.
 fn run(line: &str) -> Result<(), String> {
@@ -38,25 +38,25 @@ fn run(line: &str) -> Result<(), String> {
     Err(format!("{line}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-fn must(line: &str) {
+fn must_run(line: &str) {
     run(line).unwrap();
 }
 
 /// The namespaces and virtual links of one test. Dropping it deletes them.
-struct Wires {
+struct Network {
     tag: String,
     nodes: Vec<String>,
 }
 
-static WIRES: AtomicU32 = AtomicU32::new(0);
+static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
-impl Wires {
+impl Network {
     /// Attaches the nodes to the left and right bridges. Returns `None` if the test must be skipped.
     fn new(left: &[&str], right: &[&str]) -> Option<Self> {
-        let tag = format!("mr{}-{}", std::process::id(), WIRES.fetch_add(1, Ordering::SeqCst));
-        let mut wires = Self { tag, nodes: Vec::new() };
-        match wires.lay(left, right) {
-            Ok(()) => Some(wires),
+        let tag = format!("mr{}-{}", std::process::id(), NETWORKS.fetch_add(1, Ordering::SeqCst));
+        let mut network = Self { tag, nodes: Vec::new() };
+        match network.create(left, right) {
+            Ok(()) => Some(network),
             Err(why) if std::env::var_os("MUSTER_REQUIRE_ALL").is_none() => {
                 println!("skipped: network namespaces need root, ip, tc and nft: {why}");
                 None
@@ -65,7 +65,7 @@ impl Wires {
         }
     }
 
-    fn lay(&mut self, left: &[&str], right: &[&str]) -> Result<(), String> {
+    fn create(&mut self, left: &[&str], right: &[&str]) -> Result<(), String> {
         run("nft --version")?;
         run("tc -V")?;
         let hub = self.namespace("hub");
@@ -105,37 +105,37 @@ impl Wires {
     }
 
     /// Starts a node in each namespace and waits until the cluster converges.
-    fn lab(&self, scenario: &'static str) -> Lab {
-        self.start(Lab::new(scenario))
+    fn cluster(&self, scenario: &'static str) -> Cluster {
+        self.start(Cluster::new(scenario))
     }
 
-    /// Like [`Self::lab`], for a fault that must not take a link down.
-    fn lab_that_keeps_links(&self, scenario: &'static str) -> Lab {
-        let mut lab = Lab::new(scenario);
-        lab.keep_links(&self.nodes.iter().map(String::as_str).collect::<Vec<_>>());
-        self.start(lab)
+    /// Like [`Self::cluster`], for a fault that must not take a link down.
+    fn cluster_that_keeps_links(&self, scenario: &'static str) -> Cluster {
+        let mut cluster = Cluster::new(scenario);
+        cluster.keep_links(&self.nodes.iter().map(String::as_str).collect::<Vec<_>>());
+        self.start(cluster)
     }
 
-    fn start(&self, mut lab: Lab) -> Lab {
-        lab.gossip = cfg!(feature = "gossip");
+    fn start(&self, mut cluster: Cluster) -> Cluster {
+        cluster.gossip = cfg!(feature = "gossip");
         for node in &self.nodes {
-            lab.namespaces.insert(node.clone(), self.namespace(node));
-            lab.setup(node).listen = format!("{}:7001", self.ip(node));
+            cluster.namespaces.insert(node.clone(), self.namespace(node));
+            cluster.setup(node).listen = format!("{}:7001", self.ip(node));
         }
         let all: Vec<_> = self.nodes.iter().map(String::as_str).collect();
-        lab.start_all(&all);
-        lab.until_whole(&all);
-        lab
+        cluster.start_all(&all);
+        cluster.until_converged(&all);
+        cluster
     }
 
     /// Brings the link between the two bridges up or down.
     fn trunk(&self, up: bool) {
         let state = if up { "up" } else { "down" };
-        must(&format!("ip -n {} link set trunk0 {state}", self.namespace("hub")));
+        must_run(&format!("ip -n {} link set trunk0 {state}", self.namespace("hub")));
     }
 
     fn in_node(&self, node: &str, line: &str) {
-        must(&format!("ip netns exec {} {line}", self.namespace(node)));
+        must_run(&format!("ip netns exec {} {line}", self.namespace(node)));
     }
 
     /// Returns the local and the remote port of `node`'s connection to `other`.
@@ -180,7 +180,7 @@ impl Wires {
     }
 }
 
-impl Drop for Wires {
+impl Drop for Network {
     fn drop(&mut self) {
         for node in self.nodes.iter().map(String::as_str).chain(["hub"]) {
             // After a failed setup, the namespace may not exist.
@@ -199,54 +199,54 @@ const ALL: [&str; 4] = ["a", "b", "c", "d"];
 /// Both sides of a split keep working, with their own joins and leaves, and merge when it heals.
 #[test]
 fn hazard_15_a_full_split_by_link_down_heals() {
-    let Some(wires) = Wires::new(&["a", "b"], &["c", "d"]) else { return };
-    let mut lab = wires.lab("full split, link down");
-    lab.join_on(&ALL, "one");
-    let leaves = lab.join("b", "one");
-    lab.load(&ALL, "one", 40, 64);
-    lab.let_run(1000);
+    let Some(network) = Network::new(&["a", "b"], &["c", "d"]) else { return };
+    let mut cluster = network.cluster("full split, link down");
+    cluster.join_on(&ALL, "one");
+    let leaves = cluster.join("b", "one");
+    cluster.load(&ALL, "one", 40, 64);
+    cluster.run_for(1000);
     let fault = now();
-    wires.trunk(false);
-    let left = lab.until_whole(&["a", "b"]);
-    let right = lab.until_whole(&["c", "d"]);
-    lab.join("a", "one");
-    lab.join("d", "one");
-    lab.leave("b", leaves);
-    lab.let_run(1000);
+    network.trunk(false);
+    let left = cluster.until_converged(&["a", "b"]);
+    let right = cluster.until_converged(&["c", "d"]);
+    cluster.join("a", "one");
+    cluster.join("d", "one");
+    cluster.leave("b", leaves);
+    cluster.run_for(1000);
     let healed = now();
-    wires.trunk(true);
-    let whole = lab.until_whole(&ALL);
+    network.trunk(true);
+    let converged = cluster.until_converged(&ALL);
     for (one, other) in [("a", "c"), ("a", "d"), ("b", "c"), ("b", "d")] {
-        lab.ledger.lost_between(one, other, fault, whole);
+        cluster.ledger.disconnected_between(one, other, fault, converged);
     }
-    lab.let_run(1000);
-    lab.rest(&ALL);
-    lab.close(Times {
+    cluster.run_for(1000);
+    cluster.stop_load(&ALL);
+    cluster.finish(Times {
         detection: Some(millis_since(fault, left.max(right))),
-        recovery: Some(millis_since(healed, whole)),
+        recovery: Some(millis_since(healed, converged)),
     });
 }
 
 /// A split shorter than the link timeouts loses nothing, even between the two sides.
 #[test]
 fn hazard_14_a_short_split_loses_nothing() {
-    let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
+    let Some(network) = Network::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab_that_keeps_links("split for 1 s");
-    lab.join_on(&all, "one");
-    lab.load(&all, "one", 40, 64);
-    lab.let_run(1000);
+    let mut cluster = network.cluster_that_keeps_links("split for 1 s");
+    cluster.join_on(&all, "one");
+    cluster.load(&all, "one", 40, 64);
+    cluster.run_for(1000);
     let fault = now();
-    wires.trunk(false);
-    let seen = lab.until_event(&["a", "b"], "c", Happened::Suspect, fault);
-    lab.let_run(1000_u64.saturating_sub(millis_since(fault, now())));
+    network.trunk(false);
+    let seen = cluster.until_event(&["a", "b"], "c", EventKind::Suspect, fault);
+    cluster.run_for(1000_u64.saturating_sub(millis_since(fault, now())));
     let healed = now();
-    wires.trunk(true);
-    let back = lab.until_event(&["a", "b"], "c", Happened::Resumed, fault);
-    lab.ledger.frozen("c", fault, back);
-    lab.let_run(1000);
-    lab.rest(&all);
-    lab.close(Times {
+    network.trunk(true);
+    let back = cluster.until_event(&["a", "b"], "c", EventKind::Resumed, fault);
+    cluster.ledger.frozen("c", fault, back);
+    cluster.run_for(1000);
+    cluster.stop_load(&all);
+    cluster.finish(Times {
         detection: Some(millis_since(fault, seen)),
         recovery: Some(millis_since(healed, back)),
     });
@@ -255,135 +255,136 @@ fn hazard_14_a_short_split_loses_nothing() {
 /// Packets from `a` to `c` are dropped. All other paths work, so `b` and `d` stay connected to both.
 #[test]
 fn hazard_14_a_one_way_cut_is_down_at_both_ends_and_heals() {
-    let Some(wires) = Wires::new(&["a", "b"], &["c", "d"]) else { return };
-    let mut lab = wires.lab("one-way cut");
-    lab.join_on(&ALL, "one");
-    lab.load(&ALL, "one", 40, 64);
-    lab.let_run(1000);
+    let Some(network) = Network::new(&["a", "b"], &["c", "d"]) else { return };
+    let mut cluster = network.cluster("one-way cut");
+    cluster.join_on(&ALL, "one");
+    cluster.load(&ALL, "one", 40, 64);
+    cluster.run_for(1000);
     let fault = now();
-    wires.filter("c", &format!("ip saddr {}", wires.ip("a")));
-    let down = lab.until_event(&["a"], "c", Happened::Down, fault).max(lab.until_event(
+    network.filter("c", &format!("ip saddr {}", network.ip("a")));
+    let down = cluster.until_event(&["a"], "c", EventKind::Down, fault).max(cluster.until_event(
         &["c"],
         "a",
-        Happened::Down,
+        EventKind::Down,
         fault,
     ));
     // Meanwhile, the oracle still requires all deliveries except those between `a` and `c`.
-    lab.let_run(2000);
+    cluster.run_for(2000);
     let healed = now();
-    wires.heal("c");
-    let whole = lab.until_whole(&ALL);
-    lab.ledger.lost_between("a", "c", fault, whole);
-    lab.let_run(500);
-    lab.rest(&ALL);
-    lab.close(Times {
+    network.heal("c");
+    let converged = cluster.until_converged(&ALL);
+    cluster.ledger.disconnected_between("a", "c", fault, converged);
+    cluster.run_for(500);
+    cluster.stop_load(&ALL);
+    cluster.finish(Times {
         detection: Some(millis_since(fault, down)),
-        recovery: Some(millis_since(healed, whole)),
+        recovery: Some(millis_since(healed, converged)),
     });
 }
 
 /// One connection goes silent without closing, as when a firewall drops its state. New connections work.
 #[test]
 fn bc_23_a_connection_that_went_silent_does_not_block_the_next() {
-    let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
+    let Some(network) = Network::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab("a silent connection");
-    lab.join_on(&all, "one");
-    lab.load(&all, "one", 40, 64);
-    lab.let_run(500);
-    let (near, far) = wires.ports("a", "c");
+    let mut cluster = network.cluster("a silent connection");
+    cluster.join_on(&all, "one");
+    cluster.load(&all, "one", 40, 64);
+    cluster.run_for(500);
+    let (near, far) = network.ports("a", "c");
     let fault = now();
     for (node, from) in [("a", "c"), ("c", "a")] {
         let (source, target) = if node == "a" { (&far, &near) } else { (&near, &far) };
-        let peer = wires.ip(from);
-        wires.filter(node, &format!("ip saddr {peer} tcp sport {source} tcp dport {target}"));
+        let peer = network.ip(from);
+        network.filter(node, &format!("ip saddr {peer} tcp sport {source} tcp dport {target}"));
     }
-    let seen = lab.until_event(&["a"], "c", Happened::Suspect, fault);
-    let again = lab.until_back(&["a"], "c", seen);
-    let whole = lab.until_whole(&all).max(again);
-    lab.ledger.lost_between("a", "c", fault, whole);
-    lab.let_run(500);
-    lab.rest(&all);
-    lab.close(Times {
+    let seen = cluster.until_event(&["a"], "c", EventKind::Suspect, fault);
+    let again = cluster.until_back(&["a"], "c", seen);
+    let converged = cluster.until_converged(&all).max(again);
+    cluster.ledger.disconnected_between("a", "c", fault, converged);
+    cluster.run_for(500);
+    cluster.stop_load(&all);
+    cluster.finish(Times {
         detection: Some(millis_since(fault, seen)),
-        recovery: Some(millis_since(fault, whole)),
+        recovery: Some(millis_since(fault, converged)),
     });
 }
 
 /// Every node drops 5% of its incoming packets at random.
 #[test]
 fn loss_of_5_percent_costs_time_and_no_message() {
-    let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
+    let Some(network) = Network::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab_that_keeps_links("5 % loss");
-    lab.join_on(&all, "one");
+    let mut cluster = network.cluster_that_keeps_links("5 % loss");
+    cluster.join_on(&all, "one");
     for node in all {
-        wires.filter(node, "numgen random mod 100 < 5");
+        network.filter(node, "numgen random mod 100 < 5");
     }
-    lab.load(&all, "one", 40, 200);
-    lab.let_run(6000);
-    lab.rest(&all);
+    cluster.load(&all, "one", 40, 200);
+    cluster.run_for(6000);
+    cluster.stop_load(&all);
     for node in all {
-        wires.heal(node);
+        network.heal(node);
     }
-    lab.until_whole(&all);
-    lab.close(Times::default());
+    cluster.until_converged(&all);
+    cluster.finish(Times::default());
 }
 
 /// Each node's outgoing traffic is limited to 4 Mbit/s, and the load needs about two thirds of that.
 #[test]
 fn a_low_rate_by_tbf_costs_time_and_no_message() {
-    let Some(wires) = Wires::new(&["a", "b"], &["c"]) else { return };
+    let Some(network) = Network::new(&["a", "b"], &["c"]) else { return };
     let all = ["a", "b", "c"];
-    let mut lab = wires.lab_that_keeps_links("4 Mbit/s by tbf");
-    lab.join_on(&all, "one");
+    let mut cluster = network.cluster_that_keeps_links("4 Mbit/s by tbf");
+    cluster.join_on(&all, "one");
     for node in all {
-        wires.in_node(node, "tc qdisc add dev eth0 root tbf rate 4mbit burst 32kbit latency 400ms");
+        network.in_node(node, "tc qdisc add dev eth0 root tbf rate 4mbit burst 32kbit latency 400ms");
     }
-    lab.load(&all, "one", 40, 4000);
-    lab.let_run(4000);
-    lab.rest(&all);
-    lab.until_whole(&all);
+    cluster.load(&all, "one", 40, 4000);
+    cluster.run_for(4000);
+    cluster.stop_load(&all);
+    cluster.until_converged(&all);
     for node in all {
-        let held = number_after(&wires.read(node, "tc -s qdisc show dev eth0"), "overlimits");
+        let held = number_after(&network.read(node, "tc -s qdisc show dev eth0"), "overlimits");
         assert!(held.is_some_and(|times| times > 0), "the rate limit on {node} delayed no packets: {held:?}");
     }
-    lab.close(Times::default());
+    cluster.finish(Times::default());
 }
 
 /// Every connection passes through a proxy that delays each chunk by 50 ms plus up to 30 ms of seeded jitter.
 #[test]
 fn a_delay_of_50_ms_with_jitter_costs_time_and_no_message() {
     let all = ["a", "b", "c"];
-    let mut lab = Lab::new("50 ms delay with jitter");
-    lab.gossip = cfg!(feature = "gossip");
-    let mut relays = Vec::new();
+    let mut cluster = Cluster::new("50 ms delay with jitter");
+    cluster.gossip = cfg!(feature = "gossip");
+    let mut proxies = Vec::new();
     let mut seeds = Vec::new();
     for (seed, name) in (1..).zip(all) {
-        let node = lab.address(name);
-        let door = lab.address(&format!("relay of {name}"));
-        relays.push(relay::Relay::start(&door, &node, seed));
-        lab.setup(name).advertise = Some(door.clone());
-        seeds.push(door);
+        let node = cluster.address(name);
+        let proxy_address = cluster.address(&format!("relay of {name}"));
+        proxies.push(delay_proxy::DelayProxy::start(&proxy_address, &node, seed));
+        cluster.setup(name).advertise = Some(proxy_address.clone());
+        seeds.push(proxy_address);
     }
     for name in all {
-        lab.setup(name).seeds.clone_from(&seeds);
+        cluster.setup(name).seeds.clone_from(&seeds);
     }
-    lab.launch(&all);
-    lab.until_whole(&all);
-    lab.join_on(&all, "one");
+    cluster.launch(&all);
+    cluster.until_converged(&all);
+    cluster.join_on(&all, "one");
     let began = now();
-    lab.load(&all, "one", 40, 200);
-    lab.let_run(2000);
-    let fault = lab.kill("c");
-    let whole = lab.until_whole(&["a", "b"]);
-    lab.let_run(1000);
-    lab.rest(&["a", "b"]);
-    let (account, _) = lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
+    cluster.load(&all, "one", 40, 200);
+    cluster.run_for(2000);
+    let fault = cluster.kill("c");
+    let converged = cluster.until_converged(&["a", "b"]);
+    cluster.run_for(1000);
+    cluster.stop_load(&["a", "b"]);
+    let (audit, _) =
+        cluster.finish(Times { detection: None, recovery: Some(millis_since(fault, converged)) });
     assert!(
-        account.latest >= 50_000,
+        audit.slowest >= 50_000,
         "no delivery was delayed: slowest {} us, load began at {began}",
-        account.latest
+        audit.slowest
     );
-    assert!(relays.iter().all(|relay| relay.carried() > 0), "a proxy carried no traffic");
+    assert!(proxies.iter().all(|proxy| proxy.carried() > 0), "a proxy carried no traffic");
 }

@@ -11,12 +11,12 @@
     reason = "a panic in a helper fails the test"
 )]
 
-use crate::agent::lab::{Lab, Times, check_time, millis_since};
-use crate::agent::words::{Happened, now};
+use crate::agent::cluster::{Cluster, Times, check_time, millis_since};
+use crate::agent::protocol::{EventKind, now};
 
 /// The bound on the slowest delivery, in microseconds. A killed process is detected at once, because its
 /// connections close; a frozen one becomes suspect after 500 ms.
-const LATEST: u64 = 600_000;
+const DELIVERY_BOUND_MICROS: u64 = 600_000;
 
 fn names(count: usize) -> Vec<String> {
     (1..=count).map(|number| format!("n{number:02}")).collect()
@@ -24,126 +24,127 @@ fn names(count: usize) -> Vec<String> {
 
 /// Kills the router of a busy group. Broadcasts from before, during and after the fault must reach all
 /// surviving members.
-fn kill_the_router(mut lab: Lab) {
-    let (all, rest) = (["a", "b", "c", "d"], ["a", "b", "d"]);
-    let group = lab.routed_by("a", "c", "busy");
+fn kill_the_router(mut cluster: Cluster) {
+    let (all, survivors) = (["a", "b", "c", "d"], ["a", "b", "d"]);
+    let group = cluster.routed_by("a", "c", "busy");
     for node in all {
-        lab.join(node, &group);
+        cluster.join(node, &group);
     }
-    lab.load(&all, &group, 100, 64);
-    lab.let_run(1500);
-    let fault = lab.kill("c");
-    let seen = lab.until_event(&rest, "c", Happened::Suspect, fault);
-    let whole = lab.until_whole(&rest);
-    lab.let_run(1000);
-    lab.rest(&rest);
+    cluster.load(&all, &group, 100, 64);
+    cluster.run_for(1500);
+    let fault = cluster.kill("c");
+    let seen = cluster.until_event(&survivors, "c", EventKind::Suspect, fault);
+    let converged = cluster.until_converged(&survivors);
+    cluster.run_for(1000);
+    cluster.stop_load(&survivors);
     let times =
-        Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, whole)) };
-    let (account, lag) = lab.close(times);
-    assert!(account.flooded > 0, "no broadcast was flooded after the router was killed");
-    check_time("slowest delivery", account.latest, LATEST, lag);
+        Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, converged)) };
+    let (audit, lag) = cluster.finish(times);
+    assert!(audit.flooded > 0, "no broadcast was flooded after the router was killed");
+    check_time("slowest delivery", audit.slowest, DELIVERY_BOUND_MICROS, lag);
 }
 
 #[test]
 fn hazard_13_kill_9_of_the_router_of_a_busy_group() {
-    kill_the_router(Lab::of("kill -9 of the router", ["a", "b", "c", "d"]));
+    kill_the_router(Cluster::converged("kill -9 of the router", ["a", "b", "c", "d"]));
 }
 
 #[cfg(feature = "gossip")]
 #[test]
 fn hazard_13_kill_9_of_the_router_with_gossip() {
-    kill_the_router(Lab::gossiping("kill -9 of the router, gossip", ["a", "b", "c", "d"]));
+    kill_the_router(Cluster::gossiping("kill -9 of the router, gossip", ["a", "b", "c", "d"]));
 }
 
 /// A freeze shorter than the link timeouts: the router stays in the view and misses nothing.
 #[test]
 fn hazard_27_a_router_under_sigstop_for_a_moment_loses_nothing() {
-    let (all, rest) = (["a", "b", "c"], ["a", "b"]);
-    let mut lab = Lab::new("SIGSTOP of the router for 1.5 s");
-    lab.keep_links(&all);
-    lab.start_all(&all);
-    lab.until_whole(&all);
-    let group = lab.routed_by("a", "c", "busy");
+    let (all, survivors) = (["a", "b", "c"], ["a", "b"]);
+    let mut cluster = Cluster::new("SIGSTOP of the router for 1.5 s");
+    cluster.keep_links(&all);
+    cluster.start_all(&all);
+    cluster.until_converged(&all);
+    let group = cluster.routed_by("a", "c", "busy");
     for node in all {
-        lab.join(node, &group);
+        cluster.join(node, &group);
     }
-    lab.load(&all, &group, 100, 64);
-    lab.let_run(1000);
+    cluster.load(&all, &group, 100, 64);
+    cluster.run_for(1000);
     let fault = now();
-    lab.agent("c").freeze();
-    let seen = lab.until_event(&rest, "c", Happened::Suspect, fault);
-    lab.let_run(1500_u64.saturating_sub(millis_since(fault, now())));
-    lab.agent("c").thaw();
+    cluster.agent("c").freeze();
+    let seen = cluster.until_event(&survivors, "c", EventKind::Suspect, fault);
+    cluster.run_for(1500_u64.saturating_sub(millis_since(fault, now())));
+    cluster.agent("c").thaw();
     let thawed = now();
-    lab.ledger.frozen("c", fault, thawed);
-    let back = lab.until_event(&rest, "c", Happened::Resumed, fault);
-    lab.let_run(1000);
-    lab.rest(&all);
-    assert!(rest.iter().all(|name| {
-        lab.agents[*name].heard(|heard| heard.events.iter().all(|(_, what, _)| *what != Happened::Down))
+    cluster.ledger.frozen("c", fault, thawed);
+    let back = cluster.until_event(&survivors, "c", EventKind::Resumed, fault);
+    cluster.run_for(1000);
+    cluster.stop_load(&all);
+    assert!(survivors.iter().all(|name| {
+        cluster.agents[*name]
+            .with_output(|log| log.events.iter().all(|(_, what, _)| *what != EventKind::Down))
     }));
     let times =
         Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(thawed, back)) };
-    let (account, lag) = lab.close(times);
-    check_time("slowest delivery", account.latest, LATEST, lag);
+    let (audit, lag) = cluster.finish(times);
+    check_time("slowest delivery", audit.slowest, DELIVERY_BOUND_MICROS, lag);
 }
 
 /// A freeze longer than the link timeouts: the others remove the router, and it rejoins when it resumes.
 #[test]
 fn hazard_27_a_router_under_sigstop_for_long_comes_back() {
-    let (all, rest) = (["a", "b", "c"], ["a", "b"]);
-    let mut lab = Lab::of("SIGSTOP of the router for 5 s", all);
-    let group = lab.routed_by("a", "c", "busy");
+    let (all, survivors) = (["a", "b", "c"], ["a", "b"]);
+    let mut cluster = Cluster::converged("SIGSTOP of the router for 5 s", all);
+    let group = cluster.routed_by("a", "c", "busy");
     for node in all {
-        lab.join(node, &group);
+        cluster.join(node, &group);
     }
-    lab.load(&rest, &group, 100, 64);
-    lab.let_run(1000);
+    cluster.load(&survivors, &group, 100, 64);
+    cluster.run_for(1000);
     let fault = now();
-    lab.agent("c").freeze();
-    let seen = lab.until_event(&rest, "c", Happened::Suspect, fault);
-    lab.until_event(&rest, "c", Happened::Down, fault);
-    let whole = lab.until_whole(&rest);
-    lab.let_run(5000_u64.saturating_sub(millis_since(fault, now())));
-    lab.agent("c").thaw();
+    cluster.agent("c").freeze();
+    let seen = cluster.until_event(&survivors, "c", EventKind::Suspect, fault);
+    cluster.until_event(&survivors, "c", EventKind::Down, fault);
+    let converged = cluster.until_converged(&survivors);
+    cluster.run_for(5000_u64.saturating_sub(millis_since(fault, now())));
+    cluster.agent("c").thaw();
     let thawed = now();
-    let back = lab.until_whole(&all);
+    let back = cluster.until_converged(&all);
     println!("    rejoined the view {} ms after SIGCONT", millis_since(thawed, back));
     // Deliveries to and from `c` are not required until the views have merged again.
-    lab.ledger.lost("c", fault, back);
-    lab.ledger.frozen("c", fault, back);
-    lab.load(&["c"], &group, 100, 64);
-    lab.let_run(1000);
-    lab.rest(&all);
+    cluster.ledger.disconnected("c", fault, back);
+    cluster.ledger.frozen("c", fault, back);
+    cluster.load(&["c"], &group, 100, 64);
+    cluster.run_for(1000);
+    cluster.stop_load(&all);
     let times =
-        Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, whole)) };
-    let (account, lag) = lab.close(times);
-    check_time("slowest delivery", account.latest, LATEST, lag);
+        Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, converged)) };
+    let (audit, lag) = cluster.finish(times);
+    check_time("slowest delivery", audit.slowest, DELIVERY_BOUND_MICROS, lag);
 }
 
 /// Kills a node and restarts it immediately, as a process supervisor would.
 fn restart(scenario: &'static str, clock_set_back: bool) {
-    let (all, rest) = (["a", "b", "c"], ["a", "b"]);
-    let mut lab = Lab::of(scenario, all);
-    let group = lab.routed_by("a", "c", "busy");
+    let (all, survivors) = (["a", "b", "c"], ["a", "b"]);
+    let mut cluster = Cluster::converged(scenario, all);
+    let group = cluster.routed_by("a", "c", "busy");
     for node in all {
-        lab.join(node, &group);
+        cluster.join(node, &group);
     }
-    lab.load(&rest, &group, 100, 64);
-    lab.let_run(700);
-    let fault = lab.kill("c");
+    cluster.load(&survivors, &group, 100, 64);
+    cluster.run_for(700);
+    let fault = cluster.kill("c");
     if clock_set_back {
-        let before = lab.incarnation("c");
-        lab.setup("c").incarnation = Some(before / 2);
+        let before = cluster.incarnation("c");
+        cluster.setup("c").incarnation = Some(before / 2);
     }
-    lab.launch(&["c"]);
+    cluster.launch(&["c"]);
     let started = millis_since(fault, now());
-    let whole = lab.until_whole(&all);
-    lab.join("c", &group);
-    lab.load(&["c"], &group, 100, 64);
-    lab.let_run(1000);
-    lab.rest(&all);
-    let (_, lag) = lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
+    let converged = cluster.until_converged(&all);
+    cluster.join("c", &group);
+    cluster.load(&["c"], &group, 100, 64);
+    cluster.run_for(1000);
+    cluster.stop_load(&all);
+    let (_, lag) = cluster.finish(Times { detection: None, recovery: Some(millis_since(fault, converged)) });
     check_time("restart", started * 1000, 1_000_000, lag);
 }
 
@@ -160,85 +161,85 @@ fn hazard_10_restarted_with_the_clock_set_back() {
 #[test]
 fn hazard_16_rolling_restart_with_drain_misses_nothing() {
     let all = ["a", "b", "c", "d"];
-    let mut lab = Lab::of("rolling restart with drain", all);
+    let mut cluster = Cluster::converged("rolling restart with drain", all);
     for group in ["one", "two", "three"] {
-        lab.join_on(&all, group);
-        lab.load(&all, group, 20, 64);
+        cluster.join_on(&all, group);
+        cluster.load(&all, group, 20, 64);
     }
     let mut slowest = 0;
     for name in all {
-        lab.let_run(300);
+        cluster.run_for(300);
         // Stop the node's load first. Its members stay until the shutdown.
-        lab.rest(&[name]);
-        let stopped = lab.stop(name);
-        lab.launch(&[name]);
+        cluster.stop_load(&[name]);
+        let stopped = cluster.stop(name);
+        cluster.launch(&[name]);
         for group in ["one", "two", "three"] {
-            lab.join(name, group);
+            cluster.join(name, group);
         }
-        let whole = lab.until_whole(&all);
-        slowest = slowest.max(millis_since(stopped, whole));
+        let converged = cluster.until_converged(&all);
+        slowest = slowest.max(millis_since(stopped, converged));
         for group in ["one", "two", "three"] {
-            lab.load(&[name], group, 20, 64);
+            cluster.load(&[name], group, 20, 64);
         }
     }
-    lab.let_run(300);
-    lab.rest(&all);
-    lab.close(Times { detection: None, recovery: Some(slowest) });
+    cluster.run_for(300);
+    cluster.stop_load(&all);
+    cluster.finish(Times { detection: None, recovery: Some(slowest) });
 }
 
 #[test]
 fn hazard_16_all_nodes_killed_and_started_at_once() {
     let all = ["a", "b", "c", "d"];
-    let mut lab = Lab::of("all killed and started at once", all);
-    lab.join_on(&all, "one");
-    lab.load(&all, "one", 50, 64);
-    lab.let_run(500);
+    let mut cluster = Cluster::converged("all killed and started at once", all);
+    cluster.join_on(&all, "one");
+    cluster.load(&all, "one", 50, 64);
+    cluster.run_for(500);
     let fault = now();
     for name in all {
-        lab.kill(name);
+        cluster.kill(name);
     }
-    lab.launch(&all);
-    lab.join_on(&all, "one");
-    let whole = lab.until_whole(&all);
-    lab.load(&all, "one", 50, 64);
-    lab.let_run(500);
-    lab.rest(&all);
-    lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
+    cluster.launch(&all);
+    cluster.join_on(&all, "one");
+    let converged = cluster.until_converged(&all);
+    cluster.load(&all, "one", 50, 64);
+    cluster.run_for(500);
+    cluster.stop_load(&all);
+    cluster.finish(Times { detection: None, recovery: Some(millis_since(fault, converged)) });
 }
 
 /// Starts 20 nodes. Each has all nodes as seeds or, with gossip, only the first.
-fn twenty_at_once(mut lab: Lab) {
+fn twenty_at_once(mut cluster: Cluster) {
     let names = names(20);
     let all: Vec<_> = names.iter().map(String::as_str).collect();
     let began = now();
-    if lab.gossip {
-        let seed = lab.address(all[0]);
+    if cluster.gossip {
+        let seed = cluster.address(all[0]);
         for name in &all {
-            lab.setup(name).seeds = vec![seed.clone()];
+            cluster.setup(name).seeds = vec![seed.clone()];
         }
-        lab.launch(&all);
+        cluster.launch(&all);
     } else {
-        lab.start_all(&all);
+        cluster.start_all(&all);
     }
-    lab.join_on(&all, "lobby");
-    let whole = lab.until_whole(&all);
-    lab.load(&all, "lobby", 5, 64);
-    lab.let_run(1000);
-    lab.rest(&all);
-    lab.close(Times { detection: None, recovery: Some(millis_since(began, whole)) });
+    cluster.join_on(&all, "lobby");
+    let converged = cluster.until_converged(&all);
+    cluster.load(&all, "lobby", 5, 64);
+    cluster.run_for(1000);
+    cluster.stop_load(&all);
+    cluster.finish(Times { detection: None, recovery: Some(millis_since(began, converged)) });
 }
 
 #[test]
 fn hazard_16_twenty_nodes_up_at_once() {
-    twenty_at_once(Lab::new("20 nodes up at once"));
+    twenty_at_once(Cluster::new("20 nodes up at once"));
 }
 
 #[cfg(feature = "gossip")]
 #[test]
 fn hazard_16_twenty_nodes_up_at_once_with_gossip_and_one_seed() {
-    let mut lab = Lab::new("20 nodes up at once, gossip, one seed");
-    lab.gossip = true;
-    twenty_at_once(lab);
+    let mut cluster = Cluster::new("20 nodes up at once, gossip, one seed");
+    cluster.gossip = true;
+    twenty_at_once(cluster);
 }
 
 /// A node starts in a busy cluster and joins immediately. Every broadcast that begins after the join returns
@@ -246,24 +247,24 @@ fn hazard_16_twenty_nodes_up_at_once_with_gossip_and_one_seed() {
 #[test]
 fn hazard_25_joins_in_the_first_moments_of_a_process_are_known() {
     let busy = ["a", "b", "c"];
-    let mut lab = Lab::of("joins during startup", busy);
+    let mut cluster = Cluster::converged("joins during startup", busy);
     for group in ["one", "two"] {
-        lab.load(&busy, group, 100, 64);
+        cluster.load(&busy, group, 100, 64);
     }
     let began = now();
-    lab.address("d");
-    let seeds = busy.map(|name| lab.address(name)).to_vec();
-    lab.setup("d").seeds = seeds;
-    lab.launch(&["d"]);
+    cluster.address("d");
+    let seeds = busy.map(|name| cluster.address(name)).to_vec();
+    cluster.setup("d").seeds = seeds;
+    cluster.launch(&["d"]);
     for group in ["one", "two"] {
-        lab.join("d", group);
+        cluster.join("d", group);
     }
     let joined = now();
-    let whole = lab.until_whole(&["a", "b", "c", "d"]);
+    let converged = cluster.until_converged(&["a", "b", "c", "d"]);
     println!("    joined {} ms after its start", millis_since(began, joined));
-    lab.let_run(500);
-    lab.rest(&busy);
-    lab.close(Times { detection: None, recovery: Some(millis_since(began, whole)) });
+    cluster.run_for(500);
+    cluster.stop_load(&busy);
+    cluster.finish(Times { detection: None, recovery: Some(millis_since(began, converged)) });
 }
 
 /// A peer that keeps its sockets open but never reads is declared down. It costs the senders bounded memory
@@ -271,96 +272,96 @@ fn hazard_25_joins_in_the_first_moments_of_a_process_are_known() {
 #[test]
 fn hazard_20_a_process_that_never_reads() {
     const QUEUE: usize = 4 << 20;
-    let (all, rest) = (["a", "b", "c"], ["a", "b"]);
-    let mut lab = Lab::new("a peer that never reads");
+    let (all, survivors) = (["a", "b", "c"], ["a", "b"]);
+    let mut cluster = Cluster::new("a peer that never reads");
     for name in all {
-        let link = &mut lab.setup(name).link;
+        let link = &mut cluster.setup(name).link;
         // Keep the ping timeout out of the way, so that the stalled socket is what takes the link down.
         link.ping_timeout = Some(30_000);
         link.stall_timeout = Some(4000);
         link.queue_bytes = Some(QUEUE);
     }
-    lab.start_all(&all);
-    lab.until_whole(&all);
-    lab.join_on(&all, "big");
-    lab.load(&rest, "big", 40, 64 * 1024);
-    lab.let_run(1000);
-    let before = rest.map(|name| lab.memory(name).0);
+    cluster.start_all(&all);
+    cluster.until_converged(&all);
+    cluster.join_on(&all, "big");
+    cluster.load(&survivors, "big", 40, 64 * 1024);
+    cluster.run_for(1000);
+    let before = survivors.map(|name| cluster.memory(name).0);
     let fault = now();
-    lab.agent("c").freeze();
-    let seen = lab.until_event(&rest, "c", Happened::Suspect, fault);
-    let down = lab.until_event(&rest, "c", Happened::Down, fault);
+    cluster.agent("c").freeze();
+    let seen = cluster.until_event(&survivors, "c", EventKind::Suspect, fault);
+    let down = cluster.until_event(&survivors, "c", EventKind::Down, fault);
     println!("    declared down after {} ms", millis_since(fault, down));
-    let whole = lab.until_whole(&rest);
-    lab.let_run(500);
-    let peak = rest.map(|name| lab.memory(name).1);
-    lab.agent("c").thaw();
-    let back = lab.until_whole(&all);
-    lab.ledger.lost("c", fault, back);
-    lab.ledger.frozen("c", fault, back);
-    lab.rest(&rest);
+    let converged = cluster.until_converged(&survivors);
+    cluster.run_for(500);
+    let peak = survivors.map(|name| cluster.memory(name).1);
+    cluster.agent("c").thaw();
+    let back = cluster.until_converged(&all);
+    cluster.ledger.disconnected("c", fault, back);
+    cluster.ledger.frozen("c", fault, back);
+    cluster.stop_load(&survivors);
     let times =
-        Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, whole)) };
-    let (account, lag) = lab.close(times);
+        Times { detection: Some(millis_since(fault, seen)), recovery: Some(millis_since(fault, converged)) };
+    let (audit, lag) = cluster.finish(times);
     for (before, peak) in before.iter().zip(&peak) {
         let grown = peak.saturating_sub(*before);
         println!("    memory of a sender: {before} KiB before, peak {peak} KiB");
         assert!(grown <= 8 * QUEUE as u64 / 1024, "{before} KiB grew to {peak} KiB");
     }
-    check_time("slowest delivery", account.latest, LATEST, lag);
+    check_time("slowest delivery", audit.slowest, DELIVERY_BOUND_MICROS, lag);
 }
 
 /// A node's peers are killed and restart without seeds. The survivor must reconnect to them.
 #[test]
 fn mem_10_a_process_that_lost_all_peers_finds_them_again() {
     let (all, others) = (["a", "b", "c"], ["b", "c"]);
-    let mut lab = Lab::of("a node that lost all peers", all);
-    lab.join("a", "one");
-    lab.load(&["a"], "one", 50, 64);
+    let mut cluster = Cluster::converged("a node that lost all peers", all);
+    cluster.join("a", "one");
+    cluster.load(&["a"], "one", 50, 64);
     let fault = now();
     for name in others {
-        lab.kill(name);
+        cluster.kill(name);
     }
-    let alone = lab.until_whole(&["a"]);
-    lab.let_run(4000);
+    let alone = cluster.until_converged(&["a"]);
+    cluster.run_for(4000);
     for name in others {
-        lab.setup(name).seeds = Vec::new();
+        cluster.setup(name).seeds = Vec::new();
     }
     let began = now();
-    lab.launch(&others);
-    let whole = lab.until_whole(&all);
-    lab.join_on(&others, "one");
-    lab.load(&others, "one", 50, 64);
-    lab.let_run(500);
-    lab.rest(&all);
-    lab.close(Times {
+    cluster.launch(&others);
+    let converged = cluster.until_converged(&all);
+    cluster.join_on(&others, "one");
+    cluster.load(&others, "one", 50, 64);
+    cluster.run_for(500);
+    cluster.stop_load(&all);
+    cluster.finish(Times {
         detection: Some(millis_since(fault, alone)),
-        recovery: Some(millis_since(began, whole)),
+        recovery: Some(millis_since(began, converged)),
     });
 }
 
 /// A node is killed and restarts under the same name at another address.
 #[test]
 fn mem_07_the_same_name_at_another_address() {
-    let (all, rest) = (["a", "b", "c"], ["a", "b"]);
-    let mut lab = Lab::of("the same name at another address", all);
-    lab.join_on(&all, "one");
-    lab.load(&rest, "one", 50, 64);
-    lab.let_run(300);
-    let fault = lab.kill("c");
-    let moved = lab.address("elsewhere");
-    lab.setup("c").listen = moved;
-    lab.launch(&["c"]);
-    let whole = lab.until_whole(&all);
-    lab.join("c", "one");
-    lab.load(&["c"], "one", 50, 64);
-    lab.let_run(500);
+    let (all, survivors) = (["a", "b", "c"], ["a", "b"]);
+    let mut cluster = Cluster::converged("the same name at another address", all);
+    cluster.join_on(&all, "one");
+    cluster.load(&survivors, "one", 50, 64);
+    cluster.run_for(300);
+    let fault = cluster.kill("c");
+    let moved = cluster.address("elsewhere");
+    cluster.setup("c").listen = moved;
+    cluster.launch(&["c"]);
+    let converged = cluster.until_converged(&all);
+    cluster.join("c", "one");
+    cluster.load(&["c"], "one", 50, 64);
+    cluster.run_for(500);
     // A peer that restarts, with the old address among its seeds, must also connect to the moved node.
-    lab.kill("b");
-    lab.launch(&["b"]);
-    lab.until_whole(&all);
-    lab.rest(&["a", "c"]);
-    lab.close(Times { detection: None, recovery: Some(millis_since(fault, whole)) });
+    cluster.kill("b");
+    cluster.launch(&["b"]);
+    cluster.until_converged(&all);
+    cluster.stop_load(&["a", "c"]);
+    cluster.finish(Times { detection: None, recovery: Some(millis_since(fault, converged)) });
 }
 
 /// Two running processes share a name. The later incarnation supersedes the earlier, and the cluster
@@ -368,17 +369,17 @@ fn mem_07_the_same_name_at_another_address() {
 #[test]
 fn hazard_11_two_live_processes_of_one_name() {
     let all = ["a", "b", "c"];
-    let mut lab = Lab::of("two running processes with one name", all);
-    lab.join_on(&["a", "b"], "one");
-    lab.load(&["a", "b"], "one", 50, 64);
+    let mut cluster = Cluster::converged("two running processes with one name", all);
+    cluster.join_on(&["a", "b"], "one");
+    cluster.load(&["a", "b"], "one", 50, 64);
     let fault = now();
-    lab.impostor("c");
-    let superseded = lab.until_superseded("old c");
-    let whole = lab.until_whole(&all);
-    lab.let_run(500);
-    lab.rest(&["a", "b"]);
-    lab.close(Times {
+    cluster.start_duplicate("c");
+    let superseded = cluster.until_superseded("old c");
+    let converged = cluster.until_converged(&all);
+    cluster.run_for(500);
+    cluster.stop_load(&["a", "b"]);
+    cluster.finish(Times {
         detection: Some(millis_since(fault, superseded)),
-        recovery: Some(millis_since(fault, whole)),
+        recovery: Some(millis_since(fault, converged)),
     });
 }

@@ -53,7 +53,7 @@ impl Proxy {
 
     /// Closes all connections and drops new ones until [`Self::heal`].
     pub fn cut(&self) {
-        self.mode.send_modify(|(mode, number)| (*mode, *number) = (Mode::Cut, *number + 1));
+        self.mode.send_modify(|(mode, generation)| (*mode, *generation) = (Mode::Cut, *generation + 1));
     }
 
     pub fn heal(&self) {
@@ -62,7 +62,7 @@ impl Proxy {
 
     /// Closes the current connections without changing the mode, so the client can reconnect.
     pub fn blip(&self) {
-        self.mode.send_modify(|(_, number)| *number += 1);
+        self.mode.send_modify(|(_, generation)| *generation += 1);
     }
 
     /// Stops forwarding, without closing any connection, until [`Self::heal`].
@@ -74,7 +74,7 @@ impl Proxy {
 async fn accept(listener: TcpListener, server: SocketAddr, mode: Arc<watch::Sender<(Mode, u64)>>) {
     loop {
         let Ok((client, _)) = listener.accept().await else { continue };
-        let (now, number) = *mode.borrow();
+        let (now, generation) = *mode.borrow();
         if now == Mode::Cut {
             continue;
         }
@@ -86,15 +86,15 @@ async fn accept(listener: TcpListener, server: SocketAddr, mode: Arc<watch::Send
                 (client.into_split(), server.into_split());
             let mut broken = mode.clone();
             tokio::select! {
-                () = pass(from_client, to_server, mode.clone()) => {}
-                () = pass(from_server, to_client, mode) => {}
-                _ = broken.wait_for(|(_, later)| *later != number) => {}
+                () = forward(from_client, to_server, mode.clone()) => {}
+                () = forward(from_server, to_client, mode) => {}
+                _ = broken.wait_for(|(_, later)| *later != generation) => {}
             }
         });
     }
 }
 
-async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut mode: watch::Receiver<(Mode, u64)>) {
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut mode: watch::Receiver<(Mode, u64)>) {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let Ok(read) = from.read(&mut buffer).await else { return };

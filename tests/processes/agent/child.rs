@@ -14,20 +14,20 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::words::*;
+use super::protocol::*;
 
 /// The test that serves as the entry point of a node process.
 pub const TEST: &str = "agent::child::a_node_process";
 /// The environment variable that makes [`TEST`] run a node.
-pub const ASKED: &str = "MUSTER_TEST_NODE";
+pub const NODE_VAR: &str = "MUSTER_TEST_NODE";
 
 /// The maximum number of broadcasts in flight on one node. More means that the cluster is overloaded.
-const UNDER_WAY: usize = 100_000;
+const MAX_IN_FLIGHT: usize = 100_000;
 
 /// The entry point of a node process. In an ordinary test run it does nothing.
 #[test]
 fn a_node_process() {
-    if std::env::var_os(ASKED).is_none() {
+    if std::env::var_os(NODE_VAR).is_none() {
         return;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -38,9 +38,9 @@ fn a_node_process() {
 
 async fn run() {
     crate::logging::init(crate::logging::LevelFilter::ERROR);
-    let (said, saying) = mpsc::channel::<Word>();
-    std::thread::spawn(move || write(&saying));
-    let (commands, mut coming) = tokio::sync::mpsc::unbounded_channel();
+    let (output, outgoing) = mpsc::channel::<Output>();
+    std::thread::spawn(move || write(&outgoing));
+    let (commands, mut incoming) = tokio::sync::mpsc::unbounded_channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
             let command: Command = serde_json::from_str(&line).expect("malformed command");
@@ -49,26 +49,30 @@ async fn run() {
             }
         }
     });
-    let node =
-        Arc::new(Node { said, life: Mutex::default(), members: Mutex::default(), load: Load::default() });
-    while let Some(Command { re, act }) = coming.recv().await {
+    let node = Arc::new(Node {
+        output,
+        instance: Mutex::default(),
+        members: Mutex::default(),
+        load: Load::default(),
+    });
+    while let Some(Command { re, act }) = incoming.recv().await {
         let node = node.clone();
         tokio::spawn(async move {
-            let result = node.act(act).await;
-            node.say(Word::Answer { re, result });
+            let result = node.handle(act).await;
+            node.emit(Output::Answer { re, result });
         });
     }
 }
 
 /// Writes one line per message, and all queued messages in one write.
-fn write(saying: &mpsc::Receiver<Word>) {
+fn write(outgoing: &mpsc::Receiver<Output>) {
     let mut out = std::io::stdout();
     // Terminate the line on which the test runner prints the test's name.
     let _ended = out.write_all(b"\n");
-    while let Ok(word) = saying.recv() {
+    while let Ok(message) = outgoing.recv() {
         let mut lines = Vec::new();
-        for word in std::iter::once(word).chain(saying.try_iter()) {
-            serde_json::to_writer(&mut lines, &word).unwrap();
+        for message in std::iter::once(message).chain(outgoing.try_iter()) {
+            serde_json::to_writer(&mut lines, &message).unwrap();
             lines.push(b'\n');
         }
         if out.write_all(&lines).and_then(|()| out.flush()).is_err() {
@@ -78,14 +82,14 @@ fn write(saying: &mpsc::Receiver<Word>) {
 }
 
 struct Node {
-    said: mpsc::Sender<Word>,
-    life: Mutex<Option<Life>>,
+    output: mpsc::Sender<Output>,
+    instance: Mutex<Option<Instance>>,
     members: Mutex<HashMap<u32, Membership>>,
     load: Load,
 }
 
 #[derive(Clone)]
-struct Life {
+struct Instance {
     muster: Muster,
     transport: Arc<TcpTransport>,
 }
@@ -96,43 +100,43 @@ struct Load {
     running: Mutex<Vec<(watch::Sender<bool>, tokio::task::JoinHandle<()>)>>,
     /// The number of the next broadcast.
     number: AtomicU64,
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
     /// Notified when the last broadcast in flight returns.
     ended: Notify,
-    got: Mutex<Got>,
+    got: Mutex<Deliveries>,
     lag: AtomicU64,
 }
 
 /// The deliveries to this node's members, in the format of [`Report`].
 #[derive(Default)]
-struct Got {
+struct Deliveries {
     origins: Vec<Peer>,
     all: Vec<(u32, usize, u64, Micros)>,
 }
 
 impl Node {
-    fn say(&self, word: Word) {
+    fn emit(&self, message: Output) {
         // A send fails only if the writer has ended, and the writer exits the process when its pipe closes.
-        let _ended = self.said.send(word);
+        let _ended = self.output.send(message);
     }
 
-    fn life(&self) -> Result<Life, String> {
-        self.life.lock().clone().ok_or_else(|| "the node is not started".into())
+    fn instance(&self) -> Result<Instance, String> {
+        self.instance.lock().clone().ok_or_else(|| "the node is not started".into())
     }
 
-    async fn act(self: &Arc<Self>, act: Act) -> Result<Answer, String> {
+    async fn handle(self: &Arc<Self>, act: Action) -> Result<Response, String> {
         match act {
-            Act::Start(setup) => self.start(setup).await,
-            Act::Join { group, member } => self.join(group, member).await,
-            Act::Leave { member } => {
+            Action::Start(setup) => self.start(setup).await,
+            Action::Join { group, member } => self.join(group, member).await,
+            Action::Leave { member } => {
                 self.members.lock().remove(&member);
-                Ok(Answer::Done)
+                Ok(Response::Done)
             }
-            Act::Load { group, every, size } => {
-                self.begin(group, every, size)?;
-                Ok(Answer::Done)
+            Action::Load { group, every, size } => {
+                self.start_load(group, every, size)?;
+                Ok(Response::Done)
             }
-            Act::Rest => {
+            Action::Rest => {
                 let running = std::mem::take(&mut *self.load.running.lock());
                 for (stop, generator) in running {
                     stop.send_replace(true);
@@ -142,73 +146,73 @@ impl Node {
                     let ended = self.load.ended.notified();
                     tokio::pin!(ended);
                     ended.as_mut().enable();
-                    if self.load.under_way.load(Ordering::SeqCst) == 0 {
-                        return Ok(Answer::Done);
+                    if self.load.in_flight.load(Ordering::SeqCst) == 0 {
+                        return Ok(Response::Done);
                     }
                     ended.await;
                 }
             }
-            Act::RoutedBy { node, prefix } => {
-                let ring = self.life()?.muster.ring();
+            Action::RoutedBy { node, prefix } => {
+                let ring = self.instance()?.muster.ring();
                 let routed = |group: &String| ring.router_for(group).is_some_and(|r| r.as_str() == node);
                 let group = (0..100_000).map(|i| format!("{prefix}{i}")).find(routed);
-                group.map(Answer::Group).ok_or_else(|| format!("{node} routes no group with this prefix"))
+                group.map(Response::Group).ok_or_else(|| format!("{node} routes no group with this prefix"))
             }
-            Act::Report => Ok(Answer::Report(self.report())),
-            Act::Dump => {
-                let life = self.life()?;
-                Ok(Answer::Text(format!("{}\n{:?}", life.muster.dump(), life.transport.stats())))
+            Action::Report => Ok(Response::Report(self.report())),
+            Action::Dump => {
+                let instance = self.instance()?;
+                Ok(Response::Text(format!("{}\n{:?}", instance.muster.dump(), instance.transport.stats())))
             }
-            Act::Drain { millis } => {
-                let muster = self.life()?.muster;
+            Action::Drain { millis } => {
+                let muster = self.instance()?.muster;
                 muster.drain(Duration::from_millis(millis)).await.map_err(|error| error.to_string())?;
-                Ok(Answer::Done)
+                Ok(Response::Done)
             }
-            Act::Shutdown => {
-                let life = self.life.lock().take().ok_or("the node is not started")?;
+            Action::Shutdown => {
+                let instance = self.instance.lock().take().ok_or("the node is not started")?;
                 self.members.lock().clear();
-                life.muster.shutdown().await;
-                Ok(Answer::Done)
+                instance.muster.shutdown().await;
+                Ok(Response::Done)
             }
         }
     }
 
-    async fn start(self: &Arc<Self>, setup: Setup) -> Result<Answer, String> {
+    async fn start(self: &Arc<Self>, setup: Setup) -> Result<Response, String> {
         let transport = Arc::new(transport(&setup)?);
         let starting = Muster::builder("rooms").transport(transport.clone()).start();
         let muster = starting.await.map_err(|error| error.to_string())?;
         let address = transport.local_addr().map(|address| address.to_string()).unwrap_or_default();
         let incarnation = muster.peer().incarnation.get();
-        tokio::spawn(tell_states(self.clone(), muster.clone()));
-        tokio::spawn(tell_events(self.clone(), muster.clone()));
-        *self.life.lock() = Some(Life { muster, transport });
-        Ok(Answer::Started { address, incarnation })
+        tokio::spawn(report_states(self.clone(), muster.clone()));
+        tokio::spawn(report_events(self.clone(), muster.clone()));
+        *self.instance.lock() = Some(Instance { muster, transport });
+        Ok(Response::Started { address, incarnation })
     }
 
-    async fn join(self: &Arc<Self>, group: String, member: u32) -> Result<Answer, String> {
-        let muster = self.life()?.muster;
+    async fn join(self: &Arc<Self>, group: String, member: u32) -> Result<Response, String> {
+        let muster = self.instance()?.muster;
         let node = self.clone();
-        let joined = muster.join_fn(group, move |message| node.hear(member, message)).await;
+        let joined = muster.join_fn(group, move |message| node.record_delivery(member, message)).await;
         let at = now();
         self.members.lock().insert(member, joined.map_err(|error| error.to_string())?);
-        Ok(Answer::Joined { at })
+        Ok(Response::Joined { at })
     }
 
-    fn hear(&self, member: u32, message: &Message) {
+    fn record_delivery(&self, member: u32, message: &Message) {
         let at = now();
         let number = message.payload().get(..8).and_then(|head| head.try_into().ok()).map(u64::from_le_bytes);
         let number = number.expect("the payload has no broadcast number");
         let mut got = self.load.got.lock();
         let origin = &message.id().origin;
-        let place = got.origins.iter().position(|known| known == origin).unwrap_or_else(|| {
+        let index = got.origins.iter().position(|known| known == origin).unwrap_or_else(|| {
             got.origins.push(origin.clone());
             got.origins.len() - 1
         });
-        got.all.push((member, place, number, at));
+        got.all.push((member, index, number, at));
     }
 
-    fn begin(self: &Arc<Self>, group: String, every: Micros, size: usize) -> Result<(), String> {
-        let muster = self.life()?.muster;
+    fn start_load(self: &Arc<Self>, group: String, every: Micros, size: usize) -> Result<(), String> {
+        let muster = self.instance()?.muster;
         let mut running = self.load.running.lock();
         if running.is_empty() {
             self.load.lag.store(0, Ordering::SeqCst);
@@ -234,13 +238,13 @@ impl Node {
 }
 
 fn transport(setup: &Setup) -> Result<TcpTransport, String> {
-    let millis = |given: Option<u64>, usual| given.map_or(usual, Duration::from_millis);
-    let usual = LinkConfig::default();
+    let millis = |given: Option<u64>, default| given.map_or(default, Duration::from_millis);
+    let default = LinkConfig::default();
     let link = LinkConfig {
-        ping_timeout: millis(setup.link.ping_timeout, usual.ping_timeout),
-        stall_timeout: millis(setup.link.stall_timeout, usual.stall_timeout),
-        queue_bytes: setup.link.queue_bytes.unwrap_or(usual.queue_bytes),
-        ..usual
+        ping_timeout: millis(setup.link.ping_timeout, default.ping_timeout),
+        stall_timeout: millis(setup.link.stall_timeout, default.stall_timeout),
+        queue_bytes: setup.link.queue_bytes.unwrap_or(default.queue_bytes),
+        ..default
     };
     let mut builder = TcpTransport::builder(&setup.name).listen(&setup.listen).seeds(&setup.seeds).link(link);
     builder = match &setup.secret {
@@ -263,7 +267,7 @@ fn transport(setup: &Setup) -> Result<TcpTransport, String> {
     builder.build().map_err(|error| error.to_string())
 }
 
-async fn tell_states(node: Arc<Node>, muster: Muster) {
+async fn report_states(node: Arc<Node>, muster: Muster) {
     let mut changes = muster.changes();
     let mut last = State::default();
     loop {
@@ -277,7 +281,7 @@ async fn tell_states(node: Arc<Node>, muster: Muster) {
             return;
         }
         if (state.ready, &state.view) != (last.ready, &last.view) {
-            node.say(Word::State(state.clone()));
+            node.emit(Output::State(state.clone()));
             last = state;
         }
         if changes.changed().await.is_err() {
@@ -286,20 +290,20 @@ async fn tell_states(node: Arc<Node>, muster: Muster) {
     }
 }
 
-async fn tell_events(node: Arc<Node>, muster: Muster) {
+async fn report_events(node: Arc<Node>, muster: Muster) {
     let mut events = muster.events();
     drop(muster);
     while let Some(event) = events.recv().await {
-        let (what, who) = match event {
-            Event::NodeUp(peer) => (Happened::Up, peer.node),
-            Event::NodeDown(peer) => (Happened::Down, peer.node),
-            Event::NodeSuspect(peer) => (Happened::Suspect, peer.node),
-            Event::NodeResumed(peer) => (Happened::Resumed, peer.node),
-            Event::Superseded { by } => (Happened::Superseded, by.node),
-            Event::Partitioned { missing, .. } => (Happened::Partitioned, missing),
+        let (what, subject) = match event {
+            Event::NodeUp(peer) => (EventKind::Up, peer.node),
+            Event::NodeDown(peer) => (EventKind::Down, peer.node),
+            Event::NodeSuspect(peer) => (EventKind::Suspect, peer.node),
+            Event::NodeResumed(peer) => (EventKind::Resumed, peer.node),
+            Event::Superseded { by } => (EventKind::Superseded, by.node),
+            Event::Partitioned { missing, .. } => (EventKind::Partitioned, missing),
             _ => continue,
         };
-        node.say(Word::Event { at: now(), what, node: who.to_string() });
+        node.emit(Output::Event { at: now(), what, node: subject.to_string() });
     }
 }
 
@@ -320,13 +324,13 @@ async fn generate(
             _ = stopped.wait_for(|stopped| *stopped) => return,
             () = tokio::time::sleep_until(due) => {}
         }
-        let under_way = node.load.under_way.fetch_add(1, Ordering::SeqCst);
-        assert!(under_way < UNDER_WAY, "too many broadcasts in flight: the cluster is overloaded");
-        tokio::spawn(cast(node.clone(), muster.clone(), group.clone(), size));
+        let in_flight = node.load.in_flight.fetch_add(1, Ordering::SeqCst);
+        assert!(in_flight < MAX_IN_FLIGHT, "too many broadcasts in flight: the cluster is overloaded");
+        tokio::spawn(broadcast_once(node.clone(), muster.clone(), group.clone(), size));
     }
 }
 
-async fn cast(node: Arc<Node>, muster: Muster, group: String, size: usize) {
+async fn broadcast_once(node: Arc<Node>, muster: Muster, group: String, size: usize) {
     let number = node.load.number.fetch_add(1, Ordering::SeqCst);
     let mut payload = number.to_le_bytes().to_vec();
     payload.resize(size.max(8), b'.');
@@ -336,8 +340,8 @@ async fn cast(node: Arc<Node>, muster: Muster, group: String, size: usize) {
     let incarnation = muster.peer().incarnation.get();
     let flooded = matches!(&result, Ok(receipt) if receipt.decision == Decision::Flooded);
     let error = result.err().map(|error| error.to_string());
-    node.say(Word::Cast(Cast { incarnation, group, number, sent, ended, flooded, error }));
-    if node.load.under_way.fetch_sub(1, Ordering::SeqCst) == 1 {
+    node.emit(Output::Cast(BroadcastRecord { incarnation, group, number, sent, ended, flooded, error }));
+    if node.load.in_flight.fetch_sub(1, Ordering::SeqCst) == 1 {
         node.load.ended.notify_waiters();
     }
 }
@@ -345,9 +349,9 @@ async fn cast(node: Arc<Node>, muster: Muster, group: String, size: usize) {
 /// Records the scheduling lag as the longest overshoot of a 10 ms sleep. This must be a task on the node's
 /// runtime: the kernel favours a mostly idle thread, which would see no delay.
 async fn watch_lag(node: Arc<Node>, stopped: watch::Receiver<bool>) {
-    const REST: Duration = Duration::from_millis(10);
+    const INTERVAL: Duration = Duration::from_millis(10);
     while !*stopped.borrow() {
-        let due = tokio::time::Instant::now() + REST;
+        let due = tokio::time::Instant::now() + INTERVAL;
         tokio::time::sleep_until(due).await;
         let late = due.elapsed();
         node.load.lag.fetch_max(u64::try_from(late.as_micros()).unwrap(), Ordering::SeqCst);

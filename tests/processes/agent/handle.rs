@@ -6,23 +6,23 @@ use std::process::Command as Program;
 use std::time::Instant;
 
 use super::child;
-use super::words::*;
+use super::protocol::*;
 use crate::process::{Process, WATCHDOG};
 
 pub struct Agent {
     pub name: String,
     process: Process,
-    heard: RefCell<Heard>,
+    log: RefCell<OutputLog>,
     next: u64,
 }
 
 /// The node's output so far. A response is removed when it is claimed.
 #[derive(Default)]
-pub struct Heard {
-    answers: Vec<(u64, Result<Answer, String>)>,
+pub struct OutputLog {
+    answers: Vec<(u64, Result<Response, String>)>,
     pub states: Vec<State>,
-    pub events: Vec<(Micros, Happened, String)>,
-    pub casts: Vec<Cast>,
+    pub events: Vec<(Micros, EventKind, String)>,
+    pub broadcasts: Vec<BroadcastRecord>,
 }
 
 impl Agent {
@@ -37,40 +37,40 @@ impl Agent {
                 program
             }
         };
-        program.args(["--exact", child::TEST, "--nocapture", "--test-threads=1"]).env(child::ASKED, "1");
+        program.args(["--exact", child::TEST, "--nocapture", "--test-threads=1"]).env(child::NODE_VAR, "1");
         let process = Process::spawn(name, &mut program).unwrap();
-        Self { name: name.to_owned(), process, heard: RefCell::default(), next: 1 }
+        Self { name: name.to_owned(), process, log: RefCell::default(), next: 1 }
     }
 
-    /// Sends a command without waiting. Returns the request id to pass to [`Agent::answer`].
-    pub fn tell(&mut self, act: Act) -> u64 {
+    /// Sends a command without waiting. Returns the request id to pass to [`Agent::wait_for_response`].
+    pub fn send(&mut self, act: Action) -> u64 {
         let re = self.next;
         self.next += 1;
         self.process.send_json(&Command { re, act }).unwrap();
         re
     }
 
-    pub fn answer(&mut self, re: u64) -> Result<Answer, String> {
-        let found = self.wait("a response", |heard| {
-            let place = heard.answers.iter().position(|(about, _)| *about == re)?;
-            Some(heard.answers.swap_remove(place).1)
+    pub fn wait_for_response(&mut self, re: u64) -> Result<Response, String> {
+        let found = self.wait("a response", |log| {
+            let place = log.answers.iter().position(|(about, _)| *about == re)?;
+            Some(log.answers.swap_remove(place).1)
         });
         found.unwrap_or_else(|| Err(format!("{} exited without a response", self.name)))
     }
 
-    pub fn ask(&mut self, act: Act) -> Answer {
+    pub fn ask(&mut self, act: Action) -> Response {
         let what = format!("{act:?}");
-        let re = self.tell(act);
-        self.answer(re).unwrap_or_else(|error| panic!("{}: {what}: {error}", self.name))
+        let re = self.send(act);
+        self.wait_for_response(re).unwrap_or_else(|error| panic!("{}: {what}: {error}", self.name))
     }
 
     /// Waits until `look` returns a value. Returns `None` if the process exits first, and panics when the
     /// watchdog expires.
-    pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&mut Heard) -> Option<T>) -> Option<T> {
+    pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&mut OutputLog) -> Option<T>) -> Option<T> {
         let deadline = Instant::now() + WATCHDOG;
         loop {
             self.catch_up();
-            if let Some(found) = look(&mut self.heard.borrow_mut()) {
+            if let Some(found) = look(&mut self.log.borrow_mut()) {
                 return Some(found);
             }
             match self.process.recv_line_before(deadline) {
@@ -81,17 +81,17 @@ impl Agent {
         }
     }
 
-    pub fn heard<T>(&self, look: impl FnOnce(&Heard) -> T) -> T {
+    pub fn with_output<T>(&self, look: impl FnOnce(&OutputLog) -> T) -> T {
         self.catch_up();
-        look(&self.heard.borrow())
+        look(&self.log.borrow())
     }
 
     /// Formats the node's states and events in time order, for a failure message.
     pub fn history(&self) -> String {
         self.catch_up();
-        let heard = self.heard.borrow();
-        let states = heard.states.iter().map(|s| (s.at, format!("ready {} {:?}", s.ready, s.view)));
-        let events = heard.events.iter().map(|(at, what, node)| (*at, format!("{what:?} {node}")));
+        let log = self.log.borrow();
+        let states = log.states.iter().map(|s| (s.at, format!("ready {} {:?}", s.ready, s.view)));
+        let events = log.events.iter().map(|(at, what, node)| (*at, format!("{what:?} {node}")));
         let mut all: Vec<_> = states.chain(events).collect();
         all.sort();
         all.iter().map(|(at, what)| format!("  {at} {what}\n")).collect()
@@ -136,12 +136,12 @@ impl Agent {
         if !line.starts_with('{') {
             return;
         }
-        let mut heard = self.heard.borrow_mut();
+        let mut log = self.log.borrow_mut();
         match serde_json::from_str(line).unwrap_or_else(|error| panic!("{}: {error}: {line}", self.name)) {
-            Word::Answer { re, result } => heard.answers.push((re, result)),
-            Word::State(state) => heard.states.push(state),
-            Word::Event { at, what, node } => heard.events.push((at, what, node)),
-            Word::Cast(cast) => heard.casts.push(cast),
+            Output::Answer { re, result } => log.answers.push((re, result)),
+            Output::State(state) => log.states.push(state),
+            Output::Event { at, what, node } => log.events.push((at, what, node)),
+            Output::Cast(broadcast) => log.broadcasts.push(broadcast),
         }
     }
 }

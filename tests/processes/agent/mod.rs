@@ -1,8 +1,8 @@
 //! Runs nodes as child processes, for tests that kill, freeze and disconnect them.
 //!
 //! ```text
-//!   test ── Lab ── Agent ── pipe, JSON lines ──▶ the test binary, running one node (child)
-//!             └── Ledger: broadcasts, required deliveries and actual deliveries
+//!   test ── Cluster ── Agent ── pipe, JSON lines ──▶ the test binary, running one node (child)
+//!                └── Ledger: broadcasts, required deliveries and actual deliveries
 //! ```
 //!
 //! A child is the test binary, started with only the test [`child::TEST`]. It exits when its standard input
@@ -17,7 +17,7 @@
 )]
 
 pub mod child;
+pub mod cluster;
 pub mod handle;
-pub mod lab;
 pub mod ledger;
-pub mod words;
+pub mod protocol;

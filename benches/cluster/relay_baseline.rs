@@ -28,30 +28,30 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
-use super::words::*;
+use super::protocol::*;
 use super::worker::Worker;
 
 const CHUNK: usize = 64 << 10;
 /// A writer that was idle for less than this yields to the ready tasks before it writes, which batches their
 /// frames. The library's links do the same.
-const BUSY: Duration = Duration::from_micros(100);
+const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
 
 // ---- child side
 
 /// The party to notify when a `d` frame is acknowledged.
-enum Errand {
+enum AckTarget {
     Caller(oneshot::Sender<()>),
     /// The process with this index, whose broadcast was forwarded.
-    Passed(usize),
+    Origin(usize),
     /// A replicated write, which no caller waits for.
-    Nobody,
+    Unawaited,
 }
 
 #[derive(Default)]
 struct Queue {
     output: Vec<u8>,
     /// One entry per unacknowledged `d` frame, in send order.
-    errands: VecDeque<Errand>,
+    ack_targets: VecDeque<AckTarget>,
     /// One entry per unacknowledged `r` or `p` frame, in send order.
     callers: VecDeque<oneshot::Sender<()>>,
 }
@@ -80,7 +80,7 @@ fn number(kind: u8, number: u32, into: &mut Vec<u8>) {
 }
 
 #[derive(Default)]
-struct Passer {
+struct Relay {
     me: OnceLock<usize>,
     peers: [OnceLock<Arc<Peer>>; 3],
     counted: AtomicU64,
@@ -88,32 +88,33 @@ struct Passer {
 
 pub(crate) fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let passer = Arc::new(Passer::default());
+    let relay = Arc::new(Relay::default());
     for line in std::io::stdin().lines().map_while(Result::ok) {
-        let answer = runtime.block_on(passer.act(serde_json::from_str(&line).expect("malformed request")));
+        let response =
+            runtime.block_on(relay.handle(serde_json::from_str(&line).expect("malformed request")));
         let mut out = std::io::stdout();
-        writeln!(out, "{}", serde_json::to_string(&answer).unwrap()).and_then(|()| out.flush()).unwrap();
+        writeln!(out, "{}", serde_json::to_string(&response).unwrap()).and_then(|()| out.flush()).unwrap();
     }
     std::process::exit(0);
 }
 
-impl Passer {
-    async fn act(self: &Arc<Self>, act: Act) -> Answer {
-        match act {
-            Act::Start { name, seeds } => {
+impl Relay {
+    async fn handle(self: &Arc<Self>, request: Request) -> Response {
+        match request {
+            Request::Start { name, seeds } => {
                 self.start(name.parse().expect("the name is not an index"), seeds).await
             }
-            Act::Pass { shape, callers, frame, millis } => {
+            Request::Pass { shape, callers, frame, millis } => {
                 let began = now();
                 let count = self.pass(shape, callers, frame, Duration::from_millis(millis)).await;
-                Answer::Took { count, nanos: now() - began }
+                Response::Took { count, nanos: now() - began }
             }
-            Act::Stats => Answer::Stats { bytes_in: 0, bytes_out: 0, busy: busy() },
-            other => Answer::Failed(format!("{other:?}")),
+            Request::Stats => Response::Stats { bytes_in: 0, bytes_out: 0, busy: cpu_time() },
+            other => Response::Failed(format!("{other:?}")),
         }
     }
 
-    async fn start(self: &Arc<Self>, me: usize, seeds: Vec<String>) -> Answer {
+    async fn start(self: &Arc<Self>, me: usize, seeds: Vec<String>) -> Response {
         let began = now();
         self.me.set(me).expect("started twice");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -123,15 +124,15 @@ impl Passer {
             socket.write_u8(me as u8).await.unwrap();
             self.open(index, socket);
         }
-        let passer = self.clone();
+        let relay = self.clone();
         tokio::spawn(async move {
             loop {
                 let (mut socket, _) = listener.accept().await.unwrap();
                 let index = socket.read_u8().await.unwrap().into();
-                passer.open(index, socket);
+                relay.open(index, socket);
             }
         });
-        Answer::Started { address, began }
+        Response::Started { address, began }
     }
 
     fn open(self: &Arc<Self>, index: usize, socket: TcpStream) {
@@ -140,8 +141,8 @@ impl Passer {
         let peer = Arc::new(Peer::default());
         tokio::spawn(write(peer.clone(), writing));
         assert!(self.peers[index].set(peer).is_ok(), "second connection from the same peer");
-        let passer = self.clone();
-        tokio::spawn(async move { passer.read(index, reading).await });
+        let relay = self.clone();
+        tokio::spawn(async move { relay.read(index, reading).await });
     }
 
     fn peer(&self, index: usize) -> &Peer {
@@ -153,16 +154,16 @@ impl Passer {
         let third = 3 - from - self.me.get().expect("not started");
         let mut input = BytesMut::with_capacity(CHUNK);
         loop {
-            let mut burst = Burst::default();
+            let mut batch = ReadBatch::default();
             while let Some(head) = input.first_chunk::<4>() {
                 let length = u32::from_le_bytes(*head) as usize;
                 if input.len() < 4 + length {
                     break;
                 }
-                burst.take(input[4], &input[5..4 + length]);
+                batch.take(input[4], &input[5..4 + length]);
                 input.advance(4 + length);
             }
-            self.follow(from, third, burst);
+            self.handle_batch(from, third, batch);
             input.reserve(CHUNK);
             if socket.read_buf(&mut input).await? == 0 {
                 return Ok(());
@@ -171,47 +172,47 @@ impl Passer {
     }
 
     /// Forwards, acknowledges and completes the frames of one read from process `from`.
-    fn follow(&self, from: usize, third: usize, burst: Burst) {
-        self.counted.fetch_add(u64::from(burst.delivered + burst.passed + burst.puts), Ordering::Relaxed);
-        if burst.passed > 0 {
+    fn handle_batch(&self, from: usize, third: usize, batch: ReadBatch) {
+        self.counted.fetch_add(u64::from(batch.delivered + batch.forwarded + batch.puts), Ordering::Relaxed);
+        if batch.forwarded > 0 {
             self.peer(third).add(|queue| {
-                queue.output.extend_from_slice(&burst.to_third);
-                queue.errands.extend((0..burst.passed).map(|_| Errand::Passed(from)));
+                queue.output.extend_from_slice(&batch.to_third);
+                queue.ack_targets.extend((0..batch.forwarded).map(|_| AckTarget::Origin(from)));
             });
         }
-        let (mut done, mut answers) = (Vec::new(), [0; 3]);
-        if burst.handled + burst.answered > 0 {
+        let (mut done, mut acks) = (Vec::new(), [0; 3]);
+        if batch.deliveries_acked + batch.requests_acked > 0 {
             let mut queue = self.peer(from).queue.lock();
-            for errand in queue.errands.drain(..burst.handled as usize) {
-                match errand {
-                    Errand::Caller(caller) => done.push(caller),
-                    Errand::Passed(origin) => answers[origin] += 1,
-                    Errand::Nobody => {}
+            for target in queue.ack_targets.drain(..batch.deliveries_acked as usize) {
+                match target {
+                    AckTarget::Caller(caller) => done.push(caller),
+                    AckTarget::Origin(origin) => acks[origin] += 1,
+                    AckTarget::Unawaited => {}
                 }
             }
-            done.extend(queue.callers.drain(..burst.answered as usize));
+            done.extend(queue.callers.drain(..batch.requests_acked as usize));
         }
         done.into_iter().for_each(|caller| caller.send(()).expect("the caller stopped waiting"));
-        answers[from] += burst.puts;
-        for (index, count) in answers.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+        acks[from] += batch.puts;
+        for (index, count) in acks.into_iter().enumerate().filter(|(_, count)| *count > 0) {
             self.peer(index).add(|queue| number(b'a', count, &mut queue.output));
         }
-        if burst.delivered + burst.puts > 0 {
+        if batch.delivered + batch.puts > 0 {
             self.peer(from).add(|queue| {
-                if burst.delivered > 0 {
-                    number(b'h', burst.delivered, &mut queue.output);
+                if batch.delivered > 0 {
+                    number(b'h', batch.delivered, &mut queue.output);
                 }
-                queue.output.extend_from_slice(&burst.back);
-                queue.errands.extend((0..burst.puts).map(|_| Errand::Nobody));
+                queue.output.extend_from_slice(&batch.back);
+                queue.ack_targets.extend((0..batch.puts).map(|_| AckTarget::Unawaited));
             });
         }
     }
 
     /// Runs `callers` closed-loop callers for `time`. Returns the number of completed operations.
-    async fn pass(self: &Arc<Self>, shape: Shape, callers: usize, size: usize, time: Duration) -> u64 {
+    async fn pass(self: &Arc<Self>, shape: Topology, callers: usize, size: usize, time: Duration) -> u64 {
         let others = match shape {
-            Shape::Broadcasts { .. } => 2,
-            Shape::Puts { .. } => 1,
+            Topology::Broadcasts { .. } => 2,
+            Topology::Puts { .. } => 1,
         };
         while self.peers.iter().filter(|peer| peer.get().is_some()).count() < others {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -220,16 +221,16 @@ impl Passer {
         let began = Instant::now();
         let mut tasks = JoinSet::new();
         for caller in 0..callers {
-            let (passer, bytes) = (self.clone(), bytes.clone());
+            let (relay, bytes) = (self.clone(), bytes.clone());
             tasks.spawn(async move {
                 let mut count = 0;
                 while began.elapsed() < time {
                     match shape {
-                        Shape::Broadcasts { routers: 1 } => passer.broadcast(1, &bytes).await,
-                        Shape::Broadcasts { .. } => {
-                            passer.broadcast((caller + count as usize) % 3, &bytes).await
+                        Topology::Broadcasts { routers: 1 } => relay.broadcast(1, &bytes).await,
+                        Topology::Broadcasts { .. } => {
+                            relay.broadcast((caller + count as usize) % 3, &bytes).await
                         }
-                        Shape::Puts { copy } => passer.put(copy, &bytes).await,
+                        Topology::Puts { copy } => relay.put(copy, &bytes).await,
                     }
                     count += 1;
                 }
@@ -255,7 +256,7 @@ impl Passer {
                 let (sender, receiver) = oneshot::channel();
                 self.peer(index).add(|queue| {
                     frame(b'd', bytes, &mut queue.output);
-                    queue.errands.push_back(Errand::Caller(sender));
+                    queue.ack_targets.push_back(AckTarget::Caller(sender));
                 });
                 receiver
             })
@@ -284,26 +285,26 @@ impl Passer {
 
 /// The frames of one read: counts by kind, and the frames to send as a result.
 #[derive(Default)]
-struct Burst {
+struct ReadBatch {
     /// The number of `r` frames, which `to_third` forwards.
-    passed: u32,
+    forwarded: u32,
     to_third: Vec<u8>,
     delivered: u32,
     /// The number of `p` frames, whose replicated writes are in `back`.
     puts: u32,
     back: Vec<u8>,
     /// The sum of the `h` acknowledgements.
-    handled: u32,
+    deliveries_acked: u32,
     /// The sum of the `a` acknowledgements.
-    answered: u32,
+    requests_acked: u32,
 }
 
-impl Burst {
+impl ReadBatch {
     fn take(&mut self, kind: u8, bytes: &[u8]) {
         let count = || u32::from_le_bytes(*bytes.first_chunk().expect("the frame has no count"));
         match kind {
             b'r' => {
-                self.passed += 1;
+                self.forwarded += 1;
                 frame(b'd', bytes, &mut self.to_third);
             }
             b'd' => self.delivered += 1,
@@ -314,8 +315,8 @@ impl Burst {
                 self.back.push(b'd');
                 self.back.resize(self.back.len() + copy, b'.');
             }
-            b'h' => self.handled += count(),
-            _ => self.answered += count(),
+            b'h' => self.deliveries_acked += count(),
+            _ => self.requests_acked += count(),
         }
     }
 }
@@ -329,9 +330,9 @@ async fn write(peer: Arc<Peer>, mut socket: OwnedWriteHalf) -> std::io::Result<(
             buffer.clear();
             continue;
         }
-        let rest = Instant::now();
+        let idle_since = Instant::now();
         peer.wake.notified().await;
-        if rest.elapsed() < BUSY {
+        if idle_since.elapsed() < BUSY_THRESHOLD {
             tokio::task::yield_now().await;
         }
     }
@@ -340,15 +341,15 @@ async fn write(peer: Arc<Peer>, mut socket: OwnedWriteHalf) -> std::io::Result<(
 // ---- controller side
 
 /// A full mesh of relay processes.
-pub(crate) struct Passers(Vec<Worker>);
+pub(crate) struct RelayBaseline(Vec<Worker>);
 
-impl Passers {
-    pub(crate) fn of(count: usize) -> Self {
+impl RelayBaseline {
+    pub(crate) fn launch(count: usize) -> Self {
         let (mut processes, mut seeds) = (Vec::new(), Vec::new());
         for index in 0..count {
             let mut worker = Worker::spawn("pass", "pass");
-            let act = Act::Start { name: index.to_string(), seeds: seeds.clone() };
-            let Answer::Started { address, .. } = worker.ask(&act) else {
+            let request = Request::Start { name: index.to_string(), seeds: seeds.clone() };
+            let Response::Started { address, .. } = worker.ask(&request) else {
                 panic!("expected the listening address")
             };
             processes.push(worker);
@@ -359,24 +360,24 @@ impl Passers {
 
     /// Runs the load on the first `callers` processes. Returns the operations per second, and the CPU seconds
     /// per operation over all processes.
-    pub(crate) fn run(&mut self, act: &Act, callers: usize) -> (f64, f64) {
-        let before = self.busy();
+    pub(crate) fn run(&mut self, request: &Request, callers: usize) -> (f64, f64) {
+        let before = self.cpu_time();
         let calling = &mut self.0[..callers];
-        calling.iter_mut().for_each(|worker| worker.send(act));
+        calling.iter_mut().for_each(|worker| worker.send(request));
         let (mut count, mut longest) = (0, 0);
         for worker in calling {
-            let Answer::Took { count: done, nanos } = worker.recv() else {
+            let Response::Took { count: done, nanos } = worker.recv() else {
                 panic!("expected an operation count")
             };
             count += done;
             longest = longest.max(nanos);
         }
-        (count as f64 / seconds(longest), seconds(self.busy() - before) / count as f64)
+        (count as f64 / seconds(longest), seconds(self.cpu_time() - before) / count as f64)
     }
 
-    fn busy(&mut self) -> Nanos {
-        let each = self.0.iter_mut().map(|worker| match worker.ask(&Act::Stats) {
-            Answer::Stats { busy, .. } => busy,
+    fn cpu_time(&mut self) -> Nanos {
+        let each = self.0.iter_mut().map(|worker| match worker.ask(&Request::Stats) {
+            Response::Stats { busy, .. } => busy,
             other => panic!("{other:?}"),
         });
         each.sum()

@@ -10,40 +10,40 @@ use tokio::time::MissedTickBehavior;
 
 use crate::counted::{bare_senders, cluster, runtime};
 use crate::support::report::{Row, Target, Unit};
-use crate::support::{Round, smoke, wanted};
-use crate::{As, BARE_LOOP, Bench, HALL, ROW};
+use crate::support::{Round, selected, smoke};
+use crate::{Bench, FAN_OUT_BASELINE, GROUP, JOIN_BATCH, Metric};
 
 fn members() -> usize {
     if smoke() { 1000 } else { 100_000 }
 }
 
 pub(crate) fn rows(bench: &mut Bench) {
-    if wanted("crowd_fan_out") || wanted("crowd_join") || wanted("crowd_leave") {
-        still(bench);
+    if selected("crowd_fan_out") || selected("crowd_join") || selected("crowd_leave") {
+        single_threaded(bench);
     }
-    if wanted("crowd_waits") {
-        busy(bench);
+    if selected("crowd_waits") {
+        with_readers(bench);
     }
 }
 
 /// Measures joins, leaves and fan-out on one thread, with no reading tasks.
-fn still(bench: &mut Bench) {
+fn single_threaded(bench: &mut Bench) {
     let runtime = runtime();
     let node = cluster(&runtime, 1).remove(0);
     let mut inboxes: Vec<_> =
-        (0..members()).map(|_| runtime.block_on(node.subscribe(HALL)).unwrap()).collect();
+        (0..members()).map(|_| runtime.block_on(node.subscribe(GROUP)).unwrap()).collect();
     let rows = [
         ("crowd_join", "joins of a group of 100,000, one thread"),
         ("crowd_leave", "leaves of that group, one thread"),
     ];
-    crate::joins_and_leaves(bench, &node, &vec![HALL.into(); ROW], rows, 1e6);
-    if wanted("crowd_fan_out") {
+    crate::joins_and_leaves(bench, &node, &vec![GROUP.into(); JOIN_BATCH], rows, 1e6);
+    if selected("crowd_fan_out") {
         bench.pair(
             ("crowd_fan_out", "one delivery among 100,000 mailboxes"),
-            (As::Time, Target::RatioAtMost(1.25)),
+            (Metric::Time, Target::RatioAtMost(1.25)),
             members() as f64,
             |count| crate::mailbox_loop(&node, &mut inboxes, count),
-            BARE_LOOP,
+            FAN_OUT_BASELINE,
             crate::bare_loop(&node, members()),
         );
     }
@@ -51,14 +51,14 @@ fn still(bench: &mut Bench) {
 
 /// Measures the slowest join while every member has a reading task. A join must queue behind those tasks in
 /// the scheduler, as it does when they read plain channels. The ratio shows any delay beyond that.
-fn busy(bench: &mut Bench) {
+fn with_readers(bench: &mut Bench) {
     let workers = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let node = cluster(&workers, 1).remove(0);
     let (senders, receivers) = bare_senders(members());
     workers.block_on(async {
         for mut receiver in receivers {
             tokio::spawn(async move { while receiver.recv().await.is_some() {} });
-            let mut inbox = node.subscribe(HALL).await.unwrap();
+            let mut inbox = node.subscribe(GROUP).await.unwrap();
             tokio::spawn(async move { while inbox.recv().await.is_some() {} });
         }
     });
@@ -66,16 +66,16 @@ fn busy(bench: &mut Bench) {
     let rounds = if smoke() { 1 } else { 5 };
     let senders: Arc<[_]> = senders.into();
     for (group, what) in
-        [(HALL, "a group while 100,000 tasks read from it"), ("room", "another group meanwhile")]
+        [(GROUP, "a group while 100,000 tasks read from it"), ("room", "another group meanwhile")]
     {
         let round = |_| {
             let (caller, origin, senders) = (node.clone(), node.peer().clone(), senders.clone());
             let ours = move || {
-                caller.broadcast_local(HALL, crate::payload());
+                caller.broadcast_local(GROUP, crate::payload());
             };
-            let floor = move || bare_broadcast(origin.clone(), &senders);
+            let baseline = move || bare_broadcast(origin.clone(), &senders);
             let ours = workers.block_on(slowest_join(&node, group, ours));
-            Round::times(ours, workers.block_on(slowest_join(&node, group, floor)))
+            Round::times(ours, workers.block_on(slowest_join(&node, group, baseline)))
         };
         let rounds: Vec<Round> = (0..rounds).map(round).collect();
         let what = format!("slowest join of {what}");
@@ -86,7 +86,7 @@ fn busy(bench: &mut Bench) {
 }
 
 fn bare_broadcast(origin: Peer, senders: &[mpsc::Sender<Message>]) {
-    let message = Message::new(HALL, crate::payload(), BroadcastId::new(origin, 0), Vec::new());
+    let message = Message::new(GROUP, crate::payload(), BroadcastId::new(origin, 0), Vec::new());
     senders.iter().for_each(|sender| sender.try_send(message.clone()).unwrap());
 }
 

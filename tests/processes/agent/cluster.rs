@@ -6,21 +6,21 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use super::handle::Agent;
-use super::ledger::{Account, Ledger};
-use super::words::*;
+use super::ledger::{Audit, Ledger};
+use super::protocol::*;
 use crate::process::WATCHDOG;
 use crate::turn::Turn;
 
-static LABS: AtomicU32 = AtomicU32::new(0);
+static CLUSTERS: AtomicU32 = AtomicU32::new(0);
 
 const PORT: u16 = 7001;
 
-pub struct Lab {
+pub struct Cluster {
     pub agents: BTreeMap<String, Agent>,
     pub ledger: Ledger,
     scenario: &'static str,
     /// This cluster's number. It is part of the nodes' loopback addresses, which keeps the fixed port free.
-    lab: u32,
+    number: u32,
     setups: BTreeMap<String, Setup>,
     incarnations: BTreeMap<String, u64>,
     next_member: u32,
@@ -57,14 +57,14 @@ pub fn check_time(what: &str, took: Micros, bound: Micros, lag: Micros) {
     assert!(!timing_is_checked() || took <= bound + lag, "{line}");
 }
 
-impl Lab {
+impl Cluster {
     pub fn new(scenario: &'static str) -> Self {
         let turn = Turn::exclusive();
         Self {
             agents: BTreeMap::new(),
             ledger: Ledger::default(),
             scenario,
-            lab: LABS.fetch_add(1, Ordering::SeqCst),
+            number: CLUSTERS.fetch_add(1, Ordering::SeqCst),
             setups: BTreeMap::new(),
             incarnations: BTreeMap::new(),
             next_member: 1,
@@ -76,24 +76,24 @@ impl Lab {
     }
 
     /// Starts these nodes, each with all of them as seeds, and waits until they converge.
-    pub fn of<const N: usize>(scenario: &'static str, names: [&str; N]) -> Self {
-        let mut lab = Self::new(scenario);
-        lab.start_all(&names);
-        lab.until_whole(&names);
-        lab
+    pub fn converged<const N: usize>(scenario: &'static str, names: [&str; N]) -> Self {
+        let mut cluster = Self::new(scenario);
+        cluster.start_all(&names);
+        cluster.until_converged(&names);
+        cluster
     }
 
     /// Starts these nodes with gossip and the first as the only seed, and waits until they converge.
     pub fn gossiping<const N: usize>(scenario: &'static str, names: [&str; N]) -> Self {
-        let mut lab = Self::new(scenario);
-        lab.gossip = true;
-        let seed = lab.address(names[0]);
+        let mut cluster = Self::new(scenario);
+        cluster.gossip = true;
+        let seed = cluster.address(names[0]);
         for name in names {
-            lab.setup(name).seeds = vec![seed.clone()];
+            cluster.setup(name).seeds = vec![seed.clone()];
         }
-        lab.launch(&names);
-        lab.until_whole(&names);
-        lab
+        cluster.launch(&names);
+        cluster.until_converged(&names);
+        cluster
     }
 
     /// Prepares these nodes for a fault that must not take a link down. With the default timeouts, a stall of
@@ -110,7 +110,7 @@ impl Lab {
     }
 
     /// Starts a second process with this node name at another address. The first keeps running as "old NAME".
-    pub fn impostor(&mut self, name: &str) {
+    pub fn start_duplicate(&mut self, name: &str) {
         let there = self.agents.remove(name).expect("no running node has this name");
         self.agents.insert(format!("old {name}"), there);
         let elsewhere = self.address("impostor");
@@ -119,8 +119,8 @@ impl Lab {
     }
 
     pub fn until_superseded(&mut self, name: &str) -> Micros {
-        let seen = self.agent(name).wait("superseded", |heard| {
-            heard.events.iter().find(|(_, what, _)| *what == Happened::Superseded).map(|(at, ..)| *at)
+        let seen = self.agent(name).wait("superseded", |log| {
+            log.events.iter().find(|(_, what, _)| *what == EventKind::Superseded).map(|(at, ..)| *at)
         });
         seen.expect("the node exited before it was superseded")
     }
@@ -133,7 +133,7 @@ impl Lab {
         };
         let process = std::process::id();
         let [.., high, low] = (process % 30_000).to_be_bytes();
-        let [.., block] = (self.lab % 8).to_be_bytes();
+        let [.., block] = (self.number % 8).to_be_bytes();
         let listen = format!("127.{}.{}.{}:{PORT}", 1 + high, low, u32::from(block) * 32 + place);
         let setup = Setup {
             name: name.into(),
@@ -167,12 +167,12 @@ impl Lab {
             let mut agent = Agent::spawn(name, self.namespaces.get(*name).map(String::as_str));
             let mut setup = self.setup(name).clone();
             setup.gossip = self.gossip;
-            starting.push((*name, agent.tell(Act::Start(setup))));
+            starting.push((*name, agent.send(Action::Start(setup))));
             self.agents.insert((*name).into(), agent);
         }
         for (name, re) in starting {
-            match self.agent(name).answer(re) {
-                Ok(Answer::Started { incarnation, .. }) => {
+            match self.agent(name).wait_for_response(re) {
+                Ok(Response::Started { incarnation, .. }) => {
                     self.incarnations.insert(name.into(), incarnation);
                 }
                 other => panic!("{name}: {other:?}"),
@@ -190,59 +190,59 @@ impl Lab {
 
     /// Waits until each node is `Ready` with a view of exactly these nodes, in their latest incarnations.
     /// Returns the time at which the last one reached that state.
-    pub fn until_whole(&mut self, names: &[&str]) -> Micros {
+    pub fn until_converged(&mut self, names: &[&str]) -> Micros {
         self.until_view(names, names)
     }
 
-    /// Like [`Self::until_whole`], but waits only for the nodes in `who`.
-    pub fn until_view(&mut self, who: &[&str], view: &[&str]) -> Micros {
+    /// Like [`Self::until_converged`], but waits only for the nodes in `observers`.
+    pub fn until_view(&mut self, observers: &[&str], view: &[&str]) -> Micros {
         let mut wanted: Vec<_> =
             view.iter().map(|name| ((*name).to_owned(), self.incarnations[*name])).collect();
         wanted.sort();
-        let whole = |name: &&str| {
-            let seen = self.agents[*name].wait("`Ready` with the given view", |heard| {
-                heard.states.last().filter(|state| state.ready && state.view == wanted).map(|state| state.at)
+        let converged = |name: &&str| {
+            let seen = self.agents[*name].wait("`Ready` with the given view", |log| {
+                log.states.last().filter(|state| state.ready && state.view == wanted).map(|state| state.at)
             });
             seen.unwrap_or_else(|| panic!("{name} has exited"))
         };
-        who.iter().map(whole).max().expect("no nodes were given")
+        observers.iter().map(converged).max().expect("no nodes were given")
     }
 
-    /// Waits until each node in `who` has reported the event for `node` at or after `since`. Returns the time
-    /// of the last of these reports.
-    pub fn until_event(&mut self, who: &[&str], node: &str, what: Happened, since: Micros) -> Micros {
+    /// Waits until each node in `observers` has reported the event for `node` at or after `since`. Returns
+    /// the time of the last of these reports.
+    pub fn until_event(&mut self, observers: &[&str], node: &str, what: EventKind, since: Micros) -> Micros {
         let saw = |name: &&str| {
-            let seen = self.agents[*name].wait(&format!("{what:?} of {node}"), |heard| {
-                let fits = |(at, event, about): &&(Micros, Happened, String)| {
+            let seen = self.agents[*name].wait(&format!("{what:?} of {node}"), |log| {
+                let fits = |(at, event, about): &&(Micros, EventKind, String)| {
                     *at >= since && *event == what && about == node
                 };
-                heard.events.iter().find(fits).map(|(at, ..)| *at)
+                log.events.iter().find(fits).map(|(at, ..)| *at)
             });
             seen.unwrap_or_else(|| panic!("{name} has exited"))
         };
-        who.iter().map(saw).max().expect("no nodes were given")
+        observers.iter().map(saw).max().expect("no nodes were given")
     }
 
     /// Like [`Self::until_event`], for either `Up` or `Resumed`.
-    pub fn until_back(&mut self, who: &[&str], node: &str, since: Micros) -> Micros {
+    pub fn until_back(&mut self, observers: &[&str], node: &str, since: Micros) -> Micros {
         let saw = |name: &&str| {
-            let seen = self.agents[*name].wait(&format!("Up or Resumed of {node}"), |heard| {
-                let back = |(at, what, about): &&(Micros, Happened, String)| {
-                    *at >= since && matches!(what, Happened::Up | Happened::Resumed) && about == node
+            let seen = self.agents[*name].wait(&format!("Up or Resumed of {node}"), |log| {
+                let back = |(at, what, about): &&(Micros, EventKind, String)| {
+                    *at >= since && matches!(what, EventKind::Up | EventKind::Resumed) && about == node
                 };
-                heard.events.iter().find(back).map(|(at, ..)| *at)
+                log.events.iter().find(back).map(|(at, ..)| *at)
             });
             seen.unwrap_or_else(|| panic!("{name} has exited"))
         };
-        who.iter().map(saw).max().expect("no nodes were given")
+        observers.iter().map(saw).max().expect("no nodes were given")
     }
 
     /// Joins a new member on `node`, waits for the join and returns the member's id.
     pub fn join(&mut self, node: &str, group: &str) -> u32 {
         let member = self.next_member;
         self.next_member += 1;
-        let joined = self.agent(node).ask(Act::Join { group: group.into(), member });
-        let Answer::Joined { at } = joined else { panic!("{joined:?}") };
+        let joined = self.agent(node).ask(Action::Join { group: group.into(), member });
+        let Response::Joined { at } = joined else { panic!("{joined:?}") };
         self.ledger.joined(member, node, group, at);
         member
     }
@@ -253,12 +253,12 @@ impl Lab {
         for node in nodes {
             let member = self.next_member;
             self.next_member += 1;
-            let re = self.agent(node).tell(Act::Join { group: group.into(), member });
+            let re = self.agent(node).send(Action::Join { group: group.into(), member });
             waiting.push((*node, member, re));
         }
         for (node, member, re) in waiting {
-            match self.agent(node).answer(re) {
-                Ok(Answer::Joined { at }) => self.ledger.joined(member, node, group, at),
+            match self.agent(node).wait_for_response(re) {
+                Ok(Response::Joined { at }) => self.ledger.joined(member, node, group, at),
                 other => panic!("{node}: {other:?}"),
             }
         }
@@ -266,21 +266,21 @@ impl Lab {
 
     pub fn leave(&mut self, node: &str, member: u32) {
         self.ledger.left(member, now());
-        self.agent(node).ask(Act::Leave { member });
+        self.agent(node).ask(Action::Leave { member });
     }
 
-    /// Starts a load of `a_second` broadcasts per second on each node.
-    pub fn load(&mut self, nodes: &[&str], group: &str, a_second: u64, size: usize) {
+    /// Starts a load of `per_second` broadcasts per second on each node.
+    pub fn load(&mut self, nodes: &[&str], group: &str, per_second: u64, size: usize) {
         for node in nodes {
-            self.agent(node).ask(Act::Load { group: group.into(), every: 1_000_000 / a_second, size });
+            self.agent(node).ask(Action::Load { group: group.into(), every: 1_000_000 / per_second, size });
         }
     }
 
     /// Stops the nodes' loads and waits for their broadcasts in flight.
-    pub fn rest(&mut self, nodes: &[&str]) {
-        let waiting: Vec<_> = nodes.iter().map(|node| (*node, self.agent(node).tell(Act::Rest))).collect();
+    pub fn stop_load(&mut self, nodes: &[&str]) {
+        let waiting: Vec<_> = nodes.iter().map(|node| (*node, self.agent(node).send(Action::Rest))).collect();
         for (node, re) in waiting {
-            let answer = self.agent(node).answer(re);
+            let answer = self.agent(node).wait_for_response(re);
             if answer.is_err() {
                 self.fail(&format!("{node}: {answer:?}"));
             }
@@ -288,14 +288,14 @@ impl Lab {
     }
 
     pub fn routed_by(&mut self, asked: &str, node: &str, prefix: &str) -> String {
-        match self.agent(asked).ask(Act::RoutedBy { node: node.into(), prefix: prefix.into() }) {
-            Answer::Group(group) => group,
+        match self.agent(asked).ask(Action::RoutedBy { node: node.into(), prefix: prefix.into() }) {
+            Response::Group(group) => group,
             other => panic!("{other:?}"),
         }
     }
 
     /// Sleeps while the load continues.
-    pub fn let_run(&self, millis: u64) {
+    pub fn run_for(&self, millis: u64) {
         std::thread::sleep(Duration::from_millis(millis));
     }
 
@@ -305,28 +305,28 @@ impl Lab {
         let fault = now();
         self.ledger.crashed(name);
         agent.kill();
-        agent.heard(|heard| self.ledger.casts(name, heard.casts.iter().cloned()));
+        agent.with_output(|log| self.ledger.record_broadcasts(name, log.broadcasts.iter().cloned()));
         fault
     }
 
     /// Drains a node, shuts it down and waits for its exit. Its load must be stopped first. Returns the time
     /// of the shutdown request.
     pub fn stop(&mut self, name: &str) -> Micros {
-        self.agent(name).ask(Act::Drain { millis: 20_000 });
+        self.agent(name).ask(Action::Drain { millis: 20_000 });
         let at = now();
-        self.ledger.gone(name, at);
-        self.agent(name).ask(Act::Shutdown);
+        self.ledger.node_left(name, at);
+        self.agent(name).ask(Action::Shutdown);
         self.report(name);
         let mut agent = self.agents.remove(name).expect("no running node has this name");
         agent.end();
-        agent.heard(|heard| self.ledger.casts(name, heard.casts.iter().cloned()));
+        agent.with_output(|log| self.ledger.record_broadcasts(name, log.broadcasts.iter().cloned()));
         at
     }
 
     /// Fetches a node's deliveries and records them in the ledger.
     fn report(&mut self, name: &str) -> Report {
-        match self.agent(name).ask(Act::Report) {
-            Answer::Report(report) => {
+        match self.agent(name).ask(Action::Report) {
+            Response::Report(report) => {
                 self.ledger.reported(&report);
                 if !self.ledger.was_frozen(name) {
                     self.lag = self.lag.max(report.lag);
@@ -339,16 +339,16 @@ impl Lab {
 
     /// Returns a node's current and peak resident memory, in KiB.
     pub fn memory(&mut self, name: &str) -> (u64, u64) {
-        match self.agent(name).ask(Act::Report) {
-            Answer::Report(report) => (report.resident, report.peak),
+        match self.agent(name).ask(Action::Report) {
+            Response::Report(report) => (report.resident, report.peak),
             other => panic!("{other:?}"),
         }
     }
 
     /// Returns a node's state dump and transport statistics, for a failure message.
     pub fn dump(&mut self, name: &str) -> String {
-        match self.agent(name).ask(Act::Dump) {
-            Answer::Text(text) => text,
+        match self.agent(name).ask(Action::Dump) {
+            Response::Text(text) => text,
             other => panic!("{other:?}"),
         }
     }
@@ -367,11 +367,11 @@ impl Lab {
     /// a delivery was missed or duplicated. Returns the totals and the scheduling lag.
     ///
     /// `MUSTER_HISTORY=1` also prints each node's states and events.
-    pub fn close(mut self, times: Times) -> (Account, Micros) {
+    pub fn finish(mut self, times: Times) -> (Audit, Micros) {
         let names: Vec<_> = self.agents.keys().cloned().collect();
         for name in &names {
-            let casts = self.agents[name].heard(|heard| heard.casts.clone());
-            self.ledger.casts(name, casts);
+            let broadcasts = self.agents[name].with_output(|log| log.broadcasts.clone());
+            self.ledger.record_broadcasts(name, broadcasts);
         }
         // A receipt does not wait for a suspect node, so a delivery can follow it. Poll for those.
         let deadline = Instant::now() + WATCHDOG;
@@ -379,38 +379,38 @@ impl Lab {
             for name in &names {
                 self.report(name);
             }
-            if self.ledger.account().missed == 0 || Instant::now() > deadline {
+            if self.ledger.audit().missed == 0 || Instant::now() > deadline {
                 break;
             }
-            self.let_run(100);
+            self.run_for(100);
         }
         if std::env::var_os("MUSTER_HISTORY").is_some() {
             for name in &names {
                 eprintln!("== {name}\n{}", self.agents[name].history());
             }
         }
-        let account = self.ledger.account();
+        let audit = self.ledger.audit();
         let show = |time: Option<u64>| time.map_or("-".into(), |time| time.to_string());
         let line = format!(
             "{}: {} sent, {} flooded, {} expected, {} delivered, missed {}, duplicated {}, slowest {} ms, \
              detection {} ms, recovery {} ms",
             self.scenario,
-            account.sent,
-            account.flooded,
-            account.expected,
-            account.delivered,
-            account.missed,
-            account.duplicated,
-            account.latest / 1000,
+            audit.sent,
+            audit.flooded,
+            audit.expected,
+            audit.delivered,
+            audit.missed,
+            audit.duplicated,
+            audit.slowest / 1000,
             show(times.detection),
             show(times.recovery)
         );
         println!("{line}");
-        if !account.trouble.is_empty() {
-            let shown = account.trouble.iter().take(10).cloned().collect::<Vec<_>>().join("\n");
+        if !audit.violations.is_empty() {
+            let shown = audit.violations.iter().take(10).cloned().collect::<Vec<_>>().join("\n");
             self.fail(&shown);
         }
-        account.check(self.scenario);
-        (account, self.lag)
+        audit.check(self.scenario);
+        (audit, self.lag)
     }
 }

@@ -25,7 +25,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::words::*;
+use super::protocol::*;
 use super::worker::Worker;
 
 /// The size of a read or write buffer, in bytes.
@@ -45,9 +45,9 @@ pub(crate) fn main() {
         std::process::exit(0);
     });
     runtime.block_on(listen(move |echo| {
-        let answer = Answer::Listening { echo, fan: fan.recv().unwrap() };
+        let listening = Response::Listening { echo, fan: fan.recv().unwrap() };
         let mut out = std::io::stdout();
-        writeln!(out, "{}", serde_json::to_string(&answer).unwrap()).and_then(|()| out.flush()).unwrap();
+        writeln!(out, "{}", serde_json::to_string(&listening).unwrap()).and_then(|()| out.flush()).unwrap();
     }));
 }
 
@@ -70,12 +70,12 @@ async fn listen(ready: impl FnOnce(String)) {
 async fn echo(mut socket: TcpStream) -> std::io::Result<()> {
     let (mut input, mut output) = (BytesMut::with_capacity(CHUNK), Vec::with_capacity(CHUNK));
     loop {
-        while let Some((&length, &answer)) = header(&input).as_ref().map(|(a, b)| (a, b)) {
+        while let Some((&length, &response)) = header(&input).as_ref().map(|(a, b)| (a, b)) {
             if input.len() < 8 + length {
                 break;
             }
             input.advance(8 + length);
-            output.resize(output.len() + answer, b'.');
+            output.resize(output.len() + response, b'.');
         }
         if !output.is_empty() {
             socket.write_all(&output).await?;
@@ -89,8 +89,8 @@ async fn echo(mut socket: TcpStream) -> std::io::Result<()> {
 }
 
 fn header(input: &[u8]) -> Option<(usize, usize)> {
-    let word = |from: usize| Some(u32::from_le_bytes(input.get(from..from + 4)?.try_into().ok()?) as usize);
-    Some((word(0)?, word(4)?))
+    let field = |from: usize| Some(u32::from_le_bytes(input.get(from..from + 4)?.try_into().ok()?) as usize);
+    Some((field(0)?, field(4)?))
 }
 
 /// Calls `each` with every frame, without copying it, until the end of the stream.
@@ -113,10 +113,10 @@ async fn frames(socket: &mut TcpStream, mut each: impl FnMut(Bytes)) -> std::io:
 }
 
 async fn sink(mut socket: TcpStream) -> std::io::Result<()> {
-    let (mut count, before) = (0, busy());
+    let (mut count, before) = (0, cpu_time());
     frames(&mut socket, |_| count += 1).await?;
     socket.write_u64_le(count).await?;
-    socket.write_u64_le(busy() - before).await
+    socket.write_u64_le(cpu_time() - before).await
 }
 
 async fn fan(mut socket: TcpStream) -> std::io::Result<()> {
@@ -141,47 +141,47 @@ async fn fan(mut socket: TcpStream) -> std::io::Result<()> {
 }
 
 /// The controller's end of the socket baselines.
-pub(crate) struct Bare {
+pub(crate) struct SocketBaseline {
     _worker: Worker,
     echo: String,
     fan: String,
     /// Has one worker thread per core, as a node has by default.
-    many: Runtime,
-    one: Runtime,
+    multi_thread: Runtime,
+    single_thread: Runtime,
 }
 
-impl Bare {
+impl SocketBaseline {
     pub(crate) fn start() -> Self {
         let mut worker = Worker::spawn("bare", "bare");
-        let Answer::Listening { echo, fan } = worker.recv() else {
+        let Response::Listening { echo, fan } = worker.recv() else {
             panic!("expected the listening addresses")
         };
-        let many = Builder::new_multi_thread().enable_all().build().unwrap();
-        let one = Builder::new_current_thread().enable_all().build().unwrap();
-        Self { _worker: worker, echo, fan, many, one }
+        let multi_thread = Builder::new_multi_thread().enable_all().build().unwrap();
+        let single_thread = Builder::new_current_thread().enable_all().build().unwrap();
+        Self { _worker: worker, echo, fan, multi_thread, single_thread }
     }
 
     /// Returns the responses per second of `callers` closed-loop callers that share one connection. `request`
-    /// and `answer` are sizes in bytes.
-    pub(crate) fn ping_pongs(&self, callers: usize, request: usize, answer: usize, time: Duration) -> f64 {
-        let socket = self.many.block_on(connect(&self.echo, b'e'));
-        self.many.block_on(ping_pongs(socket, callers, request.max(8), answer.max(1), time))
+    /// and `response` are sizes in bytes.
+    pub(crate) fn ping_pongs(&self, callers: usize, request: usize, response: usize, time: Duration) -> f64 {
+        let socket = self.multi_thread.block_on(connect(&self.echo, b'e'));
+        self.multi_thread.block_on(ping_pongs(socket, callers, request.max(8), response.max(1), time))
     }
 
     /// Returns the frames per second of one sender that writes full buffers, and the CPU seconds per frame at
     /// both ends together.
     pub(crate) fn frames(&self, size: usize, time: Duration) -> (f64, f64) {
-        self.one.block_on(async { send_frames(connect(&self.echo, b's').await, size, time).await })
+        self.single_thread.block_on(async { send_frames(connect(&self.echo, b's').await, size, time).await })
     }
 
     /// Returns the deliveries per second of one sender whose frames each go to 100 channels.
     pub(crate) fn fan_out(&self, size: usize, time: Duration) -> f64 {
-        self.one.block_on(async { send_frames(connect(&self.fan, b'f').await, size, time).await }).0
+        self.single_thread.block_on(async { send_frames(connect(&self.fan, b'f').await, size, time).await }).0
     }
 
     /// Returns the time to send `bytes` bytes and receive the other end's confirmation.
     pub(crate) fn transfer(&self, bytes: usize) -> Duration {
-        self.one.block_on(async {
+        self.single_thread.block_on(async {
             let mut socket = connect(&self.echo, b's').await;
             let mut chunk = BytesMut::new();
             chunk.put_u32_le(u32::try_from(CHUNK).unwrap() - 4);
@@ -200,18 +200,18 @@ impl Bare {
     }
 
     /// Returns the p50 and p99 of round trips at a fixed rate, measured from their scheduled times.
-    pub(crate) fn round_trips(&self, a_second: u64, size: usize, time: Duration) -> (Nanos, Nanos) {
+    pub(crate) fn round_trips(&self, per_second: u64, size: usize, time: Duration) -> (Nanos, Nanos) {
         let mut histogram: Histogram<u64> = Histogram::new(3).unwrap();
-        self.one.block_on(async {
+        self.single_thread.block_on(async {
             let mut socket = connect(&self.echo, b'e').await;
             let request = request(size.max(8), size.max(8));
-            let mut answer = vec![0; size.max(8)];
-            let (began, period) = (now(), 1_000_000_000 / a_second);
+            let mut response = vec![0; size.max(8)];
+            let (began, period) = (now(), 1_000_000_000 / per_second);
             for number in 1..=time.as_nanos() as u64 / period {
                 let due = began + number * period;
                 super::wait_until(due);
                 socket.write_all(&request).await.unwrap();
-                socket.read_exact(&mut answer).await.unwrap();
+                socket.read_exact(&mut response).await.unwrap();
                 histogram.record(now().saturating_sub(due).max(1)).unwrap();
             }
         });
@@ -221,10 +221,10 @@ impl Bare {
     /// Returns the time from a `kill -9` of the other end until the socket reports the close.
     pub(crate) fn close(&self) -> Duration {
         let mut worker = Worker::spawn("bare", "killed");
-        let Answer::Listening { echo, .. } = worker.recv() else {
+        let Response::Listening { echo, .. } = worker.recv() else {
             panic!("expected the listening addresses")
         };
-        self.many.block_on(async {
+        self.multi_thread.block_on(async {
             let mut socket = connect(&echo, b'e').await;
             let closed = tokio::spawn(async move {
                 let _end = socket.read_u8().await;
@@ -245,16 +245,16 @@ async fn connect(address: &str, purpose: u8) -> TcpStream {
 }
 
 /// Builds an echo request of `length` bytes in total. `length` must cover the 8-byte header.
-fn request(length: usize, answer: usize) -> Vec<u8> {
+fn request(length: usize, response: usize) -> Vec<u8> {
     let mut request = Vec::with_capacity(length);
     request.put_u32_le(u32::try_from(length - 8).unwrap());
-    request.put_u32_le(u32::try_from(answer).unwrap());
+    request.put_u32_le(u32::try_from(response).unwrap());
     request.resize(length, b'.');
     request
 }
 
 async fn send_frames(mut socket: TcpStream, size: usize, time: Duration) -> (f64, f64) {
-    let before = busy();
+    let before = cpu_time();
     let payload = Bytes::from(vec![b'.'; size]);
     let mut buffer = BytesMut::with_capacity(CHUNK + size + 4);
     let began = Instant::now();
@@ -269,22 +269,28 @@ async fn send_frames(mut socket: TcpStream, size: usize, time: Duration) -> (f64
     socket.shutdown().await.unwrap();
     let count = socket.read_u64_le().await.unwrap() as f64;
     let took = began.elapsed().as_secs_f64();
-    let spent = socket.read_u64_le().await.unwrap() + busy() - before;
+    let spent = socket.read_u64_le().await.unwrap() + cpu_time() - before;
     (count / took, seconds(spent) / count)
 }
 
 /// The state that the callers, the writer and the reader of one ping-pong connection share.
 #[derive(Default)]
-struct Shared {
+struct PingPongState {
     output: Mutex<Vec<u8>>,
     waiting: Mutex<VecDeque<oneshot::Sender<()>>>,
     wake: Notify,
     ended: AtomicBool,
 }
 
-async fn ping_pongs(socket: TcpStream, callers: usize, length: usize, answer: usize, time: Duration) -> f64 {
+async fn ping_pongs(
+    socket: TcpStream,
+    callers: usize,
+    length: usize,
+    response: usize,
+    time: Duration,
+) -> f64 {
     let (mut reading, mut writing) = socket.into_split();
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(PingPongState::default());
     let writer = tokio::spawn({
         let shared = shared.clone();
         async move {
@@ -305,9 +311,9 @@ async fn ping_pongs(socket: TcpStream, callers: usize, length: usize, answer: us
         async move {
             let mut input = BytesMut::with_capacity(CHUNK);
             while reading.read_buf(&mut input).await.unwrap() > 0 {
-                let come = input.len() / answer;
-                input.advance(come * answer);
-                let ready: Vec<_> = shared.waiting.lock().drain(..come).collect();
+                let responses = input.len() / response;
+                input.advance(responses * response);
+                let ready: Vec<_> = shared.waiting.lock().drain(..responses).collect();
                 for waiter in ready {
                     // A caller keeps its receiver until the response arrives, so the send cannot fail.
                     waiter.send(()).unwrap();
@@ -315,7 +321,7 @@ async fn ping_pongs(socket: TcpStream, callers: usize, length: usize, answer: us
             }
         }
     });
-    let request = Arc::new(request(length, answer));
+    let request = Arc::new(request(length, response));
     let began = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..callers {

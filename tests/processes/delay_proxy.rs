@@ -13,36 +13,36 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 const DELAY: Duration = Duration::from_millis(50);
 /// The upper bound of the additional random delay, in microseconds.
-const JITTER: u64 = 30_000;
+const JITTER_MICROS: u64 = 30_000;
 
-pub struct Relay {
+pub struct DelayProxy {
     address: String,
-    ended: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     carried: Arc<AtomicU64>,
 }
 
-impl Relay {
+impl DelayProxy {
     /// Listens at `from` and forwards each connection to `to`.
     pub fn start(from: &str, to: &str, seed: u64) -> Self {
         let listener = TcpListener::bind(from).unwrap();
-        let (ended, carried) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let relay = Self { address: from.into(), ended: ended.clone(), carried: carried.clone() };
+        let (stopped, carried) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let proxy = Self { address: from.into(), stopped: stopped.clone(), carried: carried.clone() };
         let to = to.to_owned();
         std::thread::spawn(move || {
             let mut seed = seed;
             for stream in listener.incoming().map_while(Result::ok) {
-                if ended.load(Ordering::SeqCst) {
+                if stopped.load(Ordering::SeqCst) {
                     return;
                 }
                 // If the target is down, close the client's connection, so that the dial still fails.
                 let Ok(onward) = TcpStream::connect(&to) else { continue };
                 for (from, to) in [(&stream, &onward), (&onward, &stream)] {
                     seed += 1;
-                    pass(from.try_clone().unwrap(), to.try_clone().unwrap(), seed, carried.clone());
+                    forward(from.try_clone().unwrap(), to.try_clone().unwrap(), seed, carried.clone());
                 }
             }
         });
-        relay
+        proxy
     }
 
     /// Returns the bytes forwarded so far, in both directions.
@@ -51,18 +51,18 @@ impl Relay {
     }
 }
 
-impl Drop for Relay {
+impl Drop for DelayProxy {
     fn drop(&mut self) {
-        self.ended.store(true, Ordering::SeqCst);
+        self.stopped.store(true, Ordering::SeqCst);
         // Unblock the accepting thread, so that it sees the flag.
         let _woken = TcpStream::connect(&self.address);
     }
 }
 
 /// Forwards one direction of a connection. Each chunk is written when its delay has passed, in order.
-fn pass(mut from: TcpStream, mut to: TcpStream, seed: u64, carried: Arc<AtomicU64>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, seed: u64, carried: Arc<AtomicU64>) {
     // The bound applies backpressure, as a network's buffers would.
-    let (sender, pieces) = mpsc::sync_channel::<(Instant, Vec<u8>)>(256);
+    let (sender, chunks) = mpsc::sync_channel::<(Instant, Vec<u8>)>(256);
     std::thread::spawn(move || {
         let mut random = SplitMix64::seed_from_u64(seed);
         let mut buffer = vec![0; 16 * 1024];
@@ -70,7 +70,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, seed: u64, carried: Arc<AtomicU6
             if length == 0 {
                 break;
             }
-            let due = Instant::now() + DELAY + Duration::from_micros(random.next_u64() % JITTER);
+            let due = Instant::now() + DELAY + Duration::from_micros(random.next_u64() % JITTER_MICROS);
             if sender.send((due, buffer[..length].to_vec())).is_err() {
                 break;
             }
@@ -78,10 +78,10 @@ fn pass(mut from: TcpStream, mut to: TcpStream, seed: u64, carried: Arc<AtomicU6
         let _closed = from.shutdown(Shutdown::Read);
     });
     std::thread::spawn(move || {
-        for (due, piece) in pieces {
+        for (due, chunk) in chunks {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            carried.fetch_add(piece.len() as u64, Ordering::SeqCst);
-            if to.write_all(&piece).is_err() {
+            carried.fetch_add(chunk.len() as u64, Ordering::SeqCst);
+            if to.write_all(&chunk).is_err() {
                 break;
             }
         }

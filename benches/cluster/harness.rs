@@ -2,31 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use super::words::*;
+use super::protocol::*;
 use super::worker::Worker;
 
-pub(crate) struct Lab {
+pub(crate) struct Cluster {
     /// Each node's process and listening address.
     nodes: BTreeMap<&'static str, (Worker, String)>,
 }
 
-impl Lab {
+impl Cluster {
     /// Starts these nodes and waits until they are `Ready` in a common view.
-    pub(crate) fn of(names: &[&'static str]) -> Self {
-        let mut lab = Self { nodes: BTreeMap::new() };
+    pub(crate) fn launch(names: &[&'static str]) -> Self {
+        let mut cluster = Self { nodes: BTreeMap::new() };
         for name in names {
-            lab.start(name, Worker::spawn("node", name));
+            cluster.start(name, Worker::spawn("node", name));
         }
-        lab.ready();
-        lab
+        cluster.ready();
+        cluster
     }
 
     /// Starts a node in an idle process, with all running nodes as seeds. Returns the time at which the node
     /// began to start, which excludes spawning the process.
     pub(crate) fn start(&mut self, name: &'static str, mut worker: Worker) -> Nanos {
         let seeds = self.nodes.values().map(|(_, address)| address.clone()).collect();
-        match worker.ask(&Act::Start { name: name.into(), seeds }) {
-            Answer::Started { address, began } => {
+        match worker.ask(&Request::Start { name: name.into(), seeds }) {
+            Response::Started { address, began } => {
                 self.nodes.insert(name, (worker, address));
                 began
             }
@@ -53,14 +53,14 @@ impl Lab {
         self.nodes.remove(name).expect("no running node has this name").0
     }
 
-    pub(crate) fn ask(&mut self, name: &str, act: Act) -> Answer {
-        self.node(name).ask(&act)
+    pub(crate) fn ask(&mut self, name: &str, request: Request) -> Response {
+        self.node(name).ask(&request)
     }
 
     /// Sends the request to all these nodes before it reads any response, so that they run it concurrently.
-    pub(crate) fn ask_all(&mut self, names: &[&str], act: &Act) -> Vec<Answer> {
+    pub(crate) fn ask_all(&mut self, names: &[&str], request: &Request) -> Vec<Response> {
         for name in names {
-            self.node(name).send(act);
+            self.node(name).send(request);
         }
         names.iter().map(|name| self.node(name).recv()).collect()
     }
@@ -68,23 +68,23 @@ impl Lab {
     /// Waits until every node is `Ready` with the full view. Returns the time of the last confirmation.
     pub(crate) fn ready(&mut self) -> Nanos {
         let names = self.names();
-        let ready = self.ask_all(&names, &Act::Ready { nodes: names.len() });
-        let at = |answer| if let Answer::At(at) = answer { at } else { panic!("{answer:?}") };
+        let ready = self.ask_all(&names, &Request::Ready { nodes: names.len() });
+        let at = |response| if let Response::At(at) = response { at } else { panic!("{response:?}") };
         ready.into_iter().map(at).max().expect("the cluster has no nodes")
     }
 
-    pub(crate) fn join(&mut self, names: &[&str], groups: &Groups, members: usize, kind: Kind) {
-        let act = Act::Join { groups: groups.clone(), members, callers: 64, kind };
-        self.ask_all(names, &act);
+    pub(crate) fn join(&mut self, names: &[&str], groups: &Groups, members: usize, kind: MemberKind) {
+        let request = Request::Join { groups: groups.clone(), members, callers: 64, kind };
+        self.ask_all(names, &request);
     }
 
     /// Waits until each node has counted an equal share of `at_least` deliveries, or its wait times out.
     /// Returns each node's total and the time at which it was read.
     pub(crate) fn counted(&mut self, names: &[&str], at_least: u64) -> Vec<(u64, Nanos)> {
         let each = at_least / names.len() as u64;
-        let answers = self.ask_all(names, &Act::Counted { at_least: each });
-        let counted = |answer| match answer {
-            Answer::Took { count, nanos } => (count, nanos),
+        let answers = self.ask_all(names, &Request::Counted { at_least: each });
+        let counted = |response| match response {
+            Response::Took { count, nanos } => (count, nanos),
             other => panic!("{other:?}"),
         };
         answers.into_iter().map(counted).collect()
@@ -92,47 +92,49 @@ impl Lab {
 
     /// Returns the bytes that a node's transport has received and sent.
     pub(crate) fn bytes(&mut self, name: &str) -> (u64, u64) {
-        match self.ask(name, Act::Stats) {
-            Answer::Stats { bytes_in, bytes_out, .. } => (bytes_in, bytes_out),
+        match self.ask(name, Request::Stats) {
+            Response::Stats { bytes_in, bytes_out, .. } => (bytes_in, bytes_out),
             other => panic!("{other:?}"),
         }
     }
 
     /// Returns the CPU time used so far, summed over all nodes.
-    pub(crate) fn busy(&mut self) -> Nanos {
+    pub(crate) fn cpu_time(&mut self) -> Nanos {
         let names = self.names();
-        let busy = |answer| if let Answer::Stats { busy, .. } = answer { busy } else { panic!("{answer:?}") };
-        self.ask_all(&names, &Act::Stats).into_iter().map(busy).sum()
+        let busy = |response| {
+            if let Response::Stats { busy, .. } = response { busy } else { panic!("{response:?}") }
+        };
+        self.ask_all(&names, &Request::Stats).into_iter().map(busy).sum()
     }
 
-    pub(crate) fn noted(&mut self, name: &str, all: bool) -> Noted {
-        match self.ask(name, Act::Noted { all }) {
-            Answer::Noted(noted) => noted,
+    pub(crate) fn latencies(&mut self, name: &str, all: bool) -> Latencies {
+        match self.ask(name, Request::Noted { all }) {
+            Response::Noted(noted) => noted,
             other => panic!("{other:?}"),
         }
     }
 
-    pub(crate) fn probed(&mut self, name: &str) -> Probed {
-        match self.ask(name, Act::ProbeEnd) {
-            Answer::Probed(probed) => probed,
+    pub(crate) fn stop_probe(&mut self, name: &str) -> ProbeStats {
+        match self.ask(name, Request::ProbeEnd) {
+            Response::Probed(probed) => probed,
             other => panic!("{other:?}"),
         }
     }
 
     /// Stops a node's paced load. Returns the numbers of attempted and of failed broadcasts.
-    pub(crate) fn rest(&mut self, name: &str) -> (u64, u64) {
-        match self.ask(name, Act::Rest) {
-            Answer::Sent { sent, failed } => (sent, failed),
+    pub(crate) fn stop_load(&mut self, name: &str) -> (u64, u64) {
+        match self.ask(name, Request::Rest) {
+            Response::Sent { sent, failed } => (sent, failed),
             other => panic!("{other:?}"),
         }
     }
 }
 
 /// Selects a single group that `router` routes.
-pub(crate) fn one(prefix: &str, router: &str) -> Groups {
+pub(crate) fn group_routed_by(prefix: &str, router: &str) -> Groups {
     Groups { prefix: prefix.into(), count: 1, router: Some(router.into()) }
 }
 
-pub(crate) fn let_run(millis: u64) {
+pub(crate) fn sleep_millis(millis: u64) {
     std::thread::sleep(std::time::Duration::from_millis(millis));
 }

@@ -41,11 +41,11 @@ pub struct LinkSetup {
 pub struct Command {
     /// The request id, which the response repeats.
     pub re: u64,
-    pub act: Act,
+    pub act: Action,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Act {
+pub enum Action {
     Start(Setup),
     Join {
         group: String,
@@ -54,7 +54,7 @@ pub enum Act {
     Leave {
         member: u32,
     },
-    /// Starts an open-loop load: one broadcast per interval `every`, until [`Act::Rest`].
+    /// Starts an open-loop load: one broadcast per interval `every`, until [`Action::Rest`].
     Load {
         group: String,
         every: Micros,
@@ -77,15 +77,15 @@ pub enum Act {
 
 /// A line of a node's output: a response, or an unsolicited notification.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Word {
-    Answer { re: u64, result: Result<Answer, String> },
+pub enum Output {
+    Answer { re: u64, result: Result<Response, String> },
     State(State),
-    Event { at: Micros, what: Happened, node: String },
-    Cast(Cast),
+    Event { at: Micros, what: EventKind, node: String },
+    Cast(BroadcastRecord),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Response {
     Done,
     Started { address: String, incarnation: u64 },
     Joined { at: Micros },
@@ -105,7 +105,7 @@ pub struct State {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Happened {
+pub enum EventKind {
     Up,
     Down,
     Suspect,
@@ -116,7 +116,7 @@ pub enum Happened {
 
 /// A broadcast call that has returned, with a receipt or an error.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Cast {
+pub struct BroadcastRecord {
     pub incarnation: u64,
     pub group: String,
     pub number: u64,

@@ -15,7 +15,7 @@ pub(crate) fn now() -> Nanos {
 }
 
 /// Returns the CPU time that this process has used.
-pub(crate) fn busy() -> Nanos {
+pub(crate) fn cpu_time() -> Nanos {
     u64::try_from(cpu_time::ProcessTime::now().as_duration().as_nanos()).expect("the CPU time overflows u64")
 }
 
@@ -35,18 +35,18 @@ pub(crate) struct Groups {
 
 /// How a member handles a delivery.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Kind {
+pub(crate) enum MemberKind {
     /// Increments a counter on the delivering thread.
     Counts,
     /// Sends to an unbounded channel, whose reading task increments a counter.
     Reads,
-    /// Records the arrival time of a broadcast from [`Act::Pace`].
+    /// Records the arrival time of a broadcast from [`Request::Pace`].
     Notes,
 }
 
 /// The path of a frame through the processes of the relay baseline.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Shape {
+pub(crate) enum Topology {
     /// From the caller through a router to the third process. With `routers` = 1 the router is always process
     /// 1; otherwise the role rotates over all three.
     Broadcasts { routers: usize },
@@ -56,7 +56,7 @@ pub(crate) enum Shape {
 
 /// A request from the controller to a child.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Act {
+pub(crate) enum Request {
     Start {
         name: String,
         seeds: Vec<String>,
@@ -70,7 +70,7 @@ pub(crate) enum Act {
         groups: Groups,
         members: usize,
         callers: usize,
-        kind: Kind,
+        kind: MemberKind,
     },
     LeaveAll,
     /// Closed-loop load for `millis`: each of `callers` tasks awaits a receipt before its next broadcast.
@@ -80,7 +80,7 @@ pub(crate) enum Act {
         size: usize,
         millis: u64,
     },
-    /// Open-loop load until [`Act::Rest`]: broadcasts on a fixed schedule, without waiting for receipts.
+    /// Open-loop load until [`Request::Rest`]: broadcasts on a fixed schedule, without waiting for receipts.
     Pace {
         groups: Groups,
         /// Broadcasts per second.
@@ -89,14 +89,14 @@ pub(crate) enum Act {
         /// Spins before each scheduled time, which keeps the sleep's overshoot out of the latency.
         exactly: bool,
     },
-    /// Stops the load of [`Act::Pace`] and waits until no broadcast is open.
+    /// Stops the load of [`Request::Pace`] and waits until no broadcast is open.
     Rest,
-    /// Takes the arrivals that [`Kind::Notes`] members have recorded since the previous such request.
+    /// Takes the arrivals that [`MemberKind::Notes`] members have recorded since the previous such request.
     Noted {
         /// Includes every delivery in the response, besides the quantiles.
         all: bool,
     },
-    /// Times first joins and broadcasts in a loop, until [`Act::ProbeEnd`].
+    /// Times first joins and broadcasts in a loop, until [`Request::ProbeEnd`].
     Probe {
         prefix: String,
     },
@@ -122,7 +122,7 @@ pub(crate) enum Act {
     },
     /// For a relay process only: closed-loop load for `millis`, with frames of `frame` bytes.
     Pass {
-        shape: Shape,
+        shape: Topology,
         callers: usize,
         frame: usize,
         millis: u64,
@@ -130,29 +130,29 @@ pub(crate) enum Act {
     Stats,
     Drain,
     Shutdown,
-    /// Not sent: the socket baseline's process reports [`Answer::Listening`] unprompted.
+    /// Not sent: the socket baseline's process reports [`Response::Listening`] unprompted.
     Listen,
 }
 
 /// A child's response. `busy` is the CPU time of its process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Done,
     Failed(String),
     Started { address: String, began: Nanos },
     At(Nanos),
     Took { count: u64, nanos: Nanos },
     Sent { sent: u64, failed: u64 },
-    Noted(Noted),
-    Probed(Probed),
-    Replayed(Replayed),
+    Noted(Latencies),
+    Probed(ProbeStats),
+    Replayed(ReplayStats),
     Stats { bytes_in: u64, bytes_out: u64, busy: Nanos },
     Listening { echo: String, fan: String },
 }
 
 /// Delivery latencies, measured from each broadcast's scheduled time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Noted {
+pub(crate) struct Latencies {
     pub(crate) count: u64,
     pub p50: Nanos,
     pub p99: Nanos,
@@ -162,9 +162,9 @@ pub(crate) struct Noted {
     pub(crate) all: Vec<(u64, Nanos, Nanos)>,
 }
 
-/// The results of [`Act::Probe`]. `casts` counts broadcasts.
+/// The results of [`Request::Probe`]. `casts` counts broadcasts.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Probed {
+pub(crate) struct ProbeStats {
     pub(crate) joins: u64,
     pub(crate) casts: u64,
     pub(crate) failed: u64,
@@ -172,9 +172,9 @@ pub(crate) struct Probed {
     pub(crate) slowest_cast: Nanos,
 }
 
-/// The results of [`Act::Replay`]. `says` counts chat messages, and `bytes` their payloads.
+/// The results of [`Request::Replay`]. `says` counts chat messages, and `bytes` their payloads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Replayed {
+pub(crate) struct ReplayStats {
     pub(crate) events: u64,
     pub(crate) joins: u64,
     pub(crate) says: u64,
