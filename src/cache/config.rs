@@ -608,7 +608,6 @@ impl CacheConfig {
 ///
 /// The list is compared by position, so its length and order are part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct CacheTerms(Vec<(String, String)>);
 
 #[cfg(test)]

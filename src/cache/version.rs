@@ -93,7 +93,6 @@ pub const MAX_LINEAGE: usize = 64;
 /// Comparing two lineages yields the point at which the replicas diverged, like the leader epoch cache in
 /// Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct Lineage(Vec<(Epoch, Option<Version>)>);
 
 impl Lineage {
