@@ -46,31 +46,20 @@ mod tests {
 
     use super::*;
 
-    /// Measures a yield on a worker that then blocks for `blocks`, while another worker is free.
-    async fn beside_a_blocker(blocks: Duration) -> Duration {
+    // Catches: a plain `yield_now` without the timer.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_task_that_blocks_does_not_keep_the_turn() {
+        const WATCHDOG: Duration = Duration::from_secs(60);
         let yielding = async move {
             let mut yielder = BoundedYield::new();
             yielder.yield_now().await;
-            // A task spawned from here runs next on this worker.
-            let (blocking, blocked) = tokio::sync::oneshot::channel();
-            tokio::spawn(async move {
-                let _ = blocking.send(());
-                std::thread::sleep(blocks);
-            });
-            let since = std::time::Instant::now();
+            // A task spawned from here runs next on this worker, and blocks it until the yield has returned.
+            let (returned, wait) = std::sync::mpsc::channel();
+            let blocker = tokio::spawn(async move { wait.recv_timeout(WATCHDOG) });
             yielder.yield_now().await;
-            let took = since.elapsed();
-            blocked.await.expect("the blocking task must have started");
-            took
+            let _ = returned.send(());
+            blocker.await.unwrap()
         };
-        tokio::spawn(yielding).await.expect("the task must not panic")
-    }
-
-    // Guards against a plain `yield_now` without the timer.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_task_that_blocks_does_not_keep_the_turn() {
-        let blocks = Duration::from_secs(2);
-        let took = beside_a_blocker(blocks).await;
-        assert!(took < blocks, "{took:?}");
+        assert_eq!(tokio::spawn(yielding).await.unwrap(), Ok(()), "the yield waited for the blocked worker");
     }
 }
