@@ -15,7 +15,8 @@ check() {
     shift
     printf '\n== %s: %s\n' "$name" "$*"
     # No pipe: it would wait for any process that the command leaves running.
-    "$@" >"$logs/last" 2>&1 &
+    : >"$logs/last"
+    "$@" >>"$logs/last" 2>&1 &
     local pid=$!
     tail -n +1 -s 0.1 --pid "$pid" -f "$logs/last" 2>/dev/null
     if wait "$pid"; then
