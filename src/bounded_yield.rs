@@ -48,7 +48,7 @@ mod tests {
 
     // Catches: a plain `yield_now` without the timer.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_task_that_blocks_does_not_keep_the_turn() {
+    async fn a_blocking_task_does_not_hold_up_the_yield() {
         const WATCHDOG: Duration = Duration::from_secs(60);
         let yielding = async move {
             let mut yielder = BoundedYield::new();

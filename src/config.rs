@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_gives_durations_as_people_write_them() {
+    fn a_file_accepts_human_readable_durations() {
         let text = r#"{"vacancy_cooldown": "1m 30s", "flush_interval": "250ms", "vnodes": 64}"#;
         let config: Config = serde_json::from_str(text).expect("a config");
         let expected = Config::default()

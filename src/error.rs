@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_name_what_was_given_and_what_is_allowed() {
+    fn messages_name_the_given_and_the_allowed_value() {
         let start = StartError::ScopeLength { given: 300, max: 255 };
         assert_eq!(
             start.to_string(),
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_error_keeps_its_words() {
+    fn a_name_error_keeps_its_message() {
         let name = NameError::GroupLength { given: 0, max: 1024 };
         for text in [
             JoinError::from(name.clone()).to_string(),
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_pass_by_itself_is_retryable() {
+    fn only_transient_errors_are_retryable() {
         assert!(!JoinError::Draining.is_retryable());
         assert!(!JoinError::Stopped.is_retryable());
         assert!(BroadcastError::NoSuchNode { node: node() }.is_retryable());
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_says_whom_it_waits_for() {
+    fn a_drain_error_names_the_pending_nodes() {
         let other = NodeId::new("b").expect("a name");
         let timeout = DrainTimeout::new(vec![node(), other.clone(), node()]);
         assert_eq!(timeout.waiting_for, [other, node()]);

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_told_by_its_text() {
+    fn a_panic_is_reported_with_its_message() {
         let message_of = |act: fn() -> u8| catch(act).map_err(|Panicked(text)| text);
         assert_eq!(message_of(|| 7), Ok(7));
         assert_eq!(message_of(|| panic!("static")), Err("static".into()));
@@ -87,7 +87,7 @@ mod tests {
 
     // Guards against leaving the creation or the drop of the future unprotected.
     #[tokio::test]
-    async fn a_future_may_panic_wherever_it_likes() {
+    async fn a_panic_anywhere_in_a_future_is_caught() {
         type Boxed = Pin<Box<dyn Future<Output = u8>>>;
         assert_eq!(catch_future(|| -> Boxed { panic!("made") }).await, Err(Panicked("made".into())));
         let late = async {

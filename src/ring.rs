@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn of_equal_tokens_the_lowest_nodes_stays_whatever_the_order() {
+    fn the_lowest_node_wins_a_token_collision_in_any_order() {
         let all = nodes(&["a", "b", "c", "d"]);
         let mut lowest = BTreeMap::new();
         for node in all.iter().rev() {
@@ -458,7 +458,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_lookup_in_stretches_is_the_librarys_in_one_ring(
+        fn a_segmented_lookup_matches_a_single_ring(
             count in 0usize..40, vnodes in 1u32..40, squeeze in 0u32..64,
             up in proptest::prelude::any::<bool>(),
             hashes in proptest::collection::vec(proptest::prelude::any::<u64>(), 50),
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hasher_hands_our_hashes_through() {
+    fn the_hasher_passes_precomputed_hashes_through() {
         for hash in [0, 1, u64::MAX] {
             assert_eq!(PrecomputedState.hash_one(HashedKey(hash)), hash);
             assert_eq!(PrecomputedState.hash_one(Token { at: hash, node: 3, position: 9 }), hash);

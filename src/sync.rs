@@ -272,7 +272,7 @@ mod tests {
     // Guards against a `with_fairly` that behaves like `with` and retakes the lock before the waiter wakes
     // up.
     #[test]
-    fn who_waits_comes_before_the_next_step_of_many() {
+    fn a_waiting_thread_gets_the_lock_before_the_next_fair_acquisition() {
         let served = Lock::new(false);
         std::thread::scope(|scope| {
             served.with_fairly(|_| {

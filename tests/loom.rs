@@ -122,7 +122,7 @@ fn count_interleavings(preemptions: Option<usize>, check: impl Fn() + Sync + Sen
 /// While a group's only source goes down, the router either targets that source or floods. It never returns
 /// an empty target list.
 #[test]
-fn a_decision_is_whole_while_a_source_goes_down() {
+fn a_routing_decision_is_complete_while_a_source_goes_down() {
     decide_while_a_source_goes_down(Rules::all());
 }
 
@@ -130,7 +130,7 @@ fn a_decision_is_whole_while_a_source_goes_down() {
 /// an empty target list.
 #[test]
 #[should_panic(expected = "a decision without the only source")]
-fn the_second_look_of_a_decision_is_needed() {
+fn a_routing_decision_must_recheck_the_view() {
     decide_while_a_source_goes_down(Rules::broken(Mutation::NoSecondLook));
 }
 
@@ -167,7 +167,7 @@ fn decide_while_a_source_goes_down(rules: Rules) {
 
 /// A join that races with a view commit reaches the new router, by a claim or by the transfer.
 #[test]
-fn a_join_that_meets_a_commit_is_told_to_the_router() {
+fn a_join_that_races_with_a_commit_reaches_the_router() {
     let seen = explore(|| {
         let node = Arc::new(node());
         node.handle_discovery_settled(NOW);
@@ -221,7 +221,7 @@ fn claim(node: &Node<u8>, by: &Peer, group: &Group, version: u64) {
 
 // Catches: a sweep that drops the rows of a connection that is newer than its snapshot.
 #[test]
-fn a_claim_of_a_peer_that_has_just_come_outlives_a_sweep() {
+fn a_claim_of_a_new_peer_survives_a_sweep() {
     let seen = explore_bounded(2, || {
         let node = Arc::new(ready(Rules::all()));
         let later = sweep_is_due(&node);
@@ -283,7 +283,7 @@ fn a_row_that_came_before_the_commit_outlives_a_sweep() {
 
 // Catches: a gather for one commit that is used for the next commit.
 #[test]
-fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
+fn a_gather_that_races_with_the_next_commit_omits_no_group() {
     let seen = explore_bounded(2, || {
         let node = Arc::new(node());
         node.handle_discovery_settled(NOW);
@@ -319,7 +319,7 @@ fn a_gather_that_meets_the_next_commit_leaves_nothing_out() {
 
 // Catches: events that are queued after the shard's lock is released.
 #[test]
-fn the_last_event_of_a_group_says_what_it_is() {
+fn the_last_event_of_a_group_matches_its_final_state() {
     let seen = explore(|| {
         let node = Arc::new(node());
         node.handle_discovery_settled(NOW);

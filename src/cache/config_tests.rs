@@ -130,7 +130,7 @@ fn strong_needs_its_feature() {
 }
 
 #[test]
-fn a_file_gives_what_it_names_and_defaults_for_the_rest() {
+fn omitted_options_in_a_file_get_their_defaults() {
     let config: CacheConfig =
         serde_json::from_str(r#"{"name": "s", "table": "bag", "tombstone_ttl": "1h", "arity": 3}"#).unwrap();
     let wanted =
@@ -170,7 +170,7 @@ fn a_record_is_checked_before_it_is_kept() {
 }
 
 #[test]
-fn a_key_alone_finds_its_partition_only_where_it_decides_it() {
+fn partition_of_key_requires_the_key_to_be_the_partition_field() {
     let one = CacheConfig::default();
     assert_eq!(one.partition_of_key(&"k".into()), Ok(one.partition_of(&"k".into())));
     let two = CacheConfig::default().partition_field(1);
@@ -181,7 +181,7 @@ fn a_key_alone_finds_its_partition_only_where_it_decides_it() {
 }
 
 #[test]
-fn peers_that_differ_are_told_both_values() {
+fn a_config_mismatch_reports_both_values() {
     let peer = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
     let ours = CacheConfig::default();
     let same = ours.clone().tombstone_ttl(Duration::from_secs(9)).write_mode(WriteMode::Async);

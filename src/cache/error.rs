@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_name_what_happened() {
+    fn error_messages_name_the_cause() {
         for (error, text) in [
             (
                 CacheError::NotEnoughAcks { got: 1, need: 2 },
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_changed_is_never_called_unchanged() {
+    fn a_possibly_applied_write_is_never_reported_as_unapplied() {
         let unreachable =
             |applied| CacheError::Unreachable { partition: partition(1), node: node(), applied };
         assert_eq!(unreachable(Applied::Unknown).applied(), Applied::Unknown);
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_pass_by_itself_is_retryable() {
+    fn only_transient_errors_are_retryable() {
         assert!(CacheError::Busy.is_retryable());
         assert!(CacheError::Timeout { applied: Applied::Unknown }.is_retryable());
         assert!(!CacheError::Stopped.is_retryable());
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_goes_over_the_wire() {
+    fn errors_round_trip() {
         for error in [
             CacheError::Pattern(PatternError::Arity { given: 2, held: vec![3] }),
             CacheError::StaleEpoch { partition: partition(3), given: epoch(1), current: epoch(2) },

@@ -23,7 +23,7 @@ fn store_of(config: &CacheConfig, records: &[Record]) -> Store {
 }
 
 #[test]
-fn a_batch_is_one_entry_for_each_record_and_what_finds_nothing_is_one_too() {
+fn a_write_plans_one_entry_per_record_and_one_for_a_no_op() {
     let config = CacheConfig::new("c");
     let store = store_of(&config, &[record!["a", 1], record!["b", 1], record!["c", 2]]);
     let plan = |op: WriteOp| op.plan(&store).unwrap().to_vec();
@@ -42,7 +42,7 @@ fn a_batch_is_one_entry_for_each_record_and_what_finds_nothing_is_one_too() {
 
 // Catches: a single log entry of unbounded size, which no frame could carry.
 #[test]
-fn a_delete_of_many_keys_is_cut() {
+fn a_delete_of_many_keys_is_split() {
     let store = store_of(&CacheConfig::new("c"), &[]);
     let keys: Vec<Term> = (0..40).map(|n| Term::from(format!("{n:0>20000}"))).collect();
     let plan = WriteOp::DeleteKeys(keys.clone()).plan(&store).unwrap();
@@ -60,7 +60,7 @@ fn a_delete_of_many_keys_is_cut() {
 }
 
 #[test]
-fn what_belongs_elsewhere_or_is_not_allowed_is_refused() {
+fn misrouted_and_invalid_operations_are_refused() {
     let config = CacheConfig::new("c").partition_field(1).arity(Some(2)).max_batch_records(2);
     let home = config.partition_of(&"p".into());
     let check = |op: Operation| op.check(&config, home);
@@ -87,7 +87,7 @@ fn what_belongs_elsewhere_or_is_not_allowed_is_refused() {
 }
 
 #[test]
-fn a_second_put_shows_only_where_copies_are_kept() {
+fn a_put_is_idempotent_except_in_a_duplicate_bag() {
     let put = Operation::Write(WriteOp::Put(vec![record!["k", 1]]));
     for (table, harmless) in
         [(Table::Set, true), (Table::OrderedSet, true), (Table::Bag, true), (Table::DuplicateBag, false)]

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_goes_where_its_field_goes() {
+    fn a_record_is_partitioned_by_its_partition_field() {
         let record = record!["k", "p"];
         assert_eq!(PartitionId::of_record(&record, 1, 64), Ok(PartitionId::of(&"p".into(), 64)));
         let short = PartitionId::of_record(&record, 2, 64).unwrap_err();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_on_the_ring_differ() {
+    fn partitions_have_distinct_ring_keys() {
         assert_eq!(PartitionId::new(258).ring_key("c"), [b'c', 0, 2, 1, 0, 0]);
     }
 }

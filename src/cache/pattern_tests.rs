@@ -28,7 +28,7 @@ fn bindings_come_in_the_numeric_order_of_variables() {
 
 // Catches: a repeated variable that takes its last value, or that produces two bindings.
 #[test]
-fn a_repeated_variable_fits_equal_values_only_and_is_bound_once() {
+fn a_repeated_variable_matches_equal_values_only_and_is_bound_once() {
     let pattern = compiled(pattern![var(1), ("x", var(1)), [var(1), var(0)]]);
     assert_eq!(pattern.bindings(&record![1, ("x", 1), [1, 2]]), ints(&[2, 1]));
     assert_eq!(pattern.bindings(&record![1, ("x", 1), [2, 2]]), None);
@@ -37,7 +37,7 @@ fn a_repeated_variable_fits_equal_values_only_and_is_bound_once() {
 }
 
 #[test]
-fn variables_and_wildcards_stand_inside_tuples_lists_and_maps() {
+fn variables_and_wildcards_nest_in_tuples_lists_and_maps() {
     let map_term = |x: i64| Term::from(BTreeMap::from([("x", x), ("y", 2)]));
     let pattern = compiled(pattern!["k", (var(3), [Pattern::Any, map([("x", var(1))])])]);
     let record = |x| record!["k", (7, [Term::Nil, map_term(x)])];
@@ -54,7 +54,7 @@ fn variables_and_wildcards_stand_inside_tuples_lists_and_maps() {
 }
 
 #[test]
-fn records_of_another_arity_do_not_fit() {
+fn records_of_another_arity_do_not_match() {
     let pattern = compiled(pattern![_, _]);
     assert!(pattern.fits(&record![1, 2]));
     assert!(!pattern.fits(&record![1]) && !pattern.fits(&record![1, 2, 3]));
@@ -65,7 +65,7 @@ fn records_of_another_arity_do_not_fit() {
 }
 
 #[test]
-fn size_and_depth_are_bounded_when_made_and_when_read() {
+fn size_and_depth_are_bounded_when_built_and_when_decoded() {
     let refused = |fields: Vec<Pattern>| {
         let mut bytes = Vec::new();
         write_all(TUPLE, &fields, &mut bytes);
@@ -112,7 +112,7 @@ fn malformed_bytes_are_refused() {
 }
 
 #[test]
-fn a_field_without_choice_is_known() {
+fn a_fully_literal_field_has_a_known_value() {
     let pattern = compiled(pattern![("a", [1]), var(1), ("a", var(2)), _]);
     assert_eq!(pattern.exact(0), Some(Term::from(("a", [1]))));
     assert_eq!([1, 2, 3, 4].map(|field| pattern.exact(field)), [None, None, None, None]);
@@ -174,7 +174,7 @@ fn substitute(pattern: &Pattern, values: &BTreeMap<u16, Term>) -> Pattern {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(fields in proptest::collection::vec(any_pattern(), 0..4)) {
+    fn encoding_round_trips(fields in proptest::collection::vec(any_pattern(), 0..4)) {
         let pattern = compiled(fields);
         prop_assert_eq!(&RecordPattern::decode(&pattern.encode()).unwrap(), &pattern);
         let bytes = postcard::to_stdvec(&pattern).unwrap();
@@ -182,7 +182,7 @@ proptest! {
     }
 
     #[test]
-    fn a_blurred_record_fits_and_its_bindings_fill_the_pattern(
+    fn a_generalized_record_matches_and_its_bindings_fill_the_pattern(
         fields in proptest::collection::vec(any_term(), 1..4),
         choices in proptest::collection::vec(0..5u8, 0..12),
     ) {
@@ -200,7 +200,7 @@ proptest! {
 
 // Catches: a recursive drop, which overflows the stack and aborts the process.
 #[test]
-fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
+fn very_deep_nesting_is_refused_and_dropped_without_stack_overflow() {
     let deep = (0..1 << 20).fold(Pattern::Any, |pattern, level| match level % 3 {
         0 => Pattern::List(vec![pattern]),
         1 => Pattern::Tuple(vec![1.into(), pattern]),

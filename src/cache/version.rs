@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn epochs_come_before_numbers() {
+    fn versions_order_by_epoch_then_sequence_number() {
         assert!(version(1, "b", 9) < version(2, "a", 1));
         assert!(version(1, "a", 9) < version(1, "b", 1));
         assert_eq!(version(2, "a", 3).to_string(), "2@a#1:3");
@@ -201,7 +201,7 @@ mod tests {
 
     // Catches: taking the common write from the higher of the two ends, or from the first epoch.
     #[test]
-    fn copies_find_where_they_parted() {
+    fn lineages_find_their_divergence_point() {
         let root = (epoch(1, "a"), None);
         let left = lineage(&[root.clone(), (epoch(2, "a"), Some(version(1, "a", 5)))]);
         let right = lineage(&[root.clone(), (epoch(2, "b"), Some(version(1, "a", 3)))]);

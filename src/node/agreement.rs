@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_statement_changes_nothing() {
+    fn an_older_announcement_is_ignored() {
         let mut agreement = Agreement::Unknown;
         agreement.update(Agreement::InTransition { since: 5 });
         agreement.update(Agreement::With { hash: ViewHash::from_raw(9), version: 5 });
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_that_completes_at_the_end_of_a_chunk_still_says_so() {
+    fn a_transfer_that_ends_on_a_chunk_boundary_still_signals_completion() {
         let mut transfer = Transfer::new(1, DataKind::Delta, false, Time::ZERO);
         transfer.groups = groups(10);
         assert!(transfer.next_chunk(10, 1 << 20, Time::ZERO).is_some_and(|c| !c.last));
@@ -358,7 +358,7 @@ mod tests {
     // Guards against recomputing the `last` flag on retransmission. The router would ignore the duplicate and
     // wait forever for a final chunk.
     #[test]
-    fn a_chunk_that_was_not_the_last_one_is_not_the_last_one_when_it_is_sent_again() {
+    fn a_retransmitted_chunk_does_not_become_the_last_chunk() {
         let mut transfer = Transfer::new(1, DataKind::Snapshot, false, Time::ZERO);
         transfer.groups = groups(10);
         assert!(transfer.next_chunk(10, 1 << 20, Time::ZERO).is_some_and(|c| c.index == 0 && !c.last));
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_the_window_is_on_its_way() {
+    fn chunks_in_flight_are_bounded_by_the_window() {
         let mut transfer = Transfer::new(1, DataKind::Snapshot, false, Time::ZERO);
         transfer.groups = groups(100);
         transfer.complete = true;

@@ -72,13 +72,13 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_groups_does_not_count() {
+    fn a_digest_is_independent_of_group_order() {
         assert_eq!(digest(&["a", "b", "c"]), digest(&["c", "a", "b"]));
         assert_eq!(Digest::from_buckets(&digest(&["a", "b"]).to_buckets()), digest(&["b", "a"]));
     }
 
     #[test]
-    fn only_a_difference_that_stays_is_settled() {
+    fn only_stable_differences_are_reported() {
         let (one, two) = (digest(&["a"]), digest(&["a", "b"]));
         let (index, _) = bucket_of(&Group::from("b"));
         assert_eq!(Digest::stable_differences([&two, &two], [&one, &one]), [index]);

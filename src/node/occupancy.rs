@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn burying_spares_newer_rows_and_other_connections() {
+    fn tombstoning_spares_newer_rows_and_other_connections() {
         let mut shard = shard();
         for (name, slot, version) in [("a", 1, 1), ("b", 1, 5), ("c", 2, 1)] {
             shard.apply(&Group::from(name), slot, version, true, Time::ZERO);

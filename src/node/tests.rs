@@ -229,7 +229,7 @@ impl Cluster {
 }
 
 #[test]
-fn three_nodes_become_ready_and_know_who_holds_what() {
+fn three_nodes_become_ready_and_learn_the_holders() {
     let mut cluster = Cluster::of(&["a", "b", "c"]);
     cluster.run();
     assert!(cluster.all_ready(), "{:?}", cluster.status());
@@ -308,7 +308,7 @@ fn a_drained_node_routes_nothing_and_stays_a_member() {
 }
 
 #[test]
-fn a_left_group_is_gone_everywhere_after_its_times() {
+fn a_vacated_group_is_removed_everywhere_after_its_timeouts() {
     let mut cluster = Cluster::of(&["a", "b"]);
     cluster.run();
     let a = peer("a", 1);

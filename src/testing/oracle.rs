@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_connected_or_joins_later_need_not_get_it() {
+    fn disconnected_and_late_members_need_not_receive_a_broadcast() {
         let mut oracle = with_member();
         oracle.began(cast(1, None), |_| None);
         oracle.joined(0, Joined { at: B, number: 2 });
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_copy_a_wrong_group_and_an_excepted_member_are_found() {
+    fn duplicate_wrong_group_and_excluded_member_deliveries_are_detected() {
         let mut oracle = with_member();
         oracle.began(cast(1, None), |_| Some(1));
         oracle.began(cast(2, Some(M)), |_| Some(1));
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_goes_to_a_place_once_in_calm() {
+    fn a_payload_is_sent_once_per_link_in_a_calm_cluster() {
         let mut oracle = with_member();
         oracle.set_calm(true);
         oracle.began(cast(1, None), |_| Some(1));
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn order_is_judged_in_calm_only() {
+    fn order_is_checked_only_in_a_calm_cluster() {
         let mut oracle = with_member();
         oracle.set_calm(true);
         (1..5).for_each(|seq| {
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn what_began_before_the_join_may_come_late_where_groups_become_hot() {
+    fn with_hot_groups_a_broadcast_from_before_the_join_may_arrive_late() {
         let late = |hot: bool| {
             let mut oracle = Oracle::of_hot_groups(hot);
             oracle.set_calm(true);

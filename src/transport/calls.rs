@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_ends_its_call_once_and_only_from_whom_it_was_asked() {
+    fn a_response_completes_its_call_once_and_only_from_the_callee() {
         let (b, restarted, c) = (peer("b", 1), peer("b", 2), peer("c", 1));
         let mut calls = Calls::new();
         let call = begin(&mut calls, &b, "x", Duration::ZERO);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_peer_ends_the_calls_to_that_life_only() {
+    fn a_peer_down_fails_only_the_calls_to_that_incarnation() {
         let (old, new) = (peer("b", 1), peer("b", 2));
         let mut calls = Calls::new();
         for waiter in ["x", "y"] {

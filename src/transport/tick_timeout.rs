@@ -54,7 +54,7 @@ mod tests {
     const SEC: Duration = Duration::from_secs(1);
 
     #[test]
-    fn it_is_over_after_its_time() {
+    fn it_expires_after_its_duration() {
         let mut timeout = TickTimeout::new(SEC * 3, SEC * 10);
         let mut ticks = 0;
         let mut now = SEC * 3;
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_end_while_nobody_looks() {
+    fn it_does_not_expire_while_it_is_not_polled() {
         let mut timeout = TickTimeout::new(SEC, SEC);
         assert!(!timeout.poll(SEC * 100));
         assert!(!timeout.poll(SEC * 100), "two polls at the same time consume one tick");

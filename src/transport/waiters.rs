@@ -128,7 +128,7 @@ mod tests {
     /// A wake-up comes between a sender's lookup and its registration, and other senders use up the capacity.
     /// The next wake-up must still reach that sender.
     #[tokio::test]
-    async fn a_bell_that_rang_before_anyone_listened_rings_again() {
+    async fn a_notifier_that_fired_before_registration_fires_again() {
         let waiters = SendWaiters::default();
         let notifier = waiters.notifier(&peer());
         waiters.wake(&peer());
@@ -144,7 +144,7 @@ mod tests {
 
     /// The peer goes down and comes up again before the waiting sender runs.
     #[tokio::test]
-    async fn who_waits_for_room_does_not_get_into_the_next_session() {
+    async fn a_waiting_sender_does_not_send_into_the_next_session() {
         let waiters = SendWaiters::default();
         let full = std::sync::atomic::AtomicBool::new(true);
         let try_send = |_: &Peer, frame: Frame| match full.load(Ordering::SeqCst) {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_bell_stays_of_a_peer_that_is_down() {
+    async fn no_notifier_remains_for_a_peer_that_is_down() {
         let waiters = SendWaiters::default();
         let tries = AtomicUsize::new(0);
         let try_send = |to: &Peer, frame: Frame| match tries.fetch_add(1, Ordering::SeqCst) {

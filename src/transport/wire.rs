@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_comes_back() {
+    fn every_kind_round_trips() {
         let mut decoded = frames().into_iter().map(|f| decode(&f).expect("a sample must decode"));
         for message in control_messages() {
             assert_eq!(decoded.next(), Some(Incoming::Control(message)));
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn hazard_22_a_run_is_as_long_as_its_payloads() {
+    fn hazard_22_a_batch_length_must_match_its_payloads() {
         let batch = Frame::new(Lane::Data, encode_data(&data_messages()[2]).unwrap(), "body");
         assert!(decode(&batch).is_ok());
         for body in ["", "bod", "longer"] {

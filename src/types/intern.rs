@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_meet_at_one_place_do_not_mix() {
+    fn names_that_collide_in_one_slot_stay_distinct() {
         let names: Vec<String> = (0..SLOTS * 4).map(|number| format!("node-{number}")).collect();
         for name in names.iter().chain(names.iter().rev()) {
             assert_eq!(intern_node_id(name).unwrap().as_str(), name);

@@ -57,7 +57,7 @@ async fn every_option_out_of_range_is_named_and_nothing_is_started() {
 // Catches: a `max_frame` that is not checked against the options. An oversized broadcast would be confirmed
 // and lost, and an oversized snapshot would keep the cluster flooding.
 #[tokio::test(start_paused = true)]
-async fn a_transport_that_cannot_carry_what_the_options_allow_is_refused_with_both_values() {
+async fn a_transport_with_too_small_a_frame_limit_is_refused_with_both_values() {
     let link = LinkConfig { max_frame: 100_000, ..LinkConfig::default() };
     let network = Network::builder().link(link).build();
     let builder = |payload| {
@@ -208,7 +208,7 @@ async fn a_member_of_another_node_cannot_join_here() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_number_of_ones_own_making_does_not_meet_another_member() {
+async fn a_generated_member_id_does_not_collide_with_a_custom_one() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
     let next = a.new_member().number + 1;
@@ -255,7 +255,7 @@ async fn joins_while_draining_are_refused_and_members_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_join_whose_router_does_not_answer_ends_in_time() {
+async fn a_join_times_out_if_its_router_does_not_answer() {
     let network = Network::new();
     let (transport, gates) = GatedTransport::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
@@ -277,7 +277,7 @@ async fn a_join_whose_router_does_not_answer_ends_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_join_on_a_node_that_does_not_settle_in_time_says_so() {
+async fn a_join_times_out_if_the_node_does_not_settle() {
     let network = Network::new();
     let (transport, _) = GatedTransport::new(&network, "a");
     let ms = Duration::from_millis;
@@ -303,7 +303,7 @@ impl<F: Fn(&Muster, &Message) -> Delivered + Send + Sync + 'static> Subscriber f
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscriber_that_panics_is_ended_and_nobody_else_notices() {
+async fn a_panicking_subscriber_is_removed_without_affecting_others() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let mut events = b.events();
@@ -367,7 +367,7 @@ impl Drop for BadDrop {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscriber_whose_drop_panics_and_calls_the_library_hurts_nobody() {
+async fn a_subscriber_whose_drop_panics_and_calls_the_library_is_harmless() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let mut farewells = b.subscribe_with("last words", MailboxOptions::default()).await.unwrap();
@@ -622,7 +622,7 @@ async fn bare_transport(network: &Network, to: &Muster) -> (impl Transport, Arc<
 }
 
 #[tokio::test(start_paused = true)]
-async fn hazard_11_a_node_whose_name_lives_elsewhere_stops_taking_part() {
+async fn hazard_11_a_node_whose_name_is_in_use_elsewhere_stops_participating() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
     let mut events = a.events();
@@ -646,7 +646,7 @@ async fn hazard_11_a_node_whose_name_lives_elsewhere_stops_taking_part() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
+async fn hazard_22_malformed_frames_are_counted_and_ignored() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
     let (bare, _receiver) = bare_transport(&network, &a).await;
@@ -671,7 +671,7 @@ async fn hazard_22_frames_of_nonsense_are_counted_and_ignored() {
 /// If the panic ended a task of the scope, deferred frames would be sent late or never, without an error.
 // Catches: a transport call without a panic guard.
 #[tokio::test(start_paused = true)]
-async fn a_transport_that_panics_costs_time_and_nothing_else() {
+async fn a_transport_panic_only_delays_frames() {
     let network = Network::new();
     let before = alive_tasks();
     let panicking =
@@ -709,7 +709,7 @@ impl std::task::Wake for BadWaker {
 
 // Catches: a timer task that ends at its first panic.
 #[tokio::test(start_paused = true)]
-async fn a_waker_that_panics_does_not_stop_the_clock() {
+async fn a_panicking_waker_does_not_stop_timers() {
     let network = Network::new();
     let [a, _b] = cluster(&network, ["a", "b"]).await;
     network.freeze("b");

@@ -65,7 +65,7 @@ async fn it_works_on_a_multi_thread_runtime() {
 // ---- counting members
 
 #[tokio::test(start_paused = true)]
-async fn members_are_counted_on_all_nodes_whoever_asks_and_whoever_routes() {
+async fn members_are_counted_on_all_nodes_for_any_caller_and_router() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     for router in ["a", "b", "c"] {
@@ -103,7 +103,7 @@ async fn members_are_counted_while_the_cluster_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bc_25_nodes_that_are_gone_cost_their_part_of_the_answer_and_no_more() {
+async fn bc_25_lost_nodes_are_only_omitted_from_the_result() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
     let group = group_routed_by(&nodes[0], "a", "g");
@@ -130,7 +130,7 @@ async fn bc_25_nodes_that_are_gone_cost_their_part_of_the_answer_and_no_more() {
 // ---- broadcasts and their options
 
 #[tokio::test(start_paused = true)]
-async fn the_options_of_a_broadcast_do_what_they_say() {
+async fn broadcast_options_take_effect() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let mut here = a.subscribe("room").await.unwrap();
@@ -274,7 +274,7 @@ async fn joins_of_one_member_at_the_same_time_are_one_membership() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_member_in_many_groups_is_left_out_by_one_id() {
+async fn one_member_in_many_groups_is_excluded_by_one_id() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let counter = Counter::default();
@@ -468,7 +468,7 @@ async fn hazard_25_many_joins_in_the_first_moments_are_all_known() {
 // ---- mailboxes
 
 #[tokio::test(start_paused = true)]
-async fn bc_10_a_slow_consumer_holds_up_nobody() {
+async fn bc_10_a_slow_consumer_does_not_block_others() {
     const COUNT: usize = scaled(10_000);
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
@@ -502,7 +502,7 @@ async fn bc_10_a_slow_consumer_holds_up_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bc_11_lag_is_a_notice_and_not_an_end() {
+async fn bc_11_lag_is_reported_and_does_not_end_the_subscription() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     for overflow in [Overflow::DropNewest, Overflow::DropOldest] {
@@ -821,7 +821,7 @@ async fn tr_03_no_guard_is_held_across_an_await() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hazard_24_nobody_to_send_to() {
+async fn hazard_24_a_broadcast_without_recipients_succeeds() {
     let network = Network::new();
     // Before the node settles, a broadcast floods to the node alone.
     let (transport, _) = GatedTransport::new(&network, "a");
@@ -870,7 +870,7 @@ async fn hazard_29_a_group_is_its_bytes_however_they_are_given() {
 // ---- introspection
 
 #[tokio::test(start_paused = true)]
-async fn events_and_changes_tell_what_happens() {
+async fn events_and_changes_are_reported() {
     let network = Network::new();
     let [a] = cluster(&network, ["a"]).await;
     let mut events = a.events();
@@ -899,7 +899,7 @@ async fn events_and_changes_tell_what_happens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_summary_and_the_dump_tell_what_is_there() {
+async fn the_summary_and_the_dump_reflect_the_state() {
     let network = Network::new();
     let [a, b] = cluster(&network, ["a", "b"]).await;
     let group = group_routed_by(&a, "b", "g");
@@ -922,7 +922,7 @@ async fn the_summary_and_the_dump_tell_what_is_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn until_ready_says_when_it_is_not() {
+async fn until_ready_fails_if_the_node_is_not_ready() {
     let network = Network::new();
     let (transport, _) = GatedTransport::new(&network, "a");
     let a = Muster::builder("rooms").transport(transport.without_discovery()).start().await.unwrap();

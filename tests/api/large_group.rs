@@ -71,7 +71,7 @@ async fn join_and_leave(muster: Muster, progress: Arc<Progress>) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn each_of_a_crowd_gets_each_broadcast_once_while_others_come_and_go() {
+async fn each_member_of_a_large_group_gets_each_broadcast_once_under_churn() {
     // A receipt does not wait for a suspect node, so no node may become suspect.
     let network = tolerant_network();
     let [here, there] = cluster(&network, ["a", "b"]).await;
@@ -97,7 +97,7 @@ async fn each_of_a_crowd_gets_each_broadcast_once_while_others_come_and_go() {
 
 /// No lock is held during fan-out: joins, leaves and other broadcasts proceed while one delivery blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_waits_for_a_broadcast_to_a_crowd() {
+async fn a_broadcast_to_a_large_group_does_not_block_other_calls() {
     let [muster] = cluster(&Network::new(), ["a"]).await;
     let mut members = subscribe(&muster, MEMBERS / 2).await;
     let ((arrived, middle), (go_on, held)) = (channel(), channel::<()>());
@@ -186,7 +186,7 @@ async fn other_tasks_run_between_the_broadcasts_of_many_callers() {
 // Catches: a queue that depends on its callers being polled; a cancelled call that is still delivered; a
 // `try_broadcast`, or a broadcast to a group that has shrunk, that overtakes the queue.
 #[tokio::test(start_paused = true)]
-async fn calls_that_wait_keep_their_order_and_hold_up_nobody() {
+async fn queued_calls_keep_their_order_and_do_not_block_others() {
     let mut group = LargeGroup::open().await;
     let mut never_polled_again: Vec<_> = (0..=30).map(|number| group.call(number)).collect();
     assert_eq!(group.muster.summary().backlog, 31 - LargeGroup::PER_SLICE);
@@ -212,7 +212,7 @@ async fn the_queue_of_calls_is_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_caller_who_does_not_wait_for_receipts_keeps_its_order_on_many_threads() {
+async fn a_caller_that_does_not_await_receipts_keeps_its_order_on_many_threads() {
     let group = LargeGroup::open().await;
     let mut calls = Vec::new();
     for number in (0..900).step_by(2) {
@@ -237,7 +237,7 @@ async fn calls_that_wait_end_with_the_scope() {
 
 // Catches: `try_broadcast` calls that occupy the runtime without limit.
 #[tokio::test(start_paused = true)]
-async fn who_cannot_wait_is_refused_after_a_million_deliveries_until_others_have_run() {
+async fn try_broadcast_is_busy_after_a_million_deliveries_until_the_caller_yields() {
     let group = LargeGroup::open().await;
     (0..1000).for_each(|_| group.muster.try_broadcast("hall", "").unwrap());
     assert_eq!(group.muster.try_broadcast("hall", ""), Err(TryBroadcastError::Busy));

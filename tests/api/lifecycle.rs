@@ -85,7 +85,7 @@ fn handles_and_guards_may_be_dropped_outside_the_runtime() {
 }
 
 #[test]
-fn a_runtime_that_is_dropped_first_leaves_nobody_waiting() {
+fn dropping_the_runtime_first_leaves_no_caller_waiting() {
     let network = Network::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (a, guard) = runtime.block_on(async {
@@ -297,7 +297,7 @@ async fn a_crash_of_the_router_loses_no_broadcast() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_goes_away_before_it_acknowledges_is_told() {
+async fn a_send_fails_if_the_node_is_lost_before_it_acknowledges() {
     let network = Network::new();
     let (transport, gates) = GatedTransport::new(&network, "b");
     let a = start(&network, "a").await;
@@ -313,7 +313,7 @@ async fn a_node_that_goes_away_before_it_acknowledges_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_hands_the_routing_over_and_names_who_has_not_taken_it() {
+async fn drain_hands_over_routing_and_names_the_pending_nodes() {
     let network = Network::new();
     let (transport, gates) = GatedTransport::new(&network, "b");
     let a = start(&network, "a").await;
@@ -403,7 +403,7 @@ async fn p1_p2_hold_on_many_threads_while_nodes_come_and_go() {
 
 // Catches: queued broadcasts that run only while the member's own scope is running.
 #[tokio::test(start_paused = true)]
-async fn what_a_member_of_a_scope_that_is_gone_sends_into_another_one_is_sent() {
+async fn a_member_of_a_dropped_scope_can_broadcast_into_another_scope() {
     let network = Network::new();
     let live = start(&network, "l").await;
     let mut inbox = live.subscribe("g").await.unwrap();
@@ -424,7 +424,7 @@ async fn what_a_member_of_a_scope_that_is_gone_sends_into_another_one_is_sent() 
 
 // Catches: a `send_to_node` receipt that checks for any session with the peer instead of the original one.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_lost_its_link_and_has_another_one_does_not_count_as_having_the_message() {
+async fn a_reconnected_node_does_not_count_as_having_the_message() {
     let link =
         LinkConfig { ping_interval: None, reconnect_grace: Duration::from_secs(1), ..LinkConfig::default() };
     let network = Network::builder().link(link).build();

@@ -201,7 +201,7 @@ fn keys_at_a_token_and_next_to_it_go_to_it_and_past_it() {
 }
 
 #[test]
-fn a_number_of_tokens_outside_the_range_is_brought_into_it() {
+fn an_out_of_range_token_count_is_clamped() {
     let ring = |vnodes| Ring::of(numbered(2), RingConfig { vnodes });
     assert_eq!(ring(0), ring(RingConfig::MIN_VNODES));
     assert_eq!(ring(0).config().vnodes, 1);
@@ -401,7 +401,7 @@ proptest! {
     #![proptest_config(seeded(256))]
 
     #[test]
-    fn a_view_is_sorted_and_has_one_life_of_a_node(members in members()) {
+    fn a_view_is_sorted_and_has_one_incarnation_per_node(members in members()) {
         let view = View::new(members.clone());
         prop_assert!(view.peers().zip(view.peers().skip(1)).all(|(one, next)| one.node < next.node));
         prop_assert_eq!(view.len(), view.iter().count());
@@ -435,7 +435,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_a_view_that_breaks_its_rules(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+    fn no_bytes_decode_to_an_invalid_view(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
         if let Ok(view) = postcard::from_bytes::<View>(&bytes) {
             prop_assert!(view.peers().zip(view.peers().skip(1)).all(|(one, next)| one.node < next.node));
         }

@@ -79,7 +79,7 @@ impl Transport for HookedTransport {
 /// into the new one. Otherwise b would discard the next broadcast as a duplicate, and it would stay open
 /// forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_broadcast_while_its_link_is_replaced_costs_no_later_one() {
+async fn a_broadcast_during_session_replacement_does_not_lose_later_ones() {
     let network = tolerant_network_with_grace(Duration::from_millis(100));
     let b = Muster::builder("s").transport(network.node("b")).start().await.unwrap();
     let cell: Arc<OnceLock<Muster>> = Arc::default();
@@ -169,7 +169,7 @@ impl Transport for BlockingTransport {
 /// A message that was dequeued before a peer went down must not reach the transport afterwards, because the
 /// transport may have the peer's next session by then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_message_of_a_session_is_handed_over_before_its_end_or_not_at_all() {
+async fn a_message_reaches_the_transport_before_its_session_ends_or_not_at_all() {
     let slow = Arc::new(BlockingTransport {
         node: NodeId::new("a").unwrap(),
         inbound: Mutex::default(),

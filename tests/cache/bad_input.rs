@@ -125,7 +125,7 @@ async fn a_pattern_of_other_arity_than_the_records_is_an_error_and_not_an_empty_
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_modes_and_modes_that_a_cache_has_not_are_named() {
+async fn unknown_and_unsupported_modes_are_named() {
     for name in ["", "SYNC", "eventual"] {
         let error: ConfigError = name.parse::<WriteMode>().unwrap_err();
         assert_eq!(error.option(), "write_mode");
@@ -185,7 +185,7 @@ async fn a_batch_says_which_part_failed_and_keeps_the_rest() {
 /// Nodes with different options do not replicate to each other. Both sides report the mismatch, and the nodes
 /// that agree keep working.
 #[tokio::test(start_paused = true)]
-async fn a_partition_count_that_differs_is_told_on_both_sides_with_both_values() {
+async fn a_partition_count_mismatch_is_reported_on_both_sides_with_both_values() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let a = open(&nodes[0], &config()).await;
@@ -282,7 +282,7 @@ async fn a_pattern_of_another_arity_is_an_error_only_if_no_record_has_it() {
 /// A full partition accepts a write that replaces records of the same size, and tombstones count against its
 /// limit.
 #[tokio::test(start_paused = true)]
-async fn what_replaces_records_fits_where_they_did() {
+async fn a_full_partition_accepts_replacements_of_the_same_size() {
     let network = Network::new();
     let node = start(&network, "a").await;
     let config = CacheConfig::new("small").partitions(1).max_record_len(2000).max_partition_bytes(3000);
@@ -393,7 +393,7 @@ async fn cache_15_unreachable_is_an_error_that_names_the_partitions_in_any_order
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_the_end_every_operation_says_stopped() {
+async fn after_shutdown_every_operation_returns_stopped() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config()).await;
@@ -448,7 +448,7 @@ async fn operations_that_wait_end_when_the_scope_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn more_than_may_wait_is_refused() {
+async fn operations_beyond_the_pending_limit_are_refused() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config().max_pending(3)).await;
@@ -468,7 +468,7 @@ async fn more_than_may_wait_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tokens_of_others_and_partitions_that_do_not_exist_are_refused() {
+async fn foreign_tokens_and_unknown_partitions_are_refused() {
     let (a, cache) = single_node(&config()).await;
     let session = cache.session();
     session.put(record!["k"]).await.unwrap();
@@ -489,7 +489,7 @@ async fn tokens_of_others_and_partitions_that_do_not_exist_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_cache_is_not_opened_again_in_the_same_life() {
+async fn a_closed_cache_cannot_be_reopened_in_the_same_incarnation() {
     let (a, cache) = single_node(&config()).await;
     let seen = Arc::new(AtomicUsize::new(0));
     let counter = seen.clone();
@@ -509,7 +509,7 @@ async fn a_closed_cache_is_not_opened_again_in_the_same_life() {
 /// Options, requests and responses that exceed the transport's `max_frame` fail with an error that names the
 /// limit.
 #[tokio::test(start_paused = true)]
-async fn what_no_frame_can_carry_is_refused_by_name() {
+async fn data_above_max_frame_is_refused_with_the_limit_named() {
     let link = LinkConfig { max_frame: 1 << 20, ping_interval: None, ..LinkConfig::default() };
     let network = Network::builder().link(link).build();
     let mut nodes = Vec::new();

@@ -24,7 +24,7 @@ fn tolerant_config() -> CacheConfig {
 // ---- faults measured in comparable systems
 
 #[tokio::test(start_paused = true)]
-async fn measured_a_death_with_two_copies_leaves_everything_readable() {
+async fn measured_a_crash_with_two_replicas_leaves_everything_readable() {
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], 500, "v").await;
     network.crash("b");
@@ -39,7 +39,7 @@ async fn measured_a_death_with_two_copies_leaves_everything_readable() {
 
 // Catches: readiness that counts a suspect node's replicas until its session ends, seconds later.
 #[tokio::test(start_paused = true)]
-async fn who_falls_silent_or_dies_makes_the_others_unready_before_its_session_ends() {
+async fn a_silent_or_crashed_node_makes_the_others_unready_before_its_session_ends() {
     let (network, nodes, all) = three_nodes(&config()).await;
     network.freeze("b");
     let b = all[1].peer().clone();
@@ -58,7 +58,7 @@ async fn who_falls_silent_or_dies_makes_the_others_unready_before_its_session_en
 }
 
 #[tokio::test(start_paused = true)]
-async fn measured_a_join_hides_nothing() {
+async fn measured_records_stay_readable_during_a_join() {
     const KEYS: usize = scaled(500);
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
@@ -104,7 +104,7 @@ async fn measured_replication_goes_on_when_the_node_that_wrote_first_has_ended()
 }
 
 #[tokio::test(start_paused = true)]
-async fn measured_the_last_of_two_quick_writes_is_the_one_on_every_copy() {
+async fn measured_the_last_of_two_quick_writes_wins_on_every_replica() {
     let (_network, _nodes, all) = three_nodes(&config().replicas(3).write_mode(WriteMode::Async)).await;
     for i in 0..100 {
         all[i % 3].put(user(i, "first")).await.unwrap();
@@ -126,7 +126,7 @@ async fn measured_the_last_of_two_quick_writes_is_the_one_on_every_copy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn measured_a_read_on_a_node_without_a_copy_finds_what_there_is() {
+async fn measured_a_read_on_a_node_without_a_replica_finds_the_record() {
     let (_network, _nodes, all) = three_nodes(&config()).await;
     fill(&all[0], 200, "v").await;
     let local = CallOptions::new().read_mode(ReadMode::Local);
@@ -164,7 +164,7 @@ async fn measured_a_quorum_read_is_not_one_stale_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn measured_what_was_deleted_on_one_side_of_a_split_stays_deleted() {
+async fn measured_a_delete_on_one_side_of_a_split_survives_the_merge() {
     let (network, nodes, all) = three_nodes(&config().replicas(3).write_mode(WriteMode::Async)).await;
     fill(&all[0], 100, "v").await;
     split(&network, &nodes, &["a", "b"], &["c"]).await;
@@ -296,7 +296,7 @@ async fn cache_06_quorum_not_met_says_ok() {
 
 /// The converse: one silent replica does not fail a write, and an acknowledged write is on two replicas.
 #[tokio::test(start_paused = true)]
-async fn cache_06_a_write_that_is_ok_has_its_copies() {
+async fn cache_06_an_acknowledged_write_is_replicated() {
     let (network, mut nodes, mut all) = three_nodes(&config().replicas(3)).await;
     let key = key_with_primary(&all[0], "a", 0);
     network.freeze("c");
@@ -477,7 +477,7 @@ async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
 // ---- draining
 
 #[tokio::test(start_paused = true)]
-async fn a_drained_node_takes_nothing_with_it() {
+async fn draining_a_node_loses_no_data() {
     let (_network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], 300, "v").await;
     nodes[1].drain(WATCHDOG).await.unwrap();
@@ -492,7 +492,7 @@ async fn a_drained_node_takes_nothing_with_it() {
 
 /// With no node to take over, the drain fails without waiting for its deadline.
 #[tokio::test(start_paused = true)]
-async fn the_last_node_says_at_once_that_nobody_takes_over() {
+async fn draining_the_last_node_fails_immediately() {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let all = open_all(&nodes, &config()).await;
@@ -514,7 +514,7 @@ async fn the_last_node_says_at_once_that_nobody_takes_over() {
 
 /// A drain returns `Ok` only if other nodes hold all of the data.
 #[tokio::test(start_paused = true)]
-async fn a_drain_that_is_cut_short_by_the_end_says_so() {
+async fn a_drain_interrupted_by_shutdown_fails() {
     for by_close in [true, false] {
         let network = Network::new();
         let slow = config().transfer_rate(64 << 10).max_record_len(32 << 10);
@@ -543,7 +543,7 @@ async fn a_drain_that_is_cut_short_by_the_end_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_gets_its_part_again() {
+async fn a_returning_node_regains_its_partitions() {
     const KEYS: usize = scaled(300);
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
     fill(&all[0], KEYS, "v").await;
@@ -588,7 +588,7 @@ async fn measured_many_tasks_on_several_threads_lose_nothing_while_a_node_drains
 
 /// `transfer_rate` is shared by all partitions of a node, so concurrent transfers do not overload a new node.
 #[tokio::test(start_paused = true)]
-async fn copies_are_filled_at_the_rate_of_the_node_and_not_of_each_partition() {
+async fn the_transfer_rate_is_per_node_not_per_partition() {
     let network = Network::new();
     let slow = config().partitions(8).transfer_rate(64 << 10);
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);

@@ -14,7 +14,7 @@ use crate::cluster::*;
 use crate::support::*;
 
 #[tokio::test(start_paused = true)]
-async fn what_one_node_puts_every_node_gets_and_deletes() {
+async fn every_node_can_get_and_delete_a_record_put_by_another() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config()).await;
@@ -46,7 +46,7 @@ async fn what_one_node_puts_every_node_gets_and_deletes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_four_tables_keep_what_they_promise_on_every_node() {
+async fn the_four_table_types_keep_their_semantics_on_every_node() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     for (table, left) in [(Table::Set, 1), (Table::OrderedSet, 1), (Table::Bag, 2), (Table::DuplicateBag, 3)]
@@ -133,7 +133,7 @@ async fn patterns_are_answered_by_one_partition_or_by_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ordered_set_gives_all_in_the_order_of_keys() {
+async fn an_ordered_set_returns_records_in_key_order() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config().table(Table::OrderedSet)).await;
@@ -166,7 +166,7 @@ async fn a_batch_reaches_all_partitions_and_keeps_its_order_within_a_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scan_says_whether_this_node_has_it_all() {
+async fn a_scan_reports_whether_the_local_data_is_complete() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config().replicas(1)).await;
@@ -220,7 +220,7 @@ async fn one_call_may_choose_its_mode() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_local_read_at_an_owner_asks_nobody() {
+async fn a_local_read_at_an_owner_sends_no_message() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config().replicas(3).read_mode(ReadMode::Local)).await;
@@ -235,7 +235,7 @@ async fn a_local_read_at_an_owner_asks_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_summary_and_the_dump_of_the_scope_tell_of_its_caches() {
+async fn the_summary_and_the_dump_of_the_scope_include_its_caches() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config().partitions(2)).await;
@@ -294,7 +294,7 @@ async fn values_by_key_in_namespaces_of_one_cache() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_term_is_named_among_many() {
+async fn an_unconvertible_item_of_a_batch_is_named() {
     let network = Network::new();
     let nodes = cluster(&network, ["a"]).await;
     let all = open_all(&nodes, &config().max_record_len(100)).await;
@@ -314,7 +314,7 @@ async fn what_is_no_term_is_named_among_many() {
 
 // Catches: collecting all keys before checking their number.
 #[tokio::test(start_paused = true)]
-async fn many_without_end_are_too_many() {
+async fn an_infinite_iterator_is_refused_as_too_large() {
     let network = Network::new();
     let nodes = cluster(&network, ["a"]).await;
     let all = open_all(&nodes, &config().max_batch_records(3)).await;
@@ -399,7 +399,7 @@ async fn a_session_remembers_the_highest_write_of_each_partition_only() {
 // ---- status and deadlines
 
 #[tokio::test(start_paused = true)]
-async fn status_and_readiness_tell_where_everything_is() {
+async fn status_and_readiness_report_partition_placement() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let all = open_all(&nodes, &config()).await;
@@ -479,7 +479,7 @@ async fn an_operation_ends_at_its_own_deadline() {
 /// the others complete.
 // Catches: a call that abandons the parts that found the queue full on the first attempt.
 #[tokio::test(start_paused = true)]
-async fn more_than_one_queue_holds_is_written_and_read_in_one_call() {
+async fn one_call_may_exceed_the_send_queue() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &CacheConfig::new("large").partitions(128).replicas(1)).await;

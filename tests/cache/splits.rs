@@ -34,7 +34,7 @@ fn losers(all: &[Cache]) -> Arc<Mutex<Vec<Loser>>> {
 /// The write waits for a majority until its primary learns that it was replaced. It is then retried on the
 /// new primary, and the caller sees only the success.
 #[tokio::test(start_paused = true)]
-async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() {
+async fn a_write_whose_primary_was_replaced_is_retried_within_its_deadline() {
     let (network, nodes, all) = three_nodes(&config().replicas(3)).await;
     let keys: Vec<String> = (0..20).map(|nth| key_with_primary(&all[0], "a", nth)).collect();
     for key in &keys {
@@ -82,7 +82,7 @@ async fn a_write_whose_primary_was_replaced_is_made_again_within_its_deadline() 
 
 /// A write that is not idempotent is not retried: the caller gets an error with `Applied::Unknown`.
 #[tokio::test(start_paused = true)]
-async fn a_write_that_must_not_be_made_twice_is_left_open() {
+async fn a_non_idempotent_write_is_not_retried_and_its_outcome_is_unknown() {
     use muster_router::cache::Table;
     let (network, nodes, all) = three_nodes(&config().replicas(3).table(Table::DuplicateBag)).await;
     let key = key_with_primary(&all[0], "a", 0);
@@ -201,7 +201,7 @@ async fn expected_nodes_lets_neither_half_write_sync_and_async_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expected_nodes_keeps_a_partition_from_beginning_empty_before_most_have_met() {
+async fn expected_nodes_delays_partition_creation_until_a_majority_has_met() {
     let network = Network::new();
     let config = config().expected_nodes(Some(3));
     let mut nodes = vec![start(&network, "a").await];
@@ -220,7 +220,7 @@ async fn expected_nodes_keeps_a_partition_from_beginning_empty_before_most_have_
 
 /// Both replicas of the losing side offer the same records, but each losing write is reported once.
 #[tokio::test(start_paused = true)]
-async fn each_loser_is_told_once_though_every_copy_of_its_side_offers_it() {
+async fn each_losing_write_is_reported_once_though_every_replica_offers_it() {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b", "c", "d"]).await);
     let all = open_all(&nodes, &config().replicas(4).write_mode(WriteMode::Async)).await;
@@ -297,7 +297,7 @@ async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
 /// During a long network partition, one side's tombstones expire. The other side's replica missed those
 /// deletes and cannot be merged safely, so it is discarded and reported.
 #[tokio::test(start_paused = true)]
-async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_discarded_and_told() {
+async fn measured_a_replica_that_missed_purged_tombstones_is_discarded_and_reported() {
     let brief = Duration::from_secs(2);
     let config = config().write_mode(WriteMode::Async).tombstone_ttl(brief);
     let (network, nodes, all) = three_nodes(&config).await;
@@ -357,7 +357,7 @@ async fn measured_a_copy_that_was_away_longer_than_deletes_are_remembered_is_dis
 /// In a bag, deleting a key removes the records that the delete has seen. A concurrent put on the other side
 /// survives if its version is higher; the delete is then reported as the loser.
 #[tokio::test(start_paused = true)]
-async fn in_a_bag_a_delete_that_the_other_sides_put_outlives_is_told() {
+async fn in_a_bag_a_delete_overridden_by_a_concurrent_put_is_reported() {
     use muster_router::cache::Table;
     for table in [Table::Bag, Table::DuplicateBag] {
         let network = Network::new();
@@ -414,7 +414,7 @@ async fn assert_replica_sizes_agree(all: &[Cache]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_two_copies_each_side_goes_on_and_one_of_two_writes_wins() {
+async fn with_two_replicas_both_sides_continue_and_one_of_two_writes_wins() {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let all = open_all(&nodes, &CacheConfig::new("two").partitions(8)).await;

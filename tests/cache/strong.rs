@@ -59,7 +59,7 @@ async fn strong_writes_survive_a_crash_a_join_and_a_drain() {
 /// An owner freezes during strong writes, so some commit and some cannot. An acknowledged write survives its
 /// primary. A failed write may be visible only if its error allows that.
 #[tokio::test(start_paused = true)]
-async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered_is_there() {
+async fn measured_a_failed_strong_write_is_an_error_and_an_acknowledged_one_survives() {
     let (network, mut nodes, mut all) = three_nodes(&strong().expected_nodes(Some(3))).await;
     fill(&all[0], 60, "before").await;
     network.freeze("c");
@@ -113,7 +113,7 @@ async fn measured_a_strong_write_that_fails_is_an_error_and_one_that_is_answered
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_side_of_a_split_goes_on_only_if_it_can_decide() {
+async fn a_side_of_a_split_continues_only_with_a_quorum() {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);
     let all = open_all(&nodes, &strong()).await;
@@ -148,7 +148,7 @@ async fn a_side_of_a_split_goes_on_only_if_it_can_decide() {
 // Catches: an epoch from before the start of a lineage that is treated as part of it, so that the read
 // returns "not found".
 #[tokio::test(start_paused = true)]
-async fn a_session_is_told_that_its_write_went_with_an_accepted_loss() {
+async fn a_session_reports_a_strong_write_lost_by_accept_loss() {
     let (network, mut nodes, mut all) = three_nodes(&strong().replicas(1)).await;
     let key = key_with_primary(&all[0], "c", 0);
     let session = all[0].session();
@@ -172,7 +172,7 @@ async fn a_session_is_told_that_its_write_went_with_an_accepted_loss() {
 // Catches: epoch counters that restart with the cluster. A version from the earlier cluster would look newer
 // than the primary's, and the read would wait until its deadline.
 #[tokio::test(start_paused = true)]
-async fn a_session_of_a_cluster_that_is_no_more_is_told_at_once() {
+async fn a_session_from_a_previous_cluster_fails_immediately() {
     let (network, mut nodes, mut all) = three_nodes(&strong()).await;
     let key = key_with_primary(&all[0], "c", 0);
     let young = all[0].session();
@@ -205,7 +205,7 @@ async fn a_session_of_a_cluster_that_is_no_more_is_told_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_begins_before_all_expected_nodes_are_there() {
+async fn startup_waits_for_all_expected_nodes() {
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let mut all = vec![open(&nodes[0], &strong()).await, open(&nodes[1], &strong()).await];
@@ -233,7 +233,7 @@ async fn strong_without_expected_nodes_is_refused() {
 
 // Catches: a rate limit per partition, which lets concurrent transfers overload a new node.
 #[tokio::test(start_paused = true)]
-async fn copies_of_a_strong_cache_are_filled_at_the_rate_of_the_node() {
+async fn replicas_of_a_strong_cache_are_filled_at_the_node_transfer_rate() {
     let network = Network::new();
     let slow = strong().partitions(32).transfer_rate(64 << 10);
     let mut nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);

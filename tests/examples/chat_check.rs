@@ -25,7 +25,7 @@ async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
 /// Over NATS, the scenario also kills and restarts the server while messages are in flight.
 #[cfg(feature = "nats")]
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_misses_anything_over_nats() {
+async fn nothing_is_lost_over_nats() {
     if !crate::server::nats::is_installed("the check over NATS") {
         return;
     }
@@ -68,7 +68,7 @@ async fn a_trace_is_replayed_and_counted() {
 }
 
 #[test]
-fn a_broken_trace_says_where() {
+fn a_malformed_trace_reports_the_position() {
     let error = |text: &str| trace::parse(text).unwrap_err();
     assert!(error("room\n").contains("the first line"));
     let line = |fields: &str| format!("minute\troom\tevent\tuser\tbytes\n{fields}\n");

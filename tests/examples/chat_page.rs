@@ -181,7 +181,7 @@ fn shows(text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_typed_on_node_1_is_read_on_node_3() {
+async fn a_message_typed_on_node_1_appears_on_node_3() {
     let Some(mut browser) = Browser::start().await else {
         assert!(std::env::var("MUSTER_REQUIRE_ALL").as_deref() != Ok("1"), "no chromium found on the PATH");
         println!("skipped: no chromium found on the PATH");

@@ -42,14 +42,14 @@ async fn a_member_in_either_region_gets_every_broadcast_once_while_both_clusters
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_gateway_that_trusts_an_old_ring_is_found_by_what_is_missing() {
+async fn a_gateway_with_a_stale_ring_causes_missed_deliveries() {
     let report = run(Bug::StaleRing, 2).await;
     assert!(!report.passed(), "{report}");
     assert!(report.totals.missed > 0 && report.totals.duplicated == 0, "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_door_that_forgets_what_it_had_is_found_by_second_copies() {
+async fn missing_deduplication_causes_duplicate_deliveries() {
     let report = run(Bug::NoDeduplication, 2).await;
     assert!(!report.passed(), "{report}");
     assert!(report.totals.duplicated > 0 && report.totals.missed == 0, "{report}");
@@ -122,13 +122,13 @@ async fn cut_between_two_broadcasts(bug: Bug) -> Vec<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_a_cut_link_kept_back_is_delivered_though_later_numbers_came_by_other_nodes() {
+async fn an_envelope_delayed_by_a_cut_link_is_delivered_after_later_ones() {
     let received = cut_between_two_broadcasts(Bug::None).await;
     assert_eq!(received, ["by another", "kept back"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_door_that_takes_receipts_for_arrivals_loses_what_a_cut_link_kept_back() {
+async fn trusting_the_low_watermark_loses_envelopes_delayed_by_a_cut_link() {
     let received = cut_between_two_broadcasts(Bug::TrustsLowWatermark).await;
     assert_eq!(received, ["by another"]);
 }
@@ -139,7 +139,7 @@ fn envelope(number: u64, low_watermark: u64) -> Envelope {
 }
 
 #[test]
-fn a_copy_that_a_suspect_link_kept_is_new_though_its_origin_has_closed_it() {
+fn an_envelope_delayed_on_a_suspect_link_is_new_below_the_low_watermark() {
     // Envelope 2 arrives through another node, while envelope 1 is acknowledged but still queued on a suspect
     // link.
     let mut deduplicator = Deduplicator::new(Bug::None);
@@ -154,7 +154,7 @@ fn a_copy_that_a_suspect_link_kept_is_new_though_its_origin_has_closed_it() {
 }
 
 #[test]
-fn what_is_remembered_of_an_origin_is_bounded() {
+fn deduplication_state_per_origin_is_bounded() {
     let mut deduplicator = Deduplicator::new(Bug::None);
     let last = 2 * DEDUP_WINDOW;
     assert!(deduplicator.insert(&envelope(last, 1)));

@@ -9,7 +9,7 @@
 mod counted;
 
 #[test]
-fn a_call_takes_so_many_instructions() {
+fn instructions_per_call_are_bounded() {
     // Callgrind runs this same binary. In that child process, do the counted work and return.
     if counted::counted() {
         return;

@@ -39,7 +39,7 @@ fn with_log(failure: &Failure) -> String {
 }
 
 #[test]
-fn no_schedule_breaks_a_promise() {
+fn no_schedule_violates_a_guarantee() {
     let reports = runner::sweep("cache::no_schedule", sized(15_000, 1_000_000), 1, options);
     let mut tally = Tally::default();
     let mut kinds: BTreeMap<Kind, u64> = BTreeMap::new();

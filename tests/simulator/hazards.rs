@@ -222,7 +222,7 @@ fn hazard_04_a_new_view_between_the_check_and_the_read_is_no_decision() {
 }
 
 #[test]
-fn hazard_05_a_router_that_one_source_has_not_told_yet_does_not_decide() {
+fn hazard_05_a_router_that_lacks_one_sources_data_does_not_decide() {
     let mut c = cluster(3, 2);
     let g = moving_group(&mut c, (&[0, 1], 0), (&[0, 1, 2], 2));
     join_and_wait(&mut c, 1, g);
@@ -331,7 +331,7 @@ fn hazard_09_a_snapshot_of_an_earlier_round_arrives_after_a_later_one() {
 }
 
 #[test]
-fn hazard_10_a_peer_is_reborn_before_others_notice_that_it_died() {
+fn hazard_10_a_peer_restarts_before_others_notice_that_it_died() {
     let mut c = cluster(3, 3);
     let g = group_routed_by(&mut c, &[0, 1, 2], 0, 0);
     join_and_wait(&mut c, 2, g);
@@ -684,7 +684,7 @@ fn hazard_23_nodes_with_different_rings_never_agree() {
 }
 
 #[test]
-fn hazard_24_nobody_to_flood_to_no_member_anywhere_and_the_caller_is_all() {
+fn hazard_24_no_peer_to_flood_no_member_anywhere_and_only_the_caller() {
     let mut c = Cluster::new(1, 2, settings());
     c.start(0).unwrap();
     assert_eq!(status(&c, 0), Status::Converging);

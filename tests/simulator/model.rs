@@ -1328,7 +1328,7 @@ fn two_nodes_leave_and_join_again() {
 }
 
 #[test]
-fn two_nodes_talk_where_nobody_listens() {
+fn two_nodes_broadcast_to_an_empty_group() {
     let budget = Budget { joins: 1, leaves: 1, broadcasts: 1, idle_broadcasts: 1, ..NOTHING };
     let cluster = Cluster::new(2, 2, &[&[1, 0], &[0, 1]], budget);
     assert_holds_large(
@@ -1425,7 +1425,7 @@ fn four_nodes_and_a_router_that_falls_silent() {
 }
 
 #[test]
-fn four_nodes_and_two_groups_talk() {
+fn four_nodes_broadcast_to_two_groups() {
     let budget = Budget { joins: 2, leaves: 1, broadcasts: 1, ..NOTHING };
     let cluster = Cluster::new(4, 4, &[&[0, 1, 2, 3], &[3, 2, 1, 0]], budget);
     assert_holds_large("four nodes, two groups", cluster.expecting(&[JoinCompleted, Targeted, Retraction]));
@@ -1444,7 +1444,7 @@ fn four_nodes_and_a_router_that_dies() {
 }
 
 #[test]
-fn three_nodes_talk_while_members_come_and_go() {
+fn three_nodes_broadcast_while_members_come_and_go() {
     let budget = Budget { joins: 2, leaves: 1, broadcasts: 2, ..NOTHING };
     let cluster = Cluster::new(3, 3, &[&[0, 1, 2], &[1, 2, 0]], budget);
     assert_holds_large(
@@ -1454,7 +1454,7 @@ fn three_nodes_talk_while_members_come_and_go() {
 }
 
 #[test]
-fn callers_send_to_the_holders_themselves_while_members_come_and_go() {
+fn direct_sends_to_holders_while_members_come_and_go() {
     let budget = Budget { joins: 2, leaves: 1, broadcasts: 3, ..NOTHING };
     // Node 2 joins, node 1 broadcasts, and the router does neither.
     let roles = Some([2, 1, 0]);
@@ -1464,7 +1464,7 @@ fn callers_send_to_the_holders_themselves_while_members_come_and_go() {
 }
 
 #[test]
-fn callers_send_to_the_holders_themselves_while_a_link_breaks() {
+fn direct_sends_to_holders_while_a_link_breaks() {
     let budget = Budget { connects: 0, broadcasts: 2, ..ONE_CUT };
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
@@ -1475,7 +1475,7 @@ fn callers_send_to_the_holders_themselves_while_a_link_breaks() {
 }
 
 #[test]
-fn callers_send_to_the_holders_themselves_and_somebody_falls_silent() {
+fn direct_sends_to_holders_while_a_node_falls_silent() {
     let budget = Budget { joins: 1, broadcasts: 2, suspects: 1, ..NOTHING };
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
@@ -1486,7 +1486,7 @@ fn callers_send_to_the_holders_themselves_and_somebody_falls_silent() {
 }
 
 #[test]
-fn broadcasts_travel_together_while_members_come_and_go() {
+fn batched_broadcasts_while_members_come_and_go() {
     let budget = Budget { joins: 2, leaves: 1, broadcasts: 2, idle_broadcasts: 1, ..NOTHING };
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { batching: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2], &[0, 2, 1]], budget) };
@@ -1497,7 +1497,7 @@ fn broadcasts_travel_together_while_members_come_and_go() {
 }
 
 #[test]
-fn broadcasts_travel_together_while_a_link_breaks() {
+fn batched_broadcasts_while_a_link_breaks() {
     let budget = Budget { connects: 0, broadcasts: 2, ..ONE_CUT };
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { batching: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
@@ -1508,7 +1508,7 @@ fn broadcasts_travel_together_while_a_link_breaks() {
 }
 
 #[test]
-fn runs_go_to_the_holders_themselves() {
+fn batches_go_directly_to_holders() {
     let budget = Budget { joins: 1, leaves: 1, broadcasts: 3, ..NOTHING };
     let roles = Some([2, 1, 0]);
     let cluster = Cluster { batching: true, hot: true, roles, ..Cluster::new(3, 3, &[&[0, 1, 2]], budget) };
@@ -1520,7 +1520,7 @@ fn runs_go_to_the_holders_themselves() {
 
 /// Tests the model itself: it must find a violation for each of these mutations.
 #[test]
-fn broken_rules_are_found() {
+fn the_model_detects_mutations() {
     let cut = Budget { connects: 0, ..ONE_CUT };
     let silence = Budget { joins: 1, broadcasts: 1, suspects: 1, ..NOTHING };
     let come_and_go = Budget { joins: 2, leaves: 2, broadcasts: 1, ..NOTHING };
@@ -1552,7 +1552,7 @@ fn broken_rules_are_found() {
 
 /// Tests the table checks of a quiet state, on a lost member and a stale row.
 #[test]
-fn a_missing_row_a_row_too_many_and_a_lost_member_are_found() {
+fn a_missing_row_a_stale_row_and_a_lost_member_are_detected() {
     let cluster = Cluster::new(2, 2, &[&[1, 0]], NOTHING);
     let [whole] = cluster.init_states().try_into().unwrap();
     assert_eq!(cluster.check_quiet(&whole), Ok(()));
@@ -1574,7 +1574,7 @@ fn a_missing_row_a_row_too_many_and_a_lost_member_are_found() {
 
 /// Searches larger configurations for `MODEL_DEPTH` seconds each.
 #[test]
-fn larger_clusters_for_as_long_as_asked() {
+fn larger_clusters_within_a_time_budget() {
     let Some(seconds) = number("MODEL_DEPTH") else {
         println!("skipped: MODEL_DEPTH=n searches the larger clusters for n seconds each");
         return;

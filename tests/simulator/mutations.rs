@@ -73,8 +73,8 @@ const KNOWN_LINK_SEEDS: &[(LinkMutation, u64)] = &[
 ];
 
 #[test]
-fn every_broken_rule_is_caught() {
-    println!("NoSecondLook is not counted: see the_second_look_of_a_decision_is_needed in tests/loom.rs");
+fn every_routing_mutation_is_caught() {
+    println!("NoSecondLook is not counted: see a_routing_decision_must_recheck_the_view in tests/loom.rs");
     let mutations = Mutation::ALL.iter().filter(|mutation| **mutation != Mutation::NoSecondLook);
     catch_all("routing", mutations, |mutation| {
         let options = |seed, rules| Options::of_seed(seed).rules(rules);
@@ -84,7 +84,7 @@ fn every_broken_rule_is_caught() {
 }
 
 #[test]
-fn every_broken_rule_of_the_link_layer_is_caught() {
+fn every_link_layer_mutation_is_caught() {
     catch_all("link", LinkMutation::ALL, |mutation| {
         let options = |seed, rules| Options::of_seed(seed).links(rules);
         let seeds = seeds(KNOWN_LINK_SEEDS, mutation, 1, RUNS);

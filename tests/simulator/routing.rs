@@ -32,8 +32,8 @@ fn options(seed: u64) -> Options {
 }
 
 #[test]
-fn no_schedule_breaks_a_promise() {
-    let reports = runner::sweep("routing::no_schedule_breaks", sized(60_000, 250_000), 1, options);
+fn no_schedule_violates_a_guarantee() {
+    let reports = runner::sweep("routing::no_schedule_violates", sized(60_000, 250_000), 1, options);
     let mut tally = Tally::default();
     reports.iter().for_each(|report| tally.add(&report.tally));
     println!("broadcasts checked {} of {} begun", tally.checked, tally.broadcasts);
@@ -62,11 +62,11 @@ fn no_schedule_breaks_a_promise() {
 /// become half-open, stall and are cut. Nodes receive only the events of their link layers, and those events
 /// are checked against the transport contract.
 #[test]
-fn no_schedule_of_connections_breaks_a_promise() {
+fn no_connection_schedule_violates_a_guarantee() {
     // A tenth of the node inputs, because most steps of these runs happen below the nodes.
     let options = |seed| options(seed).links(LinkRules::all());
     let (mut tally, mut links) = (Tally::default(), LinkTally::default());
-    for report in runner::sweep("routing::no_schedule_of_connections", sized(200_000, 300_000), 10, options) {
+    for report in runner::sweep("routing::no_connection_schedule", sized(200_000, 300_000), 10, options) {
         tally.add(&report.tally);
         links.add(&report.links);
     }

@@ -105,7 +105,7 @@ async fn closed(from: &mut mpsc::Receiver<Bytes>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_that_is_refused_does_not_keep_us_from_dialling() {
+async fn a_refused_inbound_peer_does_not_block_dialling() {
     let node = start("a", 16).await;
     let (to, mut from) = connect(&node);
     to.send(hello(&peer("b", 5), "another scope")).await.unwrap();
@@ -115,7 +115,7 @@ async fn a_stranger_that_is_refused_does_not_keep_us_from_dialling() {
 
 /// Pongs for a peer that does not read must not accumulate without limit.
 #[tokio::test(start_paused = true)]
-async fn one_who_pings_and_reads_nothing_is_owed_little() {
+async fn pongs_for_a_peer_that_does_not_read_are_bounded() {
     let node = start("a", 16).await;
     let (to, mut from) = connect(&node);
     // The name sorts below "a", so the node is the follower and waits for the leader.

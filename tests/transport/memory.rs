@@ -35,7 +35,7 @@ impl Receiver for FrameCounter {
 /// Many senders on a queue of four frames expose a lost wakeup: a sender that starts to wait just as capacity
 /// is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn senders_that_wait_for_room_are_all_woken() {
+async fn all_senders_that_wait_for_capacity_are_woken() {
     let (senders, each) = (16, scaled(2000));
     let link = LinkConfig { queue_frames: 4, ..tolerant_links() };
     let network = Network::builder().link(link).build();

@@ -143,7 +143,7 @@ async fn a_start_returns_when_all_are_linked() {
 
 /// Time during which the process was stalled must not count as time in which no peer answered.
 #[tokio::test(start_paused = true)]
-async fn a_start_that_stands_still_does_not_begin_alone() {
+async fn a_process_pause_during_start_does_not_make_the_node_start_alone() {
     let network = Network::new();
     let a = Node::start(&network, "a").await;
     let mut starting = Box::pin(Node::start(&network, "b"));
@@ -169,7 +169,7 @@ async fn a_start_waits_for_a_node_that_is_silent_and_not_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn names_that_are_none_and_names_that_are_taken() {
+async fn invalid_and_taken_names_are_refused() {
     let network = Network::new();
     for bad in [String::new(), "x".repeat(256)] {
         let refused = Node::with(network.node(bad), "s").await.err().unwrap();
@@ -282,7 +282,7 @@ async fn one_seed_gives_one_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_lost_or_comes_twice_is_mended() {
+async fn lost_and_duplicated_packets_are_recovered() {
     let network = Network::with_seed(3);
     let (a, b) = pair(&network).await;
     network.rule("*", "*", Fault::Duplicate { percent: 20 });
@@ -365,7 +365,7 @@ async fn hazard_14_a_long_cut_is_down_at_both_ends_then_up_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hazard_10_reborn_under_the_same_name() {
+async fn hazard_10_restart_under_the_same_name() {
     let network = Network::new();
     let (a, mut b) = pair(&network).await;
     for round in 0..6u64 {
@@ -470,7 +470,7 @@ async fn hazard_20_a_peer_that_drains_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_peer_that_recovers_gets_everything_and_wakes_who_waits() {
+async fn a_slow_peer_that_recovers_gets_everything_and_wakes_waiting_senders() {
     let network = Network::builder().link(LinkConfig { queue_frames: 100, ..LinkConfig::default() }).build();
     let (a, b) = pair(&network).await;
     network.slow("b", true);

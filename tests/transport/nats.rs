@@ -139,7 +139,7 @@ fn transport_on(server: &NatsServer, node: &str) -> NatsTransport {
 
 /// Any client with publish rights can send arbitrary bytes.
 #[tokio::test]
-async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
+async fn bc_17_undecodable_messages_are_dropped_and_counted() {
     if !is_installed("bc-17") {
         return;
     }
@@ -178,7 +178,7 @@ async fn bc_17_what_cannot_be_decoded_is_dropped_and_counted() {
 
 /// Node and scope names may be any UTF-8, which NATS subjects do not allow.
 #[tokio::test]
-async fn names_that_are_no_subjects() {
+async fn names_that_are_invalid_as_subjects_work() {
     if !is_installed("odd names") {
         return;
     }
@@ -205,7 +205,7 @@ async fn names_that_are_no_subjects() {
 }
 
 #[tokio::test]
-async fn credentials_are_the_clients_own() {
+async fn credentials_come_from_the_client_options() {
     if !is_installed("credentials") {
         return;
     }
@@ -324,7 +324,7 @@ async fn an_account_without_rights_does_not_start() {
 /// A client with publish rights can forge incarnations. At most `NatsLimits::peers` of them get a connection,
 /// even if each one announces that it is leaving.
 #[tokio::test]
-async fn hazard_22_invented_lives_do_not_get_connections_without_end() {
+async fn hazard_22_forged_incarnations_get_a_bounded_number_of_connections() {
     if !is_installed("invented lives") {
         return;
     }
@@ -377,7 +377,7 @@ fn builder_with(server: &NatsServer, options: async_nats::ConnectOptions) -> Nat
 }
 
 #[tokio::test]
-async fn without_a_server_the_start_says_so() {
+async fn start_fails_without_a_server() {
     let transport = builder("a").servers(format!("nats://{}", refusing_address())).build().expect("valid");
     let error = Node::start(transport.clone(), "s").await.err().expect("no server is listening");
     assert!(matches!(error, TransportError::Failed { .. }), "{error}");

@@ -55,7 +55,7 @@ muster_router::transport_conformance!(PostOffice);
 
 /// Time during which the process was stalled must not count as time in which no peer answered.
 #[tokio::test(start_paused = true)]
-async fn a_start_that_stands_still_does_not_begin_alone() {
+async fn a_process_pause_during_start_does_not_make_the_node_start_alone() {
     let office = Office::default();
     let post = |node: &str| Post {
         endpoint: Endpoint::new(NodeId::new(node).unwrap(), patient_links()),

@@ -89,7 +89,7 @@ async fn three_nodes_with_one_seed_are_a_mesh_when_they_have_started() {
 }
 
 #[tokio::test]
-async fn a_dns_name_is_asked_again_and_what_it_no_longer_says_stays() {
+async fn dns_is_queried_again_and_peers_missing_from_the_answer_stay_linked() {
     let dns = Dns::default();
     let a = start(dns.all(tolerant_tcp("a"))).await;
     let b = start(dns.all(tolerant_tcp("b"))).await;

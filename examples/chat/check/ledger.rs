@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn misses_copies_and_strays_are_found() {
+    fn missed_duplicate_and_stray_deliveries_are_detected() {
         let mut ledger = Ledger::default();
         let member = ledger.record_join_request(0, 7);
         ledger.joined(member);

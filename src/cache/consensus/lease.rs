@@ -110,7 +110,7 @@ mod tests {
 
     // Catches: counting a lease from the reply; using it before applying the grantor's Raft index
     #[test]
-    fn a_lease_ends_at_its_holder_first() {
+    fn a_lease_expires_at_its_holder_first() {
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
         let ms = Duration::from_millis;
         let (mut holder, mut grantor) = (Leases::default(), Leases::default());

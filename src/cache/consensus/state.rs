@@ -179,7 +179,7 @@ mod tests {
 
     // Catches: skipping the epoch comparison; a takeover by a non-owner; a follower that adds owners
     #[test]
-    fn only_what_follows_from_the_current_config_is_decided() {
+    fn only_proposals_based_on_the_current_config_are_applied() {
         let mut state = State::default();
         let birth = change("a", None, config(1, &["a", "b", "c"], 1));
         assert!(!state.apply_change(birth.clone()), "not before the group is established");

@@ -232,7 +232,7 @@ fn a_group_is_founded_when_all_expected_nodes_are_together_and_decides() {
 
 // Catches: founding with only a majority of the expected nodes, or before every founder has joined
 #[test]
-fn two_sides_of_a_split_never_both_begin() {
+fn two_sides_of_a_split_never_both_found_a_group() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(5, 5, 3, seed);
         let side: Vec<_> = (0..5).filter(|_| below(&mut cluster.rng, 2) == 0).collect();
@@ -280,7 +280,7 @@ fn a_restarted_voter_is_a_new_member_and_the_group_outlives_all_its_first_voters
 }
 
 #[test]
-fn a_founder_that_dies_in_the_middle_is_followed_by_another_founding() {
+fn founding_is_retried_after_the_founder_crashes() {
     for seed in 0..30 {
         let mut cluster = Cluster::new(3, 3, 2, seed);
         let after = Duration::from_millis(below(&mut cluster.rng, 1000));
@@ -327,7 +327,7 @@ fn without_a_majority_of_voters_nothing_is_decided() {
 
 // Catches: a snapshot that predates the learner that receives it; a log that is never compacted
 #[test]
-fn a_long_log_is_cut_and_a_newcomer_gets_a_snapshot() {
+fn a_long_log_is_compacted_and_a_new_member_gets_a_snapshot() {
     let mut cluster = Cluster::new(3, 3, 2, 11);
     cluster.run(5 * SECOND);
     for round in 0..1200 {
@@ -394,7 +394,7 @@ fn splits_crashes_and_late_views_never_give_two_decisions() {
 
 /// Corrupted messages must not make the Raft library panic.
 #[test]
-fn changed_messages_do_no_harm_to_the_library() {
+fn corrupted_messages_do_not_panic_raft() {
     let mut taken = 0;
     for seed in 0..20 {
         let mut cluster = Cluster::new(3, 3, 2, seed);
@@ -429,7 +429,7 @@ fn changed_messages_do_no_harm_to_the_library() {
 
 // Catches: accepting an attempt, term or index from the network that overflows when incremented
 #[test]
-fn numbers_that_nobody_counts_to_are_refused() {
+fn out_of_range_counters_are_refused() {
     for number in [u64::MAX / 2 + 1, u64::MAX - 1, u64::MAX] {
         let faulty = member(1, 1);
         let group = GroupId { attempt: number, founder: faulty.clone() };

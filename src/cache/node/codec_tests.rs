@@ -123,7 +123,7 @@ fn bytes_of(message: &CacheMessage) -> Vec<u8> {
 }
 
 #[test]
-fn every_message_comes_back_alone_and_in_company() {
+fn every_message_round_trips_alone_and_batched() {
     let samples = samples();
     let kinds: std::collections::BTreeSet<u8> = samples.iter().map(|message| bytes_of(message)[0]).collect();
     // `Strong` messages are sampled separately.
@@ -139,7 +139,7 @@ fn every_message_comes_back_alone_and_in_company() {
 }
 
 #[test]
-fn what_is_cut_anywhere_is_refused_whole() {
+fn a_frame_truncated_at_any_offset_is_refused() {
     for message in samples() {
         let whole = bytes_of(&message);
         for end in 1..whole.len() {
@@ -181,7 +181,7 @@ fn a_padded_tag_does_not_hide_a_nested_error() {
 }
 
 #[test]
-fn a_count_beyond_the_bytes_holds_no_memory() {
+fn an_oversized_count_is_refused_without_allocating() {
     // A put that claims about 2^63 records.
     let put = Operation::Write(WriteOp::Put(Vec::new()));
     let empty = postcard::to_stdvec(&put).unwrap();
@@ -192,7 +192,7 @@ fn a_count_beyond_the_bytes_holds_no_memory() {
 }
 
 #[test]
-fn what_has_no_encoding_leaves_the_buffer_as_it_was() {
+fn a_failed_encode_leaves_the_buffer_unchanged() {
     let bad = CacheMessage::Forward {
         request: 1,
         partition: PartitionId::new(0),
@@ -214,7 +214,7 @@ fn what_has_no_encoding_leaves_the_buffer_as_it_was() {
 
 proptest! {
     #[test]
-    fn a_changed_byte_never_panics(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+    fn a_corrupted_byte_never_panics(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
         let mut bytes = bytes_of(&samples()[which.index(samples().len())]);
         let at = at.index(bytes.len());
         bytes[at] = byte;
@@ -229,7 +229,7 @@ proptest! {
 
 // Catches: a 16 MiB frame of one-byte messages that decodes into gigabytes.
 #[test]
-fn a_frame_of_beginnings_is_refused() {
+fn a_frame_with_too_many_messages_is_refused() {
     let mut bytes = Vec::new();
     encode(&CacheMessage::NotOpen, &mut bytes).unwrap();
     assert_eq!(bytes.len(), 1);

@@ -390,7 +390,7 @@ mod tests {
 
     // Catches: immediately forgetting a node whose link failed before it entered the view.
     #[test]
-    fn who_was_about_to_join_is_waited_for_when_its_link_breaks() {
+    fn a_joining_peer_is_awaited_after_its_link_breaks() {
         let (me, joiner) = (peer("a", 1), peer("b", 1));
         let config = CacheConfig::new("users");
         let second = Duration::from_secs(1);

@@ -192,7 +192,7 @@ mod tests {
 
     // Catches: accepting a single response; letting the first response win.
     #[test]
-    fn one_stale_answer_is_no_quorum_and_the_furthest_copy_wins() {
+    fn one_stale_response_is_no_quorum_and_the_newest_replica_wins() {
         let mut quorum = asking(&["a", "b", "c"]);
         assert!(quorum.record_response(&peer("b"), response_at(1, 3, &["a", "b", "c"])));
         assert!(
@@ -227,7 +227,7 @@ mod tests {
 
     // Catches: failing the read when any replica rejects the query.
     #[test]
-    fn a_copy_that_is_behind_cannot_refuse_for_the_others() {
+    fn a_lagging_replica_cannot_fail_the_quorum_read() {
         let refusal = CacheError::Pattern(PatternError::Arity { given: 2, held: vec![3] });
         let mut quorum = asking(&["a", "b", "c"]);
         let refused = ReadResponse { result: Err(refusal.clone()), ..response_at(1, 3, &["a", "b", "c"]) };
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_that_are_not_active_do_not_count() {
+    fn inactive_replicas_do_not_count() {
         let mut quorum = asking(&["a", "b", "c"]);
         let syncing = ReadResponse { result: Err(CacheError::Busy), ..response_at(1, 0, &["a", "b", "c"]) };
         quorum.record_response(&peer("a"), syncing);

@@ -145,7 +145,7 @@ mod tests {
 
     // Catches: a missing watermark, so that an evicted write is executed again.
     #[test]
-    fn what_was_forgotten_is_not_taken_for_new() {
+    fn an_evicted_request_is_not_treated_as_new() {
         let mut reply_cache = ReplyCache::default();
         for request in 1..=MAX_RESULTS as u64 + 1 {
             reply_cache.begin(request, 1, at(1000));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_nothing_is_tried_again() {
+    fn a_request_that_failed_without_effect_is_executed_again() {
         let mut reply_cache = ReplyCache::default();
         reply_cache.begin(1, 1, at(1000));
         reply_cache.end(1, &Err(CacheError::Busy), at(1));
@@ -174,7 +174,7 @@ mod tests {
 
     // Catches: answering the first send attempt instead of the latest.
     #[test]
-    fn the_last_sending_is_the_one_that_is_answered() {
+    fn the_response_goes_to_the_latest_attempt() {
         let mut reply_cache = ReplyCache::default();
         reply_cache.begin(1, 1, at(1000));
         assert_eq!(reply_cache.lookup(1, true, 3), Lookup::InFlight);

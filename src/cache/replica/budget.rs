@@ -71,7 +71,7 @@ mod tests {
 
     // Catches: a separate budget for each clone; reservations that are never refunded
     #[test]
-    fn all_that_share_it_go_one_after_the_other_at_the_rate() {
+    fn transfers_take_turns_at_the_shared_rate() {
         let (budget, now) = (Budget::default(), ms(1000));
         let other = budget.clone();
         // At this rate, 100 bytes take 100 ms.

@@ -71,14 +71,14 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_meets_every_majority() {
+    fn a_quorum_intersects_every_majority() {
         assert_eq!([1, 2, 3, 4, 5].map(quorum), [1, 1, 2, 2, 3]);
         assert!((1..20).all(|owners| quorum(owners) + majority(owners) > owners));
     }
 
     // Catches: assuming that a truncated lineage contains every older write
     #[test]
-    fn what_is_older_than_a_history_may_be_another_side() {
+    fn a_version_older_than_a_truncated_lineage_is_not_a_prefix() {
         let mut lineage = Lineage::default();
         (1..200).for_each(|n| {
             lineage = with_epoch(&lineage, &epoch(2 * n), (n > 1).then(|| version(2 * n - 2, n)).as_ref());
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_tells_what_it_lacks() {
+    fn a_lineage_distinguishes_lost_writes_from_pending_ones() {
         let mut lineage = with_epoch(&Lineage::default(), &epoch(1), None);
         lineage = with_epoch(&lineage, &epoch(3), Some(&version(1, 5)));
         let end = version(3, 8);

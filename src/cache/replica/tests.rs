@@ -418,7 +418,7 @@ fn config(replicas: usize) -> CacheConfig {
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 #[test]
-fn a_partition_is_born_once_and_served_by_the_rings_first() {
+fn a_partition_is_created_once_and_served_by_its_first_ring_owner() {
     for seed in 0..20 {
         let mut net = Net::new(seed, &NAMES[..3], config(3));
         net.settle();
@@ -478,7 +478,7 @@ fn crashes(seed: u64, replicas: usize, nodes: usize, rules: Rules) -> Net {
 }
 
 #[test]
-fn no_confirmed_write_is_lost_by_as_many_crashes_as_promised() {
+fn confirmed_writes_survive_the_tolerated_number_of_crashes() {
     for seed in 0..60 {
         for (replicas, nodes) in [(2, 3), (3, 3), (3, 5), (4, 5), (5, 5)] {
             let net = crashes(seed * 31 + replicas as u64, replicas, nodes, Rules::all());
@@ -488,7 +488,7 @@ fn no_confirmed_write_is_lost_by_as_many_crashes_as_promised() {
 }
 
 #[test]
-fn sides_of_a_split_come_together_and_keep_what_both_wrote() {
+fn a_merge_after_a_split_keeps_the_writes_of_both_sides() {
     for seed in 0..80 {
         for (replicas, nodes) in [(2, 2), (2, 4), (3, 5), (4, 4)] {
             let mut net = Net::new(seed, &NAMES[..nodes], config(replicas));
@@ -550,7 +550,7 @@ fn joins_and_drains_move_the_partition_without_a_loss() {
 
 // Catches: committing a waiting write with a majority of the remaining owners, below `min_copies`
 #[test]
-fn cache_06_owners_that_go_do_not_make_a_write_need_fewer_copies() {
+fn cache_06_departing_owners_do_not_lower_the_write_quorum() {
     let mut net = Net::new(1, &NAMES[..2], config(2).min_copies(2));
     net.settle();
     let primary = net.primary().unwrap();

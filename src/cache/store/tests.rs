@@ -2,18 +2,18 @@
 //!
 //! The tests catch these faults:
 //! * a put that wins by arrival order, a delete without a tombstone, or a low watermark that ignores late
-//!   entries (`any_order_and_any_number_of_times_gives_the_same`);
-//! * a `Bag` that keeps duplicates (`every_step_is_the_models`);
+//!   entries (`reordered_and_repeated_entries_converge`);
+//! * a `Bag` that keeps duplicates (`every_step_matches_the_model`);
 //! * a snapshot without tombstones or without the low watermark, or a cursor that skips the rest of a bag's
-//!   key (`a_snapshot_in_pieces_under_writes_becomes_the_source`);
+//!   key (`a_chunked_snapshot_under_writes_converges_to_the_source`);
 //! * a log that skips gaps or accepts an old epoch (`only_the_next_write_is_applied`);
 //! * an epoch opened on a store that is not at its base (`epochs_open_only_on_their_base`);
 //! * a purge that waits neither for the TTL nor for all owners
 //!   (`tombstones_wait_for_time_and_for_all_owners`);
-//! * an absent key without a version (`what_is_absent_has_a_version_too`), an unbounded purge queue, or a
+//! * an absent key without a version (`an_absent_key_has_a_version`), an unbounded purge queue, or a
 //!   digest that ignores versions;
-//! * a merge across a purge (`a_copy_that_was_away_too_long_is_not_merged`), and a merge that omits losers on
-//!   either side or reports false conflicts (`a_merge_is_the_same_from_both_sides`).
+//! * a merge across a purge (`a_replica_that_was_away_too_long_is_not_merged`), and a merge that omits
+//!   losers on either side or reports false conflicts (`merge_is_commutative`).
 
 use proptest::prelude::*;
 
@@ -188,7 +188,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn every_step_is_the_models(table in any_table(), writes in any_writes(40)) {
+    fn every_step_matches_the_model(table in any_table(), writes in any_writes(40)) {
         let (mut store, mut held) = (opened(table), Vec::new());
         for write in &writes {
             let removed = model(table, &mut held, write);
@@ -206,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn any_order_and_any_number_of_times_gives_the_same(
+    fn reordered_and_repeated_entries_converge(
         table in any_table(),
         writes in any_writes(20),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 0..60),
@@ -230,7 +230,7 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_in_pieces_under_writes_becomes_the_source(
+    fn a_chunked_snapshot_under_writes_converges_to_the_source(
         table in any_table(),
         before in any_writes(30),
         during in any_writes(20),
@@ -275,7 +275,7 @@ proptest! {
     }
 
     #[test]
-    fn a_merge_is_the_same_from_both_sides(
+    fn merge_is_commutative(
         table in any_table(),
         together in any_writes(12),
         left in any_writes(12),
@@ -312,7 +312,7 @@ proptest! {
 }
 
 #[test]
-fn one_record_a_key_different_ones_or_all() {
+fn each_table_type_applies_its_duplicate_rule() {
     let kept = TABLES.map(|table| {
         let mut store = opened(table);
         [record!["k", 1], record!["k", 2], record!["k", 1], record!["j", 1]]
@@ -326,7 +326,7 @@ fn one_record_a_key_different_ones_or_all() {
 }
 
 #[test]
-fn a_digest_tells_versions_apart_and_forgets_what_is_gone() {
+fn a_digest_reflects_versions_and_removals() {
     let mut stores = [opened(Table::Set), opened(Table::Set), opened(Table::Set)];
     for (store, write) in stores.iter_mut().zip([Write::Nothing, Write::Put(record!["k", 1]), Write::Nothing])
     {
@@ -424,7 +424,7 @@ fn epochs_open_only_on_their_base() {
 }
 
 #[test]
-fn what_is_absent_has_a_version_too() {
+fn an_absent_key_has_a_version() {
     let mut store = opened(Table::Set);
     let version = |store: &Store, key: &str| store.read(&key.into()).version;
     assert_eq!(version(&store, "k"), None, "the key was never written");
@@ -461,7 +461,7 @@ fn tombstones_wait_for_time_and_for_all_owners() {
 }
 
 #[test]
-fn graves_do_not_pile_up() {
+fn tombstones_do_not_accumulate() {
     let mut store = opened(Table::Set);
     for _ in 0..5000 {
         put(&mut store, record!["k", 1]);
@@ -474,7 +474,7 @@ fn graves_do_not_pile_up() {
 }
 
 #[test]
-fn a_copy_that_was_away_too_long_is_not_merged() {
+fn a_replica_that_was_away_too_long_is_not_merged() {
     let delete = Write::DeleteKeys(vec!["k".into()]);
     let [mut a, b] =
         split(Table::Set, &[Write::Put(record!["k", 1])], &[delete], &[Write::Put(record!["j", 1])]);
@@ -514,7 +514,7 @@ fn a_merge_reports_the_loser_and_only_in_a_conflict() {
 
 // Catches: not reporting a delete that remains as a tombstone but is overridden by the other side's put.
 #[test]
-fn a_delete_that_the_other_sides_later_put_outlives_is_reported_from_either_side() {
+fn a_delete_overridden_by_a_concurrent_put_is_reported_from_either_side() {
     let delete_key = Write::DeleteKeys(vec!["k".into()]);
     let delete_record = Write::DeleteRecords(vec![record!["k", 1]]);
     let key = Some(Term::from("k"));
@@ -540,7 +540,7 @@ fn a_delete_that_the_other_sides_later_put_outlives_is_reported_from_either_side
 }
 
 #[test]
-fn a_header_that_contradicts_itself_is_refused() {
+fn an_inconsistent_header_is_refused() {
     let mut store = opened(Table::Set);
     put(&mut store, record!["k", 1]);
     let header = store.snapshot_header();
@@ -556,7 +556,7 @@ fn a_header_that_contradicts_itself_is_refused() {
 }
 
 #[test]
-fn a_large_bag_under_one_key_is_given_in_pieces() {
+fn a_large_bag_under_one_key_is_exported_in_chunks() {
     let mut store = opened(Table::DuplicateBag);
     (0..100).for_each(|n: i64| put(&mut store, record!["k", n % 10]));
     let (mut chunks, mut all, mut cursor) = (0, Vec::new(), None);
@@ -619,7 +619,7 @@ fn cache_11_clock_back_write_ignored() {
 
 // Catches: reporting only the losers that are newer than the common write.
 #[test]
-fn what_came_from_a_third_side_and_loses_is_reported() {
+fn a_losing_write_from_a_third_side_is_reported() {
     let put = |key: &str| Write::Put(record![key, 1]);
     let [mut a, b] = split(Table::Set, &[], &[put("j")], &[put("k")]);
     let base = a.applied().cloned();
@@ -659,7 +659,7 @@ fn cache_13_merge_drops_primary_only() {
 }
 
 #[test]
-fn writes_and_entries_go_over_the_wire() {
+fn writes_and_entries_round_trip() {
     let version = at(1, "a", 1);
     let write = Write::Merge(vec![
         Entry::Put { record: record!["k", 1], version: version.clone() },

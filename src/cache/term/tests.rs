@@ -114,7 +114,7 @@ fn hashes_are_those_of_the_encoding_at_every_length() {
 
 // Catches: comparing numbers across kinds; comparing tuples by length first.
 #[test]
-fn the_samples_rise() {
+fn the_samples_are_in_ascending_order() {
     let terms = samples();
     for (i, a) in terms.iter().enumerate() {
         for (j, b) in terms.iter().enumerate() {
@@ -124,7 +124,7 @@ fn the_samples_rise() {
 }
 
 #[test]
-fn one_and_one_point_zero_differ_and_zeros_are_one() {
+fn integers_differ_from_floats_and_signed_zeros_are_equal() {
     assert_ne!(Term::from(1), Term::from(1.0));
     assert_ne!(Term::from(1).stable_hash(), Term::from(1.0).stable_hash());
     let (minus, plus) = (Term::Float(-0.0), Term::Float(0.0));
@@ -157,7 +157,7 @@ fn hex_bytes(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn only_the_one_encoding_is_read() {
+fn only_the_canonical_encoding_is_accepted() {
     use TermError::Truncated;
     for (text, error) in [
         ("", Truncated),
@@ -216,7 +216,7 @@ const STACK_OVERFLOW_DEPTH: usize = 1 << 20;
 
 // Catches: a recursive drop, which overflows the stack and aborts the process.
 #[test]
-fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
+fn very_deep_nesting_is_refused_and_dropped_without_stack_overflow() {
     let deep = TermError::TooDeep { max: MAX_TERM_DEPTH };
     let nest = nest(STACK_OVERFLOW_DEPTH);
     assert_eq!(nest.check(), Err(deep.clone()));
@@ -235,7 +235,7 @@ fn a_nest_deeper_than_the_stack_is_refused_and_dropped() {
 struct Chain(Option<Box<Chain>>);
 
 #[test]
-fn a_type_without_end_ends() {
+fn a_recursive_type_stops_at_the_depth_limit() {
     let long = (0..1000).fold(Chain(None), |chain, _| Chain(Some(Box::new(chain))));
     let deep = TermError::TooDeep { max: MAX_TERM_DEPTH };
     assert_eq!(to_term(&long), Err(deep.clone()));
@@ -292,7 +292,7 @@ fn everything() -> Everything {
 }
 
 #[test]
-fn the_data_model_of_serde_goes_there_and_back() {
+fn the_serde_data_model_round_trips() {
     let value = everything();
     let term = to_term(&value).unwrap();
     let field = |name: &str| match &term {
@@ -328,7 +328,7 @@ fn options_in_options_keep_their_levels() {
 }
 
 #[test]
-fn what_does_not_fit_is_an_error_that_says_so() {
+fn a_failed_conversion_names_the_cause() {
     let big = TermError::IntOutOfRange { given: "9223372036854775808".into() };
     assert_eq!(to_term(&(i64::MAX as u64 + 1)), Err(big.clone()));
     assert!(to_term(&vec![Some(u64::MAX)]).unwrap_err().to_string().contains("18446744073709551615"));
@@ -363,7 +363,7 @@ fn a_record_is_read_into_a_struct_by_position() {
 }
 
 #[test]
-fn a_key_twice_is_no_map() {
+fn a_map_with_a_duplicate_key_is_refused() {
     struct Twice;
     impl Serialize for Twice {
         fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -423,7 +423,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_written_is_read(term in any_term()) {
+    fn encoding_round_trips(term in any_term()) {
         let bytes = term.encode().unwrap();
         prop_assert_eq!(bytes.len(), term.encoded_len());
         prop_assert_eq!(&Term::decode(&bytes).unwrap(), &term);
@@ -432,7 +432,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_read_is_written_the_same(bytes in proptest::collection::vec(0u8..12, 0..24)) {
+    fn decoded_bytes_encode_identically(bytes in proptest::collection::vec(0u8..12, 0..24)) {
         if let Ok(term) = Term::decode(&bytes) {
             prop_assert_eq!(term.encode().unwrap(), bytes);
         }

@@ -360,7 +360,7 @@ mod tests {
 
     // catches: one stopped partition failing the whole operation
     #[test]
-    fn of_a_delete_that_was_carried_out_in_part_nobody_says_that_nothing_has_changed() {
+    fn a_partly_applied_delete_is_never_reported_as_unapplied() {
         let place = PartitionId::new;
         let stopped = || Err(CacheError::Stopped);
         let merged =
@@ -378,7 +378,7 @@ mod tests {
     }
     // catches: an applied delete being listed among the failed partitions
     #[test]
-    fn a_delete_without_its_count_is_an_answer_and_not_missing() {
+    fn a_delete_with_an_unknown_count_is_not_a_failed_partition() {
         let place = PartitionId::new;
         let uncounted = Err(CacheError::Uncounted { at_least: 2, version: None });
         let merged =

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn one_write_of_each_epoch_is_remembered_until_a_copy_has_all() {
+    fn one_write_per_epoch_is_tracked_until_a_replica_covers_all() {
         let (all, partition) = (WriteVersions::default(), PartitionId::new(3));
         for write in [version(7, "b", 5), version(6, "a", 100), version(7, "b", 4), version(6, "a", 101)] {
             all.record_write(partition, &write);

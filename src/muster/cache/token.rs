@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_back_as_text_as_bytes_and_through_serde() {
+    fn a_token_round_trips_as_text_as_bytes_and_through_serde() {
         for token in [
             token(&[]),
             token(&[(0, 1, "a", 1)]),
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused_by_name() {
+    fn an_invalid_token_is_refused_with_the_reason() {
         let reason = |text: &str| text.parse::<SessionToken>().unwrap_err().to_string();
         assert!(reason("").contains("empty"));
         assert!(reason("A").contains("truncated"));
@@ -303,7 +303,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_byte_never_panics(at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+        fn a_corrupted_byte_never_panics(at in any::<prop::sample::Index>(), byte in any::<u8>()) {
             let mut bytes = token(&[(3, 9, "b", 300), (200, 7, "a", 1)]).encode();
             let at = at.index(bytes.len());
             bytes[at] = byte;

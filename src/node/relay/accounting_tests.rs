@@ -63,7 +63,7 @@ fn origin() -> (Relay, RecordingWire, FixedWorld) {
 /// Router r acknowledges the frame but becomes suspect before it responds; t acknowledges the flood. The
 /// receipt counts a, r and t.
 #[test]
-fn a_receipt_counts_a_router_that_had_its_copy_and_fell_silent() {
+fn a_receipt_counts_a_router_that_acknowledged_and_became_suspect() {
     let (mut relay, mut wire, world) = origin();
     relay.broadcast(cast(false, 1), &world, &mut wire);
     relay.handle_progress(&peer("r"), Progress { hop: 1, routed: vec![] }, &mut wire);
@@ -75,7 +75,7 @@ fn a_receipt_counts_a_router_that_had_its_copy_and_fell_silent() {
 
 /// An acknowledgement of a frame that was never sent is rejected.
 #[test]
-fn progress_beyond_what_was_sent_settles_nothing() {
+fn an_ack_of_an_unsent_frame_is_rejected() {
     let (mut relay, mut wire, world) = origin();
     relay.broadcast(cast(false, 1), &world, &mut wire);
     relay.handle_peer_suspect(&peer("r"), &mut wire); // the flood sends frame 1 to t
@@ -86,7 +86,7 @@ fn progress_beyond_what_was_sent_settles_nothing() {
 
 /// At-most-once frames must not accumulate for a peer that never acknowledges.
 #[test]
-fn frames_that_nobody_waits_for_are_not_kept() {
+fn at_most_once_frames_are_not_retained() {
     let (mut relay, mut wire, world) = origin();
     for i in 0..100_000 {
         relay.broadcast(cast(true, i), &world, &mut wire);
@@ -116,7 +116,7 @@ fn hot() -> (Relay, RecordingWire, FixedWorld) {
 }
 
 #[test]
-fn a_receipt_does_not_count_a_holder_that_went_before_it_had_its_copy() {
+fn a_receipt_omits_a_holder_that_went_down_before_receiving() {
     let (mut relay, mut wire, _) = hot();
     relay.release(&mut wire);
     relay.handle_peer_down(&peer("t"), &mut wire);
@@ -127,7 +127,7 @@ fn a_receipt_does_not_count_a_holder_that_went_before_it_had_its_copy() {
 }
 
 #[test]
-fn a_receipt_counts_a_holder_that_had_its_copy_before_the_router_was_gone() {
+fn a_receipt_counts_a_holder_that_received_before_the_router_went_down() {
     struct NoRouter(RecordingWire);
     impl Wire for NoRouter {
         fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
@@ -146,7 +146,7 @@ fn a_receipt_counts_a_holder_that_had_its_copy_before_the_router_was_gone() {
 
 /// An oversized holder list would cost memory, and a scan on every broadcast to the group.
 #[test]
-fn of_thousands_of_holders_that_nobody_knows_few_are_kept() {
+fn an_oversized_list_of_unknown_holders_is_bounded() {
     let (mut relay, mut wire, _) = hot();
     relay.release(&mut wire);
     let before = relay.footprint();
@@ -157,7 +157,7 @@ fn of_thousands_of_holders_that_nobody_knows_few_are_kept() {
 }
 
 #[test]
-fn a_hot_group_cools_down_after_a_broadcast_that_found_no_room() {
+fn a_hot_group_cools_down_after_a_broadcast_hits_a_full_queue() {
     struct Full;
     impl Wire for Full {
         fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &Bytes) -> Sent {

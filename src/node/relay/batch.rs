@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_are_held_back_travel_as_one_and_each_has_its_receipt() {
+    fn held_broadcasts_form_one_batch_with_separate_receipts() {
         let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         cast(&mut relay, "g", "first", &world, &mut out);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn none_joins_those_that_go_another_way() {
+    fn broadcasts_with_different_routes_are_not_batched() {
         let (mut out, mut world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
@@ -325,7 +325,7 @@ mod tests {
     // Guards against an overloaded holder that keeps receiving whole mixed batches, including groups that it
     // does not hold.
     #[test]
-    fn where_a_router_had_no_room_for_a_holder_groups_travel_apart_for_a_while() {
+    fn groups_are_batched_separately_for_a_while_after_a_failed_forward() {
         let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         ["g", "g", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hot_group_is_sent_to_its_holders_and_the_router_says_if_they_are_all() {
+    fn a_hot_group_is_sent_directly_and_the_router_verifies_the_holders() {
         let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn none_joins_those_that_a_holder_has_lost_with_its_link() {
+    fn a_broadcast_does_not_join_a_batch_lost_with_a_holders_link() {
         let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let settings = Settings { run_from: 0, hot_from: 0, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
@@ -405,7 +405,7 @@ mod tests {
     // Guards against reordering the other groups in a mixed batch that is sent directly because of a hot
     // group.
     #[test]
-    fn what_goes_past_the_router_with_a_hot_group_overtakes_nothing() {
+    fn direct_sends_of_a_hot_group_do_not_overtake_routed_ones() {
         let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
         let mut relay = Relay::new(peer("a"), &settings);
@@ -449,7 +449,7 @@ mod tests {
 
     /// The router splits the batch, so each holder receives only its own groups.
     #[test]
-    fn a_run_over_groups_of_different_holders() {
+    fn the_router_splits_a_batch_by_holder() {
         let mut out = RecordingWire::default();
         let mut relay = relay(&mut out);
         relay.handle_peer_up(&peer("d"), &mut out);
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_is_new_to_the_table_gets_what_begins_after_it() {
+    fn a_new_holder_receives_broadcasts_that_begin_after_its_claim() {
         let (mut out, world) = (RecordingWire::default(), routed_by("a"));
         let mut relay = relay(&mut out);
         (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_run_only_what_is_new_is_delivered() {
+    fn duplicates_within_a_batch_are_not_delivered() {
         let (mut out, world) = (RecordingWire::default(), routed_by("b"));
         let mut relay = relay(&mut out);
         let mut whole = batch("c", &[(5, "g", 1), (6, "g", 0), (7, "g", 2)]);

@@ -73,7 +73,7 @@ mod tests {
     use crate::types::Incarnation;
 
     #[test]
-    fn a_link_is_found_by_its_name_and_life_whoever_spells_it() {
+    fn a_link_is_looked_up_by_the_value_of_name_and_incarnation() {
         let peer = |number: usize, incarnation| {
             Peer::new(NodeId::new(format!("n{number:02}")).unwrap(), Incarnation::new(incarnation).unwrap())
         };

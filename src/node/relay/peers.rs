@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(steps in prop::collection::vec((any::<bool>(), 0u64..6), 0..40)) {
+        fn peers_behave_like_a_set(steps in prop::collection::vec((any::<bool>(), 0u64..6), 0..40)) {
             let (mut peers, mut truth) = (Peers::default(), std::collections::BTreeSet::new());
             for (add, incarnation) in steps {
                 let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(incarnation + 1).unwrap());
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_is_there_once_and_is_waited_for_and_asked_until_it_is_not() {
+    fn receivers_are_unique_and_track_their_ack_and_router_flags() {
         let peer = |incarnation| Peer::new(NodeId::new("a").unwrap(), Incarnation::new(incarnation).unwrap());
         let mut receivers = Receivers::default();
         assert!(receivers.insert(peer(3), false) && receivers.insert(peer(2), true));

@@ -155,7 +155,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map(steps in prop::collection::vec((0u8..8, 0u64..300), 0..600)) {
+        fn seq_map_behaves_like_a_map(steps in prop::collection::vec((0u8..8, 0u64..300), 0..600)) {
             let (mut seq_map, mut truth, mut next) = (SeqMap::new(), BTreeMap::new(), 0);
             for (act, number) in steps {
                 match act {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_is_what_holds_the_same() {
+    fn maps_with_the_same_entries_are_equal() {
         let mut gaps = SeqMap::new();
         (0..9).for_each(|number| gaps.insert(number, ()));
         gaps.remove(4);

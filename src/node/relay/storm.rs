@@ -639,7 +639,7 @@ fn run(seed: u64, rules: Rules) -> (u64, usize) {
 }
 
 #[test]
-fn a_storm_loses_nothing_doubles_nothing_and_leaves_nothing() {
+fn random_faults_cause_no_loss_duplicate_or_leak() {
     let seeds = std::env::var("STORM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(300);
     let from = std::env::var("STORM_FROM").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     let (mut begun, mut batched) = (0, 0);
@@ -665,14 +665,14 @@ fn run_calm(seed: u64, rules: Rules) {
 }
 
 #[test]
-fn in_a_calm_cluster_the_order_holds() {
+fn order_is_preserved_without_faults() {
     (0..300).for_each(|seed| run_calm(seed, Rules::all()));
 }
 
 /// Mutation test: the storm must detect each relay mutation, by the property that it is expected to violate.
 #[cfg(feature = "testing")]
 #[test]
-fn the_storm_finds_each_broken_rule_of_the_relay() {
+fn random_faults_detect_every_relay_mutation() {
     let missed = "P1";
     for (mutation, expected) in [
         (Mutation::NoFloodOnDeadRouter, missed),

@@ -48,7 +48,7 @@ fn deliver(hop: u64, seq: u64, origin: &str) -> DataMessage {
 }
 
 #[test]
-fn a_frame_of_an_unknown_peer_a_repeated_one_and_one_after_a_gap_are_not_handled() {
+fn unknown_peer_duplicate_and_out_of_order_frames_are_not_handled() {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
     let world = UnreadyWorld(peer("a"));
     let take = |relay: &mut Relay, hop, seq| {
@@ -71,7 +71,7 @@ fn a_frame_of_an_unknown_peer_a_repeated_one_and_one_after_a_gap_are_not_handled
 }
 
 #[test]
-fn progress_beyond_what_was_sent_and_answers_to_nothing_are_ignored() {
+fn acks_of_unsent_frames_and_unsolicited_responses_are_ignored() {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
     relay.handle_peer_up(&peer("b"), &mut NoLinks);
     let outcome = super::super::message::RoutedOutcome::Flooded { covered: Vec::new() };
@@ -96,7 +96,7 @@ fn an_unreadable_frame_counts_as_handled_and_holds_nothing_back() {
 
 // Guards against a window that expires while a duplicate waits in the delivery queue.
 #[test]
-fn a_second_copy_is_dropped_however_long_it_has_waited() {
+fn a_duplicate_is_dropped_however_late_it_arrives() {
     let settings = Settings::from(&Config::default());
     let (mut relay, world, b) = (Relay::new(peer("a"), &settings), UnreadyWorld(peer("a")), peer("b"));
     relay.handle_peer_up(&b, &mut NoLinks);

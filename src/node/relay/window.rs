@@ -104,7 +104,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_window_is_a_set_above_its_floor(
+        fn a_window_is_a_set_above_its_low_watermark(
             steps in proptest::collection::vec((0u64..400, 0u64..8), 0..300),
         ) {
             let mut window = Window::new(Time::ZERO);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_frees_what_is_below_and_never_falls() {
+    fn the_low_watermark_frees_older_entries_and_never_decreases() {
         let mut window = Window::new(Time::ZERO);
         (1..=50).for_each(|seq| assert_eq!(window.note(seq, 1, 100, Time::ZERO), Seen::New));
         assert_eq!(window.note(51, 51, 100, Time::ZERO), Seen::New);

@@ -140,7 +140,7 @@ mod tests {
     /// Right after a fault the owners look unchanged. If convergence took that for rest, the fault's
     /// consequences would begin later and have too little time to finish.
     #[test]
-    fn a_cluster_is_not_whole_before_it_has_heard_of_the_last_fault() {
+    fn a_cluster_has_not_converged_before_it_detects_the_last_fault() {
         let options = Options { nodes: Some(3), ..Options::of_seed(1).kind(Kind::Split) };
         let mut setup = setup(&options, &mut Random::new(1));
         setup.config = Arc::new(CacheConfig::new("sim").partitions(1).replicas(3));

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_wait_longer_each_time_and_a_link_forgives() {
+    fn backoff_grows_with_each_attempt_and_resets_on_a_link() {
         let (mut dials, node) = (Dials::default(), NodeId::new("n").unwrap());
         let mut now = Time::ZERO;
         let mut waits = Vec::new();
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_refused_and_the_many_wait_in_bounded_room() {
+    fn refused_dials_back_off_and_tracked_names_are_bounded() {
         let mut dials = Dials::default();
         let name = |number: usize| NodeId::new(format!("n{number}")).unwrap();
         dials.refused(&name(0), Time::ZERO);

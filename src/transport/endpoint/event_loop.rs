@@ -426,7 +426,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_news_once_and_strangers_soon_no_more() {
+    fn a_refusal_is_logged_once_and_inbound_refusal_logs_are_bounded() {
         let mut refusal_log = RefusalLog::default();
         let node = |name: &str| NodeId::new(name).unwrap();
         let refusal = |theirs| Refusal::Vnodes { theirs, ours: 1 };

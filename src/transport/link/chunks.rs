@@ -79,7 +79,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_cut_comes_together_again(head in 0usize..50, body in 0usize..200, max_len in 0usize..60) {
+        fn chunks_reassemble_into_the_frame(head in 0usize..50, body in 0usize..200, max_len in 0usize..60) {
             let frame = Frame::new(Lane::Bulk, vec![1; head], (0..body).map(|n| n as u8).collect::<Vec<u8>>());
             let chunks: Vec<Chunk> = split(frame.clone(), max_len).collect();
             let wanted = frame.len().div_ceil(max_len.max(1)).max(1);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn hazard_22_pieces_without_end_are_refused() {
+    fn hazard_22_an_endless_chunk_sequence_is_refused() {
         let mut reassembler = Reassembler::default();
         let chunk = || Chunk { part: Frame::new(Lane::Data, "", vec![0; 60]), more: true };
         assert_eq!(reassembler.add(chunk(), 100), Ok(None));

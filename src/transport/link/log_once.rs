@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn once_for_each_peer_and_cause_and_not_for_ever() {
+    fn logs_once_per_peer_and_cause_within_a_bound() {
         let mut warnings = LogOnce::default();
         let node = |name: &str| NodeId::new(name).unwrap();
         assert!(

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_one_message_and_back() {
+    fn a_packet_round_trips_as_one_message() {
         for frame in [Frame::new(Lane::Data, "head", "body"), Frame::new(Lane::Control, "", "")] {
             let packet = encode_chunk(1, &Chunk { part: frame, more: false }, &mut BytesMut::new());
             let bytes = packet.to_bytes();

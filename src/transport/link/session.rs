@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn control_first_and_bulk_gets_its_turn() {
+    fn control_has_priority_and_bulk_is_not_starved() {
         let (mut s, config) = (session(), LinkConfig::default());
         for lane in [Lane::Bulk, Lane::Data, Lane::Control] {
             for _ in 0..200 {
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn full_of_frames_and_full_of_bytes() {
+    fn the_queue_is_bounded_in_frames_and_in_bytes() {
         let mut s = session();
         let config = LinkConfig { queue_frames: 2, queue_bytes: 100, ..LinkConfig::default() };
         s.push(frame(Lane::Data, 500), &config, Time::ZERO).expect("an empty lane accepts any size");

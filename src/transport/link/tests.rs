@@ -241,7 +241,7 @@ fn up_at_both_ends_then_frames() {
 }
 
 #[test]
-fn nobody_writes_before_both_have_returned_from_peer_up() {
+fn neither_end_writes_before_both_have_returned_from_peer_up() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);
     // Each end queues frames as soon as it is up. None may be written until both ends are up.
@@ -273,7 +273,7 @@ fn nobody_writes_before_both_have_returned_from_peer_up() {
 /// The leader has ended the session. The follower learns of it on the next connection and replaces the
 /// session in one step. Until the new session is reported, a send refers to the old one and must fail.
 #[test]
-fn a_session_takes_frames_only_from_its_report_on() {
+fn a_session_accepts_frames_only_after_it_is_reported_up() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let old = w.open(0, 1);
     w.settle();
@@ -307,7 +307,7 @@ fn a_session_takes_frames_only_from_its_report_on() {
 /// Only one connection per name is parked. Thousands of parked connections that admit each other recursively
 /// would overflow the stack.
 #[test]
-fn many_connections_of_one_name_cost_one_that_waits() {
+fn only_one_connection_per_name_is_parked() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let first = w.open(0, 1);
     w.settle();
@@ -342,7 +342,7 @@ fn many_connections_of_one_name_cost_one_that_waits() {
 }
 
 #[test]
-fn one_who_pings_and_reads_nothing_is_owed_one_answer() {
+fn a_peer_that_pings_without_reading_has_one_pending_pong() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);
     w.settle();
@@ -358,7 +358,7 @@ fn one_who_pings_and_reads_nothing_is_owed_one_answer() {
 }
 
 #[test]
-fn a_frame_that_comes_twice_is_given_once() {
+fn a_duplicate_frame_is_delivered_once() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);
     w.settle();
@@ -399,7 +399,7 @@ fn hazard_14_a_short_break_loses_nothing() {
 /// If each reconnect restarted the stall timer, a frame could stay in flight for longer than any tombstone
 /// lives.
 #[test]
-fn connections_that_break_before_a_frame_arrives_do_not_hold_it_for_ever() {
+fn reconnects_do_not_reset_the_stall_timer() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let mut raw = w.open(0, 1);
     w.settle();
@@ -476,7 +476,7 @@ fn hazard_14_a_long_break_is_down_at_both_ends_and_seen_by_one_first() {
 }
 
 #[test]
-fn symmetric_down_when_only_one_end_gave_up() {
+fn both_ends_report_down_when_only_one_timed_out() {
     for first_to_see in [0, 1] {
         let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
         let raw = w.open(0, 1);
@@ -501,7 +501,7 @@ fn symmetric_down_when_only_one_end_gave_up() {
 }
 
 #[test]
-fn suspect_without_progress_and_a_moving_queue_is_not() {
+fn a_peer_is_suspect_only_without_progress() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);
     w.settle();
@@ -594,7 +594,7 @@ fn different_terms_are_refused_and_both_values_named() {
 
 /// If such a link formed, one end would accept frames that the other cannot receive.
 #[test]
-fn different_limits_of_a_frame_are_refused_and_both_named() {
+fn different_frame_limits_are_refused_and_both_named() {
     for (ours, theirs) in [(1000, 2000), (2000, 1000)] {
         let limit = |max_frame| LinkConfig { max_frame, ..LinkConfig::default() };
         let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
@@ -613,7 +613,7 @@ fn different_limits_of_a_frame_are_refused_and_both_named() {
 
 /// The log must show why a link keeps breaking, without a line for every packet.
 #[test]
-fn strange_input_is_logged_once_for_each_peer_and_cause() {
+fn invalid_input_is_logged_once_for_each_peer_and_cause() {
     #[derive(Clone, Default)]
     struct Text(std::sync::Arc<crate::sync::Mutex<Vec<u8>>>);
     impl std::io::Write for Text {
@@ -658,7 +658,7 @@ fn strange_input_is_logged_once_for_each_peer_and_cause() {
 /// the peer leaves in between, the refusal arrives when no link is left. The node must not conclude that
 /// another process holds its name.
 #[test]
-fn nobody_is_expelled_by_its_own_second_connection() {
+fn a_node_is_not_superseded_by_its_own_second_connection() {
     let mut w = World::new(&[peer("a", 5), peer("b", 7)]);
     w.ends[0].settle();
     let [first, second] = [w.open(0, 1), w.open(1, 0)];
@@ -678,7 +678,7 @@ fn nobody_is_expelled_by_its_own_second_connection() {
 }
 
 #[test]
-fn hazard_10_reborn_before_the_old_life_is_missed() {
+fn hazard_10_restart_before_the_old_incarnation_is_down() {
     // The observer is the follower in one case and the leader in the other.
     for (name, reborn) in [("b", "a"), ("b", "c")] {
         let mut w = World::new(&[peer(name, 1), peer(reborn, 5), peer(reborn, 6)]);
@@ -710,7 +710,7 @@ fn hazard_10_reborn_before_the_old_life_is_missed() {
 }
 
 #[test]
-fn hazard_10_reborn_with_a_clock_that_went_back() {
+fn hazard_10_restart_with_a_clock_that_went_back() {
     for reborn in ["a", "c"] {
         // The old connection is either silently dead or known to be closed.
         for dead in [true, false] {
@@ -735,7 +735,7 @@ fn hazard_10_reborn_with_a_clock_that_went_back() {
 }
 
 #[test]
-fn hazard_10_a_lower_life_that_others_know_already_is_accepted_as_it_is() {
+fn hazard_10_a_lower_incarnation_known_to_others_is_accepted_unchanged() {
     let mut w = World::new(&[peer("b", 1), peer("c", 5), peer("c", 3)]);
     let old = w.open(0, 1);
     w.settle();
@@ -833,7 +833,7 @@ fn shutdown_writes_what_is_queued_and_says_goodbye() {
 
 /// Higher-priority frames overtake a long frame between its chunks.
 #[test]
-fn a_long_frame_holds_nothing_up() {
+fn a_long_frame_does_not_block_higher_priority_frames() {
     let config = LinkConfig { piece_bytes: 100, ..LinkConfig::default() };
     let mut w = World::with(&[peer("a", 1), peer("b", 2)], &config);
     let raw = w.open(0, 1);
@@ -870,7 +870,7 @@ fn a_long_frame_holds_nothing_up() {
 
 /// After a break, only the missing chunks are retransmitted.
 #[test]
-fn a_long_frame_goes_on_where_it_was_broken() {
+fn a_long_frame_resumes_after_a_break() {
     let config = LinkConfig { piece_bytes: 4, ..LinkConfig::default() };
     let mut w = World::with(&[peer("a", 1), peer("b", 2)], &config);
     let raw = w.open(0, 1);

@@ -580,7 +580,7 @@ mod tests {
     // Catches: a `connect` that checks `is_gone`, which lets peers resume sessions with a dead node and
     // keep them forever
     #[test]
-    fn a_node_that_is_being_taken_off_does_not_connect_again() {
+    fn a_node_that_is_being_removed_does_not_reconnect() {
         let network = Network::new().0;
         let [a, b] = ["a", "b"].map(|name| {
             let terms = Terms { scope: "rooms".into(), vnodes: 128, protocol: 1 };

@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_word_is_found_by_the_question_behind_it() {
+    fn a_probe_detects_a_lost_control_message() {
         let (mut a, mut b) = (wire(1 << 20), wire(1 << 20));
         let mut packets = Vec::new();
         let (number, _, empty) = segment(a.probe_message());
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_wait_for_room_and_words_do_not() {
+    fn frames_wait_for_the_window_and_control_messages_do_not() {
         let (mut a, mut b) = (wire(8192), wire(8192));
         let mut got = Vec::new();
         for _ in 0..2 {
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_window_is_asked_about() {
+    fn a_full_window_triggers_a_probe() {
         let (mut a, mut b, mut got) = (wire(4096), wire(4096), Vec::new());
         a.push(frame(10));
         assert_eq!(a.probe(Time::ZERO), None, "the window is open");
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_shrinks_with_a_loss_and_grows_with_what_is_taken() {
+    fn a_window_shrinks_on_loss_and_grows_with_credit() {
         let mut a = wire(1 << 20);
         assert_eq!(a.reduced_window(), 1 << 18);
         a.windows(a.reduced_window(), 1 << 20, 1 << 20);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_comes_twice_is_a_gap() {
+    fn a_missing_or_duplicate_segment_is_a_gap() {
         let mut b = wire(1 << 20);
         let mut got = Vec::new();
         assert_eq!(b.receive(1, Bytes::new(), &mut got), Err(Broken::Gap));
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn hazard_22_lengths_that_cannot_be() {
+    fn hazard_22_impossible_lengths_are_refused() {
         for bytes in
             [[0, 0, 0, 0, 1, 0, 0, 0], [255, 255, 255, 255, 255, 255, 255, 255], [1, 0, 0, 0, 16, 39, 0, 0]]
         {
@@ -477,7 +477,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_cut_gives_the_same_packets(
+        fn every_segmentation_yields_the_same_packets(
             packets in prop::collection::vec((1usize..40, 0usize..2000), 1..20), message in 1usize..3000,
         ) {
             let (mut a, mut b) = (wire(u32::MAX), wire(u32::MAX));

@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dial_without_an_answer_is_tried_again_and_later_each_time() {
+    fn an_unanswered_dial_is_retried_with_backoff() {
         let mut a = directory("a");
         a.handle_presence(&announcement("b", 1, PresenceKind::Beat), Time::ZERO);
         let (mut now, mut waits) = (Time::ZERO, Vec::new());
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn an_accept_that_is_late_or_of_another_wish_is_not_taken() {
+    fn a_late_or_mismatched_accept_is_ignored() {
         let mut a = directory("a");
         a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S);
         let (_, instance, dialer) = a.due(S).unwrap();
@@ -488,7 +488,7 @@ mod tests {
     /// With a fixed 500 ms timeout and a longer round trip, every `Accept` would arrive after the next `Open`
     /// had replaced its request, and no link would form.
     #[test]
-    fn a_slow_network_is_given_the_time_that_it_needs() {
+    fn the_dial_timeout_adapts_to_a_slow_network() {
         for round_trip in [100, 499, 501, 600, 1000, 2500_u32] {
             let round_trip = round_trip * S / 1000;
             let mut a = directory("a");
@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_comes_before_the_next_wish_is_taken() {
+    fn an_accept_that_arrives_before_the_next_open_is_used() {
         let mut a = directory("a");
         a.handle_presence(&announcement("b", 1, PresenceKind::Beat), Time::ZERO);
         let mut now = Time::ZERO;
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn who_starts_itself_does_not_say_how_many_there_are() {
+    fn a_starting_node_does_not_report_the_cluster_size() {
         let (mut a, mut b) = (directory("a"), directory("b"));
         let answer = Presence { instance: InstanceId(7), ..a.presence(PresenceKind::Answer, 0) };
         b.handle_presence(&answer, Time::ZERO);
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_away_is_dialled_anew() {
+    fn a_returning_peer_is_dialled_again() {
         let mut a = directory("a");
         a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S);
         a.due(S);
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn while_nats_is_away_nobody_is_dialled_or_forgotten() {
+    fn no_peer_is_dialled_or_forgotten_during_a_nats_outage() {
         let mut a = directory("a");
         a.handle_presence(&announcement("b", 1, PresenceKind::Beat), S);
         assert!(!a.settled(S) && settles(&mut a, S, 9 * S), "discovery has settled");
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn the_silent_and_the_leaving_are_forgotten_and_the_connected_are_not() {
+    fn silent_and_leaving_peers_are_forgotten_unless_connected() {
         let mut b = directory("b");
         for instance in 1..=3 {
             b.handle_presence(
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn lives_are_bounded_and_own_names_are_not_dialled() {
+    fn instances_are_bounded_and_the_own_name_is_not_dialled() {
         let mut b = directory("b");
         assert_eq!(
             b.handle_presence(&announcement("b", 77, PresenceKind::Hello), S),
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_stands_still_has_not_waited() {
+    fn a_process_pause_does_not_count_as_discovery_time() {
         let mut b = directory("b");
         // Answers arrived during the pause and have not been read yet.
         assert!(!b.settled(100 * S));

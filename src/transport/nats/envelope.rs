@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn hazard_22_cut_long_and_unknown_messages() {
+    fn hazard_22_truncated_oversized_and_unknown_messages() {
         for envelope in all() {
             let whole = envelope.encode();
             let data = matches!(envelope, Envelope::Data { .. });

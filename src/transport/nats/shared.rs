@@ -279,7 +279,7 @@ mod tests {
 
     // Catches: letting a panic in the callback end the client's event task
     #[test]
-    fn a_callback_that_panics_keeps_nobody_from_hearing() {
+    fn a_panicking_callback_does_not_block_notifications() {
         let on_event: OnEvent = Arc::new(|_| panic!("in a callback"));
         let signals = Signals { on_event: Some(on_event), ..Signals::default() };
         signals.handle_event(&Event::SlowConsumer(1));

@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_exposed_by_accident() {
+    fn an_unprotected_public_address_needs_an_opt_in() {
         for open in ["10.0.0.1:7001", "[fd00::1]:7001", "chat-1.internal:7001"] {
             let (option, text) = refused(builder().listen(open));
             assert!(option == "listen" && text.contains(open) && text.contains(".insecure()"), "{text}");
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_cut_here_unless_shorter_pieces_are_asked_for() {
+    fn the_chunk_size_defaults_to_the_maximum_fragment() {
         let pieces = |link| builder().link(link).validate().map(|settings| settings.link.piece_bytes);
         assert_eq!(pieces(LinkConfig::default()), Ok(MAX_FRAGMENT));
         assert_eq!(pieces(LinkConfig { piece_bytes: 100, ..LinkConfig::default() }), Ok(100));

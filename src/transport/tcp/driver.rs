@@ -349,7 +349,7 @@ mod tests {
 
     /// A continuous stream of input must not delay the link timers.
     #[tokio::test(start_paused = true)]
-    async fn a_flood_does_not_put_off_timers() {
+    async fn continuous_input_does_not_delay_timers() {
         let (_transport, mesh, driver) = driver();
         let quiet = mesh.open(NodeId::new("quiet").unwrap(), "127.0.0.1:2".parse().unwrap()).unwrap();
         let flood = driver.done.0.clone();
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_nobody_writes_are_bounded_and_counted() {
+    fn unwritten_messages_are_bounded() {
         let (_transport, mesh, _driver) = driver();
         let connection = mesh.open(NodeId::new("b").unwrap(), "127.0.0.1:2".parse().unwrap()).unwrap();
         let taken = (0..1000).filter(|_| connection.queue_message("m".into())).count();

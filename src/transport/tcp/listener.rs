@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gate_counts_all_and_each_address() {
+    fn handshakes_are_limited_in_total_and_per_address() {
         let limits = TcpLimits { pending_handshakes: 3, pending_per_ip: 2, ..TcpLimits::default() };
         let limiter = HandshakeLimiter::new(&limits);
         let ip = |last: u8| IpAddr::from([10, 0, 0, last]);

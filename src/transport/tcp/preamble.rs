@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn hazard_22_a_message_that_is_cut_waits_and_one_that_cannot_be_is_refused_at_once() {
+    fn hazard_22_a_partial_message_waits_and_an_invalid_one_is_refused_immediately() {
         let bytes = encode_preamble(&preamble_body("a")).unwrap();
         for end in 0..bytes.len() {
             assert_eq!(taken(&bytes[..end]), Ok(None), "cut at {end}");
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_known_by_their_first_bytes() {
+    fn foreign_protocols_are_recognized_by_their_first_bytes() {
         let foreign = |what| Sniffed::Foreign(what);
         assert_eq!(sniff(b"GET / HTTP/1.1\r\n"), foreign(Foreign::Http));
         assert_eq!(sniff(b"OPTIONS * HTTP/1.1\r\n"), foreign(Foreign::Http));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn long_words_of_a_refusal_are_cut_at_a_character() {
+    fn a_long_refusal_reason_is_truncated_at_a_character_boundary() {
         let bytes = encode_refused(RefusalCause::Secret, &"ä".repeat(2000));
         assert!(bytes.len() <= MAX_MESSAGE);
         let Ok(Some(HandshakeMessage::Refused { reason, .. })) = taken(&bytes) else {

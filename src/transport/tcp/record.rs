@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_is_written_as_its_packet() {
+    fn a_chunk_is_encoded_like_its_packet() {
         for (more, body) in [(false, 3), (true, 3), (false, COPY_BELOW)] {
             let chunk = Chunk { part: Frame::new(Lane::Data, "head", vec![7; body]), more };
             let (mut direct, mut packed) = (Batch::default(), Batch::default());
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_is_not_copied() {
+    fn decoding_does_not_copy() {
         let mut batch = Batch::default();
         batch.packet(packet(3, 2000));
         let mut buffer = BytesMut::from(&written(&mut batch, usize::MAX)[..]);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn hazard_22_lengths_that_cannot_be() {
+    fn hazard_22_impossible_lengths_are_refused() {
         let refused = |bytes: &[u8]| assert_eq!(decode(&mut BytesMut::from(bytes), MAX), Err(Malformed));
         refused(&[0, 0, 0, 0]);
         refused(&[0xff, 0xff, 0xff, 0xff, PACKET]);
@@ -310,7 +310,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_however_it_is_cut(
+        fn records_round_trip_however_the_stream_is_split(
             sizes in prop::collection::vec((0usize..40, 0usize..9000, any::<bool>()), 1..20),
             at_once in 1usize..9000, chunk in 1usize..9000,
         ) {

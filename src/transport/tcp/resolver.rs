@@ -54,7 +54,7 @@ mod tests {
 
     // catches: a panicking lookup ending the task that must report its result
     #[tokio::test]
-    async fn a_resolver_that_panics_has_failed() {
+    async fn a_resolver_panic_is_a_failed_lookup() {
         let at_once = Resolver::new(|_| -> std::future::Ready<_> { panic!("at once") });
         let later = Resolver::new(|_| async {
             tokio::task::yield_now().await;

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stranger_is_no_news_for_ever() {
+    fn logging_for_unauthenticated_peers_is_bounded_per_address() {
         let counters = Counters::default();
         let claims = |address: &str, name: &str| {
             let node = NodeId::new(name).unwrap();

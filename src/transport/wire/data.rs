@@ -283,7 +283,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_what_postcard_says(message in messages(), end in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn the_encoding_matches_postcard(message in messages(), end in any::<prop::sample::Index>(), bit in 0u8..8) {
             let bytes = written(&message);
             prop_assert_eq!(&bytes, &postcard::to_allocvec(&message).unwrap());
             prop_assert_eq!(read(&bytes), Ok(message));
@@ -298,7 +298,7 @@ mod tests {
         }
 
         #[test]
-        fn hazard_22_random_bytes_are_what_postcard_says(mut bytes in prop::collection::vec(any::<u8>(), 0..60), kind in 0u8..3, small in any::<bool>()) {
+        fn hazard_22_random_bytes_decode_as_with_postcard(mut bytes in prop::collection::vec(any::<u8>(), 0..60), kind in 0u8..3, small in any::<bool>()) {
             if let Some(first) = bytes.first_mut() { *first = kind; }
             if small { bytes.iter_mut().for_each(|byte| *byte %= 4); }
             prop_assert_eq!(read(&bytes), super::super::fields(&bytes));

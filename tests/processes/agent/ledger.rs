@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oracle_finds_what_is_missed_and_what_came_twice() {
+    fn the_oracle_detects_missed_and_duplicate_deliveries() {
         let mut ledger = Ledger::default();
         ledger.joined(1, "b", "g", 10);
         ledger.joined(2, "c", "g", 35);

@@ -33,7 +33,7 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
 ];
 
 #[test]
-fn every_broken_rule_of_the_cache_is_caught() {
+fn every_cache_mutation_is_caught() {
     catch_all("cache", Mutation::ALL.iter().chain(Mutation::BY_HAND), |mutation| {
         let options = |seed, rules| Options::of_seed(seed).rules(rules);
         let seeds = seeds(KNOWN_SEEDS, mutation, 1, RUNS);

@@ -28,7 +28,7 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
 ];
 
 #[test]
-fn every_broken_rule_of_strong_is_caught() {
+fn every_strong_mutation_is_caught() {
     catch_all("strong", Mutation::STRONG, by_seed);
 }
 
@@ -62,7 +62,7 @@ fn find_failure(seed: u64, mutation: Mutation, operations: &mut usize) -> Option
 
 /// Tests the crash scenario itself: it must detect a write that was acknowledged too early.
 #[test]
-fn a_strong_write_that_not_all_owners_have_is_missed_after_crashes() {
+fn a_strong_write_acknowledged_too_early_is_detected_after_crashes() {
     let lost = (1..=10).find_map(|seed| {
         let survival = survive(seed, 4, 2, 6, Rules::broken(Mutation::CommitBeforeAll));
         survival.lost.first().map(|lost| format!("seed {seed}: {lost}"))
@@ -74,7 +74,7 @@ fn a_strong_write_that_not_all_owners_have_is_missed_after_crashes() {
 /// The harness records the serving node after every input, so it detects two primaries in one epoch even if
 /// the histories are linearizable.
 #[test]
-fn two_that_serve_a_partition_in_one_epoch_are_noticed() {
+fn two_primaries_in_one_epoch_are_detected() {
     let dual_primaries = (1..=10).find_map(|seed| {
         let run = || execute(&strong(seed, OPERATIONS, Rules::broken(Mutation::DecideAlone)));
         let report = quietly(|| std::panic::catch_unwind(run)).ok()?;

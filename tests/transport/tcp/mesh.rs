@@ -78,7 +78,7 @@ async fn hazard_16_twenty_nodes_up_at_once_know_each_other_through_one() {
 /// The first discovery message on a link must not be lost, or the start would wait for all of `settle_within`
 /// instead of a few round trips.
 #[tokio::test]
-async fn discovery_settles_before_its_patience_has_run_out() {
+async fn discovery_settles_before_its_timeout() {
     for _ in 0..3 {
         let begun = std::time::Instant::now();
         let nodes = start(4).await;
@@ -93,7 +93,7 @@ fn pair_of(nodes: &[(Arc<TcpTransport>, Arc<Recorder>)]) -> (Arc<TcpTransport>, 
 }
 
 #[tokio::test]
-async fn many_frames_are_few_writes() {
+async fn many_frames_are_coalesced_into_few_writes() {
     let nodes = start(2).await;
     all_up(&nodes).await;
     let (a, to, recorder) = pair_of(&nodes);

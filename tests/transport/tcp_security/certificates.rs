@@ -93,7 +93,7 @@ async fn an_expired_certificate() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_name_is_not_taken_for_the_own_node() {
+async fn a_certificate_of_another_name_is_refused_for_the_local_node() {
     let ca = authority("cluster");
     let error = tolerant_tcp("x").tls(certified(&ca, "b")).build().unwrap_err();
     assert!(matches!(error, TcpConfigError::Tls { .. }), "{error}");

@@ -115,7 +115,7 @@ async fn the_own_address_among_the_seeds() {
 
 /// If the nodes linked, a frame above the lower limit would be accepted by the sender and then lost.
 #[tokio::test]
-async fn another_limit_of_a_frame() {
+async fn different_frame_limits_are_refused() {
     let log = logs();
     let a = Node::start(with_secret("a")).await;
     let link = LinkConfig { max_frame: 200_000, ..tolerant_links() };

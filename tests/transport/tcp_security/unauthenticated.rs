@@ -57,7 +57,7 @@ async fn authenticated(to: &Node, node: &str) -> TcpStream {
 }
 
 #[tokio::test]
-async fn strangers_cost_a_counted_refusal_and_get_no_answer() {
+async fn foreign_protocols_are_counted_and_get_no_response() {
     let client_hello = [&[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3][..], &[7; 506]].concat();
     let mut draw = random_below(1);
     let random: Vec<u8> = (0..4096).map(|_| draw(256) as u8).collect();
@@ -140,7 +140,7 @@ async fn half_a_preamble_ends_at_the_deadline() {
 
 /// Idle connections from one address occupy at most `pending_per_ip` handshake slots.
 #[tokio::test]
-async fn five_hundred_idle_connections_keep_nobody_out() {
+async fn five_hundred_idle_connections_do_not_lock_out_peers() {
     let limits = TcpLimits { handshake_timeout: Duration::from_secs(60), ..TcpLimits::default() };
     let a = Node::start(with_secret("a").limits(limits)).await;
     let mut idle = Vec::new();
@@ -240,7 +240,7 @@ async fn a_hello_of_another_name_than_the_preamble_closes_the_connection() {
 
 /// An authenticated connection that never sends a hello is closed.
 #[tokio::test]
-async fn silence_after_authentication_ends() {
+async fn a_silent_authenticated_connection_is_closed() {
     let link = LinkConfig { handshake_timeout: Duration::from_millis(500), ..tolerant_links() };
     let a = Node::start(tolerant_tcp("a").link(link)).await;
     let mut stream = authenticated(&a, "x").await;

@@ -178,7 +178,7 @@ fn put(key: i64) -> WriteOp {
 // Catches: checking `min_copies` against the owners at the start of a write, not against those at its
 // commit
 #[test]
-fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
+fn a_write_fails_when_too_few_owners_remain() {
     let mut net = Net::new(2, 2, CacheConfig::new("c").min_copies(2));
     net.write(1, &put(1)).unwrap();
     assert!(matches!(&net.written[..], [(1, Ok(_))]), "{:?}", net.written);
@@ -201,7 +201,7 @@ fn a_write_that_too_few_owners_are_left_of_is_not_answered_as_done() {
 
 // Catches: accepting an epoch counter or sequence number from the network that overflows when incremented
 #[test]
-fn numbers_that_nobody_counts_to_are_refused() {
+fn out_of_range_counters_are_refused() {
     for number in [u64::MAX / 2 + 1, u64::MAX] {
         let mut net = Net::new(3, 2, CacheConfig::new("c"));
         let from = peer(1);
@@ -258,7 +258,7 @@ fn numbers_that_nobody_counts_to_are_refused() {
 
 // Catches: an `accept_loss` that stays pending until the owners return, and then discards their data
 #[test]
-fn an_accepted_loss_is_decided_at_once_or_never() {
+fn accept_loss_takes_effect_immediately_or_never() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     net.set_view(2, &[2]);
@@ -301,7 +301,7 @@ fn an_accepted_loss_is_decided_at_once_or_never() {
 
 // Catches: purging tombstones only on writes, which a partition full of tombstones refuses
 #[test]
-fn deletes_are_forgotten_by_time() {
+fn tombstones_expire() {
     let ttl = Duration::from_secs(20);
     let config = CacheConfig::new("c").max_partition_bytes(100_000).tombstone_ttl(ttl);
     let mut net = Net::new(2, 2, config);
@@ -368,7 +368,7 @@ fn hand_back_and_forth(net: &mut Net, pair: [usize; 2]) {
 // Catches: treating every write older than the lineage as lost; a takeover that does not continue the
 // lineage
 #[test]
-fn a_session_has_its_write_through_takeovers_and_hand_overs_without_number() {
+fn a_session_sees_its_write_after_many_takeovers_and_handovers() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     let write = last(&net, 0);
@@ -388,7 +388,7 @@ fn a_session_has_its_write_through_takeovers_and_hand_overs_without_number() {
 // Catches: treating every epoch before the lineage's first as contained, before or after the lineage is
 // truncated
 #[test]
-fn a_session_is_told_that_an_accepted_loss_took_its_write() {
+fn a_session_reports_a_write_lost_by_accept_loss() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     let write = last(&net, 0);
@@ -413,7 +413,7 @@ fn a_session_is_told_that_an_accepted_loss_took_its_write() {
 // Catches: waiting until the deadline on a token from a defunct cluster; declaring a write lost although
 // its primary is in the view and may be ahead, or this node may merely be cut off
 #[test]
-fn a_primary_that_may_read_knows_every_write_there_is() {
+fn a_primary_with_a_lease_can_prove_a_write_lost() {
     let mut net = Net::new(3, 2, CacheConfig::new("c"));
     net.write(1, &put(1)).unwrap();
     let dead = Peer::new(NodeId::new("n0").unwrap(), Incarnation::new(7).unwrap());
@@ -445,7 +445,7 @@ fn fill(net: &mut Net, bytes: usize) -> (u64, CacheError) {
 // Catches: bounding the queue only by count, although a write may have 512 KiB, or more if it comes from a
 // peer
 #[test]
-fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
+fn the_write_queue_for_a_slow_owner_is_bounded_in_bytes() {
     let mut net = Net::new(2, 2, CacheConfig::new("c"));
     net.frozen.insert(1);
     let (refused, error) = fill(&mut net, 512 << 10);
@@ -466,7 +466,7 @@ fn what_waits_for_a_slow_owner_is_bounded_in_bytes() {
 // Catches: leaving pending writes out of the size check, so that a partition grows to several times its
 // limit
 #[test]
-fn what_waits_does_not_fill_a_partition_beyond_its_size() {
+fn queued_writes_count_against_the_partition_size_limit() {
     let mut net = Net::new(2, 2, CacheConfig::new("c").max_partition_bytes(100_000));
     net.frozen.insert(1);
     let (refused, error) = fill(&mut net, 1000);

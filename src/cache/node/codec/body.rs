@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn hazard_22_a_body_that_is_cut_or_longer_is_refused() {
+    fn hazard_22_a_truncated_or_overlong_body_is_refused() {
         let bytes: Vec<u8> = (0..4).flat_map(|shard| group(shard, &[1])).collect();
         assert_eq!(decode(&bytes).unwrap().messages.len(), 4);
         let whole: Vec<usize> = (0..bytes.len()).filter(|end| decode(&bytes[..*end]).is_some()).collect();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn framing_that_no_sender_writes_is_refused() {
+    fn invalid_framing_is_refused() {
         assert!(decode(&group(SHARDS - 1, &[1])).is_some());
         assert!(decode(&group(SHARDS, &[1])).is_none(), "unknown shard");
         assert!(decode(&[group(1, &[1]), group(2, &[])].concat()).is_none(), "empty group");

@@ -14,7 +14,7 @@ fn held(kind: &'static str, from: &'static str) -> Option<MessageFilter> {
 
 // Catches: a forwarded operation that a non-primary executes or forwards again.
 #[test]
-fn a_forwarded_operation_is_carried_out_by_the_primary_or_by_nobody() {
+fn only_the_primary_executes_a_forwarded_operation() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b", "c"], &config());
         let key = key_at(&net, "b");
@@ -62,7 +62,7 @@ fn a_forwarded_operation_is_carried_out_by_the_primary_or_by_nobody() {
 }
 
 #[test]
-fn whoever_is_asked_wrongly_says_who_serves_and_the_caller_follows() {
+fn a_non_primary_redirects_the_caller() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b", "c", "d"], &config());
         for name in ["a", "b", "c", "d"] {
@@ -77,7 +77,7 @@ fn whoever_is_asked_wrongly_says_who_serves_and_the_caller_follows() {
 }
 
 #[test]
-fn operations_wait_while_nobody_serves_and_end_in_time() {
+fn operations_wait_for_a_primary_until_their_deadline() {
     each_seed(|seed| {
         let mut net = Net::new(seed);
         net.open("a", &config());
@@ -131,7 +131,7 @@ fn request_and_attempt(net: &Net, ticket: u64) -> (u64, u32) {
 
 // Catches: attributing the rejection of one send attempt to the next (simulation seed 10007453).
 #[test]
-fn a_refusal_of_one_sending_says_nothing_of_the_next() {
+fn a_stale_rejection_does_not_affect_the_next_attempt() {
     each_seed(|seed| {
         let cache = config().table(Table::DuplicateBag).replicas(2).min_copies(2);
         let mut net = Net::of(seed, &["a", "b", "c"], &cache);
@@ -157,7 +157,7 @@ fn a_refusal_of_one_sending_says_nothing_of_the_next() {
 
 // Catches: a full send queue that clears the doubt about an earlier attempt.
 #[test]
-fn what_was_not_sent_leaves_a_doubt_as_it_was() {
+fn an_unsent_retry_does_not_resolve_an_in_doubt_write() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b"], &config());
         let key = key_at(&net, "b");
@@ -181,7 +181,7 @@ fn what_was_not_sent_leaves_a_doubt_as_it_was() {
 
 // Catches: resending a non-idempotent write in doubt to a new primary.
 #[test]
-fn a_write_in_doubt_is_done_again_only_where_that_does_no_harm() {
+fn an_in_doubt_write_is_retried_only_if_safe() {
     each_seed(|seed| {
         let lost = |table, operation: &dyn Fn(&str) -> Operation, mode| {
             let cache = config().table(table).replicas(2);
@@ -224,7 +224,7 @@ fn a_write_in_doubt_is_done_again_only_where_that_does_no_harm() {
 }
 
 #[test]
-fn what_cannot_be_reached_is_an_error_and_never_an_empty_answer() {
+fn an_unreachable_partition_is_an_error_not_an_empty_result() {
     let mut net = Net::of(1, &["a", "b"], &config().replicas(1));
     let key = key_at(&net, "b");
     let partition = config().partition_of(&key.as_str().into());
@@ -240,7 +240,7 @@ fn what_cannot_be_reached_is_an_error_and_never_an_empty_answer() {
 }
 
 #[test]
-fn the_number_of_operations_that_wait_is_bounded() {
+fn pending_operations_are_bounded() {
     let mut net = Net::new(1);
     net.open("a", &config().max_pending(3));
     let begin = |net: &mut Net| {
@@ -259,7 +259,7 @@ fn the_number_of_operations_that_wait_is_bounded() {
 }
 
 #[test]
-fn what_is_asked_is_checked_on_both_sides() {
+fn requests_are_validated_on_both_sides() {
     let mut net = Net::of(1, &["a", "b"], &config().arity(Some(2)));
     let key = key_at(&net, "b");
     let partition = config().partition_of(&key.as_str().into());
@@ -301,7 +301,7 @@ fn what_is_asked_is_checked_on_both_sides() {
 }
 
 #[test]
-fn reads_that_this_node_may_answer_take_no_way() {
+fn eligible_reads_are_served_locally() {
     let mut net = Net::of(1, &["a", "b", "c"], &config());
     let key = key_at(&net, "b");
     let partition = config().partition_of(&key.as_str().into());
@@ -346,7 +346,7 @@ fn reads_that_this_node_may_answer_take_no_way() {
 
 // Catches: a finished quorum read that is still listed as outstanding at a peer.
 #[test]
-fn a_read_by_quorum_goes_on_when_an_owner_is_lost() {
+fn a_quorum_read_survives_the_loss_of_an_owner() {
     let mut net = Net::of(1, &["a", "b", "c"], &config().replicas(3));
     let partition = PartitionId::new(0);
     let key = key_of(&config(), partition);

@@ -124,7 +124,7 @@ fn cache_10_tombstone_floor() {
 
 // Catches: a quorum read that finds a lagging owner but does not trigger read repair.
 #[test]
-fn a_quorum_read_that_sees_an_owner_behind_has_it_brought_forward() {
+fn a_quorum_read_repairs_a_lagging_owner() {
     each_seed(|seed| {
         let cache = config().replicas(3);
         for reads_at_primary in [true, false] {

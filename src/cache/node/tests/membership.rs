@@ -60,7 +60,7 @@ fn cache_02_join_without_sync() {
 
 // Catches: ignoring a member that has not announced its status; placing a node without the cache on the ring.
 #[test]
-fn nothing_begins_before_everybody_has_said_whether_it_takes_part() {
+fn startup_waits_until_every_peer_has_announced_its_participation() {
     let mut net = Net::new(1);
     net.open("a", &config());
     // b is in the view but sends nothing.
@@ -80,7 +80,7 @@ fn nothing_begins_before_everybody_has_said_whether_it_takes_part() {
 }
 
 #[test]
-fn other_options_take_no_part_and_both_sides_say_so() {
+fn a_peer_with_other_options_is_excluded_and_both_sides_report_it() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b"], &config());
         net.open("c", &config().partitions(16));
@@ -119,7 +119,7 @@ fn other_options_take_no_part_and_both_sides_say_so() {
 }
 
 #[test]
-fn another_number_of_shards_takes_no_part() {
+fn a_peer_with_another_shard_count_is_excluded() {
     let mut net = Net::of(1, &["a"], &config());
     net.bare("b");
     net.link("a", "b");
@@ -137,7 +137,7 @@ fn another_number_of_shards_takes_no_part() {
 
 // Catches: applying an acknowledgement or a stored result of an earlier opening to the new one.
 #[test]
-fn a_cache_that_is_opened_again_is_another_one() {
+fn a_reopened_cache_rejoins_as_a_new_instance() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b", "c"], &config());
         (0..40).for_each(|n| assert!(net.put("a", &format!("key{n}"), n).is_ok()));
@@ -229,7 +229,7 @@ fn a_node_alone_is_not_drained_while_it_holds_records() {
 }
 
 #[test]
-fn a_closed_cache_ends_its_operations_and_hears_nothing() {
+fn a_closed_cache_fails_its_operations_and_ignores_messages() {
     let mut net = Net::of(1, &["a", "b"], &config());
     let key = key_at(&net, "b");
     let (partition, put) = put_of(&config(), &key, 1);

@@ -115,7 +115,7 @@ fn cache_06_quorum_not_met_says_ok() {
 
 // Catches: retrying a forwarded write that timed out at the primary, which multiplies the load.
 #[test]
-fn cache_06_a_write_that_slow_owners_do_not_confirm_in_time_is_made_once() {
+fn cache_06_a_write_that_times_out_on_slow_owners_is_applied_once() {
     for non_owner_asks in [false, true] {
         let cache = config().replicas(3);
         let mut net = Net::of(1, &["a", "b", "c", "d"], &cache);
@@ -166,7 +166,7 @@ fn cache_15_last_error_wins() {
 }
 
 #[test]
-fn after_one_of_three_died_with_two_copies_everything_is_found() {
+fn two_replicas_survive_the_crash_of_one_of_three_nodes() {
     each_seed(|seed| {
         let keys = keys(30);
         let mut net = Net::of(seed, &["a", "b", "c"], &config());
@@ -182,7 +182,7 @@ fn after_one_of_three_died_with_two_copies_everything_is_found() {
 }
 
 #[test]
-fn a_join_hides_nothing() {
+fn records_stay_readable_during_a_join() {
     each_seed(|seed| {
         let keys = keys(30);
         let mut net = Net::of(seed, &["a", "b"], &config());
@@ -194,7 +194,7 @@ fn a_join_hides_nothing() {
 }
 
 #[test]
-fn the_last_of_two_quick_writes_is_the_one_that_every_copy_has() {
+fn the_last_of_two_quick_writes_wins_on_every_replica() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b", "c"], &config().replicas(3));
         for (n, key) in keys(30).iter().enumerate() {
@@ -219,7 +219,7 @@ fn the_last_of_two_quick_writes_is_the_one_that_every_copy_has() {
 }
 
 #[test]
-fn a_read_on_a_node_that_owns_nothing_finds_what_is_there() {
+fn a_read_on_a_non_owner_finds_the_record() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b", "c", "d"], &config().replicas(1));
         for key in keys(30) {
@@ -237,7 +237,7 @@ fn a_read_on_a_node_that_owns_nothing_finds_what_is_there() {
 
 // Catches: treating the first response as a quorum.
 #[test]
-fn a_read_by_quorum_is_not_answered_by_one_stale_copy() {
+fn a_quorum_read_is_not_answered_by_one_stale_replica() {
     each_seed(|seed| {
         let cache = config().replicas(3);
         let mut net = Net::of(seed, &["a", "b", "c", "d"], &cache);
@@ -270,7 +270,7 @@ fn a_read_by_quorum_is_not_answered_by_one_stale_copy() {
 }
 
 #[test]
-fn a_session_reads_its_own_writes_wherever_it_asks() {
+fn a_session_reads_its_own_writes_on_any_node() {
     each_seed(|seed| {
         let mut net = Net::of(seed, &["a", "b", "c"], &config().replicas(3).write_mode(WriteMode::Async));
         for (n, key) in keys(30).iter().enumerate() {
@@ -299,7 +299,7 @@ fn a_session_reads_its_own_writes_wherever_it_asks() {
 
 // Catches: returning an old value instead of `WriteLost`.
 #[test]
-fn a_session_whose_write_was_lost_is_told_so() {
+fn a_session_reports_its_lost_write() {
     each_seed(|seed| {
         let cache = config().write_mode(WriteMode::Async);
         let mut net = Net::of(seed, &["a", "b", "c"], &cache);
@@ -329,7 +329,7 @@ fn a_session_whose_write_was_lost_is_told_so() {
 
 // Catches: a deleted key that reappears when a split heals.
 #[test]
-fn what_was_deleted_during_a_split_stays_deleted() {
+fn a_delete_during_a_split_survives_the_merge() {
     each_seed(|seed| {
         let keys = keys(30);
         let mut net = Net::of(seed, &["a", "b"], &config().write_mode(WriteMode::Async));
@@ -355,7 +355,7 @@ fn what_was_deleted_during_a_split_stays_deleted() {
 
 // Catches: waiting forever, or reporting `NotActive` instead of `WriteLost`.
 #[test]
-fn a_session_from_before_everything_was_lost_is_told_so() {
+fn a_session_reports_its_write_lost_after_total_data_loss() {
     let mut net = Net::of(1, &["a"], &config());
     let partition = config().partition_of(&"key".into());
     let mut token = net.put("a", "key", 1).unwrap().version.unwrap();

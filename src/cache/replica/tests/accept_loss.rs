@@ -26,7 +26,7 @@ fn commits_alone(accepted_before: bool, accepted_since: bool) -> bool {
 
 // Catches: remembering an `accept_loss` until the partition next stalls
 #[test]
-fn what_an_operator_accepts_of_a_partition_that_is_well_is_not_kept() {
+fn accept_loss_on_a_healthy_partition_has_no_later_effect() {
     assert!(!commits_alone(false, false));
     assert!(!commits_alone(true, false), "accept_loss does not carry over to a later split");
     assert!(commits_alone(false, true));
@@ -43,7 +43,7 @@ fn healthy() -> (Net, Peer, Peer) {
 
 // Catches: acting on `AcceptLoss` at any node that receives it (simulation seed 9001349)
 #[test]
-fn an_operators_word_that_comes_to_a_follower_does_not_disturb_the_primary() {
+fn accept_loss_on_a_follower_does_not_disturb_the_primary() {
     let (mut net, primary, follower) = healthy();
     let epochs = net.primaries.len();
     net.with(&follower, |replica, ctx| replica.handle_message(&primary, ReplicaMessage::AcceptLoss, ctx));

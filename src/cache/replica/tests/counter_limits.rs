@@ -34,7 +34,7 @@ fn takes_over(make_message: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
 
 // Catches: rejecting only the highest possible counter
 #[test]
-fn a_number_that_nobody_counts_to_keeps_nobody_from_taking_over() {
+fn an_out_of_range_counter_does_not_block_a_takeover() {
     let half = u64::MAX / 2;
     for counter in [u64::MAX, u64::MAX - 1, half + 1, half, half - 1, MAX_NUMBER + 1, 1 << 62] {
         let of = |primary: &Peer| Epoch::new(counter, primary.clone());
@@ -91,7 +91,7 @@ fn a_number_that_nobody_counts_to_keeps_nobody_from_taking_over() {
 
 // Catches: checking the range only of numbers that are incremented directly
 #[test]
-fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
+fn out_of_range_counters_are_refused_in_every_field() {
     let me = peer("a", 1);
     let epoch = |counter| Epoch::new(counter, me.clone());
     let version = |counter, seq| Version::new(epoch(counter), seq);
@@ -147,7 +147,7 @@ fn numbers_that_nobody_counts_to_are_refused_wherever_they_stand() {
 
 // Catches: using the incarnation as the initial epoch counter without bounding it
 #[test]
-fn nodes_whose_incarnations_are_no_time_count_in_range() {
+fn counters_stay_in_range_when_incarnations_are_not_timestamps() {
     let mut net = Net::new(1, &[], config(2));
     for (name, incarnation) in [("a", u64::MAX), ("b", u64::MAX / 2), ("c", u64::MAX - 1)] {
         net.start(peer(name, incarnation));

@@ -33,7 +33,7 @@ impl Net {
 
 // Catches: acknowledging each write separately; never acknowledging
 #[test]
-fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
+fn async_writes_share_one_delayed_ack() {
     let (mut net, primary, follower) = Net::pair();
     net.write_unacknowledged(&primary, &follower, 20);
     assert_eq!(net.lag(&primary), 20);
@@ -49,7 +49,7 @@ fn writes_that_nobody_waits_for_are_acknowledged_once_and_soon() {
 
 // Catches: delaying an acknowledgement that the primary is waiting for
 #[test]
-fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() {
+fn a_sync_write_is_acknowledged_immediately_and_cumulatively() {
     let (mut net, primary, follower) = Net::pair();
     net.write_unacknowledged(&primary, &follower, 5);
     let ticket = net.write_at(&primary, 9, true, WriteMode::Sync).unwrap();
@@ -61,7 +61,7 @@ fn a_write_that_somebody_waits_for_is_acknowledged_at_once_with_all_before_it() 
 
 // Catches: a hand-over that blocks writes while it waits for a delayed acknowledgement
 #[test]
-fn a_hand_over_asks_how_far_the_copy_is() {
+fn a_handover_requests_the_replica_position() {
     let (mut net, primary, follower) = Net::pair();
     net.write_unacknowledged(&primary, &follower, 5);
     let turned = [follower.clone(), primary.clone()];
@@ -99,7 +99,7 @@ fn many_bytes_are_acknowledged_before_the_window_is_full() {
 
 // Catches: retaining acknowledged log entries as long as unacknowledged ones
 #[test]
-fn of_what_all_owners_have_little_is_kept() {
+fn the_log_retains_few_fully_replicated_entries() {
     let (mut net, primary, follower) = Net::pair();
     let log = |net: &Net, peer: &Peer| net.nodes[peer].replica.log.bytes();
     let bound = net.config.max_log_bytes;
@@ -134,7 +134,7 @@ fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
 
 // Catches: retaining log entries for owners but not for learners
 #[test]
-fn what_a_learner_lacks_is_kept() {
+fn the_log_retains_entries_that_a_learner_lacks() {
     let mut net = Net::new(1, &["a"], CacheConfig::new("c").replicas(2));
     while net.step() {}
     let (primary, learner) = (peer("a", 1), peer("b", 1));
@@ -151,7 +151,7 @@ fn what_a_learner_lacks_is_kept() {
 
 // Catches: retaining log entries that no node can need
 #[test]
-fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
+fn with_stable_owners_the_next_write_trims_replicated_entries() {
     let (mut net, primary, follower) = Net::pair();
     (0..100).for_each(|key| put_1kb(&mut net, &primary, key));
     while net.lag(&primary) > 0 {
@@ -166,7 +166,7 @@ fn while_the_owners_stay_what_all_have_goes_with_the_next_write() {
 
 // Catches: evicting all that the remaining owners have, just after an owner has left
 #[test]
-fn what_is_written_while_an_owner_is_away_is_kept_for_a_while() {
+fn the_log_temporarily_retains_writes_for_an_absent_owner() {
     let (mut net, primary, follower) = Net::pair();
     put_1kb(&mut net, &primary, 0);
     net.settle();

@@ -4,7 +4,7 @@ use super::*;
 
 // Catches: reporting the count of owners ("2 of 2") when it is nodes that are missing
 #[test]
-fn a_write_that_owners_confirm_and_too_few_nodes_are_there_for_says_how_many_nodes() {
+fn a_write_with_too_few_expected_nodes_reports_the_node_count() {
     // Three of the four nodes are required. The split leaves the two owners on their own.
     let mut net = Net::new(1, &NAMES[..4], config(2).expected_nodes(Some(4)));
     net.settle();

@@ -54,7 +54,7 @@ fn write_after_promise(rules: Rules) -> (bool, bool) {
 }
 
 #[test]
-fn an_owner_confirms_nothing_behind_its_promise() {
+fn an_owner_does_not_acknowledge_an_epoch_older_than_its_promise() {
     assert_eq!(write_after_promise(Rules::all()), (false, true));
     let (confirmed, _) = write_after_promise(Rules::broken(Mutation::NoEpochCheck));
     assert!(

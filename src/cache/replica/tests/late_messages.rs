@@ -11,7 +11,7 @@ impl Net {
 
 // Catches: ignoring an acknowledgement for a closed stream
 #[test]
-fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
+fn a_replica_that_is_unwanted_when_its_transfer_ends_is_released() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
     net.settle();
     let ticket = net.write(1, true, WriteMode::Sync).unwrap();
@@ -36,7 +36,7 @@ fn a_copy_that_is_filled_when_nobody_wants_it_any_more_is_let_go() {
 
 // Catches: attributing the position of an earlier stream to the new one
 #[test]
-fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
+fn a_released_replica_that_is_wanted_again_is_refilled() {
     let mut net = Net::new(1, &NAMES[..3], config(2));
     net.settle();
     let ticket = net.write(1, true, WriteMode::Sync).unwrap();
@@ -78,7 +78,7 @@ fn a_copy_that_is_let_go_and_wanted_again_is_filled_again() {
 // Catches: not announcing again to a node whose stream is closed, because it got an announcement before it
 // had a replica
 #[test]
-fn a_node_whose_stream_ends_between_two_pieces_is_told_anew_who_keeps_the_partition() {
+fn a_node_whose_stream_ends_mid_snapshot_is_sent_the_config_again() {
     // A short log forces a snapshot, and a low rate spaces out its chunks.
     let slow = config(2).max_log_bytes(256).transfer_rate(512);
     let mut net = Net::new(1, &NAMES[..3], slow);

@@ -49,7 +49,7 @@ fn split_for_long(expected_nodes: usize) -> (Net, u64) {
 
 // Catches: a minority side that purges tombstones, so that the merge discards the majority's replica
 #[test]
-fn a_side_without_the_expected_nodes_forgets_no_deletes_that_the_other_has_missed() {
+fn a_side_without_the_expected_nodes_keeps_its_tombstones() {
     let (net, _) = split_for_long(3);
     assert_eq!((net.discarded, net.losers.len()), (0, 0), "nothing of the larger side is discarded");
     assert!(net.held(2).is_some(), "the write committed by the larger side survives");
@@ -59,7 +59,7 @@ fn a_side_without_the_expected_nodes_forgets_no_deletes_that_the_other_has_misse
 
 /// The counterpart: without `expected_nodes`, neither side knows that it is the minority.
 #[test]
-fn a_side_that_has_missed_forgotten_deletes_is_discarded() {
+fn a_side_that_missed_purged_tombstones_is_discarded() {
     let (net, _) = split_for_long(0);
     assert!(net.discarded > 0 && net.held(1).is_none());
 }

@@ -78,7 +78,7 @@ fn a_crash_may_take_async_writes_and_no_others() {
 }
 
 #[test]
-fn what_was_deleted_does_not_come_back() {
+fn a_resurrected_record_is_a_violation() {
     let mut fixture = Fixture::new(Kind::Whole);
     let number = fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
     let delete = fixture.begin(0, OpKind::DeleteKeys(vec![1]), WriteMode::Sync);
@@ -94,7 +94,7 @@ fn what_was_deleted_does_not_come_back() {
 }
 
 #[test]
-fn what_never_was_is_seen_nowhere() {
+fn a_record_that_was_never_written_is_a_violation() {
     let mut fixture = Fixture::new(Kind::Wild);
     let (op, number) = fixture.put(0, 1, WriteMode::Sync);
     fixture.0.fail(op, &CacheError::Busy).unwrap();
@@ -128,7 +128,7 @@ fn a_session_sees_its_own_writes() {
 }
 
 #[test]
-fn epochs_and_versions_name_one_thing() {
+fn epochs_and_versions_must_be_unique() {
     let mut fixture = Fixture::new(Kind::Wild);
     let (a, b) = (epoch(1, "a"), epoch(1, "b"));
     assert_eq!(promise(fixture.0.serves(0, &a, (0, 1, 1), &a.primary)), "kept");
@@ -161,7 +161,7 @@ fn store(epochs: &[(Epoch, Option<Version>)], writes: &[(Write, Version)]) -> St
 }
 
 #[test]
-fn a_copy_has_what_its_history_tells_of() {
+fn a_replica_must_hold_every_write_in_its_lineage() {
     let mut fixture = Fixture::new(Kind::Wild);
     let number = fixture.kept(1, WriteMode::Async, version(1, "a", 1));
     fixture.kept(2, WriteMode::Async, version(1, "a", 2));
@@ -192,7 +192,7 @@ fn a_delete_that_both_sides_of_a_split_made_is_not_lost() {
 
 // Guards against a false alarm: the other side made the same delete, with an unknown outcome.
 #[test]
-fn a_delete_that_is_merged_into_a_later_one_goes_on_with_it() {
+fn a_delete_merged_into_a_later_one_is_tracked_through_it() {
     let delete = |key: i64| Write::DeleteKeys(vec![key.into()]);
     let said = |at: &Version| vec![Entry::DeletedKey { key: 1.into(), version: at.clone() }];
     let (a, b, c) = (version(1, "a", 1), version(2, "b", 1), version(4, "c", 1));
@@ -227,7 +227,7 @@ fn a_delete_that_is_merged_into_a_later_one_goes_on_with_it() {
 // Guards against a false alarm: a delete by pattern removed the write on its own side, and a later delete of
 // the key won the merge.
 #[test]
-fn what_a_delete_by_pattern_took_need_not_be_reported() {
+fn records_removed_by_a_pattern_delete_need_not_be_reported() {
     for (class, outcome) in [(0, "kept"), (1, "unreported")] {
         let mut fixture = Fixture::new(Kind::Split);
         fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
@@ -244,7 +244,7 @@ fn what_a_delete_by_pattern_took_need_not_be_reported() {
 }
 
 #[test]
-fn what_a_split_takes_is_reported() {
+fn writes_lost_in_a_split_must_be_reported() {
     let loser =
         |key: i64, at: Version, by: Version| Loser { key: Some(key.into()), record: None, version: at, by };
     // b started empty, and a lost the merge.
@@ -279,7 +279,7 @@ fn deleted(fixture: &mut Fixture, key: i64, at: Version) {
 }
 
 #[test]
-fn a_delete_of_unknown_fate_excuses_nothing_that_comes_after_a_time_of_rest() {
+fn an_in_doubt_delete_excuses_no_loss_after_quiescence() {
     let lost = |rest: bool| {
         let mut fixture = Fixture::new(Kind::Whole);
         let op = fixture.begin(2, OpKind::DeleteKeys(vec![1]), WriteMode::Sync);
@@ -303,7 +303,7 @@ fn a_delete_of_unknown_fate_excuses_nothing_that_comes_after_a_time_of_rest() {
 }
 
 #[test]
-fn an_absence_is_explained_by_a_delete_and_not_by_what_is_forgotten() {
+fn a_missing_record_is_excused_by_a_delete_but_not_by_a_purge() {
     let forgetful = || {
         let mut copy = copy_of(&[Write::Put(record(2, 0)), Write::DeleteKeys(vec![1.into()])]);
         copy.purge(Duration::from_secs(9), Duration::ZERO, &version(1, "a", 2), 10);
@@ -339,7 +339,7 @@ fn an_absence_is_explained_by_a_delete_and_not_by_what_is_forgotten() {
 }
 
 #[test]
-fn a_delete_that_was_made_on_both_sides_of_a_split_may_have_taken_what_was_put_meanwhile() {
+fn a_delete_on_both_sides_of_a_split_may_remove_a_concurrent_put() {
     let with = |kind: Kind, meanwhile: bool| {
         let mut fixture = Fixture(Oracle::new(kind, true, 1, 8));
         let delete = fixture.begin(2, OpKind::DeleteKeys(vec![1]), WriteMode::Async);
@@ -363,7 +363,7 @@ fn a_delete_that_was_made_on_both_sides_of_a_split_may_have_taken_what_was_put_m
 }
 
 #[test]
-fn a_write_is_the_record_that_was_put_by_it() {
+fn a_replica_must_hold_the_exact_record_of_a_write() {
     for is_set in [true, false] {
         let mut fixture = Fixture(Oracle::new(Kind::Wild, is_set, 1, 8));
         let number = fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
@@ -384,7 +384,7 @@ fn a_write_is_the_record_that_was_put_by_it() {
 }
 
 #[test]
-fn a_copy_that_has_had_a_delete_holds_nothing_of_it() {
+fn a_replica_that_applied_a_delete_must_not_hold_its_records() {
     let put =
         |fixture: &mut Fixture| Write::Put(record(1, fixture.kept(1, WriteMode::Sync, version(1, "a", 1))));
     let mut fixture = Fixture::new(Kind::Wild);
@@ -400,7 +400,7 @@ fn a_copy_that_has_had_a_delete_holds_nothing_of_it() {
 }
 
 #[test]
-fn who_begins_to_serve_has_all_that_was_acknowledged() {
+fn a_new_primary_must_have_every_acknowledged_write() {
     let empty = Store::new(&CacheConfig::default());
     let mut fixture = Fixture::new(Kind::Whole);
     assert_eq!(promise(fixture.0.check_new_primary(0, "n1", &empty)), "kept");
@@ -419,7 +419,7 @@ fn who_begins_to_serve_has_all_that_was_acknowledged() {
 }
 
 #[test]
-fn an_acknowledged_sync_write_has_as_many_copies_as_were_asked_for() {
+fn an_acknowledged_sync_write_must_be_on_the_required_replicas() {
     let b = epoch(1, "b").primary;
     let written = |mode: WriteMode, acked: Option<u64>, requirement: Requirement| {
         let mut fixture = Fixture::new(Kind::Wild);
@@ -444,7 +444,7 @@ fn an_acknowledged_sync_write_has_as_many_copies_as_were_asked_for() {
 }
 
 #[test]
-fn a_delete_counts_what_goes() {
+fn a_delete_must_count_the_removed_records() {
     let count = |is_set: bool, class: bool, broke: bool, count: u64| {
         let mut fixture = Fixture(Oracle::new(Kind::Whole, is_set, 1, 8));
         fixture.kept(1, WriteMode::Sync, version(1, "a", 1));
@@ -468,7 +468,7 @@ fn a_delete_counts_what_goes() {
 }
 
 #[test]
-fn a_copy_that_was_discarded_excuses_only_what_it_held() {
+fn a_discarded_replica_excuses_only_its_own_writes() {
     let other = store(&[(epoch(2, "b"), None)], &[(Write::Put(record(9, 0)), version(2, "b", 1))]);
     let discarded = copy_of(&[Write::Put(record(1, 1))]);
     let mut fixture = Fixture::new(Kind::Split);
@@ -495,7 +495,7 @@ fn a_copy_that_was_discarded_excuses_only_what_it_held() {
 }
 
 #[test]
-fn a_delete_of_another_side_leaves_no_trace_where_as_much_is_forgotten() {
+fn a_merged_delete_may_leave_no_tombstone_in_a_purged_replica() {
     let of_b = |purged: bool| {
         let writes = [(Write::DeleteKeys(vec![5.into()]), version(1, "b", 1))];
         let mut copy = store(&[(epoch(1, "b"), None)], &writes);

@@ -83,7 +83,7 @@ fn refused(one: Handshake, other: Handshake, cause: RefusalCause, values: &[&str
 }
 
 #[test]
-fn ends_that_agree_know_each_other() {
+fn matching_ends_authenticate_each_other() {
     let secret = secret();
     both_know_each_other(dialer(None), acceptor(None));
     both_know_each_other(dialer(Some(&secret)), acceptor(Some(&secret)));
@@ -95,7 +95,7 @@ fn ends_that_agree_know_each_other() {
 }
 
 #[test]
-fn what_follows_the_handshake_is_left_in_the_input() {
+fn bytes_after_the_handshake_stay_in_the_input() {
     let (mut one, mut other) = (dialer(None), acceptor(None));
     let mut input = BytesMut::new();
     for bytes in drive(&mut one, &mut input).0 {
@@ -112,7 +112,7 @@ fn what_follows_the_handshake_is_left_in_the_input() {
 }
 
 #[test]
-fn a_byte_at_a_time_is_as_good() {
+fn the_handshake_works_one_byte_at_a_time() {
     let secret = secret();
     let (mut one, mut other) = (dialer(Some(&secret)), acceptor(Some(&secret)));
     let (mut to_one, mut to_other) = (BytesMut::new(), BytesMut::new());
@@ -201,7 +201,7 @@ fn a_proof_that_is_replayed_is_refused() {
 
 /// A man in the middle has a separate TLS session with each end, so the channel bindings differ.
 #[test]
-fn a_relay_that_ends_tls_is_refused() {
+fn a_man_in_the_middle_that_terminates_tls_is_refused() {
     let secret = secret();
     let one = dialer(Some(&secret)).over_tls(tls(7, &["b"]));
     let other = acceptor(Some(&secret)).over_tls(tls(8, &["a"]));
@@ -282,7 +282,7 @@ fn another_major_version_is_refused_and_told_so() {
 }
 
 #[test]
-fn strangers_get_no_answer() {
+fn foreign_protocols_get_no_response() {
     let inputs: [(&[u8], RefusalCause); 5] = [
         (b"GET / HTTP/1.1\r\n\r\n", RefusalCause::Http),
         (&[0x16, 3, 1, 0, 200, 1], RefusalCause::TlsForeign),
@@ -302,7 +302,7 @@ fn strangers_get_no_answer() {
 }
 
 #[test]
-fn a_secret_is_changed_without_a_pause() {
+fn a_secret_is_rotated_without_downtime() {
     let (old, new) = (secret(), Secret::new(b"the secret of next year").unwrap());
     let steps = [old.clone(), old.clone().accept(new.clone()), new.clone().accept(old.clone()), new.clone()];
     // nodes at adjacent steps connect in both directions; the first and the last step do not
@@ -326,7 +326,7 @@ fn secrets_are_long_enough_and_never_shown() {
 }
 
 #[test]
-fn a_secret_of_a_file_ends_before_its_newline() {
+fn a_secret_from_a_file_excludes_the_trailing_newline() {
     let path = std::env::temp_dir().join(format!("muster-secret-{}", std::process::id()));
     std::fs::write(&path, [SECRET, b"\r\n"].concat()).unwrap();
     let read = Secret::from_file(&path).unwrap();
@@ -341,7 +341,7 @@ fn a_secret_of_a_file_ends_before_its_newline() {
 }
 
 #[test]
-fn causes_keep_their_place() {
+fn refusal_causes_keep_their_index_and_wire_code() {
     for (place, cause) in RefusalCause::ALL.into_iter().enumerate() {
         assert_eq!((cause.index(), RefusalCause::from_wire(cause.to_wire())), (place, cause));
     }
@@ -350,7 +350,7 @@ fn causes_keep_their_place() {
 
 proptest! {
     #[test]
-    fn hazard_22_random_words_never_panic_and_never_get_in(
+    fn hazard_22_random_messages_never_panic_or_authenticate(
         messages in prop::collection::vec((1u8..4, prop::collection::vec(any::<u8>(), 0..60)), 1..5),
     ) {
         let secret = secret();

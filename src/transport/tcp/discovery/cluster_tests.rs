@@ -43,7 +43,7 @@ fn twenty_nodes_up_at_once_with_one_seed_are_a_mesh_and_settle_in_it() {
 }
 
 #[test]
-fn a_node_is_settled_only_once_it_has_tried_whom_its_seed_knows() {
+fn a_node_settles_only_after_trying_the_peers_of_its_seed() {
     for seed in SEEDS {
         let mut world = World::new(seed, 10, one_seed);
         (0..9).for_each(|i| world.start(i));
@@ -148,7 +148,7 @@ fn mem_05_restarts_leave_nothing_behind() {
 }
 
 #[test]
-fn mem_09_a_dead_node_is_not_taught_back() {
+fn mem_09_a_dead_node_is_not_reintroduced() {
     for seed in SEEDS {
         let mut world = World::new(seed, 4, one_seed);
         world.start_all();
@@ -171,7 +171,7 @@ fn mem_09_a_dead_node_is_not_taught_back() {
 }
 
 #[test]
-fn mem_13_missing_in_an_answer_is_no_death() {
+fn mem_13_a_node_missing_from_an_answer_is_not_dead() {
     for seed in SEEDS {
         let all_of = "all.internal:7000";
         let mut world = World::new(seed, 5, |_, config| {

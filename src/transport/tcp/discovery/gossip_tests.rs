@@ -92,7 +92,7 @@ fn a_dead_node_is_down_everywhere_within_a_bound_and_forgotten_after_another() {
 }
 
 #[test]
-fn mem_09_gossip_does_not_teach_a_dead_node_back() {
+fn mem_09_gossip_does_not_reintroduce_a_dead_node() {
     let mut world = world(3, 5);
     world.start_all();
     world.until(secs(12), "agreement", |w| mesh(w) && agree(w));
@@ -167,7 +167,7 @@ fn one_way_loss_is_one_bad_link_and_no_dead_node() {
 }
 
 #[test]
-fn messages_lost_one_way_on_a_link_that_stays_harm_nobody() {
+fn one_way_message_loss_on_a_live_link_is_harmless() {
     for seed in SEEDS {
         let mut world = world(seed, 6);
         world.start_all();
@@ -228,7 +228,7 @@ fn mem_10_zero_members_recover_through_the_seeds() {
 }
 
 #[test]
-fn who_leaves_is_down_at_once() {
+fn a_leaving_node_is_down_immediately() {
     let mut world = world(1, 5);
     world.start_all();
     world.until(secs(12), "agreement", |w| mesh(w) && agree(w));
@@ -237,7 +237,7 @@ fn who_leaves_is_down_at_once() {
 }
 
 #[test]
-fn the_last_words_of_a_link_are_heard_after_its_end() {
+fn the_last_messages_of_a_link_are_handled_after_it_closes() {
     let mut world = world(1, 2);
     world.start_all();
     world.until(secs(12), "agreement", |w| mesh(w) && agree(w));
@@ -267,7 +267,7 @@ fn a_higher_incarnation_taken_while_running_is_followed() {
 }
 
 #[test]
-fn hazard_22_gossip_that_makes_no_sense_is_counted_and_ignored() {
+fn hazard_22_malformed_gossip_is_counted_and_ignored() {
     let mut world = world(1, 3);
     world.start_all();
     world.until(secs(12), "agreement", |w| mesh(w) && agree(w));
@@ -316,7 +316,7 @@ fn the_list_of_members_is_bounded() {
 }
 
 #[test]
-fn gossip_options_that_make_no_sense_are_named() {
+fn invalid_gossip_options_are_named() {
     let check = |change: fn(&mut GossipOptions)| {
         let mut options = GossipOptions::default();
         change(&mut options);

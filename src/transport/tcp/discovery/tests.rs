@@ -124,7 +124,7 @@ fn an_address_that_answers_with_our_name_is_left_alone() {
 }
 
 #[test]
-fn seeds_are_dialled_for_ever_ever_less_often_and_not_in_step() {
+fn seeds_are_redialled_indefinitely_with_backoff_and_jitter() {
     let mut book = book(config("a", 1, &[2, 3]));
     let seen = run_failing(&mut book, Duration::from_secs(3600));
     for n in [2, 3] {
@@ -173,7 +173,7 @@ fn a_seed_that_never_answers_delays_settled_by_a_bounded_time() {
 }
 
 #[test]
-fn a_start_that_stands_still_has_not_waited() {
+fn a_process_pause_does_not_count_as_discovery_time() {
     let mut book = book(config("a", 1, &[2]));
     assert_eq!(actions(&mut book), [dial(2, None)]);
     // the process was paused; the dial may have been answered meanwhile
@@ -209,7 +209,7 @@ fn one_dial_per_node_at_a_time_and_none_while_it_is_linked() {
 }
 
 #[test]
-fn a_lost_link_is_dialled_at_once_and_a_short_one_is_no_loop() {
+fn a_lost_link_is_redialled_immediately_and_a_short_lived_one_backs_off() {
     let mut book = book(config("a", 1, &[2]));
     actions(&mut book);
     answer(&mut book, 2, "b", ms(1));
@@ -234,7 +234,7 @@ fn a_lost_link_is_dialled_at_once_and_a_short_one_is_no_loop() {
 }
 
 #[test]
-fn a_node_that_answers_and_refuses_is_no_loop() {
+fn a_refusing_node_causes_no_dial_loop() {
     let mut book = book(config("a", 1, &[2]));
     let (mut now, mut tries) = (Time::ZERO, 0);
     loop {
@@ -275,7 +275,7 @@ fn endpoints_are_read_and_refused() {
 }
 
 #[test]
-fn options_that_make_no_sense_are_named() {
+fn invalid_options_are_named() {
     let check = |change: fn(&mut DiscoveryOptions)| {
         let mut options = DiscoveryOptions::default();
         change(&mut options);
@@ -290,7 +290,7 @@ fn options_that_make_no_sense_are_named() {
 }
 
 #[test]
-fn what_others_say_moves_nobody_who_is_linked() {
+fn reported_addresses_do_not_override_a_linked_peer() {
     let mut book = book(config("a", 1, &[2]));
     actions(&mut book);
     answer(&mut book, 2, "b", ms(1));
@@ -317,7 +317,7 @@ fn what_others_say_moves_nobody_who_is_linked() {
 }
 
 #[test]
-fn two_who_tell_one_address_and_one_who_stops_leave_one() {
+fn reports_of_an_address_are_counted_per_peer() {
     let mut book = book(config("a", 1, &[]));
     for (node, n) in [("b", 2), ("c", 3)] {
         book.handle_linked(&id(node), host(n), ms(1));
@@ -337,7 +337,7 @@ fn two_who_tell_one_address_and_one_who_stops_leave_one() {
 }
 
 #[test]
-fn addresses_that_nobody_can_dial_and_our_own_are_not_taken() {
+fn undiallable_and_own_addresses_are_ignored() {
     let mut book = book(config("a", 1, &[]));
     book.handle_linked(&id("b"), addr("0.0.0.0:7000"), ms(1));
     assert_eq!(book.members()[0].address, None);
@@ -352,7 +352,7 @@ fn addresses_that_nobody_can_dial_and_our_own_are_not_taken() {
 }
 
 #[test]
-fn the_book_is_bounded_and_says_so() {
+fn the_address_book_is_bounded_and_reports_overflow() {
     let mut config = config("a", 1, &[2]);
     config.options.max_addresses = 10;
     let mut book = book(config);
@@ -371,7 +371,7 @@ fn the_book_is_bounded_and_says_so() {
 }
 
 #[test]
-fn dials_at_once_are_bounded() {
+fn concurrent_dials_are_bounded() {
     let mut config = config("a", 1, &[]);
     config.seeds = (0..200).map(|i| Endpoint::Address(SocketAddr::new([10, 2, 0, i].into(), 7))).collect();
     let mut book = book(config);
@@ -384,7 +384,7 @@ fn dials_at_once_are_bounded() {
 }
 
 #[test]
-fn hazard_22_messages_that_make_no_sense_are_counted_and_ignored() {
+fn hazard_22_malformed_messages_are_counted_and_ignored() {
     let mut book = book(config("a", 1, &[]));
     book.handle_linked(&id("b"), host(2), ms(1));
     let good =

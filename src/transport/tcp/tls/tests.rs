@@ -173,7 +173,7 @@ async fn a_certificate_of_another_authority_is_refused_with_both_names() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_on_both_ends_whoever_dials() {
+async fn an_expired_certificate_is_refused_on_both_ends_in_either_direction() {
     let ca = authority("cluster");
     let b = named_dns(&ca, "b");
     let old = options(&ca, |params| {
@@ -190,7 +190,7 @@ async fn an_expired_certificate_is_refused_on_both_ends_whoever_dials() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_name_is_refused_on_both_ends_whoever_dials() {
+async fn a_certificate_of_another_name_is_refused_on_both_ends_in_either_direction() {
     let ca = authority("cluster");
     let (a, b) = (named_dns(&ca, "c"), named_dns(&ca, "b"));
     let values = ["node \"a\"", "names \"c\""];
@@ -201,7 +201,7 @@ async fn a_certificate_of_another_name_is_refused_on_both_ends_whoever_dials() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_may_not_be_used_so_is_refused() {
+async fn a_certificate_with_the_wrong_key_usage_is_refused() {
     let ca = authority("cluster");
     let a = options(&ca, |params| {
         params.subject_alt_names.push(dns("a"));
@@ -212,7 +212,7 @@ async fn a_certificate_that_may_not_be_used_so_is_refused() {
 }
 
 #[tokio::test]
-async fn strangers_are_told_apart_before_tls() {
+async fn foreign_protocols_are_recognized_before_tls() {
     let tls = named_dns(&authority("cluster"), "b");
     let plain = b"\x8fMSTR\n\x01\x01\x00\x00";
     let inputs: [(&[u8], RefusalCause); 5] = [
