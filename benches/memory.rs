@@ -14,7 +14,7 @@ use allocation_counter::measure;
 use muster_router::node::{JoinStart, Node, Settings, Ticket};
 use muster_router::{Config, Group, Incarnation, NodeId, Peer};
 
-use pair::{Kept, Pair, allocations};
+use pair::{Pair, RetainedBytes, allocations};
 use support::Round;
 use support::report::{Report, Row, Target, Unit};
 
@@ -52,7 +52,7 @@ fn memory(report: &mut Report) {
     let mut rows: [Vec<Round>; 4] = Default::default();
     for size in sizes() {
         let own = Pair::new().routed_by(0, size);
-        let Kept { row, group, member } = Kept::of(size);
+        let RetainedBytes { row, group, member } = RetainedBytes::of(size);
         let numbers: Vec<u64> = (0..size as u64).collect();
         let of_map = map_bytes_per_entry(&own);
         rows[0].push(Round { ours: row, baseline: of_map });

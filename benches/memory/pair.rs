@@ -96,7 +96,7 @@ impl Pair {
 
 /// Retained bytes per item, excluding the group's name.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct RetainedBytes {
     /// A row at the router.
     pub(crate) row: f64,
     /// A held group with one member.
@@ -105,7 +105,7 @@ pub(crate) struct Kept {
     pub(crate) member: f64,
 }
 
-impl Kept {
+impl RetainedBytes {
     /// Measures the averages over `size` items.
     pub(crate) fn of(size: usize) -> Self {
         let pair = Pair::new();

@@ -314,7 +314,7 @@ fn a_read_of_the_cache_allocates_its_answer() {
 #[test]
 fn the_whole_handle_keeps_little() {
     for count in (4..=8).map(|eighths| GROUPS * eighths / 8) {
-        let kept = pair::Kept::of(count);
+        let kept = pair::RetainedBytes::of(count);
         println!("bytes of the whole handle, {count} of each: {kept:.1?}");
         assert!(kept.row <= 80.0 && kept.group <= 250.0 && kept.member <= 197.0, "{kept:.1?}");
     }

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::process::{Process, WATCHDOG};
-use crate::turn::Turn;
+use crate::run_permit::RunPermit;
 
 /// Builds the example with this test's features and returns its path. Cargo reuses an up-to-date build.
 fn example() -> PathBuf {
@@ -63,7 +63,7 @@ fn until_connected(node: &mut Process, peers: usize) {
 
 #[test]
 fn processes_find_each_other_talk_and_leave() {
-    let _turn = Turn::shared();
+    let _permit = RunPermit::shared();
     let binary = example();
     let mut a = start(&binary, "a", None);
     let listens = a.recv_containing("listens on ").unwrap();

@@ -16,7 +16,7 @@ mod nats_server;
 mod netns;
 #[path = "../../examples/support/process.rs"]
 mod process;
+mod run_permit;
 mod tcp;
-mod turn;
 #[cfg(feature = "consensus")]
 mod upgrade;

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::nats_server::{NatsServer, is_installed};
-use crate::turn::Turn;
+use crate::run_permit::RunPermit;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const GROUPS: usize = 12;
@@ -272,7 +272,7 @@ async fn a_node_that_is_killed_under_load_and_comes_back() {
     if !is_installed("a node that is killed") {
         return;
     }
-    let _turn = Turn::shared();
+    let _permit = RunPermit::shared();
     let server = NatsServer::start();
     let cluster = Arc::new(Cluster::new("a node is killed and comes back", &server));
     cluster.start_all(&["a", "b", "c", "d"]).await;
@@ -296,7 +296,7 @@ async fn a_server_that_restarts_under_load_loses_nothing() {
     if !is_installed("a server that restarts") {
         return;
     }
-    let _turn = Turn::shared();
+    let _permit = RunPermit::shared();
     let mut server = NatsServer::start();
     let mut cluster = Cluster::new("the server restarts twice", &server);
     // The links must outlast the restart, however slow the machine is.
@@ -333,7 +333,7 @@ async fn a_server_that_stays_away_for_longer_than_the_grace() {
     if !is_installed("a long server outage") {
         return;
     }
-    let _turn = Turn::shared();
+    let _permit = RunPermit::shared();
     let mut server = NatsServer::start();
     let mut cluster = Cluster::new("a server outage longer than `reconnect_grace`", &server);
     cluster.link.reconnect_grace = Duration::from_secs(1);
@@ -360,7 +360,7 @@ async fn a_slow_consumer_loses_nothing() {
     if !is_installed("a slow consumer") {
         return;
     }
-    let _turn = Turn::shared();
+    let _permit = RunPermit::shared();
     let server = NatsServer::start();
     let mut cluster = Cluster::new("a slow consumer", &server);
     cluster.client = || NatsTransport::connect_options().subscription_capacity(6);
@@ -384,7 +384,7 @@ async fn a_server_that_takes_small_messages_only() {
     }
     let config = std::env::temp_dir().join(format!("muster-nats-small-{}.conf", std::process::id()));
     std::fs::write(&config, "max_payload: 1024\n").expect("failed to write the server configuration");
-    let _turn = Turn::shared();
+    let _permit = RunPermit::shared();
     let server = NatsServer::start_with(&["-c", config.to_str().expect("the path is not UTF-8")]);
     let mut cluster = Cluster::new("max_payload of 1 KiB, broadcasts of 100 KB", &server);
     cluster.body = 100_000;

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use muster_router::{Capabilities, Muster};
 
 use crate::process::{Process, WATCHDOG};
-use crate::turn::Turn;
+use crate::run_permit::RunPermit;
 
 const AS_NODE: &str = "MUSTER_UPGRADE_NODE";
 /// Keys that each process writes in each phase of the upgrade, at least.
@@ -208,7 +208,7 @@ fn build_released_node() -> String {
 #[ignore = "builds the released commit from git history; run by `.ci/run upgrade`"]
 fn a_cluster_is_upgraded_node_by_node() {
     const NAMES: [&str; 3] = ["a", "b", "c"];
-    let _turn = Turn::exclusive();
+    let _permit = RunPermit::exclusive();
     let mut released = Command::new(build_released_node());
     let mut current = Command::new(std::env::current_exe().unwrap());
     current.args(["--exact", "upgrade::current_node", "--ignored", "--nocapture"]).env(AS_NODE, "1");

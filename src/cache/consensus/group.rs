@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::log::Log;
 use super::message::{self, GroupId, RaftMessage, change_type};
 use super::raft_id;
-use super::state::{Change, Logged, Member, Role, State};
+use super::state::{Change, EntryPayload, Member, Role, State};
 use crate::cache::partition::PartitionId;
 use crate::types::Peer;
 
@@ -166,7 +166,7 @@ impl Group {
 
     /// Submits changes to the leader. They may be lost without notice, so the caller must retry.
     pub(super) fn propose(&mut self, changes: Vec<Change>) {
-        let entry = message::to_entry(&Logged::Changes(changes));
+        let entry = message::to_entry(&EntryPayload::Changes(changes));
         let _ = self.raw.propose(entry.context.to_vec(), entry.data.to_vec());
     }
 
@@ -184,7 +184,7 @@ impl Group {
         if let Some(logged) = self.next_membership_step(members, voters) {
             let entry = message::to_entry(&logged);
             let _ = match logged {
-                Logged::Member(peer, role) => {
+                EntryPayload::Member(peer, role) => {
                     let mut change = ConfChange::default();
                     change.set_change_type(change_type(role));
                     change.node_id = raft_id(&peer);
@@ -197,14 +197,14 @@ impl Group {
 
     /// Picks the first step that applies: add a new member as a learner, promote a learner, mark the group
     /// established, remove or demote a surplus voter, or remove a learner that has left.
-    fn next_membership_step(&self, members: &BTreeSet<Member>, wanted: usize) -> Option<Logged> {
+    fn next_membership_step(&self, members: &BTreeSet<Member>, wanted: usize) -> Option<EntryPayload> {
         let log = self.raw.store();
         let voters: BTreeSet<_> = log.conf().voters.iter().copied().collect();
         let admissible = |peer: &&Member| log.state.established || self.founders.contains(peer);
         let known = |peer: &Member| log.state.members.contains_key(&raft_id(peer));
         // If two members hash to the same Raft ID, the second waits until the first is removed.
         if let Some(new) = members.iter().filter(admissible).find(|peer| !known(peer)) {
-            return Some(Logged::Member(new.clone(), Role::Learner));
+            return Some(EntryPayload::Member(new.clone(), Role::Learner));
         }
         let live = |id: &u64| log.state.members.get(id).is_some_and(|peer| members.contains(peer));
         let ready = |id: &u64| {
@@ -224,25 +224,29 @@ impl Group {
         if (voters.len() < wanted || replaces)
             && let Some(spare) = spare
         {
-            return Some(Logged::Member(spare.clone(), Role::Voter));
+            return Some(EntryPayload::Member(spare.clone(), Role::Voter));
         }
         if voters.len() >= wanted && !log.state.established {
             // Propose this only once: an entry that is not yet applied may be that proposal.
             let idle = self.raw.raft.raft_log.last_index() == log.applied.0;
-            return idle.then_some(Logged::Established);
+            return idle.then_some(EntryPayload::Established);
         }
         if voters.len() > wanted
             && let Some(gone) = gone
         {
-            return Some(Logged::Member(gone.clone(), Role::Gone));
+            return Some(EntryPayload::Member(gone.clone(), Role::Gone));
         }
         if voters.len() > wanted
             && let Some(extra) = voters.iter().rev().find(|id| **id != raft_id(&self.me))
         {
-            return log.state.members.get(extra).map(|peer| Logged::Member(peer.clone(), Role::Learner));
+            return log
+                .state
+                .members
+                .get(extra)
+                .map(|peer| EntryPayload::Member(peer.clone(), Role::Learner));
         }
         let gone = log.conf().learners.iter().find(dead).and_then(|id| log.state.members.get(id));
-        gone.map(|peer| Logged::Member(peer.clone(), Role::Gone))
+        gone.map(|peer| EntryPayload::Member(peer.clone(), Role::Gone))
     }
 
     /// Replaces the library's random election timeout with one derived from the seed, the member and the
@@ -293,7 +297,7 @@ impl Group {
         for entry in entries {
             let logged = message::from_entry(&entry);
             if entry.get_entry_type() == EntryType::EntryConfChange
-                && let Some(Logged::Member(peer, role)) = &logged
+                && let Some(EntryPayload::Member(peer, role)) = &logged
             {
                 let mut change = ConfChange::default();
                 change.set_change_type(change_type(*role));
@@ -305,7 +309,7 @@ impl Group {
             }
             let log = self.raw.mut_store();
             match logged {
-                Some(Logged::Changes(changes)) => {
+                Some(EntryPayload::Changes(changes)) => {
                     for change in changes {
                         let partition = change.partition;
                         if log.state.apply_change(change) {
@@ -313,8 +317,8 @@ impl Group {
                         }
                     }
                 }
-                Some(Logged::Established) => log.state.established = true,
-                Some(Logged::Member(..) | Logged::Nothing) | None => {}
+                Some(EntryPayload::Established) => log.state.established = true,
+                Some(EntryPayload::Member(..) | EntryPayload::Nothing) | None => {}
             }
             log.applied = (entry.index, entry.term);
         }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log::Log;
 use super::raft_id;
-use super::state::{Change, Logged, Member, Role, State};
+use super::state::{Change, EntryPayload, Member, Role, State};
 
 /// The maximum number of entries in a received message.
 const MAX_ENTRIES: usize = 4096;
@@ -125,7 +125,7 @@ enum Kind {
 struct LogEntry {
     term: u64,
     index: u64,
-    logged: Logged,
+    logged: EntryPayload,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -164,14 +164,14 @@ impl StateCodec {
 }
 
 /// Encodes a payload as a library entry.
-pub(super) fn to_entry(logged: &Logged) -> Entry {
+pub(super) fn to_entry(logged: &EntryPayload) -> Entry {
     let mut entry = Entry::default();
     match logged {
-        Logged::Nothing => {}
-        Logged::Changes(_) | Logged::Established => {
+        EntryPayload::Nothing => {}
+        EntryPayload::Changes(_) | EntryPayload::Established => {
             entry.data = postcard::to_stdvec(logged).unwrap_or_default().into();
         }
-        Logged::Member(member, role) => {
+        EntryPayload::Member(member, role) => {
             entry.set_entry_type(EntryType::EntryConfChange);
             entry.data = conf_change(raft_id(member), *role);
             entry.context = postcard::to_stdvec(logged).unwrap_or_default().into();
@@ -181,9 +181,9 @@ pub(super) fn to_entry(logged: &Logged) -> Entry {
 }
 
 /// Decodes the payload of a library entry.
-pub(super) fn from_entry(entry: &Entry) -> Option<Logged> {
+pub(super) fn from_entry(entry: &Entry) -> Option<EntryPayload> {
     match entry.get_entry_type() {
-        EntryType::EntryNormal if entry.data.is_empty() => Some(Logged::Nothing),
+        EntryType::EntryNormal if entry.data.is_empty() => Some(EntryPayload::Nothing),
         EntryType::EntryNormal => postcard::from_bytes(&entry.data).ok(),
         EntryType::EntryConfChange => postcard::from_bytes(&entry.context).ok(),
         EntryType::EntryConfChangeV2 => None,
@@ -281,13 +281,13 @@ impl RaftMessage {
             return false;
         }
         let changes = |entry: &LogEntry| match &entry.logged {
-            Logged::Changes(changes) => changes.len() <= MAX_CHANGES && changes.iter().all(is_sound),
-            Logged::Nothing | Logged::Established | Logged::Member(..) => true,
+            EntryPayload::Changes(changes) => changes.len() <= MAX_CHANGES && changes.iter().all(is_sound),
+            EntryPayload::Nothing | EntryPayload::Established | EntryPayload::Member(..) => true,
         };
         let kind = match self.kind {
             // A member may propose only config changes. Membership is up to the leader.
             Kind::Propose => {
-                let proposal = |entry: &LogEntry| matches!(entry.logged, Logged::Changes(_));
+                let proposal = |entry: &LogEntry| matches!(entry.logged, EntryPayload::Changes(_));
                 self.term == 0 && !self.entries.is_empty() && self.entries.iter().all(proposal)
             }
             Kind::Append => {
@@ -361,7 +361,7 @@ impl GroupSnapshot {
 impl RaftMessage {
     /// Returns messages of every kind that are ordinary except for `number` in some of their numeric fields.
     pub(super) fn hostile(number: u64, state: &State) -> Vec<Self> {
-        let logged = Logged::Changes(Vec::new());
+        let logged = EntryPayload::Changes(Vec::new());
         let plain = |kind| Self {
             kind,
             term: u64::from(kind != Kind::Propose),

@@ -114,7 +114,7 @@ pub enum Role {
 
 /// The payload of a Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Logged {
+pub(super) enum EntryPayload {
     /// A new leader's first entry, or a membership change that the library refused.
     Nothing,
     /// Config changes, each validated on its own.

@@ -16,9 +16,9 @@ thread_local! {
 }
 
 /// Restores the previous depth, also when a deserializer panics.
-struct Restore(u8);
+struct DepthGuard(u8);
 
-impl Drop for Restore {
+impl Drop for DepthGuard {
     fn drop(&mut self) {
         DEPTH.set(self.0);
     }
@@ -26,7 +26,7 @@ impl Drop for Restore {
 
 /// Deserializes a field that holds errors, one level deeper.
 pub(super) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
-    let outer = Restore(DEPTH.get());
+    let outer = DepthGuard(DEPTH.get());
     if outer.0 >= MAX_DEPTH {
         return Err(D::Error::custom(format_args!("errors are nested more than {MAX_DEPTH} levels deep")));
     }

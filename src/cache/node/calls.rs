@@ -25,7 +25,7 @@ use crate::types::Peer;
 
 use super::any_replica::Replica;
 use super::message::{CacheMessage, ForwardOptions};
-use super::pending::{Doubt, Pending, State};
+use super::pending::{InDoubtWrite, Pending, State};
 use super::quorum::{self, Verdict};
 use super::{CacheEffect, CacheNode, read_replica};
 
@@ -315,7 +315,7 @@ impl CacheNode {
 
     /// Returns `true` if waiting for the doubted peer is pointless: it has left, has reopened the cache, or
     /// has been superseded as primary.
-    fn is_doubt_unresolvable(&self, doubt: &Doubt, replica: &Replica) -> bool {
+    fn is_doubt_unresolvable(&self, doubt: &InDoubtWrite, replica: &Replica) -> bool {
         let gone =
             !self.peers.takes_part(&doubt.peer) || self.peers.opening_of(&doubt.peer) != Some(doubt.opening);
         let later = |known: &Epoch| doubt.epoch.as_ref().is_none_or(|sent| known > sent);
@@ -617,13 +617,14 @@ impl CacheNode {
             let Some(pending) = self.pending.get_mut(id) else { continue };
             match &mut pending.state {
                 State::Sent { to, opening, epoch } => {
-                    let doubt = Doubt { peer: to.clone(), opening: *opening, epoch: epoch.clone() };
+                    let doubt = InDoubtWrite { peer: to.clone(), opening: *opening, epoch: epoch.clone() };
                     let partition = pending.partition;
                     let node = doubt.peer.node.clone();
                     let mut applied = Applied::No;
                     if pending.is_write() {
-                        let same =
-                            |before: &Doubt| (&before.peer, before.opening) == (&doubt.peer, doubt.opening);
+                        let same = |before: &InDoubtWrite| {
+                            (&before.peer, before.opening) == (&doubt.peer, doubt.opening)
+                        };
                         pending.earlier_doubt |= pending.doubt.as_ref().is_some_and(|before| !same(before));
                         pending.doubt = Some(doubt);
                         applied = Applied::Unknown;

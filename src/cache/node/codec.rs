@@ -100,7 +100,7 @@ fn malformed(error: impl std::fmt::Display) -> CodecError {
 }
 
 /// The wire form of an operation's result: the reply, or the error's postcard encoding as a byte string.
-pub(super) mod answered {
+pub(super) mod result_codec {
     use std::borrow::Cow;
 
     use serde::de::Error as _;

@@ -65,7 +65,7 @@ pub enum CacheMessage {
         /// The send attempt being answered; see [`ForwardOptions::attempt`].
         attempt: u32,
         /// The result of the operation.
-        #[serde(with = "super::codec::answered")]
+        #[serde(with = "super::codec::result_codec")]
         result: Result<Reply, CacheError>,
     },
     /// One owner's response to the `Forward` of a quorum read.
@@ -83,7 +83,7 @@ pub enum CacheMessage {
         end: Option<Version>,
         /// The result of the read. It is an error if the replica is not active or the query is invalid for
         /// its records.
-        #[serde(with = "super::codec::answered")]
+        #[serde(with = "super::codec::result_codec")]
         result: Result<Reply, CacheError>,
     },
     /// A read repair request: asks the primary to catch up an owner that a quorum read found to be behind.

@@ -46,7 +46,7 @@ pub(super) enum State {
 
 /// The destination of a write whose response was lost, so that it may or may not have been executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Doubt {
+pub(super) struct InDoubtWrite {
     pub(super) peer: Peer,
     pub(super) opening: u32,
     /// The epoch in which the peer was believed to be primary.
@@ -69,7 +69,7 @@ pub(super) struct Pending {
     pub(super) hint: Option<(Peer, Option<Epoch>)>,
     /// The highest epoch named by any redirect.
     pub(super) highest_hint: Option<Epoch>,
-    pub(super) doubt: Option<Doubt>,
+    pub(super) doubt: Option<InDoubtWrite>,
     /// The `NotEnoughAcks` of an earlier execution whose primary stepped down. The next epoch may or may not
     /// contain that execution.
     pub(super) unconfirmed: Option<CacheError>,

@@ -85,7 +85,7 @@ use link::{Arrival, Link};
 use links::Links;
 use origin::{OpenBatch, RouteRequest};
 use seq_map::SeqMap;
-use window::{Seen, Window};
+use window::{SeqStatus, Window};
 
 /// Maximum number of routing results in one `Progress` message.
 const MAX_PROGRESS_RESULTS: usize = 256;
@@ -582,9 +582,9 @@ impl Relay {
         };
         let mut out_of_range = 0;
         let mut note = |seq| match window.note(seq, cast.floor, crate::config::MAX_DEDUPE_WINDOW, now) {
-            Seen::New => true,
-            Seen::Duplicate => false,
-            Seen::OutOfRange => {
+            SeqStatus::New => true,
+            SeqStatus::Duplicate => false,
+            SeqStatus::OutOfRange => {
                 out_of_range += 1;
                 false
             }

@@ -12,7 +12,7 @@ use crate::node::Time;
 
 /// The classification of a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Seen {
+pub(super) enum SeqStatus {
     New,
     Duplicate,
     /// Too far above the low watermark. A correct origin never gets that far ahead.
@@ -44,19 +44,19 @@ impl Window {
 
     /// Adopts `low_watermark` if it is higher than the current one, then classifies and records `seq`. `size`
     /// limits the distance from the watermark.
-    pub(super) fn note(&mut self, seq: u64, low_watermark: u64, size: u64, now: Time) -> Seen {
+    pub(super) fn note(&mut self, seq: u64, low_watermark: u64, size: u64, now: Time) -> SeqStatus {
         self.last_used = now;
         if low_watermark > self.low_watermark {
             self.raise(low_watermark);
         }
         if seq < self.low_watermark {
-            Seen::Duplicate
+            SeqStatus::Duplicate
         } else if seq - self.low_watermark >= size {
-            Seen::OutOfRange
+            SeqStatus::OutOfRange
         } else if self.insert(seq) {
-            Seen::New
+            SeqStatus::New
         } else {
-            Seen::Duplicate
+            SeqStatus::Duplicate
         }
     }
 
@@ -96,10 +96,10 @@ mod tests {
     #[test]
     fn each_broadcast_is_new_once() {
         let mut window = Window::new(Time::ZERO);
-        assert_eq!(window.note(5, 3, 100, Time::ZERO), Seen::New);
-        assert_eq!(window.note(5, 3, 100, Time::ZERO), Seen::Duplicate);
-        assert_eq!(window.note(4, 3, 100, Time::ZERO), Seen::New, "reordering is allowed");
-        assert_eq!(window.note(2, 3, 100, Time::ZERO), Seen::Duplicate, "below the low watermark");
+        assert_eq!(window.note(5, 3, 100, Time::ZERO), SeqStatus::New);
+        assert_eq!(window.note(5, 3, 100, Time::ZERO), SeqStatus::Duplicate);
+        assert_eq!(window.note(4, 3, 100, Time::ZERO), SeqStatus::New, "reordering is allowed");
+        assert_eq!(window.note(2, 3, 100, Time::ZERO), SeqStatus::Duplicate, "below the low watermark");
     }
 
     proptest::proptest! {
@@ -114,10 +114,10 @@ mod tests {
                 low_watermark = low_watermark.max(seq.saturating_sub(back * 30));
                 seen.retain(|old| *old >= low_watermark);
                 let expected = match seq {
-                    _ if seq < low_watermark => Seen::Duplicate,
-                    _ if seq - low_watermark >= 100 => Seen::OutOfRange,
-                    _ if seen.insert(seq) => Seen::New,
-                    _ => Seen::Duplicate,
+                    _ if seq < low_watermark => SeqStatus::Duplicate,
+                    _ if seq - low_watermark >= 100 => SeqStatus::OutOfRange,
+                    _ if seen.insert(seq) => SeqStatus::New,
+                    _ => SeqStatus::Duplicate,
                 };
                 proptest::prop_assert_eq!(window.note(seq, low_watermark, 100, Time::ZERO), expected);
                 proptest::prop_assert_eq!(window.len(), seen.len());
@@ -129,11 +129,15 @@ mod tests {
     #[test]
     fn the_low_watermark_frees_older_entries_and_never_decreases() {
         let mut window = Window::new(Time::ZERO);
-        (1..=50).for_each(|seq| assert_eq!(window.note(seq, 1, 100, Time::ZERO), Seen::New));
-        assert_eq!(window.note(51, 51, 100, Time::ZERO), Seen::New);
+        (1..=50).for_each(|seq| assert_eq!(window.note(seq, 1, 100, Time::ZERO), SeqStatus::New));
+        assert_eq!(window.note(51, 51, 100, Time::ZERO), SeqStatus::New);
         assert_eq!(window.len(), 1);
-        assert_eq!(window.note(7, 1, 100, Time::ZERO), Seen::Duplicate, "the watermark must not decrease");
-        assert_eq!(window.note(151, 51, 100, Time::ZERO), Seen::OutOfRange);
+        assert_eq!(
+            window.note(7, 1, 100, Time::ZERO),
+            SeqStatus::Duplicate,
+            "the watermark must not decrease"
+        );
+        assert_eq!(window.note(151, 51, 100, Time::ZERO), SeqStatus::OutOfRange);
         assert_eq!(window.len(), 1);
     }
 }

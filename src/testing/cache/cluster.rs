@@ -6,8 +6,8 @@
 //! which helps shrinking. The routing protocol is not simulated: a node's view follows its links after a
 //! delay.
 
+mod checks;
 mod effects;
-mod judge;
 mod steps;
 mod time;
 

@@ -14,8 +14,8 @@ use crate::cache::{Applied, CacheError, Entry, Epoch, ReadMode, Store, Term, Ver
 use crate::testing::oracle::Violation;
 use crate::types::Peer;
 
-mod copies;
 mod counts;
+mod replicas;
 #[cfg(test)]
 mod tests;
 

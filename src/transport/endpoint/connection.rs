@@ -35,7 +35,7 @@ pub(super) struct Connection {
     pub(super) expected: Option<NodeId>,
     /// True for an outgoing connection.
     pub(super) dialled: bool,
-    out: Mutex<Out>,
+    out: Mutex<OutputQueue>,
     /// Wakes the writer.
     ready: Notify,
     /// The read window: permits for packets that are read but not yet processed. Closed with the connection.
@@ -45,7 +45,7 @@ pub(super) struct Connection {
 }
 
 #[derive(Default)]
-struct Out {
+struct OutputQueue {
     queue: VecDeque<Packet>,
     weight: u32,
     /// Close once the queue is written.
@@ -54,7 +54,7 @@ struct Out {
     broken: bool,
 }
 
-enum Next {
+enum WriterStep {
     Packet(Packet),
     Nothing,
     Close,
@@ -110,13 +110,13 @@ impl Connection {
 
 // Called by the reader and the writer.
 impl Connection {
-    fn next(&self, shared: &Shared) -> Next {
+    fn next(&self, shared: &Shared) -> WriterStep {
         let mut out = self.out.lock();
         if out.broken {
-            return Next::Break;
+            return WriterStep::Break;
         }
         let Some(packet) = out.queue.pop_front() else {
-            return if out.closing { Next::Close } else { Next::Nothing };
+            return if out.closing { WriterStep::Close } else { WriterStep::Nothing };
         };
         out.weight = out.weight.saturating_sub(weight(&packet));
         let above_half = out.weight >= WINDOW / 2;
@@ -124,7 +124,7 @@ impl Connection {
         if !above_half && self.blocked.swap(false, Ordering::SeqCst) {
             shared.wake.notify_one();
         }
-        Next::Packet(packet)
+        WriterStep::Packet(packet)
     }
 
     /// Passes a received message to the event loop, waiting for the read window. Returns `false` if the
@@ -210,16 +210,16 @@ async fn write<W: Sink<Bytes>>(shared: &Shared, connection: &Connection, sink: W
     let mut sink = pin!(sink);
     loop {
         match connection.next(shared) {
-            Next::Packet(packet) => {
+            WriterStep::Packet(packet) => {
                 poll_fn(|context| sink.as_mut().poll_ready(context)).await.ok()?;
                 sink.as_mut().start_send(packet.to_bytes()).ok()?;
             }
-            Next::Nothing => {
+            WriterStep::Nothing => {
                 poll_fn(|context| sink.as_mut().poll_flush(context)).await.ok()?;
                 connection.ready.notified().await;
             }
-            Next::Close => return poll_fn(|context| sink.as_mut().poll_close(context)).await.ok(),
-            Next::Break => return None,
+            WriterStep::Close => return poll_fn(|context| sink.as_mut().poll_close(context)).await.ok(),
+            WriterStep::Break => return None,
         }
     }
 }

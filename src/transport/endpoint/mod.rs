@@ -47,11 +47,11 @@ pub struct Endpoint {
     node: NodeId,
     config: LinkConfig,
     max_connections: usize,
-    current: Mutex<Current>,
+    current: Mutex<EndpointState>,
 }
 
 #[derive(Default)]
-struct Current {
+struct EndpointState {
     shared: Option<Arc<Shared>>,
     /// The incarnation of the latest start.
     last: Option<Incarnation>,

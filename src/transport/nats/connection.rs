@@ -33,7 +33,7 @@ pub(super) const PROBE: Duration = Duration::from_millis(200);
 
 /// The reason why a received message breaks the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Broken {
+pub(super) enum BreakReason {
     /// A message is missing, duplicated or out of order.
     Gap,
     /// A packet has invalid length fields.
@@ -223,9 +223,9 @@ impl RawConnection {
         number: u64,
         segment: Bytes,
         into: &mut Vec<Packet>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), BreakReason> {
         if number != self.number {
-            return Err(Broken::Gap);
+            return Err(BreakReason::Gap);
         }
         self.number += 1;
         self.taken += cost(segment.len());
@@ -267,7 +267,7 @@ struct Assembler {
 }
 
 impl Assembler {
-    fn feed(&mut self, mut segment: Bytes, into: &mut Vec<Packet>) -> Result<(), Broken> {
+    fn feed(&mut self, mut segment: Bytes, into: &mut Vec<Packet>) -> Result<(), BreakReason> {
         while !segment.is_empty() {
             if self.partial.is_empty() {
                 if let Some((head, body)) = self.lengths(&segment)?
@@ -293,7 +293,7 @@ impl Assembler {
     }
 
     /// Appends bytes to the partial packet, and emits it once it is complete.
-    fn extend_partial(&mut self, segment: &mut Bytes, into: &mut Vec<Packet>) -> Result<(), Broken> {
+    fn extend_partial(&mut self, segment: &mut Bytes, into: &mut Vec<Packet>) -> Result<(), BreakReason> {
         let Some((head, body)) = self.lengths(&self.partial)? else { return Ok(()) };
         let missing = (PREFIX + head + body).saturating_sub(self.partial.len());
         self.partial.extend_from_slice(&segment.split_to(missing.min(segment.len())));
@@ -306,12 +306,12 @@ impl Assembler {
     }
 
     /// Parses the length fields at the start of `bytes`. Returns `None` if they are incomplete.
-    fn lengths(&self, mut bytes: &[u8]) -> Result<Option<(usize, usize)>, Broken> {
+    fn lengths(&self, mut bytes: &[u8]) -> Result<Option<(usize, usize)>, BreakReason> {
         let (Ok(head), Ok(body)) = (bytes.try_get_u32_le(), bytes.try_get_u32_le()) else { return Ok(None) };
         let (head, body) = (head as usize, body as usize);
         // Every packet has at least a kind byte.
         if head == 0 || head.saturating_add(body) > self.max {
-            return Err(Broken::Malformed);
+            return Err(BreakReason::Malformed);
         }
         Ok(Some((head, body)))
     }
@@ -356,7 +356,7 @@ mod tests {
         a.push(packet(&[6], vec![]));
         assert!(a.next_message(1000, false).is_some(), "this message is lost");
         let (number, _, empty) = segment(a.probe_message());
-        assert_eq!(b.receive(number, empty, &mut packets), Err(Broken::Gap));
+        assert_eq!(b.receive(number, empty, &mut packets), Err(BreakReason::Gap));
         assert_eq!(packets, []);
     }
 
@@ -419,7 +419,7 @@ mod tests {
         assert_eq!(a.probe(PROBE), None, "one probe per interval");
         assert_eq!(
             b.receive(number, bytes.clone(), &mut got),
-            Err(Broken::Gap),
+            Err(BreakReason::Gap),
             "the previous message was dropped"
         );
 
@@ -455,9 +455,9 @@ mod tests {
     fn a_missing_or_duplicate_segment_is_a_gap() {
         let mut b = wire(1 << 20);
         let mut got = Vec::new();
-        assert_eq!(b.receive(1, Bytes::new(), &mut got), Err(Broken::Gap));
+        assert_eq!(b.receive(1, Bytes::new(), &mut got), Err(BreakReason::Gap));
         assert_eq!(b.receive(0, Bytes::new(), &mut got), Ok(()));
-        assert_eq!(b.receive(0, Bytes::new(), &mut got), Err(Broken::Gap));
+        assert_eq!(b.receive(0, Bytes::new(), &mut got), Err(BreakReason::Gap));
     }
 
     #[test]
@@ -470,7 +470,7 @@ mod tests {
                 let first = b.receive(0, Bytes::copy_from_slice(&bytes[..cut]), &mut got);
                 assert_eq!(first, Ok(()));
                 let second = b.receive(1, Bytes::copy_from_slice(&bytes[cut..]), &mut got);
-                assert_eq!(second, Err(Broken::Malformed), "{bytes:?} cut at {cut}");
+                assert_eq!(second, Err(BreakReason::Malformed), "{bytes:?} cut at {cut}");
             }
         }
     }

@@ -11,7 +11,7 @@ use async_nats::message::OutboundMessage;
 use async_nats::{Message, StatusCode, Subject};
 use bytes::Bytes;
 
-use super::connection::{Broken, MIN_MESSAGE, PROBE, RawConnection};
+use super::connection::{BreakReason, MIN_MESSAGE, PROBE, RawConnection};
 use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, PresenceKind};
 use super::event_loop::{Connection, EventLoop};
 use super::shared::{Progress, count};
@@ -30,7 +30,7 @@ const MAX_CLOSED: usize = 256;
 const CLOSE_REPEAT_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The reason why [`fill`] stopped.
-enum Filled {
+enum FillOutcome {
     /// A full message is buffered.
     Whole,
     /// The link layer has no more output, or the window is full.
@@ -209,8 +209,8 @@ impl EventLoop {
         if let Err(broken) = received {
             let counters = &self.end.signals.counters;
             match broken {
-                Broken::Gap => count(&counters.gaps, 1),
-                Broken::Malformed => count(&counters.malformed, 1),
+                BreakReason::Gap => count(&counters.gaps, 1),
+                BreakReason::Malformed => count(&counters.malformed, 1),
             }
             self.close(raw, true);
         }
@@ -378,7 +378,7 @@ impl EventLoop {
                 fill(&mut links, &mut connection.wire, message, self.leaving)
             };
             count(&self.end.signals.counters.packets_out, packets);
-            let closed = matches!(filled, Filled::Closed);
+            let closed = matches!(filled, FillOutcome::Closed);
             let mut messages: Vec<(Lane, Bytes)> = Vec::new();
             while let Some(next) = connection.wire.next_message(message, closed) {
                 messages.push(next);
@@ -395,17 +395,17 @@ impl EventLoop {
                 self.publish_with(to.clone(), Some(reply_to.clone()), bytes);
             }
             match filled {
-                Filled::Closed => {
+                FillOutcome::Closed => {
                     self.send_close(raw);
                     self.forget(raw);
                     return;
                 }
-                Filled::Idle | Filled::Whole if waits => {
+                FillOutcome::Idle | FillOutcome::Whole if waits => {
                     self.blocked.insert(raw);
                     return;
                 }
-                Filled::Idle => return,
-                Filled::Whole => {}
+                FillOutcome::Idle => return,
+                FillOutcome::Whole => {}
             }
         }
     }
@@ -413,23 +413,23 @@ impl EventLoop {
 
 /// Moves packets from the link layer into `wire` until a message is full. Also returns the number of packets
 /// moved.
-fn fill(links: &mut Links, wire: &mut RawConnection, message: usize, leaving: bool) -> (Filled, usize) {
+fn fill(links: &mut Links, wire: &mut RawConnection, message: usize, leaving: bool) -> (FillOutcome, usize) {
     let mut packets = 0;
     while wire.pending() < message {
         let room = wire.has_capacity(message);
         // After a shutdown the link layer returns its remaining frames regardless of capacity, so the window
         // has to be enforced here.
         if leaving && !room {
-            return (Filled::Idle, packets);
+            return (FillOutcome::Idle, packets);
         }
         match links.poll_output(wire.raw, room) {
             Output::Packet(packet) => {
                 wire.push(packet);
                 packets += 1;
             }
-            Output::Close => return (Filled::Closed, packets),
-            Output::Idle => return (Filled::Idle, packets),
+            Output::Close => return (FillOutcome::Closed, packets),
+            Output::Idle => return (FillOutcome::Idle, packets),
         }
     }
-    (Filled::Whole, packets)
+    (FillOutcome::Whole, packets)
 }

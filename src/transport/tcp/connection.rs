@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::mesh::{Alive, Mesh, Polled, Read};
+use super::mesh::{Mesh, Read, TaskGuard, WriterStep};
 use super::record::{self, Batch, Record};
 use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
@@ -109,7 +109,7 @@ impl Connection {
 /// Spawns the reader and the writer. `rest` holds the bytes that were read beyond the handshake.
 pub(super) fn spawn(
     mesh: &Arc<Mesh>,
-    alive: &Alive,
+    alive: &TaskGuard,
     connection: &Arc<Connection>,
     io: (ReadHalf, WriteHalf),
     rest: BytesMut,
@@ -235,15 +235,15 @@ impl Writer {
             // overtakes the packet that establishes the link
             let messages = std::mem::take(&mut *self.connection.messages.lock());
             let polled = self.mesh.output(&self.connection, &mut batch);
-            if polled == Polled::Later {
+            if polled == WriterStep::Later {
                 self.connection.put_back(messages);
             } else {
                 messages.into_iter().for_each(|message| batch.message(message));
             }
             self.write(&mut batch, deadline).await?;
             match polled {
-                Polled::More => {}
-                Polled::Closed => {
+                WriterStep::More => {}
+                WriterStep::Closed => {
                     // half-close after the final records. The reader continues until the peer closes too:
                     // closing with unread input would reset the connection and could discard those records
                     return tokio::select! {
@@ -252,7 +252,7 @@ impl Writer {
                         () = deadline_passed(deadline) => Err(io::ErrorKind::TimedOut.into()),
                     };
                 }
-                Polled::Idle | Polled::Later => {
+                WriterStep::Idle | WriterStep::Later => {
                     let rest = Instant::now();
                     tokio::select! {
                         biased;

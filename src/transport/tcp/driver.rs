@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use super::auth::{Reject, Role};
 use super::discovery::{Action, AddressBook, Outcome, Target};
 use super::listener::{self, authenticate, refused};
-use super::mesh::{Alive, Event, Mesh, Phase};
+use super::mesh::{Event, Mesh, Phase, TaskGuard};
 use super::preamble::Preamble;
 use crate::transport::link::{RawId, Time};
 use crate::types::NodeId;
@@ -35,7 +35,7 @@ enum TaskResult {
 
 pub(super) struct Driver {
     mesh: Arc<Mesh>,
-    alive: Alive,
+    alive: TaskGuard,
     ours: Preamble,
     book: AddressBook,
     done: (mpsc::UnboundedSender<TaskResult>, mpsc::UnboundedReceiver<TaskResult>),
@@ -48,7 +48,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    pub(super) fn new(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, book: AddressBook) -> Self {
+    pub(super) fn new(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, book: AddressBook) -> Self {
         // bounded in practice by the number of concurrent dials and lookups
         let done = mpsc::unbounded_channel();
         Self {
@@ -265,7 +265,7 @@ impl Driver {
     }
 }
 
-async fn dial(mesh: &Arc<Mesh>, alive: &Alive, ours: &Preamble, target: &Target) -> Outcome {
+async fn dial(mesh: &Arc<Mesh>, alive: &TaskGuard, ours: &Preamble, target: &Target) -> Outcome {
     mesh.counters.dialled();
     let address = target.address;
     let connect = tokio::time::timeout(mesh.settings.limits.connect_timeout, TcpStream::connect(address));

@@ -25,7 +25,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::auth::{Handshake, RefusalCause, Reject, Role, Step};
 use super::builder::TcpLimits;
 use super::connection::{self, ReadHalf, WriteHalf};
-use super::mesh::{Alive, Mesh};
+use super::mesh::{Mesh, TaskGuard};
 use super::preamble::Preamble;
 use super::tls::TlsOptions;
 use crate::sync::Mutex;
@@ -94,7 +94,7 @@ impl Drop for HandshakePermit {
 }
 
 /// Accepts connections until the mesh stops.
-pub(super) async fn listen(mesh: Arc<Mesh>, alive: Alive, ours: Preamble, listener: TcpListener) {
+pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, listener: TcpListener) {
     let limiter = HandshakeLimiter::new(&mesh.settings.limits);
     loop {
         let accepted = tokio::select! {
@@ -154,7 +154,7 @@ pub(super) struct Authenticated {
 
 /// Registers the connection with the mesh and spawns its tasks. At the connection limit, closes it and counts
 /// a refusal.
-pub(super) fn open(mesh: &Arc<Mesh>, alive: &Alive, authenticated: Authenticated) {
+pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, authenticated: Authenticated) {
     let Authenticated { peer, io, rest } = authenticated;
     // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));

@@ -46,7 +46,7 @@ pub(super) enum Phase {
 }
 
 /// Held by each of the transport's tasks.
-pub(super) type Alive = Arc<watch::Sender<Phase>>;
+pub(super) type TaskGuard = Arc<watch::Sender<Phase>>;
 
 /// An input for the mesh task.
 #[derive(Debug)]
@@ -101,7 +101,7 @@ impl Mesh {
         counters: Arc<Counters>,
         inbound: Inbound,
         incarnation: Incarnation,
-    ) -> (Arc<Self>, Alive) {
+    ) -> (Arc<Self>, TaskGuard) {
         let me = Peer::new(settings.node.clone(), incarnation);
         let links = Links::new(me, inbound.terms().clone(), settings.link.clone());
         let (alive, phase) = watch::channel(Phase::Starting);
@@ -415,12 +415,12 @@ impl Mesh {
     }
 
     /// Moves a bounded amount of output into `into`, most urgent first.
-    pub(super) fn output(&self, connection: &Connection, into: &mut Batch) -> Polled {
+    pub(super) fn output(&self, connection: &Connection, into: &mut Batch) -> WriterStep {
         let mut state = self.state.lock();
         connection.woken.store(false, Ordering::Relaxed);
         if state.running {
             state.waiting_writers.insert(connection.raw);
-            return Polled::Later;
+            return WriterStep::Later;
         }
         // Link control packets are few and precede the frames.
         loop {
@@ -432,7 +432,7 @@ impl Mesh {
                     drop(state);
                     connection.end_soon();
                     self.wake.notify_one();
-                    return Polled::Closed;
+                    return WriterStep::Closed;
                 }
                 Output::Idle => break,
             }
@@ -444,7 +444,7 @@ impl Mesh {
             count += 1;
             bytes < OUTPUT_BYTES && count < OUTPUT_PACKETS
         });
-        if into.is_empty() { Polled::Idle } else { Polled::More }
+        if into.is_empty() { WriterStep::Idle } else { WriterStep::More }
     }
 
     /// Shuts down all links. Queued frames are still written, within a time limit.
@@ -489,7 +489,7 @@ pub(super) struct Read {
 
 /// The writer's next step after [`Mesh::output`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Polled {
+pub(super) enum WriterStep {
     /// Write the batch, then poll again.
     More,
     /// There is no output. The writer is woken when there is.

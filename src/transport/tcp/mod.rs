@@ -79,7 +79,7 @@ use crate::types::{Incarnation, NodeId, Peer};
 use builder::{HostPort, Settings};
 use discovery::AddressBook;
 use driver::Driver;
-use mesh::{Alive, Mesh, Phase};
+use mesh::{Mesh, Phase, TaskGuard};
 use preamble::Preamble;
 use stats::Counters;
 
@@ -142,7 +142,7 @@ impl TcpTransport {
         self.mesh.load_full().filter(|mesh| !mesh.has_ended())
     }
 
-    fn begin(&self, inbound: Inbound) -> Result<(Arc<Mesh>, Alive), TransportError> {
+    fn begin(&self, inbound: Inbound) -> Result<(Arc<Mesh>, TaskGuard), TransportError> {
         let mut last = self.last.lock();
         if self.mesh().is_some() {
             return Err(TransportError::AlreadyStarted { node: self.settings.node.clone() });
@@ -289,7 +289,7 @@ async fn bind(settings: &Settings) -> Result<TcpListener, String> {
 /// Spawns the listener and the driver task of a new incarnation.
 fn launch(
     mesh: &Arc<Mesh>,
-    alive: Alive,
+    alive: TaskGuard,
     listener: TcpListener,
     advertise: SocketAddr,
 ) -> Result<(), String> {

@@ -9,7 +9,7 @@ use super::handle::Agent;
 use super::ledger::{Audit, Ledger};
 use super::protocol::*;
 use crate::process::WATCHDOG;
-use crate::turn::Turn;
+use crate::run_permit::RunPermit;
 
 static CLUSTERS: AtomicU32 = AtomicU32::new(0);
 
@@ -29,7 +29,7 @@ pub struct Cluster {
     pub gossip: bool,
     /// The network namespaces of nodes that have one.
     pub namespaces: BTreeMap<String, String>,
-    _turn: Turn,
+    _permit: RunPermit,
 }
 
 /// A scenario's detection time from the fault, and its recovery time from the fault or the repair, in ms.
@@ -59,7 +59,7 @@ pub fn check_time(what: &str, took: Micros, bound: Micros, lag: Micros) {
 
 impl Cluster {
     pub fn new(scenario: &'static str) -> Self {
-        let turn = Turn::exclusive();
+        let permit = RunPermit::exclusive();
         Self {
             agents: BTreeMap::new(),
             ledger: Ledger::default(),
@@ -71,7 +71,7 @@ impl Cluster {
             lag: 0,
             gossip: false,
             namespaces: BTreeMap::new(),
-            _turn: turn,
+            _permit: permit,
         }
     }
 

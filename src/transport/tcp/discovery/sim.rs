@@ -43,7 +43,7 @@ enum SimEvent {
 }
 
 /// An event's time, and a sequence number that breaks ties.
-type Ticket = (Time, u64);
+type EventKey = (Time, u64);
 /// An event with its target machine and incarnation. It is dropped if that incarnation has ended.
 type Scheduled = (usize, u64, SimEvent);
 
@@ -65,7 +65,7 @@ pub(super) struct World {
     pub(super) now: Time,
     random: Random,
     pub(super) machines: Vec<Machine>,
-    queue: BTreeMap<Ticket, Scheduled>,
+    queue: BTreeMap<EventKey, Scheduled>,
     ticket: u64,
     links: BTreeMap<(usize, usize), u64>,
     /// Directed cuts: nothing from the first machine reaches the second.
@@ -221,7 +221,7 @@ impl World {
         self.now - from
     }
 
-    fn pop(&mut self, until: Time) -> Option<(Ticket, Scheduled)> {
+    fn pop(&mut self, until: Time) -> Option<(EventKey, Scheduled)> {
         let first = self.queue.first_key_value().map(|(key, _)| *key)?;
         if first.0 > until { None } else { self.queue.pop_first() }
     }

@@ -10,12 +10,12 @@ static MACHINE: RwLock<()> = RwLock::new(());
 
 /// Permission to run, held until the scenario ends. A test must not take two.
 #[allow(dead_code, reason = "the guards are only held")]
-pub(crate) enum Turn {
+pub(crate) enum RunPermit {
     Exclusive(RwLockWriteGuard<'static, ()>),
     Shared(RwLockReadGuard<'static, ()>),
 }
 
-impl Turn {
+impl RunPermit {
     /// Blocks until no other scenario runs.
     pub(crate) fn exclusive() -> Self {
         Self::Exclusive(MACHINE.write())
