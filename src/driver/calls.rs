@@ -120,6 +120,20 @@ impl Driver {
         }
     }
 
+    /// Repeats a request without a body until the peer answers it. Returns `None` if the peer has no such service.
+    /// The caller drops the future when the session ends.
+    pub(super) async fn call_until_answered(&self, to: &Peer, service: Service) -> Option<Bytes> {
+        const RETRY_DELAY: Duration = Duration::from_secs(1);
+        loop {
+            match self.call(to, service, Bytes::new(), self.config.rpc_timeout).await {
+                Ok(answer) => return Some(answer),
+                Err(CallError::Declined(Declined::Unknown)) => return None,
+                Err(error) => tracing::debug!(peer = %to, ?service, %error, "request failed; retrying"),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
     async fn send_call(&self, to: &Peer, message: &CallMessage, body: Bytes) -> Result<(), CallError> {
         let Some(frame) = call_frame(message, body) else { return Err(CallError::TooLarge) };
         match self.send(to, frame).await {
@@ -167,6 +181,10 @@ impl Driver {
         let answer = match Service::of(service) {
             Some(Service::Members) => counting::serve(&self.node, request).ok_or(Declined::Malformed),
             Some(Service::Capabilities) => Ok(Capabilities::current().encode()),
+            Some(Service::Flood) => {
+                self.serve_flood_request(from);
+                Ok(Bytes::new())
+            }
             None => Err(Declined::Unknown),
         };
         let (message, body) = match answer {

@@ -629,15 +629,6 @@ impl Driver {
         self.log_once(peer, error);
     }
 
-    /// Logged at every power of two, so that the log shows a continuing loss without being flooded by it.
-    pub(super) fn undecodable_broadcast(&self, peer: &Peer, error: wire::WireError) {
-        self.stats.frames_ignored.add(1);
-        let total = self.stats.broadcasts_undecodable.increment();
-        if total.is_power_of_two() {
-            tracing::error!(%peer, %error, total, "dropped an undecodable broadcast; members may have missed it");
-        }
-    }
-
     pub(super) fn log_once(&self, peer: &Peer, error: wire::WireError) {
         let mut logged = self.logged.lock();
         if logged.len() < MAX_LOGGED && !logged.contains(&error) {

@@ -30,6 +30,7 @@ mod port;
 pub(crate) mod registry;
 pub(crate) mod stats;
 mod tasks;
+mod undecodable;
 mod waiting;
 
 use std::collections::HashMap;

@@ -20,7 +20,7 @@ use super::{Driver, Phase};
 use crate::bounded_yield::BoundedYield;
 use crate::panics::catch_future;
 use crate::sync::Mutex;
-use crate::transport::capabilities::Capabilities;
+use crate::transport::capabilities::{Capabilities, Capability};
 use crate::transport::{Frame, Lane, SendError, wire};
 use crate::types::Peer;
 
@@ -35,6 +35,8 @@ pub(super) struct Link {
     pub(super) arrived: Arc<Arrived>,
     /// Empty until the peer has answered.
     pub(super) capabilities: Arc<OnceLock<Capabilities>>,
+    /// Notified for each broadcast frame of the peer that cannot be decoded.
+    pub(super) undecodable: Arc<Notify>,
     lanes: [Arc<LaneState>; 2],
     tasks: Vec<AbortHandle>,
 }
@@ -145,7 +147,7 @@ impl Driver {
         let lanes = [Arc::new(control), Arc::new(bulk)];
         let [control, bulk] = lanes.clone();
         let arrived = Arc::<Arrived>::default();
-        let capabilities = Arc::new(OnceLock::new());
+        let (capabilities, undecodable) = (Arc::new(OnceLock::new()), Arc::new(Notify::new()));
         let tasks = vec![
             self.spawn_lasting("arrived", {
                 let (peer, arrived) = (peer.clone(), arrived.clone());
@@ -158,12 +160,15 @@ impl Driver {
             }),
             self.spawn_sender(peer, Lane::Control, control),
             self.spawn_sender(peer, Lane::Bulk, bulk.clone()),
-            self.spawn_lasting("capabilities", {
-                let (peer, learned) = (peer.clone(), capabilities.clone());
-                move |driver| learn_capabilities(driver, peer.clone(), bulk.clone(), learned.clone())
+            self.spawn_lasting("session calls", {
+                let (peer, learned, undecodable) = (peer.clone(), capabilities.clone(), undecodable.clone());
+                move |driver| {
+                    session_calls(driver, peer.clone(), bulk.clone(), learned.clone(), undecodable.clone())
+                }
             }),
         ];
-        let earlier = self.links.lock().insert(peer.clone(), Link { arrived, capabilities, lanes, tasks });
+        let earlier =
+            self.links.lock().insert(peer.clone(), Link { arrived, capabilities, undecodable, lanes, tasks });
         if let Some(earlier) = earlier {
             earlier.end();
         }
@@ -218,16 +223,23 @@ async fn sender(driver: Arc<Driver>, peer: Peer, lane: Lane, state: Arc<LaneStat
     }
 }
 
-async fn learn_capabilities(
+/// Makes the scope's own calls of one session: first for the peer's capabilities, then those that need one.
+async fn session_calls(
     driver: Arc<Driver>,
     peer: Peer,
     state: Arc<LaneState>,
     learned: Arc<OnceLock<Capabilities>>,
+    undecodable: Arc<Notify>,
 ) {
-    if let Some(capabilities) = state.while_open(driver.ask_capabilities(&peer)).await {
+    let calls = async {
+        let capabilities = driver.ask_capabilities(&peer).await;
         tracing::debug!(%peer, ?capabilities, "learned the peer's capabilities");
         learned.get_or_init(|| capabilities);
-    }
+        if capabilities.has(Capability::FloodsOnRequest) {
+            driver.request_floods(&peer, &undecodable).await;
+        }
+    };
+    state.while_open(calls).await;
 }
 
 /// Sends what many callers have to say to one peer of their caches, once for all who are ready to.

@@ -93,7 +93,7 @@ pub enum Decision {
     /// The router's table was valid, so the broadcast was delivered only to the nodes that hold the group.
     Targeted,
     /// The broadcast went to every connected node, because the view was changing or the router was
-    /// unreachable.
+    /// unreachable or could not decode it.
     Flooded,
     /// The broadcast used [`Delivery::AtMostOnce`], so no acknowledgement reported the decision.
     Unknown,

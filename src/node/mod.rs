@@ -575,6 +575,11 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.handle_peer_suspect(peer, wire));
     }
 
+    /// See [`Relay::handle_flood_request`].
+    pub(crate) fn handle_flood_request(&self, router: &Peer, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.handle_flood_request(router, wire));
+    }
+
     /// Handles the recovery of a suspect link that lost no frames.
     pub fn handle_peer_resumed(&self, peer: &Peer, wire: &mut impl Wire, now: Time) {
         self.relay.with(|relay| relay.handle_peer_resumed(peer, wire));

@@ -29,6 +29,8 @@ pub(crate) enum Service {
     Members,
     /// The peer's capabilities. Release 0.1.0 declines it as unknown.
     Capabilities,
+    /// Floods the broadcasts that wait for the caller as their router. Needs the capability `FloodsOnRequest`.
+    Flood,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -67,6 +69,7 @@ impl Service {
         match self {
             Service::Members => 0,
             Service::Capabilities => 1,
+            Service::Flood => 2,
         }
     }
 
@@ -75,6 +78,7 @@ impl Service {
         match number {
             0 => Some(Service::Members),
             1 => Some(Service::Capabilities),
+            2 => Some(Service::Flood),
             _ => None,
         }
     }

@@ -22,10 +22,15 @@ use serde::{Serialize, Serializer};
 pub(crate) enum Capability {
     /// The node skips a cache message that it does not know and keeps the rest of the frame.
     CacheSkipsUnknown = 0,
+    /// The node floods its broadcasts when their router reports a frame that it could not decode.
+    FloodsOnRequest = 1,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 1] = [(Capability::CacheSkipsUnknown, "cache-skips-unknown")];
+const ALL: [(Capability, &str); 2] = [
+    (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
+    (Capability::FloodsOnRequest, "floods-on-request"),
+];
 
 impl Capability {
     const fn bit(self) -> u64 {
@@ -90,8 +95,11 @@ mod tests {
     /// A bit that is set here stays set: peers of this release rely on it.
     #[test]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [1, 0, 0, 0, 0, 0, 0, 0][..]);
-        assert_eq!(serde_json::to_string(&Capabilities::current()).unwrap(), r#"["cache-skips-unknown"]"#);
+        assert_eq!(Capabilities::current().encode(), [3, 0, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(
+            serde_json::to_string(&Capabilities::current()).unwrap(),
+            r#"["cache-skips-unknown","floods-on-request"]"#
+        );
     }
 
     #[test]

@@ -2,15 +2,16 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers")]
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use muster_router::transport::memory::Network;
+use muster_router::transport::memory::{MemoryTransport, Network};
 use muster_router::transport::{Frame, Inbound, Lane, SendError, Transport, TransportError};
-use muster_router::{Capabilities, Incarnation, Muster, NodeId, Peer};
+use muster_router::{Capabilities, Decision, Incarnation, Muster, NodeId, Peer, Route};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const MOMENT: Duration = Duration::from_millis(10);
 
@@ -136,6 +137,62 @@ async fn an_undecodable_broadcast_is_counted() {
     b.receive(Lane::Control, &[1, 0, 0, 99], &[]).await;
     let counters = a.summary().counters;
     assert_eq!((counters.broadcasts_undecodable, counters.frames_ignored), (3, 4));
+}
+
+/// Gives the first broadcast frame that it sends a kind that no release knows.
+struct Corrupting {
+    inner: MemoryTransport,
+    done: AtomicBool,
+}
+
+#[async_trait]
+impl Transport for Corrupting {
+    fn node(&self) -> &NodeId {
+        self.inner.node()
+    }
+
+    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
+        self.inner.start(inbound).await
+    }
+
+    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.inner.send(to, frame).await
+    }
+
+    fn try_send(&self, to: &Peer, mut frame: Frame) -> Result<(), SendError> {
+        if frame.lane == Lane::Data && !self.done.swap(true, Ordering::SeqCst) {
+            frame.head = vec![1, 0, 1, 9].into();
+        }
+        self.inner.try_send(to, frame)
+    }
+
+    fn max_frame(&self) -> usize {
+        self.inner.max_frame()
+    }
+
+    async fn shutdown(&self) {
+        self.inner.shutdown().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_that_its_router_cannot_decode_is_flooded() {
+    let network = Network::new();
+    let transport = Corrupting { inner: network.node("a"), done: AtomicBool::new(false) };
+    let a = Muster::builder("s").transport(transport).start().await.unwrap();
+    let b = Muster::builder("s").transport(network.node("b")).start().await.unwrap();
+    let c = Muster::builder("s").transport(network.node("c")).start().await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    let routed_by_b = |group: &String| a.router(group) == Route::Router(b.node().clone());
+    let group = (0..100).map(|number| format!("g{number}")).find(routed_by_b).unwrap();
+    let mut inbox = c.subscribe(group.as_str()).await.unwrap();
+
+    for (payload, decision) in [("corrupted", Decision::Flooded), ("intact", Decision::Targeted)] {
+        let receipt = timeout(Duration::from_secs(60), a.broadcast(group.as_str(), payload)).await;
+        assert_eq!(receipt.expect("the broadcast waits for its router").unwrap().decision, decision);
+        assert_eq!(inbox.recv().await.unwrap().payload(), payload);
+    }
+    assert_eq!((b.summary().counters.broadcasts_undecodable, a.summary().broadcasts_open), (1, 0));
 }
 
 #[cfg(feature = "cache")]

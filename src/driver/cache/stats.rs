@@ -47,7 +47,8 @@ counters! {
     frames_in,
     /// Frames for this cache that could not be decoded.
     frames_ignored,
-    /// Unknown or malformed messages that were skipped while the rest of their frame was handled.
+    /// Unknown or malformed messages that were skipped while the rest of their frame was handled. Messages that
+    /// directly follow one for the same shard are skipped with it and are not counted.
     messages_skipped,
     /// Writes discarded by a merge after a network partition, counted on the node that is primary.
     conflicts,

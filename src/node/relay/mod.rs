@@ -389,6 +389,13 @@ impl Relay {
         self.check_all_completions();
     }
 
+    /// Floods the broadcasts that wait for `router`, which could not decode a frame. For those broadcasts this is
+    /// the same as a suspicion that ends at once.
+    pub(super) fn handle_flood_request(&mut self, router: &Peer, wire: &mut impl Wire) {
+        self.flood_for_lost_router(router, wire);
+        self.check_all_completions();
+    }
+
     /// Clears the suspect flag of a link that lost no frames, and retries its queue.
     pub fn handle_peer_resumed(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };

@@ -1,0 +1,39 @@
+//! Handles broadcast frames that this node cannot decode.
+//!
+//! The frame is counted, logged and acknowledged. It may have been a route request, whose origin waits for a
+//! response that this node cannot give, as it does not know the broadcast's number. So this node asks the sender to
+//! flood every broadcast that still waits for this router. Flooding is always safe, so a needless or repeated request
+//! does no harm, and one request covers all frames received before it.
+
+use tokio::sync::Notify;
+
+use super::Driver;
+use super::casts::Out;
+use crate::transport::calls::Service;
+use crate::transport::wire::WireError;
+use crate::types::Peer;
+
+impl Driver {
+    pub(super) fn undecodable_broadcast(&self, peer: &Peer, error: WireError) {
+        self.stats.frames_ignored.add(1);
+        let total = self.stats.broadcasts_undecodable.increment();
+        // The log shows a continuing loss without being flooded by it.
+        if total.is_power_of_two() {
+            tracing::error!(%peer, %error, total, "dropped an undecodable broadcast; members may have missed it");
+        }
+        let undecodable = self.links.lock().get(peer).map(|link| link.undecodable.clone());
+        undecodable.inspect(|undecodable| undecodable.notify_one());
+    }
+
+    /// Sends a request after each notification. The caller drops the future when the session ends.
+    pub(super) async fn request_floods(&self, peer: &Peer, undecodable: &Notify) {
+        loop {
+            undecodable.notified().await;
+            self.call_until_answered(peer, Service::Flood).await;
+        }
+    }
+
+    pub(super) fn serve_flood_request(&self, router: &Peer) {
+        self.node.handle_flood_request(router, &mut Out(self));
+    }
+}
