@@ -72,7 +72,7 @@ pub struct Config {
     /// Default: 10 s.
     ///
     /// This anti-entropy exchange repairs state that the event-driven protocol missed: a cluster is ready
-    /// within two intervals after the last fault. Each interval costs one small message per pair of nodes.
+    /// within two intervals after the last fault. A ready node sends a heartbeat to at most 64 peers per interval.
     #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
     /// How long a starting node waits for peers before it forms a cluster of one. Range: 1 ms to 1 hour, and
@@ -252,7 +252,7 @@ impl Config {
 #[non_exhaustive]
 pub enum ConfigError {
     /// An option is outside its allowed range.
-    #[error("option {option} is {given}; {allowed} is allowed")]
+    #[error("option {option} is {given}; expected {allowed}")]
     OutOfRange {
         /// The name of the option.
         option: &'static str,

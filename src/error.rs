@@ -440,7 +440,7 @@ mod tests {
         );
         let config = crate::Config::default().vnodes(0).validate().expect_err("refused");
         let start = StartError::from(config);
-        assert_eq!(start.to_string(), "the scope did not start: option vnodes is 0; 1 to 4096 is allowed");
+        assert_eq!(start.to_string(), "the scope did not start: option vnodes is 0; expected 1 to 4096");
         let join = JoinError::RouterUnreachable { group: Group::from("room:1"), router: node() };
         assert_eq!(
             join.to_string(),

@@ -57,12 +57,12 @@ mod bounds {
 fn fields_arity_and_nodes() {
     let config = CacheConfig::default;
     assert_eq!(config().key_field(1023).partition_field(1023).validate(), Ok(()));
-    assert_eq!(refused(&config().key_field(1024)), "option key_field is 1024; 0 to 1023 is allowed");
+    assert_eq!(refused(&config().key_field(1024)), "option key_field is 1024; expected 0 to 1023");
     assert_eq!(
         refused(&config().partition_field(1024)),
-        "option partition_field is 1024; 0 to 1023 is allowed"
+        "option partition_field is 1024; expected 0 to 1023"
     );
-    assert_eq!(refused(&config().arity(Some(0))), "option arity is 0; 1 to 1024 is allowed");
+    assert_eq!(refused(&config().arity(Some(0))), "option arity is 0; expected 1 to 1024");
     assert_eq!(config().arity(Some(3)).key_field(2).partition_field(1).validate(), Ok(()));
     for (config, words) in [
         (config().arity(Some(2)).key_field(2), "key_field is 2 and arity - 1 is 1"),
@@ -78,24 +78,21 @@ fn fields_arity_and_nodes() {
         let text = refused(&config);
         assert!(text.contains(words), "{text}");
     }
-    assert_eq!(
-        refused(&config().expected_nodes(Some(0))),
-        "option expected_nodes is 0; 1 to 1024 is allowed"
-    );
+    assert_eq!(refused(&config().expected_nodes(Some(0))), "option expected_nodes is 0; expected 1 to 1024");
     assert_eq!(config().expected_nodes(Some(2)).validate(), Ok(()));
 }
 
 #[test]
 fn names() {
     assert_eq!(CacheConfig::new("x".repeat(255)).validate(), Ok(()));
-    assert_eq!(refused(&CacheConfig::new("")), "option name is 0 bytes long; 1 to 255 bytes is allowed");
+    assert_eq!(refused(&CacheConfig::new("")), "option name is 0 bytes long; expected 1 to 255 bytes");
     assert_eq!(
         refused(&CacheConfig::new("é".repeat(128))),
-        "option name is 256 bytes long; 1 to 255 bytes is allowed"
+        "option name is 256 bytes long; expected 1 to 255 bytes"
     );
     assert_eq!(
         refused(&CacheConfig::new("a\0b")),
-        r#"option name is "a\0b"; text without a zero byte is allowed"#
+        r#"option name is "a\0b"; expected text without a zero byte"#
     );
 }
 
@@ -104,7 +101,7 @@ fn an_unknown_mode_is_refused_with_the_known_ones() {
     assert_eq!("duplicate_bag".parse(), Ok(Table::DuplicateBag));
     assert_eq!(
         "fast".parse::<WriteMode>().unwrap_err().to_string(),
-        r#"option write_mode is "fast"; one of async, sync, strong is allowed"#
+        r#"option write_mode is "fast"; expected one of async, sync, strong"#
     );
     assert!("Local".parse::<ReadMode>().unwrap_err().to_string().contains("local, primary, quorum"));
     let file = serde_json::from_str::<CacheConfig>(r#"{"read_mode": "nearest"}"#).unwrap_err().to_string();
@@ -122,7 +119,7 @@ fn strong_needs_its_feature() {
         let error = |config: CacheConfig| config.validate().unwrap_err().to_string();
         assert_eq!(
             error(strong.clone()),
-            "option expected_nodes is none; 3 to 1024 with write_mode strong is allowed"
+            "option expected_nodes is none; expected 3 to 1024 with write_mode strong"
         );
         assert!(error(strong.clone().replicas(3).expected_nodes(Some(4))).contains("2 * replicas - 1"));
         assert!(strong.replicas(3).expected_nodes(Some(5)).validate().is_ok());

@@ -226,7 +226,7 @@ async fn strong_without_expected_nodes_is_refused() {
     let nodes = cluster(&network, ["a"]).await;
     let error = nodes[0].cache(strong().expected_nodes(None)).await.err().unwrap();
     assert!(
-        error.to_string().contains("expected_nodes is none; 3 to 1024 with write_mode strong is allowed"),
+        error.to_string().contains("expected_nodes is none; expected 3 to 1024 with write_mode strong"),
         "{error}"
     );
 }

@@ -1,5 +1,5 @@
 //! Runs the conformance suite on the transport of the `own_transport` guide, which quotes
-//! `own_transport/post.rs` verbatim.
+//! `own_transport/channels.rs` verbatim.
 
 use std::future::Future;
 use std::task::Poll;
@@ -10,22 +10,22 @@ use muster_router::transport::link::LinkConfig;
 
 use crate::support::tolerant_links;
 
-include!("own_transport/post.rs");
+include!("own_transport/channels.rs");
 
 #[test]
 fn the_guide_shows_this_code() {
     let guide = include_str!("../../src/guide/own_transport.md");
     assert!(
-        guide.contains(include_str!("own_transport/post.rs")),
-        "src/guide/own_transport.md and post.rs differ"
+        guide.contains(include_str!("own_transport/channels.rs")),
+        "src/guide/own_transport.md and channels.rs differ"
     );
 }
 
 #[derive(Default)]
-struct PostOffice(Office, Mutex<BTreeMap<String, Arc<Post>>>);
+struct ChannelHarness(Registry, Mutex<BTreeMap<String, Arc<ChannelTransport>>>);
 
 #[async_trait]
-impl Harness for PostOffice {
+impl Harness for ChannelHarness {
     async fn new() -> Self {
         Self::default()
     }
@@ -33,9 +33,9 @@ impl Harness for PostOffice {
         let reconnect_grace = crate::grace_for_current_rule(Duration::from_millis(100));
         let link = LinkConfig { reconnect_grace, ..tolerant_links() };
         let endpoint = Endpoint::new(NodeId::new(node).unwrap(), link);
-        let post = Arc::new(Post { endpoint, office: self.0.clone() });
-        self.1.lock().insert(node.to_owned(), post.clone());
-        post
+        let transport = Arc::new(ChannelTransport { endpoint, registry: self.0.clone() });
+        self.1.lock().insert(node.to_owned(), transport.clone());
+        transport
     }
     fn peers(&self) -> usize {
         12
@@ -51,18 +51,18 @@ impl Harness for PostOffice {
     }
 }
 
-muster_router::transport_conformance!(PostOffice);
+muster_router::transport_conformance!(ChannelHarness);
 
 /// Time during which the process was stalled must not count as time in which no peer answered.
 #[tokio::test(start_paused = true)]
 async fn a_process_pause_during_start_does_not_make_the_node_start_alone() {
-    let office = Office::default();
-    let post = |node: &str| Post {
+    let registry = Registry::default();
+    let transport = |node: &str| ChannelTransport {
         endpoint: Endpoint::new(NodeId::new(node).unwrap(), patient_links()),
-        office: office.clone(),
+        registry: registry.clone(),
     };
-    let _a = Muster::builder("rooms").transport(post("a")).start().await.unwrap();
-    let mut starting = Box::pin(Muster::builder("rooms").transport(post("b")).start());
+    let _a = Muster::builder("rooms").transport(transport("a")).start().await.unwrap();
+    let mut starting = Box::pin(Muster::builder("rooms").transport(transport("b")).start());
     // Spawns the node's tasks, then advances the clock before they can run.
     let begun = std::future::poll_fn(|context| Poll::Ready(starting.as_mut().poll(context).is_ready())).await;
     assert!(!begun);

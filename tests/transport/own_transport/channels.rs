@@ -13,30 +13,30 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
 /// One end of a connection: its incoming and outgoing messages.
-type Line = (Receiver<Bytes>, Sender<Bytes>);
+type Connection = (Receiver<Bytes>, Sender<Bytes>);
 
-fn halves((mut from, to): Line) -> (impl Stream<Item = Result<Bytes, Infallible>>, impl Sink<Bytes>) {
+fn halves((mut from, to): Connection) -> (impl Stream<Item = Result<Bytes, Infallible>>, impl Sink<Bytes>) {
     let stream = stream::poll_fn(move |context| from.poll_recv(context).map(|bytes| bytes.map(Ok)));
     let sink = sink::unfold(to, |to, bytes| async move { to.send(bytes).await.map(|()| to) });
     (stream, sink)
 }
 
 /// The network: each node's listener, by name. A real transport has sockets and a source of addresses.
-type Office = Arc<Mutex<BTreeMap<NodeId, Sender<Line>>>>;
+type Registry = Arc<Mutex<BTreeMap<NodeId, Sender<Connection>>>>;
 
 /// A registered name. The accept task owns it, so the name is released when the incarnation ends.
-struct Entry(Office, NodeId);
+struct Entry(Registry, NodeId);
 
 impl Entry {
     /// Registers the name, or fails if another node holds it.
-    fn new(office: &Office, node: &NodeId, calls: Sender<Line>) -> Result<Self, TransportError> {
-        match office.lock().entry(node.clone()) {
+    fn new(registry: &Registry, node: &NodeId, incoming: Sender<Connection>) -> Result<Self, TransportError> {
+        match registry.lock().entry(node.clone()) {
             btree_map::Entry::Occupied(_) => {
                 Err(TransportError::Failed { reason: format!("{node} is taken") })
             }
             btree_map::Entry::Vacant(free) => {
-                free.insert(calls);
-                Ok(Self(office.clone(), node.clone()))
+                free.insert(incoming);
+                Ok(Self(registry.clone(), node.clone()))
             }
         }
     }
@@ -48,13 +48,13 @@ impl Drop for Entry {
     }
 }
 
-struct Post {
+struct ChannelTransport {
     endpoint: Endpoint,
-    office: Office,
+    registry: Registry,
 }
 
 #[async_trait]
-impl Transport for Post {
+impl Transport for ChannelTransport {
     fn node(&self) -> &NodeId {
         self.endpoint.node()
     }
@@ -72,15 +72,15 @@ impl Transport for Post {
     }
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         // Bind first: a failure before the incarnation starts needs no cleanup.
-        let (sender, calls) = mpsc::channel(16);
+        let (sender, incoming) = mpsc::channel(16);
         let join = |running: Running| {
             let me = running.node().clone();
-            let entry = Entry::new(&self.office, &me, sender)?;
-            running.spawn(accept(running.clone(), calls, entry));
-            running.spawn(dial_all(running.clone(), self.office.clone()));
+            let entry = Entry::new(&self.registry, &me, sender)?;
+            running.spawn(accept(running.clone(), incoming, entry));
+            running.spawn(dial_all(running.clone(), self.registry.clone()));
             // The known peers. The start waits until each one is linked or has been tried.
             let others: Vec<NodeId> =
-                self.office.lock().keys().filter(|node| **node != me).cloned().collect();
+                self.registry.lock().keys().filter(|node| **node != me).cloned().collect();
             Ok(others)
         };
         self.endpoint.start(inbound, join).await
@@ -88,21 +88,21 @@ impl Transport for Post {
 }
 
 /// Passes each inbound connection to the endpoint, in a task of its own.
-async fn accept(running: Running, mut calls: Receiver<Line>, _entry: Entry) {
-    while let Some(line) = calls.recv().await {
+async fn accept(running: Running, mut incoming: Receiver<Connection>, _entry: Entry) {
+    while let Some(connection) = incoming.recv().await {
         let carrier = running.clone();
         running.spawn(async move {
-            let (stream, sink) = halves(line);
+            let (stream, sink) = halves(connection);
             carrier.accepted(None, stream, sink).await;
         });
     }
 }
 
 /// Polls every known node. The endpoint decides whether a dial is due, and applies the back-off.
-async fn dial_all(running: Running, office: Office) {
+async fn dial_all(running: Running, registry: Registry) {
     loop {
-        let known: Vec<(NodeId, Sender<Line>)> =
-            office.lock().iter().map(|(n, s)| (n.clone(), s.clone())).collect();
+        let known: Vec<(NodeId, Sender<Connection>)> =
+            registry.lock().iter().map(|(n, s)| (n.clone(), s.clone())).collect();
         for (node, theirs) in known {
             // In each pair, the node with the lower name dials.
             if running.node() < &node
