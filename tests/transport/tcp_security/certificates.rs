@@ -150,7 +150,7 @@ async fn tls_on_one_side_only() {
     let b = Node::start(tolerant_tcp("b")).await;
     let y = Node::start(with_tls(&ca, "y").seed(b.address())).await;
     assert_refused(&b, &y, RefusalCause::TlsForeign, RefusalCause::Closed, tolerant_tcp("d")).await;
-    assert_eq!(log.lines(&["me=b", "speaks TLS, and this node has no TLS"]).len(), 1);
+    assert_eq!(log.lines(&["me=b", "speaks TLS, but this node does not use TLS"]).len(), 1);
 }
 
 #[tokio::test]
