@@ -71,7 +71,8 @@
 //! | `gossip` | SWIM failure detection for the TCP mesh |
 //! | `nats` | a transport over an existing NATS cluster |
 //! | `consensus` | the cache's `Strong` write mode; needs `protoc` 3.x where the `raft` crate bundles none |
-//! | `testing` | the simulator and the transport conformance suite |
+//! | `conformance` | the conformance suite for transports |
+//! | `testing` | that suite, the simulators and the fuzz targets |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -88,7 +89,7 @@ pub mod node;
 mod panics;
 mod ring;
 mod sync;
-#[cfg(feature = "testing")]
+#[cfg(feature = "conformance")]
 pub mod testing;
 pub mod transport;
 mod types;

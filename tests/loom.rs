@@ -1,8 +1,7 @@
 //! Model-checks the locks and atomics of the production `Node` with loom, which explores thread
 //! interleavings.
 //!
-//! Run `RUSTFLAGS="--cfg muster_loom" CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false cargo test --target-dir
-//! target/loom --test loom`. Debug assertions are off because the invariant checks read all state, which
+//! Run `.ci/soak loom`. It turns debug assertions off, because the invariant checks read all state, which
 //! multiplies the interleavings.
 
 #![cfg(muster_loom)]

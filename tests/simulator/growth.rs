@@ -3,8 +3,8 @@
 //! Real nodes run in virtual time over a lossless network with a fixed latency. Each message is encoded and
 //! counted at its size on TCP. The expected values are computed from the ring, independently of the nodes.
 //!
-//! `cargo test --release --test simulator growth:: -- --nocapture` prints tables for up to 1,000 nodes and up
-//! to a million groups. `GROWTH=50x20000` (nodes x groups) selects one size.
+//! `cargo test --release --all-features --test simulator growth:: -- --nocapture` prints tables for up to
+//! 1,000 nodes and up to a million groups. `GROWTH=50x20000` (nodes x groups) selects one size.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
 
 use std::collections::{BTreeMap, HashMap};

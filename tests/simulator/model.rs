@@ -14,8 +14,8 @@
 //! * After heartbeats, sweeps and tombstone expiry have run: every routing table is exact.
 //!
 //! To rule out a vacuous pass, each configuration lists the events ([`CoverPoint`]) that an exhaustive search
-//! must reach. `cargo test --release --test simulator model:: -- --nocapture` prints the number of states and
-//! events per configuration. `MODEL_DEPTH=n` adds larger configurations, for n seconds each.
+//! must reach. `cargo test --release --all-features --test simulator model:: -- --nocapture` prints the number
+//! of states and events per configuration. `MODEL_DEPTH=n` adds larger configurations, for n seconds each.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 

@@ -569,7 +569,7 @@ impl MemoryTransport {
     }
 }
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(all(test, feature = "conformance"))]
 mod tests {
     use std::sync::Weak;
 

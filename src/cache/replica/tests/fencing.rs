@@ -56,6 +56,11 @@ fn write_after_promise(rules: Rules) -> (bool, bool) {
 #[test]
 fn an_owner_does_not_acknowledge_an_epoch_older_than_its_promise() {
     assert_eq!(write_after_promise(Rules::all()), (false, true));
+}
+
+#[cfg(feature = "testing")]
+#[test]
+fn without_fencing_an_older_epoch_is_acknowledged() {
     let (confirmed, _) = write_after_promise(Rules::broken(Mutation::NoEpochCheck));
     assert!(
         confirmed,
