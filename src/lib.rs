@@ -58,7 +58,7 @@
     feature = "cache",
     doc = "* [`cache`] is a partitioned, replicated cache on the same ring. [`Muster::cache`] opens one."
 )]
-//! * [`Muster::router`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
+//! * [`Muster::first_hop`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
 //!   applications that carry payloads themselves. [`Ring`], [`View`] and [`ViewHash`] are their inputs.
 //! * [`guide`] is the manual. [`guide::architecture`] has the glossary.
 //!
@@ -105,8 +105,8 @@ pub use driver::message::{Delivered, Message, Subscriber};
 pub use driver::stats::Counters;
 pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError, TryBroadcastError};
 pub use muster::{
-    BroadcastOptions, Decision, Delivery, Dump, LocalMembers, MAX_HEADERS_LEN, MemberRef, Membership, Muster,
-    MusterBuilder, NotReady, Receipt, Subscription, Summary,
+    BroadcastOptions, Decision, Delivery, Dump, FirstHop, LocalMembers, MAX_HEADERS_LEN, MemberRef,
+    Membership, Muster, MusterBuilder, NotReady, Receipt, Subscription, Summary,
 };
 #[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};

@@ -8,6 +8,7 @@ mod broadcast;
 mod builder;
 #[cfg(feature = "cache")]
 pub(crate) mod cache;
+mod hops;
 mod mailbox;
 mod membership;
 mod summary;
@@ -33,6 +34,7 @@ use crate::view::{View, ViewHash};
 
 pub use broadcast::{BroadcastOptions, Decision, Delivery, MAX_HEADERS_LEN, Receipt};
 pub use builder::MusterBuilder;
+pub use hops::FirstHop;
 pub use mailbox::Subscription;
 pub use membership::Membership;
 pub use summary::{Dump, Summary};
@@ -512,7 +514,8 @@ impl Muster {
         self.running().map(|driver| driver.node.with_published(look))
     }
 
-    /// Returns the first hop of a message to `group`, for applications that forward messages themselves.
+    /// Returns the router of `group`, or the peers to flood. Prefer [`Muster::first_hop`], which also returns
+    /// the view hash and includes this node in a flood.
     ///
     /// * [`Route::Router`] names the group's router, which may be this node. Send it the message together
     ///   with [`Muster::sender_hash`]; it finds the next hops with [`Muster::targets`].
@@ -557,13 +560,13 @@ impl Muster {
 
     /// Returns the nodes that must receive a message to `group`. Call this on the group's router.
     ///
-    /// `sender` is the [`Muster::sender_hash`] of the node that sent the message. The result includes this
-    /// node if it holds the group.
+    /// `sender` is the hash from the caller's [`Muster::first_hop`]. The result includes this node if it holds
+    /// the group.
     ///
     /// # Errors
     /// Returns [`Flood`] if this node is not [`Status::Ready`], has a different view than the sender, is not
-    /// the group's router, or changed its view during the call. The message must then go to every node,
-    /// including this one.
+    /// the group's router, or changed its view during the call. The message must then go to
+    /// [`Muster::flood_targets`].
     ///
     /// # Examples
     /// ```
