@@ -83,7 +83,7 @@ async fn main() -> Result<(), Error> {
     let received = Arc::<Mutex<Vec<NodeId>>>::default();
     let (mut nodes, mut sent, mut due, mut delivered, mut duplicated) = (Vec::new(), 0, 0, 0, 0);
     for round in 0..rounds {
-        let muster = Muster::builder("rooms").transport(network.node(&format!("n{round}"))).start().await?;
+        let muster = Muster::builder("rooms").transport(network.node(format!("n{round}"))).start().await?;
         let (sender, inbox) = mpsc::channel(64);
         channels.0.lock().insert(muster.node().clone(), sender);
         let server = tokio::spawn(serve(muster.clone(), channels.clone(), inbox));
