@@ -77,6 +77,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod bounded_yield;
+mod builder;
 #[cfg(feature = "cache")]
 pub mod cache;
 mod config;
@@ -89,12 +90,15 @@ pub mod node;
 mod panics;
 mod ring;
 mod sync;
+mod telemetry;
 #[cfg(feature = "conformance")]
 pub mod testing;
 pub mod transport;
 mod types;
 mod view;
+mod wire;
 
+pub use builder::MusterBuilder;
 pub use config::{Config, ConfigError};
 pub use driver::ScopeState;
 pub use driver::counting::MemberCount;
@@ -105,17 +109,18 @@ pub use driver::message::{Delivered, Message, Subscriber};
 pub use driver::stats::Counters;
 pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError, TryBroadcastError};
 pub use muster::{
-    BroadcastOptions, Decision, Delivery, Dump, FirstHop, LocalMembers, MAX_HEADERS_LEN, MemberRef,
-    Membership, Muster, MusterBuilder, NotReady, Receipt, Subscription, Summary,
+    BroadcastOptions, Decision, Delivery, FirstHop, LocalMembers, MAX_HEADERS_LEN, MemberRef, Membership,
+    Muster, NotReady, Receipt, Subscription,
 };
 #[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};
 pub use ring::{Ring, RingConfig, key_hash};
-pub use transport::capabilities::Capabilities;
+pub use telemetry::{Dump, Summary};
 pub use types::{
     BroadcastId, Group, Incarnation, MAX_NODE_ID_LEN, MemberId, NameError, NodeId, Peer, Version,
 };
 pub use view::{Standing, View, ViewHash};
+pub use wire::capabilities::Capabilities;
 
 /// Runs the README's examples as doc tests.
 #[cfg(all(doctest, feature = "cache"))]

@@ -5,6 +5,7 @@
 //! persistent state and are never confused with those of an earlier incarnation.
 
 pub(crate) mod intern;
+mod lane;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -14,6 +15,8 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
+
+pub use lane::Lane;
 
 /// The maximum length of a [`NodeId`], in bytes.
 pub const MAX_NODE_ID_LEN: usize = 255;

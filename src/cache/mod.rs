@@ -18,10 +18,12 @@
 //! * [`Readiness`], [`PartitionStatus`], [`CacheEvent`] and [`CacheStats`] report the health of a cache.
 //! * [`PartitionId`] identifies a partition. [`Epoch`] and [`Version`] order the writes within it.
 
+mod api;
 pub mod config;
 #[cfg(feature = "consensus")]
 #[doc(hidden)]
 pub mod consensus;
+pub(crate) mod driver;
 pub mod error;
 #[doc(hidden)]
 pub mod node;
@@ -36,10 +38,10 @@ pub mod store;
 pub mod term;
 pub mod version;
 
-pub use crate::driver::cache::{CacheEvents, CacheStats};
-pub use crate::muster::cache::{
+pub use crate::cache::api::{
     Cache, CacheNotReady, CallOptions, KeyValue, LocalScan, Partition, Session, SessionToken,
 };
+pub use crate::cache::driver::{CacheEvents, CacheStats};
 pub use config::{CacheConfig, ReadMode, Table, WriteMode};
 pub use error::{Applied, CacheError, Found};
 #[doc(inline)]

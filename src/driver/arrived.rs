@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use super::{Driver, Late};
+use super::Driver;
+use super::session::Session;
 use crate::sync::Mutex;
 use crate::transport::Frame;
 use crate::types::Peer;
@@ -49,22 +50,20 @@ impl Arrived {
 
     /// Puts the next piece into the table; whether there was one.
     fn take_in(&self, driver: &Arc<Driver>, peer: &Peer) -> bool {
-        let mut late = Late::default();
         {
             let over = self.over.lock();
             let next = if *over { None } else { self.frames.lock().pop_front() };
             let Some(frame) = next else { return false };
-            driver.take_in(peer, frame, driver.now(), &mut late);
+            driver.take_in(peer, frame, driver.now(), &mut Vec::new());
         }
         driver.pump();
-        late.carry_out(driver);
         true
     }
 }
 
 impl Driver {
     pub(super) fn arrived(self: &Arc<Self>, peer: &Peer, frame: Frame) {
-        let Some(arrived) = self.links.lock().get(peer).map(|link| link.arrived.clone()) else { return };
+        let Some(arrived) = self.session(peer).map(|session| session.arrived.clone()) else { return };
         if arrived.push(frame) > MOST {
             arrived.take_in(self, peer);
         }
@@ -72,9 +71,10 @@ impl Driver {
     }
 }
 
-pub(super) async fn take_in(driver: Arc<Driver>, peer: Peer, arrived: Arc<Arrived>) {
+pub(super) async fn take_in(driver: Arc<Driver>, session: Arc<Session>) {
+    let (peer, arrived) = (&session.peer, &session.arrived);
     loop {
-        while arrived.take_in(&driver, &peer) {
+        while arrived.take_in(&driver, peer) {
             tokio::task::yield_now().await;
         }
         arrived.wake.notified().await;
@@ -88,9 +88,10 @@ mod tests {
     use super::*;
     use crate::Config;
     use crate::node::message::{DataKind, Message};
+    use crate::transport::Lane;
     use crate::transport::memory::Network;
-    use crate::transport::{Lane, wire};
     use crate::types::{Group, Incarnation, NodeId};
+    use crate::wire;
 
     const EACH: u32 = 100;
 
@@ -112,7 +113,7 @@ mod tests {
 
     async fn with_a_peer() -> (Arc<Driver>, Peer) {
         let transport = Arc::new(Network::new().node("a"));
-        let driver = Driver::start("s".into(), Config::default(), transport).await.unwrap();
+        let driver = Driver::start("s".into(), Config::default(), transport, Vec::new()).await.unwrap();
         let peer = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
         driver.peer_up(peer.clone());
         (driver, peer)

@@ -1,4 +1,4 @@
-//! Requests over frames, carried: the table is in `transport/calls.rs`.
+//! Requests over frames, carried: the table is in `wire/calls.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,10 +8,11 @@ use tokio::sync::oneshot;
 
 use super::{Driver, counting};
 use crate::sync::Mutex;
-use crate::transport::calls::{self, CallMessage, Declined, Service};
-use crate::transport::capabilities::Capabilities;
-use crate::transport::{Frame, SendError, wire};
+use crate::transport::{Frame, SendError};
 use crate::types::Peer;
+use crate::wire;
+use crate::wire::calls::{self, CallMessage, Declined, Service};
+use crate::wire::capabilities::Capabilities;
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -172,7 +173,7 @@ impl Driver {
         }
     }
 
-    fn serve(self: &Arc<Self>, from: &Peer, call: u64, service: u8, request: &[u8]) {
+    fn serve(self: &Arc<Self>, from: &Peer, call: u64, service: u8, request: &Bytes) {
         if self.calls.with(|table| table.serve(from)) != Some(true) {
             // not queued: who asks more than may wait is told so only if there is room
             self.try_answer(from, &CallMessage::Declined { call, why: Declined::Busy }, Bytes::new());
@@ -184,6 +185,12 @@ impl Driver {
             Some(Service::Flood) => {
                 self.serve_flood_request(from);
                 Ok(Bytes::new())
+            }
+            #[allow(unreachable_patterns)]
+            Some(service) => {
+                let answer =
+                    self.extensions().find_map(|extension| extension.serve(self, from, service, request));
+                answer.unwrap_or(Err(Declined::Unknown))
             }
             None => Err(Declined::Unknown),
         };

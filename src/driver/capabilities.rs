@@ -1,11 +1,11 @@
-//! Asks each peer for its capabilities, once per session. The rules are in `transport/capabilities.rs`.
+//! Asks each peer for its capabilities, once per session. The rules are in `wire/capabilities.rs`.
 
 use std::collections::BTreeMap;
 
 use super::Driver;
-use crate::transport::calls::Service;
-use crate::transport::capabilities::Capabilities;
 use crate::types::{NodeId, Peer};
+use crate::wire::calls::Service;
+use crate::wire::capabilities::Capabilities;
 
 impl Driver {
     /// Waits for the peer's answer, however long: a paused or overloaded peer must not be mistaken for an old one.
@@ -16,7 +16,10 @@ impl Driver {
 
     /// Returns the capabilities of each connected peer that has answered.
     pub(crate) fn peer_capabilities(&self) -> BTreeMap<NodeId, Capabilities> {
-        let links = self.links.lock();
-        links.iter().filter_map(|(peer, link)| Some((peer.node.clone(), *link.capabilities.get()?))).collect()
+        let sessions = self.sessions();
+        sessions
+            .iter()
+            .filter_map(|session| Some((session.peer.node.clone(), session.capabilities()?)))
+            .collect()
     }
 }

@@ -39,7 +39,7 @@ impl Driver {
     }
 
     /// See [`Transport::try_send`].
-    pub(super) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+    pub(crate) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let again = frame.clone();
         self.offer(to, frame).unwrap_or(Err(SendError::Busy(again)))
     }

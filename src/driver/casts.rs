@@ -10,14 +10,15 @@ use tokio::sync::{Notify, oneshot};
 
 use super::message::Message;
 use super::waiting::Waiting;
-use super::{Driver, Late, nesting};
+use super::{Driver, nesting};
 use crate::error::BroadcastError;
+use crate::node::Ticket;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Audience, Begun, NewCast, Reach, Sent, Settled, Wire};
-use crate::node::{Ticket, Time};
 use crate::sync::Mutex;
-use crate::transport::{Frame, Lane, SendError, wire};
+use crate::transport::{Frame, Lane, SendError};
 use crate::types::{BroadcastId, Group, MemberId, Peer};
+use crate::wire;
 
 /// How many broadcasts from inside deliveries, and of callers that cannot wait, may wait in one scope.
 const MAX_LATER: usize = 1024;
@@ -459,188 +460,6 @@ impl Later {
         }
     }
 }
-
-// Inputs from the transport.
-impl Driver {
-    pub(super) fn peer_up(self: &Arc<Self>, peer: Peer) {
-        // the senders first: the node may owe it something at once
-        self.open_link(&peer);
-        self.node.handle_peer_up(peer.clone(), &mut Out(self), self.now());
-        self.pump();
-        #[cfg(feature = "cache")]
-        {
-            let link = self.links.lock().get(&peer).and_then(super::tasks::Link::caches);
-            if let Some(link) = link {
-                self.caches_peer_up(&peer, link);
-            }
-        }
-    }
-
-    pub(super) fn peer_suspect(&self, peer: &Peer) {
-        self.node.handle_peer_suspect(peer, &mut Out(self), self.now());
-        self.pump();
-        #[cfg(feature = "cache")]
-        self.caches_readiness();
-    }
-
-    pub(super) fn peer_resumed(&self, peer: &Peer) {
-        self.node.handle_peer_resumed(peer, &mut Out(self), self.now());
-        self.pump();
-        #[cfg(feature = "cache")]
-        self.caches_readiness();
-    }
-
-    pub(super) fn peer_down(&self, peer: &Peer) {
-        // the senders first: what they have not taken by now is the next session's
-        self.close_link(peer);
-        self.node.handle_peer_down(peer, &mut Out(self), self.now());
-        self.calls.peer_down(peer);
-        self.pump();
-        #[cfg(feature = "cache")]
-        self.caches_peer_down(peer);
-    }
-
-    pub(super) fn discovery_settled(&self) {
-        self.node.handle_discovery_settled(self.now());
-        self.pump();
-    }
-
-    pub(super) fn handle_timeout(&self) {
-        self.node.handle_timeout(&mut Out(self), self.now());
-        self.calls.handle_timeout(self.now());
-        self.pump();
-        // nobody who waits depends on having been woken at the right moment
-        self.pulse.notify_waiters();
-        self.casts.room.notify_waiters();
-    }
-
-    pub(super) fn frame(self: &Arc<Self>, peer: &Peer, frame: Frame) {
-        self.stats.frames_in.add(1);
-        let mut late = Late::default();
-        if let Some(hop) = self.input(peer, frame, self.now(), &mut late) {
-            self.node.delivered(peer, hop);
-        }
-        self.pump();
-        late.carry_out(self);
-        self.run_queued();
-    }
-
-    /// What follows from all of them is carried out once: that is what makes a burst cheap.
-    pub(super) fn frames(self: &Arc<Self>, peer: &Peer, frames: Vec<Frame>) {
-        self.stats.frames_in.add(frames.len() as u64);
-        let (now, mut late, mut delivered) = (self.now(), Late::default(), None);
-        for frame in frames {
-            delivered = self.input(peer, frame, now, &mut late).or(delivered);
-        }
-        // acknowledged only now: the members have all of them
-        if let Some(hop) = delivered {
-            self.node.delivered(peer, hop);
-        }
-        self.pump();
-        late.carry_out(self);
-        self.run_queued();
-    }
-
-    /// What follows from it is the caller's to carry out, and to tell the node of the last hop whose broadcast the
-    /// members here have; it comes back.
-    fn input(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time, late: &mut Late) -> Option<u64> {
-        if wire::is_groups(&frame) {
-            self.arrived(peer, frame);
-            return None;
-        }
-        if frame.lane == Lane::Data {
-            return self.data(peer, frame, now);
-        }
-        self.take_in(peer, frame, now, late);
-        None
-    }
-
-    /// What a peer says besides broadcasts.
-    #[cfg_attr(
-        not(feature = "cache"),
-        expect(unused_variables, reason = "only caches have something to do later")
-    )]
-    pub(super) fn take_in(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time, late: &mut Late) {
-        match wire::decode(&frame) {
-            // on their own lane only
-            Ok(wire::Incoming::Data(_)) => {}
-            Ok(wire::Incoming::Control(message)) => {
-                self.node.handle_message(peer, message, &mut Out(self), now);
-            }
-            Ok(wire::Incoming::Call(message)) => self.call_message(peer, message, frame.body),
-            #[cfg(feature = "cache")]
-            Ok(wire::Incoming::Cache(head)) => self.cache_frame(peer, &head, &frame.body, late),
-            #[cfg(not(feature = "cache"))]
-            Ok(wire::Incoming::Cache(head)) => self.no_such_cache(peer, head),
-            Err(error) => self.ignore(peer, error),
-        }
-    }
-
-    /// So many broadcasts of this peer came before there was a node, and more than could be kept: they count as
-    /// handled, since nobody here had joined a group.
-    pub(super) fn missed_data(&self, peer: &Peer, count: u64) {
-        self.stats.frames_in.add(count);
-        for _ in 0..count {
-            self.node.skip_data_frame(peer);
-        }
-        self.pump();
-    }
-
-    /// The connection with this peer, by the number that only this one has. `None` for this node itself, too.
-    pub(crate) fn connection_number(&self, peer: &Peer) -> Option<u32> {
-        self.node.with_published(|p| p.connection(peer).map(|c| c.slot))
-    }
-
-    /// Whether a peer that was sent something over this connection has it: that one is up, or resumes. Another
-    /// connection with the same life of the peer is none: what was on its way is lost then.
-    pub(crate) async fn still_there(&self, peer: &Peer, connection: Option<u32>) -> bool {
-        loop {
-            let pulse = self.pulse.notified();
-            tokio::pin!(pulse);
-            pulse.as_mut().enable();
-            let link = self.node.with_published(|p| {
-                p.connection(peer).filter(|c| Some(c.slot) == connection).map(|c| c.suspect)
-            });
-            match link {
-                _ if peer == self.node.me() => return true,
-                None => return false,
-                Some(false) => return true,
-                Some(true) if self.is_stopped() => return false,
-                Some(true) => pulse.await,
-            }
-        }
-    }
-
-    /// Built without caches, this node says that it has none: the others wait to hear it.
-    #[cfg(not(feature = "cache"))]
-    fn no_such_cache(self: &Arc<Self>, peer: &Peer, head: wire::CacheHead) {
-        let wire::CacheHead::Messages { cache } = head else { return };
-        let Some(head) = wire::encode_cache(&wire::CacheHead::NotOpen { cache }) else { return };
-        let frame = Frame::new(Lane::Control, head, Bytes::new());
-        if let Err(SendError::Busy(frame)) = self.try_send(peer, frame) {
-            let (driver, peer) = (self.clone(), peer.clone());
-            // a peer that is gone need not know
-            self.spawn_reply(async move { drop(driver.send(&peer, frame).await) });
-        }
-    }
-
-    pub(super) fn ignore(&self, peer: &Peer, error: wire::WireError) {
-        self.stats.frames_ignored.add(1);
-        self.log_once(peer, error);
-    }
-
-    pub(super) fn log_once(&self, peer: &Peer, error: wire::WireError) {
-        let mut logged = self.logged.lock();
-        if logged.len() < MAX_LOGGED && !logged.contains(&error) {
-            logged.push(error);
-            drop(logged);
-            tracing::warn!(%peer, %error, "ignored input from a peer; repeats are only counted");
-        }
-    }
-}
-
-/// Sorts of ignored frames that are logged.
-const MAX_LOGGED: usize = 32;
 
 #[cfg(test)]
 mod tests {

@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 use super::Driver;
 use super::member::Member;
 use crate::node::{Node, Route};
-use crate::transport::calls::Service;
 use crate::types::{Group, NodeId, Peer};
 use crate::view::ViewHash;
+use crate::wire::calls::Service;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Request {

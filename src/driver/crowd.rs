@@ -22,8 +22,9 @@ use crate::bounded_yield::BoundedYield;
 use crate::node::Time;
 use crate::node::relay::LocalDelivery;
 use crate::sync::Mutex;
-use crate::transport::{Frame, wire};
+use crate::transport::Frame;
 use crate::types::{BroadcastId, Peer};
+use crate::wire;
 
 /// So many deliveries are made at once: about a millisecond's. One broadcast is never cut, and counts as one at least.
 pub(super) const PIECE: usize = 10_000;
@@ -233,7 +234,7 @@ impl Driver {
     }
 
     fn waits(&self, peer: &Peer, due: Due, frame_len: usize) -> Waits {
-        let session = self.links.lock().get(peer).map(|link| link.arrived.clone());
+        let session = self.session(peer).map(|session| session.arrived.clone());
         let bytes = size_of::<Waits>() + frame_len + due.decoded_bytes();
         Waits { peer: peer.clone(), session, due, bytes }
     }

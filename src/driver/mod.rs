@@ -12,8 +12,6 @@
 //! user's code runs, except that the relay's is while a transport takes a frame: its `try_send` must not call the scope.
 
 mod arrived;
-#[cfg(feature = "cache")]
-pub(crate) mod cache;
 mod callers;
 pub(crate) mod calls;
 mod capabilities;
@@ -21,49 +19,50 @@ mod carrier;
 pub(crate) mod casts;
 pub(crate) mod counting;
 mod crowd;
+mod deliver;
 pub(crate) mod events;
+pub(crate) mod extension;
+mod inbound;
 pub(crate) mod mailbox;
 pub(crate) mod member;
 pub(crate) mod message;
 mod nesting;
 mod port;
 pub(crate) mod registry;
+pub(crate) mod session;
 pub(crate) mod stats;
 mod tasks;
 mod undecodable;
 mod waiting;
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use dashmap::DashMap;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::error::StartError;
-use crate::node::{
-    Effect, JoinRefused, LocalMembers, Node, NodeEvent, Published, Settings, Status, Ticket, Time,
-};
+use crate::node::{Effect, JoinRefused, Node, NodeEvent, Published, Settings, Status, Ticket, Time};
 use crate::sync::Mutex;
-use crate::transport::{Inbound, Terms, Transport, TransportError, wire};
-use crate::types::{Group, Peer};
+use crate::transport::{Inbound, Terms, Transport, TransportError};
+use crate::types::Peer;
 use crate::view::{View, ViewHash};
+use crate::wire;
 
-#[cfg(feature = "cache")]
-use cache::Late;
 use calls::Calls;
 use carrier::Carrier;
 use casts::Casts;
 use events::{Event, EventHub};
+use extension::Extension;
 use member::{Member, Target};
-use message::Message;
 use port::Port;
 use registry::Registry;
+use session::Session;
 use stats::Stats;
-use tasks::Link;
 use waiting::Waiting;
 
 /// A snapshot of a scope's status and view, as published by [`Muster::changes`](crate::Muster::changes).
@@ -136,12 +135,11 @@ pub(crate) struct Driver {
     pub(crate) calls: Calls,
     callers: callers::Callers,
     crowd: crowd::Crowd,
-    #[cfg(feature = "cache")]
-    pub(crate) caches: cache::Caches,
+    extensions: Vec<Box<dyn Extension>>,
     pub(crate) carrier: Carrier,
     runtime: tokio::runtime::Handle,
     start: Instant,
-    links: Mutex<HashMap<Peer, Link>>,
+    sessions: DashMap<Peer, Arc<Session>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     tickets: AtomicU64,
     work: Notify,
@@ -161,6 +159,7 @@ impl Driver {
         scope: String,
         config: Config,
         transport: Arc<dyn Transport>,
+        extensions: Vec<Box<dyn Extension>>,
     ) -> Result<Arc<Self>, StartError> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|error| {
             StartError::Transport(TransportError::Failed { reason: format!("no tokio runtime: {error}") })
@@ -200,12 +199,11 @@ impl Driver {
             calls: Calls::new(),
             callers: callers::Callers::default(),
             crowd: crowd::Crowd::default(),
-            #[cfg(feature = "cache")]
-            caches: cache::Caches::default(),
+            extensions,
             carrier: Carrier::new(transport, max_frame),
             runtime,
             start,
-            links: Mutex::default(),
+            sessions: DashMap::new(),
             tasks: Mutex::default(),
             tickets: AtomicU64::new(1),
             work: Notify::new(),
@@ -278,10 +276,10 @@ impl Driver {
         instant.saturating_duration_since(self.start)
     }
 
-    /// Waits until so long after the start.
-    #[cfg(feature = "cache")]
-    pub(crate) fn sleep_until(&self, time: Time) -> tokio::time::Sleep {
-        tokio::time::sleep_until(self.start + time.min(FOREVER))
+    /// Returns the clock reading at which the scope started.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "this build may have no extension"))]
+    pub(crate) fn started_at(&self) -> Instant {
+        self.start
     }
 
     pub(crate) fn next_ticket(&self) -> Ticket {
@@ -327,8 +325,8 @@ impl Driver {
     }
 
     fn wake_senders(&self, peer: &Peer) {
-        if let Some(link) = self.links.lock().get(peer) {
-            link.wake();
+        if let Some(session) = self.session(peer) {
+            session.wake_senders();
         }
     }
 
@@ -341,8 +339,7 @@ impl Driver {
             changed
         });
         self.events.publish_status(|| self.node.with_published(|p| (p.status, p.hash)));
-        #[cfg(feature = "cache")]
-        self.caches_view();
+        self.extensions().for_each(|extension| extension.view_changed(self));
         self.pulse.notify_waiters();
         self.casts.room.notify_waiters();
     }
@@ -368,87 +365,6 @@ impl Driver {
     }
 }
 
-/// How many members are looked at before each of them gets its message.
-const AHEAD: usize = 16;
-
-// Members.
-impl Driver {
-    /// Gives a message to the members of its group on this node; how many have been addressed.
-    pub(crate) fn deliver_local(self: &Arc<Self>, message: &Message, except: Option<u64>) -> usize {
-        self.deliver_next(message, except, &mut None)
-    }
-
-    /// The same behind another one; `last` is when that one's last delivery ended.
-    pub(crate) fn deliver_next(
-        self: &Arc<Self>,
-        message: &Message,
-        except: Option<u64>,
-        last: &mut Option<std::time::Instant>,
-    ) -> usize {
-        let members = self.node.local_members(message.group().as_bytes());
-        self.deliver_to(&members, message, except, last)
-    }
-
-    /// The same to these.
-    pub(crate) fn deliver_to(
-        self: &Arc<Self>,
-        members: &LocalMembers<Member>,
-        message: &Message,
-        except: Option<u64>,
-        last: &mut Option<std::time::Instant>,
-    ) -> usize {
-        let mut closed: Vec<Member> = Vec::new();
-        let (mut accepted, mut dropped, mut addressed) = (0, 0, 0);
-        nesting::inside(|| {
-            for some in members.slices().flat_map(|members| members.chunks(AHEAD)) {
-                some.iter().for_each(|member| member.handle.prefetch());
-                for member in some.iter().filter(|member| Some(member.number) != except) {
-                    addressed += 1;
-                    match member.handle.give(message, last) {
-                        message::Delivered::Accepted => accepted += 1,
-                        message::Delivered::Dropped => dropped += 1,
-                        message::Delivered::Closed => closed.push(member.handle.clone()),
-                    }
-                }
-            }
-        });
-        self.stats.delivered.add(accepted);
-        self.stats.dropped.add(dropped);
-        for member in closed {
-            self.end_member(&member);
-        }
-        addressed
-    }
-
-    /// Frames and calls that wait for their turn with the members here.
-    pub(crate) fn backlog(&self) -> usize {
-        self.crowd.len() + self.callers.len()
-    }
-
-    /// Removes a member that takes no more.
-    pub(crate) fn end_member(&self, member: &Member) {
-        let leave = || self.node.leave(member.group().as_bytes(), member.id().number, self.now());
-        if self.registry.end(member, leave) {
-            self.stats.closed_members.add(1);
-            self.events
-                .publish(Event::MemberEnded { member: member.id().clone(), group: member.group().clone() });
-            self.pump();
-        }
-    }
-
-    /// Gives up one guard of a membership; the last one leaves. Never waits, never spawns.
-    pub(crate) fn release(&self, group: &Group, number: u64, generation: u64) {
-        let leave = || self.node.leave(group.as_bytes(), number, self.now());
-        self.registry.release(group, number, generation, leave);
-        self.pump();
-    }
-
-    /// Runs the broadcasts that deliveries on this thread have queued.
-    pub(crate) fn run_queued(&self) {
-        nesting::run_queued();
-    }
-}
-
 /// What a frame has besides a payload and a name: headers, numbers, the names of nodes.
 const FRAME_REST: usize = 64 << 10;
 
@@ -462,21 +378,7 @@ fn check_frames(config: &Config, max_frame: usize) -> Result<usize, StartError> 
     Ok(max_frame - FRAME_REST)
 }
 
-/// Longer than any process; adding it to a clock does not overflow.
-#[cfg(feature = "cache")]
-const FOREVER: Time = Time::from_secs(100 * 365 * 24 * 60 * 60);
-
-/// Without caches nothing is left to do after a burst of frames.
-#[cfg(not(feature = "cache"))]
-#[derive(Default)]
-struct Late(());
-
-#[cfg(not(feature = "cache"))]
-impl Late {
-    fn carry_out(self, _driver: &Driver) {}
-}
-
 /// A seed that differs in every process, so that nobody can choose group names that all meet in one bucket.
-fn random_seed() -> u64 {
+pub(crate) fn random_seed() -> u64 {
     std::collections::hash_map::RandomState::new().build_hasher().finish()
 }

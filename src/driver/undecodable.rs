@@ -9,9 +9,9 @@ use tokio::sync::Notify;
 
 use super::Driver;
 use super::casts::Out;
-use crate::transport::calls::Service;
-use crate::transport::wire::WireError;
 use crate::types::Peer;
+use crate::wire::WireError;
+use crate::wire::calls::Service;
 
 impl Driver {
     pub(super) fn undecodable_broadcast(&self, peer: &Peer, error: WireError) {
@@ -21,8 +21,9 @@ impl Driver {
         if total.is_power_of_two() {
             tracing::error!(%peer, %error, total, "dropped an undecodable broadcast; members may have missed it");
         }
-        let undecodable = self.links.lock().get(peer).map(|link| link.undecodable.clone());
-        undecodable.inspect(|undecodable| undecodable.notify_one());
+        if let Some(session) = self.session(peer) {
+            session.undecodable.notify_one();
+        }
     }
 
     /// Sends a request after each notification. The caller drops the future when the session ends.

@@ -55,7 +55,7 @@ use std::sync::Arc;
 
 use crate::ring::{Ring, RingConfig};
 use crate::sync::Counter;
-use crate::transport::Lane;
+use crate::types::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
 use crate::view::{Standing, View, ViewHash};
 

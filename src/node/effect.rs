@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::transport::Lane;
+use crate::types::Lane;
 use crate::types::{Group, NodeId, Peer};
 
 use super::message::Message;

@@ -4,7 +4,7 @@
 //! but lanes can overtake each other. The link identifies the sending [`Peer`], so a version is transmitted
 //! as a bare sequence number of that incarnation.
 //!
-//! These types define the wire format: `transport::wire` writes them in postcard's encoding, behind an
+//! These types define the wire format: `wire` writes them in postcard's encoding, behind an
 //! envelope. Existing kinds must never be changed or reordered; new ones may be added.
 
 use bytes::Bytes;

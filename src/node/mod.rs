@@ -73,7 +73,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::sync::{Cell, Counter, Lock};
-use crate::transport::Lane;
+use crate::types::Lane;
 use crate::types::{Group, NodeId, Peer};
 use crate::view::ViewHash;
 

@@ -14,9 +14,9 @@ use crate::node::message::{Cast, DataMessage, Message};
 use crate::node::relay::{Audience, NewCast, Sent, Wire};
 use crate::node::{JoinStart, Node, Settings, Ticket};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId};
-use crate::transport::wire::{self as frames, Incoming};
 use crate::transport::{Frame, Lane, Terms};
 use crate::types::{Group, Incarnation, NodeId, Peer};
+use crate::wire::{self as frames, Incoming};
 
 #[cfg(feature = "cache")]
 mod cache;

@@ -18,7 +18,7 @@ pub mod sim;
 #[cfg(feature = "testing")]
 use crate::{
     node::message::{DataMessage, Message},
-    transport::wire,
+    wire,
 };
 
 /// Encodes the head of a control or bulk frame in the wire format. Returns `None` if serialization fails,

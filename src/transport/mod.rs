@@ -11,8 +11,6 @@
 //! | [`endpoint`] | building blocks for a custom transport |
 //! | [`link`](mod@link) | the reliable session protocol that all of the above share |
 
-pub(crate) mod calls;
-pub(crate) mod capabilities;
 pub mod endpoint;
 pub mod link;
 pub mod memory;
@@ -22,7 +20,6 @@ pub mod nats;
 pub mod tcp;
 mod tick_timeout;
 pub(crate) mod waiters;
-pub(crate) mod wire;
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -32,33 +29,7 @@ use bytes::Bytes;
 
 use crate::types::{NodeId, Peer};
 
-/// An independently ordered stream of frames to one peer.
-///
-/// Frames on the same lane arrive in the order in which they were sent. There is no order between lanes, so a
-/// backlog of broadcasts or snapshots does not delay protocol messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Lane {
-    /// Small protocol messages. Has the highest priority and its own queue limit.
-    Control,
-    /// Broadcasts.
-    Data,
-    /// Snapshots and other large transfers. Has the lowest priority.
-    Bulk,
-}
-
-impl Lane {
-    /// All lanes, in order of decreasing priority.
-    pub const ALL: [Lane; 3] = [Lane::Control, Lane::Data, Lane::Bulk];
-
-    /// Returns the index of this lane in [`Lane::ALL`].
-    pub const fn index(self) -> usize {
-        match self {
-            Lane::Control => 0,
-            Lane::Data => 1,
-            Lane::Bulk => 2,
-        }
-    }
-}
+pub use crate::types::Lane;
 
 /// One message to or from a peer.
 ///

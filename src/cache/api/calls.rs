@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use super::{Cache, CallOptions, Partition};
+use crate::cache::driver::{Answer, Begun};
 use crate::cache::{
     Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, ReadOp, Record,
     RecordPattern, Reply, Term, Version,
 };
-use crate::driver::cache::{Answer, Begun};
 
 /// Maximum number of operations that one call has in flight.
 const MAX_IN_FLIGHT: usize = 4096;

@@ -18,13 +18,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::{FOREVER, Muster};
+use crate::cache::driver::{CacheEvents, CacheStats, Caches, Hosted, report};
 use crate::cache::node::{PartitionStatus, Readiness};
 use crate::cache::store::Loser;
 use crate::cache::{CacheConfig, CacheError, PartitionId, Record, Term};
 use crate::driver::Driver;
-use crate::driver::cache::{CacheEvents, CacheStats, Hosted, report};
 use crate::error::DrainTimeout;
+use crate::muster::{FOREVER, Muster};
 use crate::types::Peer;
 
 pub use keyvalue::KeyValue;
@@ -161,7 +161,7 @@ impl Muster {
     pub async fn cache(&self, config: CacheConfig) -> Result<Cache, CacheError> {
         config.validate()?;
         let driver = self.driver().clone();
-        let hosted = driver.open_cache(config)?;
+        let hosted = driver.extension::<Caches>().ok_or(CacheError::Stopped)?.open(&driver, config)?;
         Ok(Cache { driver, hosted, options: CallOptions::default(), session: None })
     }
 }
@@ -442,7 +442,9 @@ impl Cache {
     /// The cache cannot be reopened on this node until the scope is restarted. Under the same incarnation,
     /// peers would mistake the new, empty replica for the old one and rely on promises that it has forgotten.
     pub fn close(&self) {
-        self.driver.close_cache(&self.hosted);
+        if let Some(caches) = self.driver.extension::<Caches>() {
+            caches.close_one(&self.driver, &self.hosted);
+        }
     }
 
     fn check_open(&self) -> Result<(), CacheError> {

@@ -16,6 +16,8 @@
 //! Decoding never panics and allocates at most a small multiple of the head's length: each length field is checked
 //! against the remaining bytes first.
 
+pub(crate) mod calls;
+pub(crate) mod capabilities;
 mod data;
 
 use std::borrow::Borrow;
@@ -25,9 +27,9 @@ use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::calls::CallMessage;
-use super::{Frame, Lane};
+use self::calls::CallMessage;
 use crate::node::message::{Cast, DataMessage, Message};
+use crate::transport::{Frame, Lane};
 
 /// The major protocol version. Nodes with different major versions refuse to link.
 pub(crate) const MAJOR: u8 = 1;
@@ -217,9 +219,9 @@ mod tests {
     use crate::node::message::{
         Bucket, DataKind, MOST_IN_RUN, PeersMark, Progress, Routed, RoutedOutcome, Turn,
     };
-    use crate::transport::calls::Declined;
     use crate::types::{BroadcastId, Group, Incarnation, MemberId, NodeId, Peer};
     use crate::view::{Standing, View, ViewHash};
+    use crate::wire::calls::Declined;
     use proptest::prelude::*;
 
     fn peer(name: &str, incarnation: u64) -> Peer {

@@ -1,12 +1,13 @@
-//! [`MusterBuilder`], which validates the options of a scope and starts it.
+//! [`MusterBuilder`], which validates the options of a scope and starts it with the extensions of this build.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Muster;
 use crate::config::Config;
 use crate::driver::Driver;
+use crate::driver::extension::Extension;
 use crate::error::StartError;
+use crate::muster::Muster;
 use crate::transport::Transport;
 
 /// Maximum length of a scope name, in bytes.
@@ -67,8 +68,17 @@ macro_rules! options {
     };
 }
 
+impl Muster {
+    /// Creates a builder for the scope named `scope` (1 to 255 bytes).
+    ///
+    /// Nodes form a cluster if they use the same scope name and their transports can reach each other.
+    pub fn builder(scope: impl Into<String>) -> MusterBuilder {
+        MusterBuilder::new(scope.into())
+    }
+}
+
 impl MusterBuilder {
-    pub(super) fn new(scope: String) -> Self {
+    fn new(scope: String) -> Self {
         Self { scope, transport: None, config: Config::default() }
     }
 
@@ -120,6 +130,13 @@ impl MusterBuilder {
         }
         config.validate()?;
         let Some(transport) = transport else { return Err(StartError::MissingTransport { scope }) };
-        Driver::start(scope, config, transport).await.map(Muster::new)
+        Driver::start(scope, config, transport, extensions()).await.map(Muster::new)
     }
+}
+
+fn extensions() -> Vec<Box<dyn Extension>> {
+    vec![
+        #[cfg(feature = "cache")]
+        Box::<crate::cache::driver::Caches>::default(),
+    ]
 }

@@ -19,19 +19,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Driver, random_seed};
 use crate::cache::config::NAME_LEN;
 use crate::cache::node::codec::body::Body;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::at_most;
+use crate::driver::extension::{Extension, HandOver};
+use crate::driver::session::Session;
+use crate::driver::{Driver, random_seed};
 use crate::sync::{Mutex, RwLock};
 use crate::transport::Lane;
-use crate::transport::wire::{CacheHead, WireError};
 use crate::types::Peer;
+use crate::wire::{CacheHead, WireError};
 
 pub use events::CacheEvents;
 pub(crate) use events::report;
-pub(super) use outbound::Outbound;
+use outbound::Outbound;
 pub(crate) use shards::{Answer, Begun, Hosted};
 pub use stats::CacheStats;
 
@@ -74,7 +76,7 @@ fn largest_message(config: &CacheConfig, max_frame: usize) -> Result<usize, Cach
 /// The peers to whom something is to be said when a burst of frames has been taken in: so what follows from all of them
 /// travels together.
 #[derive(Default)]
-pub(super) struct Late(Vec<(Peer, Arc<Outbound>)>);
+struct Late(Vec<(Peer, Arc<Outbound>)>);
 
 impl Late {
     fn add(&mut self, sends: shards::Sends) {
@@ -85,7 +87,7 @@ impl Late {
         }
     }
 
-    pub(super) fn carry_out(self, driver: &Driver) {
+    fn carry_out(self, driver: &Driver) {
         self.0.iter().for_each(|(peer, link)| link.flush(driver, peer));
     }
 }
@@ -102,15 +104,14 @@ impl Caches {
     }
 }
 
-// Start and end.
-impl Driver {
+impl Caches {
     /// Opens a cache, or gives the one that is open with the same options.
-    pub(crate) fn open_cache(self: &Arc<Self>, config: CacheConfig) -> Result<Arc<Hosted>, CacheError> {
-        let life = self.caches.life.lock();
-        if life.stopped || self.is_stopped() {
+    pub(crate) fn open(&self, driver: &Arc<Driver>, config: CacheConfig) -> Result<Arc<Hosted>, CacheError> {
+        let life = self.life.lock();
+        if life.stopped || driver.is_stopped() {
             return Err(CacheError::Stopped);
         }
-        if let Some(open) = self.caches.get(&config.name) {
+        if let Some(open) = self.get(&config.name) {
             let Some((option, open, given)) = open.config.difference(&config) else { return Ok(open) };
             let (name, option) = (config.name, option.to_string());
             return Err(CacheError::AlreadyOpen { name, option, open, given });
@@ -118,126 +119,60 @@ impl Driver {
         if life.closed.contains(&config.name) {
             return Err(CacheError::Closed { name: config.name });
         }
-        if self.node.with_published(|published| published.draining) {
+        if driver.node.with_published(|published| published.draining) {
             return Err(CacheError::Draining);
         }
-        let opened = self.caches.open.read().len() + life.closed.len();
+        let opened = self.open.read().len() + life.closed.len();
         if opened >= MAX_CACHES {
             let (what, option) = ("the number of caches of a scope".into(), "this release".into());
             let (given, max) = (opened as u64 + 1, MAX_CACHES as u64);
             return Err(CacheError::TooLarge { what, given, max, option });
         }
-        let max_message = largest_message(&config, self.carrier.max_frame())?;
+        let max_message = largest_message(&config, driver.carrier.max_frame())?;
         let config = Arc::new(config);
-        let hosted = Arc::new(Hosted::new(config, max_message, self.node.me(), random_seed(), self.now()));
-        let first_words = hosted.open(self, &life.up);
-        self.caches.open.write().insert(hosted.config.name.clone(), hosted.clone());
+        let hosted =
+            Arc::new(Hosted::new(config, max_message, driver.node.me(), random_seed(), driver.now()));
+        let first_words = hosted.open(driver, &life.up);
+        self.open.write().insert(hosted.config.name.clone(), hosted.clone());
         drop(life);
         let timed = hosted.clone();
-        self.spawn_lasting("cache timer", move |driver| timed.clone().keep_time(driver));
-        first_words.carry_out(self, &hosted);
+        driver.spawn_lasting("cache timer", move |driver| timed.clone().keep_time(driver));
+        first_words.carry_out(driver, &hosted);
         Ok(hosted)
     }
 
     /// Closes one cache: its partitions here are not served any more. Its name is not opened again in this life: the
     /// others would take the new copy, which has forgotten what it promised, for the old one.
-    pub(crate) fn close_cache(&self, hosted: &Hosted) {
-        let mut life = self.caches.life.lock();
-        let removed = self.caches.open.write().remove(&hosted.config.name);
+    pub(crate) fn close_one(&self, driver: &Driver, hosted: &Hosted) {
+        let mut life = self.life.lock();
+        let removed = self.open.write().remove(&hosted.config.name);
         if removed.is_some() {
             life.closed.push(hosted.config.name.clone());
         }
         drop(life);
-        hosted.close(self);
-    }
-
-    /// The end of the scope.
-    pub(super) fn close_caches(&self) {
-        let mut life = self.caches.life.lock();
-        life.stopped = true;
-        let all = std::mem::take(&mut *self.caches.open.write());
-        drop(life);
-        for hosted in all.into_values() {
-            hosted.close(self);
-        }
-    }
-
-    /// Begins to hand everything over.
-    pub(crate) fn drain_caches(&self) {
-        for hosted in self.caches.all() {
-            hosted.drain(self);
-        }
-    }
-
-    /// The caches that have not handed over everything, and those of them that nobody will take over.
-    pub(crate) fn caches_to_drain(&self) -> (Vec<String>, Vec<String>) {
-        let mut caches = self.caches.all();
-        caches.retain(|hosted| !hosted.is_drained());
-        let name = |hosted: &Arc<Hosted>| hosted.config.name.clone();
-        let alone = caches.iter().filter(|hosted| hosted.has_no_taker());
-        (caches.iter().map(name).collect(), alone.map(name).collect())
-    }
-}
-
-// Inputs.
-impl Driver {
-    pub(super) fn caches_peer_up(&self, peer: &Peer, link: Arc<Outbound>) {
-        let mut life = self.caches.life.lock();
-        life.up.insert(peer.clone(), link.clone());
-        let caches = self.caches.all();
-        drop(life);
-        caches.iter().for_each(|hosted| hosted.peer_up(self, peer, &link));
-    }
-
-    pub(super) fn caches_peer_down(&self, peer: &Peer) {
-        let mut life = self.caches.life.lock();
-        life.up.remove(peer);
-        let caches = self.caches.all();
-        drop(life);
-        caches.iter().for_each(|hosted| hosted.peer_down(self, peer));
-    }
-
-    /// Who may be dead has changed: that decides nothing but readiness.
-    pub(super) fn caches_readiness(&self) {
-        self.caches.all().iter().for_each(|hosted| hosted.events.changed.notify_waiters());
-    }
-
-    /// The peers whose links are up and make no progress.
-    pub(crate) fn suspects(&self) -> Vec<Peer> {
-        self.node.with_published(|published| {
-            let suspect = published.connected.iter().filter(|connected| connected.suspect);
-            suspect.map(|connected| connected.peer.clone()).collect()
-        })
-    }
-
-    /// The committed view has changed.
-    pub(super) fn caches_view(&self) {
-        let life = self.caches.life.lock();
-        let caches = self.caches.all();
-        drop(life);
-        caches.iter().for_each(|hosted| hosted.view(self));
+        hosted.close(driver);
     }
 
     /// What is to be sent for it is the caller's to send, with what follows from other frames.
-    pub(super) fn cache_frame(&self, from: &Peer, head: &CacheHead, body: &Bytes, late: &mut Late) {
+    fn frame(&self, driver: &Driver, from: &Peer, head: &CacheHead, body: &Bytes, late: &mut Late) {
         let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = head;
-        let Some(hosted) = self.caches.get(name).or_else(|| self.cache_is_not_open(from, head)) else {
+        let Some(hosted) = self.get(name).or_else(|| self.not_open(driver, from, head)) else {
             return;
         };
         hosted.stats.frames_in.add(1);
         match head {
-            CacheHead::NotOpen { .. } => hosted.not_open(self, from, late),
+            CacheHead::NotOpen { .. } => hosted.not_open(driver, from, late),
             CacheHead::Messages { .. } => match Body::decode(body, shards::SHARDS) {
                 Ok(body) => {
                     if body.skipped > 0 {
                         hosted.stats.messages_skipped.add(body.skipped);
-                        self.log_once(from, WireError::UnknownCacheMessage);
+                        driver.log_once(from, WireError::UnknownCacheMessage);
                     }
-                    hosted.messages(self, from, body, late);
+                    hosted.messages(driver, from, body, late);
                 }
                 Err(_) => {
                     hosted.stats.frames_ignored.add(1);
-                    self.ignore(from, WireError::Malformed);
+                    driver.ignore(from, WireError::Malformed);
                 }
             },
         }
@@ -245,22 +180,92 @@ impl Driver {
 
     /// Says so, unless the cache has been opened meanwhile: then its own first words are on the way, and this one
     /// must not come after them. On the control lane, as those are.
-    fn cache_is_not_open(&self, from: &Peer, head: &CacheHead) -> Option<Arc<Hosted>> {
+    fn not_open(&self, driver: &Driver, from: &Peer, head: &CacheHead) -> Option<Arc<Hosted>> {
         // an answer to it would be answered
         let CacheHead::Messages { cache } = head else { return None };
         if !NAME_LEN.contains(&cache.len()) {
             // of no cache: nobody waits for an answer, and it would be as long
-            self.ignore(from, WireError::Malformed);
+            driver.ignore(from, WireError::Malformed);
             return None;
         }
-        let life = self.caches.life.lock();
-        if let Some(open) = self.caches.get(cache) {
+        let life = self.life.lock();
+        if let Some(open) = self.get(cache) {
             return Some(open);
         }
         let link = life.up.get(from).cloned()?;
         link.push_not_open(Lane::Control, cache.clone());
         drop(life);
-        link.flush(self, from);
+        link.flush(driver, from);
         None
+    }
+}
+
+impl Extension for Caches {
+    fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
+        let link = Arc::<Outbound>::default();
+        let sender = link.clone();
+        session.spawn(driver, "cache sender", move |driver, session| {
+            let sender = sender.clone();
+            async move { sender.run(&driver, &session).await }
+        });
+        let mut life = self.life.lock();
+        let earlier = life.up.insert(session.peer.clone(), link.clone());
+        let caches = self.all();
+        drop(life);
+        if let Some(earlier) = earlier {
+            earlier.end();
+        }
+        caches.iter().for_each(|hosted| hosted.peer_up(driver, &session.peer, &link));
+    }
+
+    fn peer_down(&self, driver: &Driver, peer: &Peer) {
+        let mut life = self.life.lock();
+        let link = life.up.remove(peer);
+        let caches = self.all();
+        drop(life);
+        if let Some(link) = link {
+            link.end();
+        }
+        caches.iter().for_each(|hosted| hosted.peer_down(driver, peer));
+    }
+
+    fn suspicion_changed(&self, _driver: &Driver) {
+        // Suspicion affects only readiness.
+        self.all().iter().for_each(|hosted| hosted.events.changed.notify_waiters());
+    }
+
+    fn view_changed(&self, driver: &Driver) {
+        // Under the lock, so that a cache that is being opened either reads this view or is in the list.
+        let life = self.life.lock();
+        let caches = self.all();
+        drop(life);
+        caches.iter().for_each(|hosted| hosted.view(driver));
+    }
+
+    fn cache_frames(&self, driver: &Driver, from: &Peer, frames: &mut Vec<(CacheHead, Bytes)>) {
+        let mut late = Late::default();
+        frames.drain(..).for_each(|(head, body)| self.frame(driver, from, &head, &body, &mut late));
+        late.carry_out(driver);
+    }
+
+    fn drain(&self, driver: &Driver) {
+        self.all().iter().for_each(|hosted| hosted.drain(driver));
+    }
+
+    fn hand_over(&self, state: &mut HandOver) {
+        for hosted in self.all().iter().filter(|hosted| !hosted.is_drained()) {
+            state.pending.push(hosted.config.name.clone());
+            if hosted.has_no_taker() {
+                state.without_taker.push(hosted.config.name.clone());
+            }
+        }
+    }
+
+    fn close(&self, driver: &Driver) {
+        let mut life = self.life.lock();
+        life.stopped = true;
+        let all = std::mem::take(&mut *self.open.write());
+        drop(life);
+        all.into_values().for_each(|hosted| hosted.close(driver));
     }
 }

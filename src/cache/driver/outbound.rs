@@ -16,10 +16,11 @@ use crate::bounded_yield::BoundedYield;
 use crate::cache::node::codec::body::BodyWriter;
 use crate::cache::node::{CacheMessage, codec};
 use crate::driver::Driver;
+use crate::driver::session::Session;
 use crate::sync::Mutex;
-use crate::transport::wire::{self, CacheHead};
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
+use crate::wire::{self, CacheHead};
 
 /// No further message goes into a frame that has so many bytes.
 const FRAME_BYTES: usize = codec::MAX_MESSAGES;
@@ -56,7 +57,7 @@ struct Queue {
 
 /// The queues to one peer in one session, one for each lane that caches use.
 #[derive(Default)]
-pub(in crate::driver) struct Outbound {
+pub(super) struct Outbound {
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
     /// What the messages that wait weigh together.
@@ -64,6 +65,9 @@ pub(in crate::driver) struct Outbound {
     /// Something waits for [`Outbound::gathered`].
     gathers: AtomicBool,
     gather: Notify,
+    /// Wake the sender of a lane when the transport has refused a frame.
+    control_blocked: Notify,
+    bulk_blocked: Notify,
 }
 
 impl Queue {
@@ -132,7 +136,7 @@ impl Outbound {
     }
 
     /// The session is over: what waits is lost, as what is in flight is.
-    pub(in crate::driver) fn end(&self) {
+    pub(super) fn end(&self) {
         for queue in [&self.control, &self.bulk] {
             let waiting = {
                 let mut queue = queue.lock();
@@ -150,20 +154,51 @@ impl Outbound {
         }
     }
 
-    /// Returns when something was to be sent soon, and it is time; [`Outbound::flush`] has to follow.
-    pub(in crate::driver) async fn gathered(&self, turn: &mut BoundedYield) {
-        self.gather.notified().await;
-        turn.yield_now().await;
-        // before the flush: what is said from here on is sent by it, or calls again
-        self.gathers.swap(false, Ordering::AcqRel);
+    /// Runs for the whole session: flushes on request, and sends the frames that the transport had no capacity for.
+    pub(super) async fn run(&self, driver: &Driver, session: &Session) {
+        tokio::join!(
+            self.flush_on_request(driver, &session.peer),
+            self.send_blocked(driver, session, Lane::Control),
+            self.send_blocked(driver, session, Lane::Bulk),
+        );
+    }
+
+    async fn flush_on_request(&self, driver: &Driver, peer: &Peer) {
+        let mut turn = BoundedYield::new();
+        loop {
+            self.gather.notified().await;
+            turn.yield_now().await;
+            // Reset before the flush: a later message is either sent by it or requests another.
+            self.gathers.swap(false, Ordering::AcqRel);
+            self.flush(driver, peer);
+        }
+    }
+
+    async fn send_blocked(&self, driver: &Driver, session: &Session, lane: Lane) {
+        loop {
+            while let Some(frame) = self.take(lane) {
+                if !session.send(driver, frame).await {
+                    return;
+                }
+                self.sent(lane);
+            }
+            self.blocked(lane).notified().await;
+        }
+    }
+
+    fn blocked(&self, lane: Lane) -> &Notify {
+        match lane {
+            Lane::Control => &self.control_blocked,
+            Lane::Data | Lane::Bulk => &self.bulk_blocked,
+        }
     }
 
     /// Sends what waits, as far as there is room.
-    pub(in crate::driver) fn flush(&self, driver: &Driver, peer: &Peer) {
+    pub(super) fn flush(&self, driver: &Driver, peer: &Peer) {
         for lane in [Lane::Control, Lane::Bulk] {
             while let Some(batch) = self.claim(lane) {
                 if !self.send_batch(driver, peer, lane, batch) {
-                    driver.wake_senders(peer);
+                    self.blocked(lane).notify_one();
                     break;
                 }
             }
@@ -203,7 +238,7 @@ impl Outbound {
     }
 
     /// The next frame, for the sender task; [`Outbound::sent`] has to follow.
-    pub(in crate::driver) fn take(&self, lane: Lane) -> Option<Frame> {
+    fn take(&self, lane: Lane) -> Option<Frame> {
         let mut batch = {
             let mut queue = self.queue(lane).lock();
             if queue.over || queue.sending {
@@ -226,7 +261,7 @@ impl Outbound {
         frame
     }
 
-    pub(in crate::driver) fn sent(&self, lane: Lane) {
+    fn sent(&self, lane: Lane) {
         self.queue(lane).lock().sending = false;
     }
 

@@ -8,12 +8,13 @@ use serde::Serialize;
 #[cfg(feature = "cache")]
 use crate::cache::PartitionStatus;
 #[cfg(feature = "cache")]
-use crate::driver::cache::CacheStats;
+use crate::cache::driver::{CacheStats, Caches, Hosted};
 use crate::driver::stats::Counters;
+use crate::muster::Muster;
 use crate::node::{Counts, Status};
-use crate::transport::capabilities::Capabilities;
 use crate::types::{Group, NodeId, Peer};
 use crate::view::{View, ViewHash};
+use crate::wire::capabilities::Capabilities;
 
 /// The state and counters of a scope on this node, returned by [`Muster::summary`](crate::Muster::summary).
 ///
@@ -90,14 +91,89 @@ pub struct Summary {
 /// in proportion to the number of groups and partitions.
 #[derive(Clone, Debug)]
 pub struct Dump {
-    pub(super) summary: Summary,
-    pub(super) claims: Vec<(Group, &'static str, usize)>,
-    pub(super) rows: Vec<(Group, Peer, u64, bool)>,
-    pub(super) routers: Vec<Peer>,
-    pub(super) drain_waiting_for: Vec<NodeId>,
+    summary: Summary,
+    claims: Vec<(Group, &'static str, usize)>,
+    rows: Vec<(Group, Peer, u64, bool)>,
+    routers: Vec<Peer>,
+    drain_waiting_for: Vec<NodeId>,
     /// The partitions of each open cache, by cache name.
     #[cfg(feature = "cache")]
-    pub(super) caches: Vec<(String, Vec<PartitionStatus>)>,
+    caches: Vec<(String, Vec<PartitionStatus>)>,
+}
+
+impl Muster {
+    #[cfg(feature = "cache")]
+    pub(crate) fn open_caches(&self) -> Vec<std::sync::Arc<Hosted>> {
+        self.driver().extension::<Caches>().map(Caches::all).unwrap_or_default()
+    }
+
+    /// Returns the scope's current state and counters, for monitoring.
+    pub fn summary(&self) -> Summary {
+        let driver = self.driver();
+        let published = driver.node.published();
+        let peers = |suspect: bool| {
+            let wanted = published.connected.iter().filter(|c| c.suspect || !suspect);
+            wanted.map(|c| c.peer.clone()).collect::<Vec<Peer>>()
+        };
+        let stopped = driver.is_stopped();
+        let (broadcasts_open, broadcasts_served) = driver.node.in_flight();
+        Summary {
+            scope: driver.scope.clone(),
+            node: self.peer().clone(),
+            status: self.status(),
+            view: self.members(),
+            view_hash: self.view_hash(),
+            connected: if stopped { Vec::new() } else { peers(false) },
+            suspect: if stopped { Vec::new() } else { peers(true) },
+            capabilities: if stopped { Default::default() } else { driver.peer_capabilities() },
+            settled: published.settled,
+            draining: published.draining,
+            superseded: published.superseded,
+            stopped,
+            holds: driver.node.counts(),
+            memberships: driver.registry.len(),
+            joins_waiting: driver.joins.len(),
+            calls_waiting: driver.calls.len(),
+            broadcasts_open,
+            broadcasts_served,
+            backlog: driver.backlog(),
+            tasks: driver.task_count(),
+            violations: driver.node.violations(),
+            counters: driver.stats.read(),
+            #[cfg(feature = "cache")]
+            caches: self
+                .open_caches()
+                .iter()
+                .map(|open| (open.name.to_string(), open.read_stats()))
+                .collect(),
+        }
+    }
+
+    /// Returns a printable snapshot of the scope's internal state, for debugging.
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::{Muster};
+    /// # use muster_router::transport::memory::Network;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+    /// println!("{}", muster.dump());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn dump(&self) -> Dump {
+        let node = &self.driver().node;
+        Dump {
+            summary: self.summary(),
+            claims: node.claims(),
+            rows: node.rows(),
+            routers: node.published().routers.to_vec(),
+            drain_waiting_for: node.drain_waiting_for(),
+            #[cfg(feature = "cache")]
+            caches: self.open_caches().iter().map(|open| (open.name.to_string(), open.status())).collect(),
+        }
+    }
 }
 
 impl fmt::Display for Dump {

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::Cache;
+use crate::cache::driver::BATCH_BYTES;
 use crate::cache::{CacheError, Operation, Options, Outcome, PartitionId, Record, WriteOp};
-use crate::driver::cache::BATCH_BYTES;
 
 impl Cache {
     /// Writes one record. In a set it replaces the record with the same key; in a bag it is added to that

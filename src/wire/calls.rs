@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Lane;
+use crate::types::Lane;
 use crate::types::Peer;
 
 /// The limit on open calls to one peer and, separately, on that peer's requests being served.

@@ -21,9 +21,10 @@ use crate::cache::{
     Reply, Term, Version,
 };
 use crate::driver::Driver;
+use crate::muster::FOREVER;
 use crate::sync::Mutex;
-use crate::transport::wire::{self, CacheHead};
 use crate::types::Peer;
+use crate::wire::{self, CacheHead};
 
 /// In how many shards the partitions of a cache lie, partition n in shard n % 16: part of the protocol.
 pub(crate) const SHARDS: u8 = 16;
@@ -398,7 +399,8 @@ impl Hosted {
             let due = self.shards.iter().map(|cell| cell.due.load(Ordering::SeqCst)).min();
             let due = due.unwrap_or(NEVER);
             self.armed.store(due, Ordering::SeqCst);
-            let sleep = driver.sleep_until(Duration::from_nanos(due));
+            let sleep =
+                tokio::time::sleep_until(driver.started_at() + Duration::from_nanos(due).min(FOREVER));
             tokio::select! {
                 biased;
                 () = self.timer.notified() => {}

@@ -1,0 +1,85 @@
+//! The interface through which the layers above the router, such as the cache, take part in a scope.
+//!
+//! The set of extensions is fixed when the scope starts, so each one sees every session from its start. The driver
+//! holds none of its locks during a callback. A callback must not wait, and must not run application code.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Driver;
+use super::session::Session;
+use crate::types::Peer;
+use crate::wire::CacheHead;
+use crate::wire::calls::{Declined, Service};
+use crate::wire::capabilities::Capabilities;
+
+/// The data that extensions have not handed over to other nodes, by cache name.
+#[derive(Debug, Default)]
+pub(crate) struct HandOver {
+    pub(crate) pending: Vec<String>,
+    /// The subset of `pending` that no remaining node can take over.
+    pub(crate) without_taker: Vec<String>,
+}
+
+/// A layer that shares the scope's transport and view.
+pub(crate) trait Extension: Any + Send + Sync {
+    /// A session has begun. No frame of it has been delivered yet.
+    fn peer_up(&self, _driver: &Arc<Driver>, _session: &Arc<Session>) {}
+
+    /// The peer has answered the request for its capabilities. Called at most once per session, from a task, so
+    /// the session may have ended meanwhile.
+    fn capabilities_learned(&self, _driver: &Arc<Driver>, _session: &Arc<Session>, _learned: Capabilities) {}
+
+    /// The session with `peer` has ended.
+    fn peer_down(&self, _driver: &Driver, _peer: &Peer) {}
+
+    /// A peer has become suspect or has resumed.
+    fn suspicion_changed(&self, _driver: &Driver) {}
+
+    /// The node has published a new view or status.
+    fn view_changed(&self, _driver: &Driver) {}
+
+    /// Handles the cache frames of one batch from `from`, and removes them from `frames`.
+    fn cache_frames(&self, _driver: &Driver, _from: &Peer, _frames: &mut Vec<(CacheHead, Bytes)>) {}
+
+    /// Answers a request, or returns `None` if `service` is not this extension's.
+    fn serve(
+        &self,
+        _driver: &Arc<Driver>,
+        _from: &Peer,
+        _service: Service,
+        _request: &Bytes,
+    ) -> Option<Result<Bytes, Declined>> {
+        None
+    }
+
+    /// Starts handing this node's data over to other nodes. Notifies [`Driver::pulse`] on progress.
+    fn drain(&self, _driver: &Driver) {}
+
+    /// Adds the data that a drain still waits for.
+    fn hand_over(&self, _state: &mut HandOver) {}
+
+    /// The scope is stopping. Called while the transport still runs, and again after it has stopped.
+    fn close(&self, _driver: &Driver) {}
+}
+
+impl Driver {
+    /// Returns the extension of type `T`, if the scope was started with one.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "this build may have no extension"))]
+    pub(crate) fn extension<T: Extension>(&self) -> Option<&T> {
+        self.extensions.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
+    }
+
+    pub(crate) fn extensions(&self) -> impl Iterator<Item = &dyn Extension> {
+        self.extensions.iter().map(|extension| &**extension)
+    }
+
+    /// Returns the data that a drain still waits for.
+    pub(crate) fn hand_over(&self) -> HandOver {
+        let mut state = HandOver::default();
+        self.extensions().for_each(|extension| extension.hand_over(&mut state));
+        state
+    }
+}

@@ -1,0 +1,201 @@
+//! The driver's state and tasks for one session with a peer.
+//!
+//! Invariant: nothing that belongs to a session is sent after it has ended. The transport addresses frames by peer,
+//! so a late frame would otherwise arrive in the next session with the same incarnation.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+
+use super::Driver;
+use super::arrived::{Arrived, take_in};
+use crate::sync::Mutex;
+use crate::transport::{Frame, Lane, SendError};
+use crate::types::Peer;
+use crate::wire;
+use crate::wire::capabilities::{Capabilities, Capability};
+
+/// The delay before a frame is offered again to a transport that has no link to a peer that is still up.
+const LINK_RETRY: Duration = Duration::from_millis(10);
+
+/// One session with a peer, from `peer_up` to `peer_down`.
+pub(crate) struct Session {
+    pub(crate) peer: Peer,
+    pub(super) arrived: Arc<Arrived>,
+    capabilities: OnceLock<Capabilities>,
+    /// Notified for each broadcast frame of the peer that cannot be decoded.
+    pub(super) undecodable: Notify,
+    control: LaneState,
+    bulk: LaneState,
+    /// `None` once the session has ended.
+    tasks: Mutex<Option<Vec<AbortHandle>>>,
+}
+
+#[derive(Default)]
+struct LaneState {
+    /// Wakes the lane's sender when the node has a message for the peer.
+    wake: Notify,
+    /// True once the session has ended. Held while the node is polled for a message and while the transport takes a
+    /// frame, so a sender neither takes a message of the next session nor sends into it.
+    ended: Mutex<bool>,
+}
+
+impl Session {
+    fn lane(&self, lane: Lane) -> &LaneState {
+        match lane {
+            Lane::Control => &self.control,
+            Lane::Data | Lane::Bulk => &self.bulk,
+        }
+    }
+
+    /// Returns the peer's capabilities, or `None` until it has answered.
+    pub(crate) fn capabilities(&self) -> Option<Capabilities> {
+        self.capabilities.get().copied()
+    }
+
+    /// Spawns a task that is aborted when the session ends, and restarted if it panics.
+    pub(crate) fn spawn<F>(
+        self: &Arc<Self>,
+        driver: &Arc<Driver>,
+        name: &'static str,
+        task: impl Fn(Arc<Driver>, Arc<Self>) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let session = self.clone();
+        if let Some(tasks) = self.tasks.lock().as_mut() {
+            tasks.retain(|task| !task.is_finished());
+            tasks.push(driver.spawn_lasting(name, move |driver| task(driver, session.clone())));
+        }
+    }
+
+    /// Polls `future` under the lock of `lane`, so that it sends nothing after the session has ended. Returns `None`
+    /// once it has. The future must not call this method again.
+    pub(crate) async fn while_open<F: Future>(&self, lane: Lane, future: F) -> Option<F::Output> {
+        let mut future = pin!(future);
+        poll_fn(|context| {
+            let ended = self.lane(lane).ended.lock();
+            if *ended { Poll::Ready(None) } else { future.as_mut().poll(context).map(Some) }
+        })
+        .await
+    }
+
+    /// Waits until the transport has accepted `frame`. Returns false if the session ends first.
+    pub(crate) async fn send(&self, driver: &Driver, mut frame: Frame) -> bool {
+        loop {
+            match self.while_open(frame.lane, driver.send(&self.peer, frame)).await {
+                None => return false,
+                Some(Ok(())) => return true,
+                Some(Err(SendError::TooLarge(frame))) => {
+                    driver.refused_as_too_large(&self.peer, &frame);
+                    return true;
+                }
+                Some(Err(SendError::NoLink(back) | SendError::Busy(back))) => {
+                    frame = back;
+                    tokio::time::sleep(LINK_RETRY).await;
+                }
+            }
+        }
+    }
+
+    pub(super) fn wake_senders(&self) {
+        self.control.wake.notify_one();
+        self.bulk.wake.notify_one();
+    }
+
+    fn end(&self) {
+        self.arrived.end();
+        *self.control.ended.lock() = true;
+        *self.bulk.ended.lock() = true;
+        let tasks = self.tasks.lock().take();
+        tasks.iter().flatten().for_each(AbortHandle::abort);
+    }
+}
+
+impl Driver {
+    /// Returns the current session with `peer`.
+    pub(crate) fn session(&self, peer: &Peer) -> Option<Arc<Session>> {
+        self.sessions.get(peer).map(|session| session.clone())
+    }
+
+    /// Returns the current sessions, in no particular order.
+    pub(crate) fn sessions(&self) -> Vec<Arc<Session>> {
+        self.sessions.iter().map(|session| session.clone()).collect()
+    }
+
+    pub(super) fn open_session(self: &Arc<Self>, peer: &Peer) -> Arc<Session> {
+        let session = Arc::new(Session {
+            peer: peer.clone(),
+            arrived: Arc::default(),
+            capabilities: OnceLock::new(),
+            undecodable: Notify::new(),
+            control: LaneState::default(),
+            bulk: LaneState::default(),
+            tasks: Mutex::new(Some(Vec::new())),
+        });
+        if let Some(earlier) = self.sessions.insert(peer.clone(), session.clone()) {
+            earlier.end();
+        }
+        session.spawn(self, "table transfer", take_in);
+        for lane in [Lane::Control, Lane::Bulk] {
+            session.spawn(self, "sender", move |driver, session| send_messages(driver, session, lane));
+        }
+        session
+    }
+
+    pub(super) fn close_session(&self, peer: &Peer) {
+        if let Some((_, session)) = self.sessions.remove(peer) {
+            session.end();
+        }
+    }
+
+    pub(crate) fn refused_as_too_large(&self, peer: &Peer, frame: &Frame) {
+        self.stats.frames_too_large.add(1);
+        let (bytes, limit) = (frame.len(), self.carrier.max_frame());
+        tracing::error!(%peer, bytes, limit, "protocol message exceeds the transport's frame limit");
+    }
+}
+
+/// Sends the node's messages for one peer and lane. The node counts a polled message as sent, so the message must
+/// arrive unless the session ends.
+async fn send_messages(driver: Arc<Driver>, session: Arc<Session>, lane: Lane) {
+    let state = session.lane(lane);
+    loop {
+        let outgoing = {
+            let ended = state.ended.lock();
+            if *ended {
+                return;
+            }
+            driver.node.poll_transmit_on(&session.peer, lane, driver.now())
+        };
+        let Some(outgoing) = outgoing else {
+            state.wake.notified().await;
+            continue;
+        };
+        if let Some(head) = wire::encode_control(&outgoing.message) {
+            if !session.send(&driver, Frame::new(outgoing.lane, head, Bytes::new())).await {
+                return;
+            }
+        }
+        driver.pump();
+    }
+}
+
+/// Makes the scope's own calls of one session: first for the peer's capabilities, then those that need one.
+pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
+    let peer = &session.peer;
+    let Some(learned) = session.while_open(Lane::Bulk, driver.ask_capabilities(peer)).await else { return };
+    if session.capabilities.set(learned).is_ok() {
+        tracing::debug!(%peer, capabilities = ?learned, "learned the peer's capabilities");
+        driver.extensions().for_each(|extension| extension.capabilities_learned(&driver, &session, learned));
+    }
+    if learned.has(Capability::FloodsOnRequest) {
+        session.while_open(Lane::Bulk, driver.request_floods(peer, &session.undecodable)).await;
+    }
+}

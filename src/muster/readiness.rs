@@ -1,0 +1,93 @@
+//! Waiting for a scope to become ready.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::Muster;
+use crate::driver::ScopeState;
+use crate::node::Status;
+
+/// The error returned by [`Muster::until_ready`] and [`Muster::until`] when the timeout elapses or the scope
+/// stops.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not ready after {waited:?}: the scope is {status}{}", if *.stopped { " and stopped" } else { "" })]
+#[non_exhaustive]
+pub struct NotReady {
+    /// The node's status when the wait ended.
+    pub status: Status,
+    /// True if the scope has stopped and can never become ready.
+    pub stopped: bool,
+    /// The timeout that the caller passed. The wait ends earlier if the scope stops.
+    pub waited: Duration,
+}
+
+impl NotReady {
+    /// Returns `true` unless the scope has stopped.
+    pub fn is_retryable(&self) -> bool {
+        !self.stopped
+    }
+}
+
+impl Muster {
+    /// Waits until this node is [`Status::Ready`].
+    ///
+    /// `Ready` means that all nodes in this node's view agree on it. A node that finds no peers becomes ready
+    /// alone, and its broadcasts reach no other node. To wait for a cluster of a given size, use
+    /// [`Muster::until`].
+    ///
+    /// # Errors
+    /// Returns [`NotReady`] if `timeout` elapses or the scope stops.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
+    pub async fn until_ready(&self, timeout: Duration) -> Result<(), NotReady> {
+        self.until(timeout, |state| state.status == Status::Ready).await
+    }
+
+    /// Waits until `wanted` returns `true` for the state of the scope.
+    ///
+    /// The predicate is called with the current state and again after changes. It may miss short-lived
+    /// states.
+    ///
+    /// # Errors
+    /// Returns [`NotReady`] if `timeout` elapses or the scope stops.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// # use muster_router::{Muster, Status, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let network = Network::new();
+    /// let a = Muster::builder("rooms").transport(network.node("a")).start().await?;
+    /// let b = Muster::builder("rooms").transport(network.node("b")).start().await?;
+    /// a.until(Duration::from_secs(5), |s| s.status == Status::Ready && s.view.len() == 2).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn until(
+        &self,
+        timeout: Duration,
+        mut wanted: impl FnMut(&ScopeState) -> bool,
+    ) -> Result<(), NotReady> {
+        let mut changes = self.changes();
+        let reached = self::timeout(timeout, async {
+            loop {
+                // clone, so that the caller's predicate does not run under the watch channel's lock
+                let state = changes.borrow_and_update().clone();
+                if state.stopped || wanted(&state) || changes.changed().await.is_err() {
+                    return !state.stopped;
+                }
+            }
+        })
+        .await;
+        if reached == Ok(true) {
+            return Ok(());
+        }
+        Err(NotReady { status: self.status(), stopped: self.driver().is_stopped(), waited: timeout })
+    }
+}
