@@ -16,6 +16,7 @@ pub mod link;
 pub mod memory;
 #[cfg(feature = "nats")]
 pub mod nats;
+mod problem;
 #[cfg(feature = "tcp")]
 pub mod tcp;
 mod tick_timeout;
@@ -23,6 +24,7 @@ pub(crate) mod waiters;
 
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -30,6 +32,7 @@ use bytes::Bytes;
 use crate::types::{NodeId, Peer};
 
 pub use crate::types::Lane;
+pub use problem::Problem;
 
 /// One message to or from a peer.
 ///
@@ -266,6 +269,11 @@ pub trait Receiver: Send + Sync + 'static {
     fn peer_resumed(&self, peer: &Peer);
     /// Reports that the session with `peer` has ended. Follows the last frame from that peer.
     fn peer_down(&self, peer: &Peer);
+    /// Reports that `peer` shut down in order and that all its frames were delivered. [`Receiver::peer_down`]
+    /// follows at once.
+    fn peer_left(&self, _peer: &Peer) {}
+    /// Reports the transport's current problem, which replaces the previous one. `None` means that it has none.
+    fn problem(&self, _problem: Option<Problem>) {}
     /// Reports that initial discovery is complete: every known address has been tried once.
     fn discovery_settled(&self);
     /// Delivers one frame from `peer`.
@@ -303,12 +311,23 @@ pub struct Terms {
 pub struct Inbound {
     receiver: Weak<dyn Receiver>,
     terms: Arc<Terms>,
+    singleton_timeout: Duration,
 }
 
 impl Inbound {
     /// Creates a handle that reports to `receiver`, for a scope with the given `terms`.
     pub fn new(receiver: Weak<dyn Receiver>, terms: Terms) -> Self {
-        Self { receiver, terms: Arc::new(terms) }
+        Self { receiver, terms: Arc::new(terms), singleton_timeout: Duration::ZERO }
+    }
+
+    pub(crate) fn with_singleton_timeout(self, singleton_timeout: Duration) -> Self {
+        Self { singleton_timeout, ..self }
+    }
+
+    /// Returns how long the transport should retry unreachable seeds before it reports that discovery is
+    /// complete. This is the scope's `singleton_timeout`, or zero for a handle made with [`Inbound::new`].
+    pub fn singleton_timeout(&self) -> Duration {
+        self.singleton_timeout
     }
 
     /// Returns the parameters that the link handshake must check.
@@ -341,6 +360,20 @@ impl Inbound {
     pub fn peer_down(&self, peer: &Peer) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.peer_down(peer);
+        }
+    }
+
+    /// Reports an orderly shutdown of a peer. See [`Receiver::peer_left`].
+    pub fn peer_left(&self, peer: &Peer) {
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.peer_left(peer);
+        }
+    }
+
+    /// Reports the transport's current problem. See [`Receiver::problem`].
+    pub fn problem(&self, problem: Option<Problem>) {
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.problem(problem);
         }
     }
 
