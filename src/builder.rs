@@ -109,6 +109,7 @@ impl MusterBuilder {
         max_payload_len: usize,
         max_unacknowledged: usize,
         dedupe_window: u64,
+        min_nodes: usize,
     }
 
     /// Validates the options, starts the transport and returns a handle to the running scope.

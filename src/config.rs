@@ -135,6 +135,18 @@ pub struct Config {
     /// the sender: receivers deduplicate over the largest allowed window, and allocate memory on demand.
     /// Choose twice the number of broadcasts that the node sends in the time that a link takes to go down.
     pub dedupe_window: u64,
+    /// The number of nodes, including this one, that the cluster must reach before this node first becomes
+    /// ready. Range: 1 to 65,536. Default: 1.
+    ///
+    /// Until then `until_ready` waits and the node is not serving, but joins and broadcasts work. Once the
+    /// node has been ready, a smaller cluster does not make it unready.
+    #[serde(skip_serializing_if = "is_one")]
+    pub min_nodes: usize,
+}
+
+/// Release 0.1.0 rejects unknown fields, so an option at its default is not written.
+fn is_one(value: &usize) -> bool {
+    *value == 1
 }
 
 impl Default for Config {
@@ -155,6 +167,7 @@ impl Default for Config {
             max_payload_len: 1 << 20,
             max_unacknowledged: 64 << 20,
             dedupe_window: 1 << 20,
+            min_nodes: 1,
         }
     }
 }
@@ -199,6 +212,7 @@ setters! {
     max_payload_len: usize,
     max_unacknowledged: usize,
     dedupe_window: u64,
+    min_nodes: usize,
 }
 
 impl Config {
@@ -222,6 +236,7 @@ impl Config {
         within("max_payload_len", self.max_payload_len, PAYLOAD_LEN)?;
         within("max_unacknowledged", self.max_unacknowledged, KEPT_BYTES)?;
         within("dedupe_window", self.dedupe_window, DEDUPE_WINDOW)?;
+        within("min_nodes", self.min_nodes, 1..=65_536)?;
         self.validate_pairs()
     }
 

@@ -330,7 +330,7 @@ impl CountError {
 /// shut down and accept that local members may miss broadcasts from the listed nodes and that the listed
 /// caches may lose data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the drain did not finish: {}", describe_drain(.waiting_for, .caches, .without_taker, *.stopped))]
+#[error("the drain did not finish: {}", describe_drain(self))]
 #[non_exhaustive]
 pub struct DrainTimeout {
     /// The nodes that have not confirmed the drain, sorted.
@@ -343,6 +343,8 @@ pub struct DrainTimeout {
     /// True if the scope stopped or the cache closed during the drain. Data that was not handed over is no
     /// longer available from this node.
     pub stopped: bool,
+    /// The number of this node's broadcasts that were accepted but have not been confirmed.
+    pub broadcasts: usize,
 }
 
 impl DrainTimeout {
@@ -350,7 +352,7 @@ impl DrainTimeout {
     pub fn new(mut waiting_for: Vec<NodeId>) -> Self {
         waiting_for.sort_unstable();
         waiting_for.dedup();
-        Self { waiting_for, caches: Vec::new(), without_taker: Vec::new(), stopped: false }
+        Self { waiting_for, caches: Vec::new(), without_taker: Vec::new(), stopped: false, broadcasts: 0 }
     }
 
     /// Sets the caches that still have data to hand over.
@@ -383,14 +385,10 @@ impl DrainTimeout {
     }
 }
 
-fn describe_drain(
-    waiting_for: &[NodeId],
-    caches: &[String],
-    without_taker: &[String],
-    stopped: bool,
-) -> String {
+fn describe_drain(error: &DrainTimeout) -> String {
+    let DrainTimeout { waiting_for, caches, without_taker, stopped, broadcasts } = error;
     let mut parts = Vec::new();
-    if !waiting_for.is_empty() || caches.is_empty() {
+    if !waiting_for.is_empty() || (caches.is_empty() && *broadcasts == 0) {
         parts.push(format!(
             "{} of the nodes have not confirmed it ({})",
             waiting_for.len(),
@@ -400,8 +398,11 @@ fn describe_drain(
     if !caches.is_empty() {
         parts.push(format!("{} of the caches have data to hand over ({})", caches.len(), caches.join(", ")));
     }
+    if *broadcasts > 0 {
+        parts.push(format!("{broadcasts} broadcasts are not confirmed"));
+    }
     let mut text = parts.join(", ");
-    if stopped {
+    if *stopped {
         text.push_str(
             "; the scope was stopped or the cache closed during the drain: \
              data that was not handed over is lost",

@@ -106,16 +106,17 @@ pub use driver::events::{Event, Events};
 pub use driver::mailbox::{ClosedReason, MailboxOptions, Overflow};
 pub use driver::member::Member;
 pub use driver::message::{Delivered, Message, Subscriber};
+pub use driver::readiness::Reason;
 pub use driver::stats::Counters;
 pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError, TryBroadcastError};
 pub use muster::{
     BroadcastOptions, Decision, Delivery, FirstHop, LocalMembers, MAX_HEADERS_LEN, MemberRef, Membership,
-    Muster, NotReady, Receipt, Subscription,
+    Muster, NotReady, Receipt, ShutdownReport, Subscription,
 };
 #[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};
 pub use ring::{Ring, RingConfig, key_hash};
-pub use telemetry::{Dump, Summary};
+pub use telemetry::{Check, Dump, Health, Summary};
 pub use types::{
     BroadcastId, Group, Incarnation, MAX_NODE_ID_LEN, MemberId, NameError, NodeId, Peer, Version,
 };

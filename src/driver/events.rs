@@ -16,7 +16,7 @@ use crate::sync::Mutex;
 use crate::types::{Group, MemberId, NodeId, Peer};
 use crate::view::ViewHash;
 
-/// How many events wait for a reader; beyond, the oldest are dropped and counted.
+/// The capacity of a reader's queue, in events.
 const CAPACITY: usize = 1024;
 
 /// An event of a scope on this node. See [`Muster::events`](crate::Muster::events).
@@ -96,10 +96,10 @@ impl From<NodeEvent> for Event {
 pub struct Events(Arc<Queue>);
 
 #[derive(Default)]
-struct Queue(Mutex<Waits>);
+struct Queue(Mutex<QueueState>);
 
 #[derive(Default)]
-struct Waits {
+struct QueueState {
     events: VecDeque<Event>,
     lagged: u64,
     closed: bool,
@@ -108,33 +108,33 @@ struct Waits {
 
 impl Queue {
     fn push(&self, event: Event) -> Option<Waker> {
-        let mut waits = self.0.lock();
-        if waits.events.len() >= CAPACITY {
-            waits.lagged += match waits.events.pop_front() {
+        let mut state = self.0.lock();
+        if state.events.len() >= CAPACITY {
+            state.lagged += match state.events.pop_front() {
                 Some(Event::Lagged(missed)) => missed,
                 _ => 1,
             };
         }
-        waits.events.push_back(event);
-        waits.reader.take()
+        state.events.push_back(event);
+        state.reader.take()
     }
 
     fn poll(&self, context: &mut Context<'_>) -> Poll<Option<Event>> {
-        let mut waits = self.0.lock();
-        if let Some(event) = waits.take() {
+        let mut state = self.0.lock();
+        if let Some(event) = state.take() {
             return Poll::Ready(Some(event));
         }
-        if waits.closed {
+        if state.closed {
             return Poll::Ready(None);
         }
-        let earlier = waits.reader.replace(context.waker().clone());
-        drop(waits);
+        let earlier = state.reader.replace(context.waker().clone());
+        drop(state);
         drop(earlier);
         Poll::Pending
     }
 }
 
-impl Waits {
+impl QueueState {
     fn take(&mut self) -> Option<Event> {
         match std::mem::take(&mut self.lagged) {
             0 => self.events.pop_front(),
@@ -201,7 +201,7 @@ impl EventHub {
         self.publish_all(|| [event]);
     }
 
-    /// Fetched under the lock, so that a thread that has fetched later ones cannot tell them first.
+    /// Calls `fetch` under the lock, so that a thread that fetched later events cannot publish them first.
     pub(crate) fn publish_all<I: IntoIterator<Item = Event>>(&self, fetch: impl FnOnce() -> I) {
         let mut hub = self.0.lock();
         let woken: Vec<Waker> = fetch().into_iter().flat_map(|event| hub.push(&event)).collect();
@@ -209,8 +209,7 @@ impl EventHub {
         woken.into_iter().for_each(Waker::wake);
     }
 
-    /// Tells the status if it is another than last told. Read under the lock, so that two changes are told in
-    /// the order in which they were made.
+    /// Publishes the status if it has changed. Calls `read` under the lock, so that changes keep their order.
     pub(crate) fn publish_status(&self, read: impl FnOnce() -> (Status, ViewHash)) {
         let woken = {
             let mut hub = self.0.lock();
@@ -231,9 +230,9 @@ impl EventHub {
             (hub.push(&Event::Stopped), std::mem::take(&mut hub.readers))
         };
         for reader in readers.iter().filter_map(Weak::upgrade) {
-            let mut waits = reader.0.lock();
-            waits.closed = true;
-            woken.extend(waits.reader.take());
+            let mut state = reader.0.lock();
+            state.closed = true;
+            woken.extend(state.reader.take());
         }
         woken.into_iter().for_each(Waker::wake);
     }
@@ -254,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_reader_is_told_how_much_it_missed_and_goes_on() {
+    fn a_slow_reader_gets_lagged_and_continues() {
         let hub = EventHub::default();
         let mut events = hub.subscribe();
         for i in 0..CAPACITY + 3 {
@@ -265,9 +264,9 @@ mod tests {
         assert_eq!(std::iter::from_fn(|| events.try_recv()).count(), CAPACITY - 1);
     }
 
-    // Catches: events for which the node had no room that are not counted, or as one
+    // Catches: events that overflow the node's own queue being uncounted, or counted as one
     #[tokio::test]
-    async fn what_the_node_had_no_room_for_is_counted_too() {
+    async fn events_dropped_by_the_node_are_counted() {
         let network = crate::transport::memory::Network::new();
         let muster = crate::Muster::builder("s").transport(network.node("a")).start().await.unwrap();
         let _held = muster.join_fn("room", |_| ()).await.unwrap();
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_status_is_told_once() {
+    fn an_unchanged_status_is_published_once() {
         let hub = EventHub::default();
         let mut events = hub.subscribe();
         for status in [Status::Converging, Status::Converging, Status::Ready] {

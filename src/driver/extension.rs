@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Driver;
+use super::readiness::Reason;
 use super::session::Session;
 use crate::types::Peer;
 use crate::wire::CacheHead;
@@ -31,6 +32,9 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// The peer has answered the request for its capabilities. Called at most once per session, from a task, so
     /// the session may have ended meanwhile.
     fn capabilities_learned(&self, _driver: &Arc<Driver>, _session: &Arc<Session>, _learned: Capabilities) {}
+
+    /// The peer has shut down in order, and all its frames were delivered. `peer_down` follows.
+    fn peer_left(&self, _driver: &Driver, _peer: &Peer) {}
 
     /// The session with `peer` has ended.
     fn peer_down(&self, _driver: &Driver, _peer: &Peer) {}
@@ -60,6 +64,12 @@ pub(crate) trait Extension: Any + Send + Sync {
 
     /// Adds the data that a drain still waits for.
     fn hand_over(&self, _state: &mut HandOver) {}
+
+    /// Adds the reasons why this node should get no traffic. Another node's failure is never one.
+    fn check_serving(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
+
+    /// Adds the reasons why restarting this node now could lose data.
+    fn check_restart(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
 
     /// The scope is stopping. Called while the transport still runs, and again after it has stopped.
     fn close(&self, _driver: &Driver) {}

@@ -34,6 +34,10 @@ impl Driver {
         self.extensions().for_each(|extension| extension.suspicion_changed(self));
     }
 
+    pub(super) fn peer_left(&self, peer: &Peer) {
+        self.extensions().for_each(|extension| extension.peer_left(self, peer));
+    }
+
     pub(super) fn peer_down(&self, peer: &Peer) {
         // the senders first: what they have not taken by now is the next session's
         self.close_session(peer);

@@ -74,6 +74,8 @@ pub enum ClosedReason {
     Left,
     /// The scope stopped.
     Stopped,
+    /// Another process took over this node's name, so no broadcast can reach this node again.
+    Superseded,
 }
 
 /// One per subscription; the reader is one task, the writers are many.

@@ -28,6 +28,7 @@ pub(crate) mod member;
 pub(crate) mod message;
 mod nesting;
 mod port;
+pub(crate) mod readiness;
 pub(crate) mod registry;
 pub(crate) mod session;
 pub(crate) mod stats;
@@ -69,7 +70,7 @@ use waiting::Waiting;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScopeState {
-    /// Whether this node's routing table can be relied on.
+    /// Whether this node is ready. See [`Muster::status`](crate::Muster::status).
     pub status: Status,
     /// The committed view.
     pub view: View,
@@ -99,7 +100,7 @@ impl ScopeState {
     }
 }
 
-/// A start that is given up while its transport starts takes the transport down again.
+/// Shuts the transport down if the start is cancelled while the transport is starting.
 struct Unfinished {
     transport: Option<Arc<dyn Transport>>,
     runtime: tokio::runtime::Handle,
@@ -113,7 +114,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// How far the end of a scope has come.
+/// The progress of a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Running,
@@ -121,7 +122,7 @@ pub(crate) enum Phase {
     Stopped,
 }
 
-/// One scope on one node, running.
+/// The runtime of one scope on one node.
 pub(crate) struct Driver {
     pub(crate) node: Node<Member>,
     pub(crate) config: Config,
@@ -137,24 +138,25 @@ pub(crate) struct Driver {
     crowd: crowd::Crowd,
     extensions: Vec<Box<dyn Extension>>,
     pub(crate) carrier: Carrier,
+    gate: readiness::Gate,
     runtime: tokio::runtime::Handle,
     start: Instant,
     sessions: DashMap<Peer, Arc<Session>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     tickets: AtomicU64,
     work: Notify,
-    /// Wakes those who wait for the node's state to change (a drain).
+    /// Notified on each state change and timer tick, for callers such as a drain that poll a condition.
     pub(crate) pulse: Notify,
     stopped: AtomicBool,
     phase: watch::Sender<Phase>,
     superseded_by: OnceLock<Peer>,
-    /// Reasons for which a frame was ignored and that are logged already.
+    /// The decoding errors that have been logged already.
     logged: Mutex<Vec<wire::WireError>>,
 }
 
-// Start and end.
+// Start and shutdown.
 impl Driver {
-    /// Starts the transport and everything that runs.
+    /// Starts the transport and the scope's tasks.
     pub(crate) async fn start(
         scope: String,
         config: Config,
@@ -169,7 +171,8 @@ impl Driver {
         let port = Arc::new(Port::new());
         let terms = Terms { scope: scope.clone(), vnodes: config.vnodes, protocol: u16::from(wire::MAJOR) };
         let receiver: Arc<dyn crate::transport::Receiver> = port.clone();
-        let inbound = Inbound::new(Arc::downgrade(&receiver), terms);
+        let inbound =
+            Inbound::new(Arc::downgrade(&receiver), terms).with_singleton_timeout(config.singleton_timeout);
         let mut unfinished = Unfinished { transport: Some(transport.clone()), runtime: runtime.clone() };
         let started = transport.start(inbound).await;
         unfinished.transport = None;
@@ -201,6 +204,7 @@ impl Driver {
             crowd: crowd::Crowd::default(),
             extensions,
             carrier: Carrier::new(transport, max_frame),
+            gate: readiness::Gate::default(),
             runtime,
             start,
             sessions: DashMap::new(),
@@ -214,12 +218,12 @@ impl Driver {
             logged: Mutex::default(),
         });
         driver.spawn_tasks(port.clone());
-        // what the transport has reported meanwhile
+        // Replays the reports that the transport made while it was starting.
         port.open(&driver);
         Ok(driver)
     }
 
-    /// Begins the end. The rest is done by a task that runs already, so this may be called from a drop.
+    /// Starts the shutdown. The supervisor task completes it, so this may be called from `Drop`.
     pub(crate) fn begin_stop(&self) {
         self.stopped.store(true, Ordering::Release);
         self.phase.send_if_modified(|phase| {
@@ -231,9 +235,9 @@ impl Driver {
         });
     }
 
-    /// Waits for the end to be complete.
+    /// Waits until the shutdown is complete.
     pub(crate) async fn stopped(&self) {
-        // the sender is ours: it cannot be gone
+        // `self` owns the sender, so the channel cannot close.
         let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Stopped).await;
     }
 
@@ -241,26 +245,31 @@ impl Driver {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Takes everybody out; the transport is down already.
+    /// Fails every waiting call and removes every member. The transport has already stopped.
     fn close(&self) {
         self.joins.close();
         self.casts.close();
         self.callers.close();
         self.crowd.close();
         self.calls.close();
+        self.close_members(mailbox::ClosedReason::Stopped);
+        self.events.close();
+        self.state.send_modify(|state| state.stopped = true);
+        self.pulse.notify_waiters();
+    }
+
+    /// Removes every member and refuses later joins.
+    fn close_members(&self, reason: mailbox::ClosedReason) {
         let members = self.registry.close();
         let now = self.now();
         for member in &members {
             if let Some(Target::Mailbox(mailbox)) = member.target() {
-                mailbox.close(mailbox::ClosedReason::Stopped);
+                mailbox.close(reason);
             }
-            // the node's handle is never the last one here: ours is dropped below, under no lock
+            // Never the last handle: `members` holds another, which is dropped below under no lock.
             drop(self.node.leave(member.group().as_bytes(), member.id().number, now));
         }
         drop(members);
-        self.events.close();
-        self.state.send_modify(|state| state.stopped = true);
-        self.pulse.notify_waiters();
     }
 }
 
@@ -271,7 +280,7 @@ impl Driver {
         self.since(Instant::now())
     }
 
-    /// The same for a reading of the clock.
+    /// Converts a clock reading to time since the start.
     pub(crate) fn since(&self, instant: Instant) -> Time {
         instant.saturating_duration_since(self.start)
     }
@@ -286,7 +295,7 @@ impl Driver {
         Ticket(self.tickets.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// The life that has taken over this node's name, if it is known.
+    /// Returns the incarnation that has taken over this node's name, if any.
     pub(crate) fn superseded_by(&self) -> Option<&Peer> {
         self.superseded_by.get()
     }
@@ -330,21 +339,28 @@ impl Driver {
         }
     }
 
-    /// Read under the watch's own lock, so that a slower thread cannot put an older state over a newer one.
+    /// Reads the node's state under the watch channel's lock, so that a slower thread cannot publish an older one.
     fn publish_change(&self) {
+        let mut views = None;
         self.state.send_if_modified(|state| {
-            let now = ScopeState { stopped: state.stopped, ..ScopeState::of(&self.node.published()) };
-            let changed = *state != now;
-            *state = now;
+            let published = self.node.published();
+            let status = self.status_of(&published);
+            let now = ScopeState { stopped: state.stopped, status, ..ScopeState::of(&published) };
+            let before = std::mem::replace(state, now);
+            let changed = before != *state;
+            views = (before.view != state.view).then(|| (before.view, state.view.clone()));
             changed
         });
-        self.events.publish_status(|| self.node.with_published(|p| (p.status, p.hash)));
+        if let Some((before, after)) = views {
+            self.log_view_change(&before, &after);
+        }
+        self.events.publish_status(|| self.node.with_published(|p| (self.status_of(p), p.hash)));
         self.extensions().for_each(|extension| extension.view_changed(self));
         self.pulse.notify_waiters();
         self.casts.room.notify_waiters();
     }
 
-    /// The hub is locked first, then the node's effects.
+    /// Lock order: the event hub, then the node's effects.
     fn publish_events(&self) {
         let mut partitioned = Vec::new();
         self.events.publish_all(|| {
@@ -365,10 +381,10 @@ impl Driver {
     }
 }
 
-/// What a frame has besides a payload and a name: headers, numbers, the names of nodes.
+/// Bytes reserved in a frame for headers, sequence numbers and node names.
 const FRAME_REST: usize = 64 << 10;
 
-/// Whether a transport can carry all that the options allow. How many bytes of names one frame may have then.
+/// Checks that the largest allowed broadcast fits a frame. Returns the bytes of group names that fit one.
 fn check_frames(config: &Config, max_frame: usize) -> Result<usize, StartError> {
     let (max_payload_len, max_group_len) = (config.max_payload_len, config.max_group_len);
     let needed = max_payload_len.saturating_add(max_group_len).saturating_add(FRAME_REST);
@@ -378,7 +394,7 @@ fn check_frames(config: &Config, max_frame: usize) -> Result<usize, StartError> 
     Ok(max_frame - FRAME_REST)
 }
 
-/// A seed that differs in every process, so that nobody can choose group names that all meet in one bucket.
+/// Returns a hash seed that differs in every process, so that clients cannot choose colliding group names.
 pub(crate) fn random_seed() -> u64 {
     std::collections::hash_map::RandomState::new().build_hasher().finish()
 }

@@ -1,32 +1,37 @@
-//! The transport's way in.
+//! The [`Receiver`] to which the transport reports.
+//!
+//! The node can be created only after the transport has started and chosen an incarnation. Reports made before
+//! then are buffered, within a byte limit, and replayed in order.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use super::Driver;
 use crate::sync::Mutex;
-use crate::transport::{Frame, Lane, Receiver};
+use crate::transport::{Frame, Lane, Problem, Receiver};
 use crate::types::Peer;
 
-/// What a transport may report before the node exists: its own life is known only when it has started.
+/// A report from the transport.
 enum Input {
     Up(Peer),
     Suspect(Peer),
     Resumed(Peer),
+    Left(Peer),
     Down(Peer),
+    Problem(Option<Problem>),
     Settled,
     Frame(Peer, Frame),
-    /// So many broadcasts of this peer came when there was no room to keep them.
+    /// The number of the peer's broadcast frames that did not fit the buffer.
     Missed(Peer, u64),
 }
 
-/// How many bytes of broadcasts are kept while a start waits. Nobody on this node can have joined a group yet, and no
-/// view has it for a router: what is beyond is counted as handled, which it is.
+/// The buffer's limit for broadcasts, in bytes. Further ones are acknowledged and dropped. That loses nothing,
+/// because this node has no members yet and is not a router in any view.
 const EARLY_DATA: usize = 4 << 20;
-/// And how many bytes of everything else, which peers that keep to the protocol never reach: they send little before
-/// they have an answer. More is dropped.
+/// The limit for all other frames, in bytes. Correct peers send little before they get a response, and never
+/// reach it.
 const EARLY_REST: usize = 64 << 20;
-/// What a frame takes besides its bytes.
+/// The overhead of a buffered frame, in bytes.
 const FRAME: usize = size_of::<Input>();
 
 #[derive(Default)]
@@ -34,7 +39,7 @@ struct Early {
     inputs: Vec<Input>,
     data: usize,
     rest: usize,
-    /// Where the broadcasts of a peer that are not kept are counted. Once there, all later ones are.
+    /// The index of each peer's [`Input::Missed`]. Once a peer has one, all its later broadcasts are dropped.
     missed: BTreeMap<Peer, usize>,
 }
 
@@ -59,7 +64,7 @@ impl Early {
         }
     }
 
-    /// The frames of a peer are numbered: none may be left out in between.
+    /// Data frames are numbered, so a dropped frame must be counted in its place.
     fn push_data(&mut self, peer: Peer, frame: Frame) {
         let place = self.missed.get(&peer).copied();
         if let Some(Input::Missed(_, count)) = place.and_then(|place| self.inputs.get_mut(place)) {
@@ -76,7 +81,7 @@ impl Early {
     }
 }
 
-/// Keeps the inputs of the first moments, then passes every input on at once.
+/// Buffers reports until [`Port::open`], then passes each one straight to the driver.
 pub(crate) struct Port {
     driver: OnceLock<Weak<Driver>>,
     early: Mutex<Early>,
@@ -87,8 +92,8 @@ impl Port {
         Self { driver: OnceLock::new(), early: Mutex::default() }
     }
 
-    /// Hands over what came early, in order, and lets the rest through. Under the lock, so that nothing
-    /// overtakes it; no member exists yet, so no user's code can run here.
+    /// Replays the buffer. The lock keeps later reports from overtaking it. No member exists yet, so no
+    /// application code runs under the lock.
     pub(crate) fn open(&self, driver: &Arc<Driver>) {
         let mut early = self.early.lock();
         for input in std::mem::take(&mut *early).inputs {
@@ -116,6 +121,8 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Up(peer) => driver.peer_up(peer),
         Input::Suspect(peer) => driver.peer_suspect(&peer),
         Input::Resumed(peer) => driver.peer_resumed(&peer),
+        Input::Left(peer) => driver.peer_left(&peer),
+        Input::Problem(problem) => driver.transport_problem(problem),
         Input::Down(peer) => driver.peer_down(&peer),
         Input::Settled => driver.discovery_settled(),
         Input::Frame(peer, frame) => driver.frame(&peer, frame),
@@ -138,6 +145,14 @@ impl Receiver for Port {
 
     fn peer_down(&self, peer: &Peer) {
         self.take(Input::Down(peer.clone()));
+    }
+
+    fn peer_left(&self, peer: &Peer) {
+        self.take(Input::Left(peer.clone()));
+    }
+
+    fn problem(&self, problem: Option<Problem>) {
+        self.take(Input::Problem(problem));
     }
 
     fn discovery_settled(&self) {
@@ -172,7 +187,7 @@ mod tests {
         Frame::new(lane, "", vec![0; len])
     }
 
-    /// What waits as (of b, of c, missed of b, missed of c).
+    /// Returns the frames buffered from b and c, then the frames dropped from b and c.
     fn kept(early: &Early) -> [u64; 4] {
         let mut all = [0; 4];
         for input in &early.inputs {
@@ -186,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_while_a_start_waits_is_bounded_and_no_number_is_lost() {
+    fn the_start_buffer_is_bounded_and_counts_dropped_frames() {
         let mut early = Early::default();
         early.push(Input::Up(peer("b")));
         early.push(Input::Up(peer("c")));
         for _ in 0..3 {
             early.push(Input::Frame(peer("b"), frame(Lane::Data, EARLY_DATA / 2)));
         }
-        // smaller, and there would be room for it: but it comes behind one that is not kept
+        // This frame would fit, but it follows a dropped one.
         early.push(Input::Frame(peer("b"), frame(Lane::Data, 1)));
         early.push(Input::Frame(peer("b"), frame(Lane::Control, 1)));
         early.push(Input::Frame(peer("c"), frame(Lane::Data, 1)));
@@ -204,7 +219,7 @@ mod tests {
         let [_, of_c, _, missed_of_c] = kept(&early);
         assert_eq!(of_c + missed_of_c, 100_001);
         assert!(missed_of_c > 50_000 && early.data <= EARLY_DATA);
-        // a link that is made anew counts anew, and is heard of
+        // A new session starts a new count.
         early.push(Input::Down(peer("c")));
         early.push(Input::Up(peer("c")));
         early.push(Input::Frame(peer("c"), frame(Lane::Data, EARLY_DATA)));

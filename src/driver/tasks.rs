@@ -21,6 +21,7 @@ impl Driver {
     pub(super) fn spawn_tasks(self: &Arc<Self>, port: Arc<Port>) {
         self.spawn_lasting("timer", timer);
         self.spawn_lasting("work", work);
+        self.spawn_lasting("name", super::readiness::close_members_if_superseded);
         self.spawn_lasting("put_off", put_off);
         self.spawn_lasting("held", held);
         self.spawn_lasting("crowd", super::crowd::give);

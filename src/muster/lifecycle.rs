@@ -8,6 +8,14 @@ use super::{FOREVER, Muster};
 use crate::driver::extension::HandOver;
 use crate::error::DrainTimeout;
 
+/// The outcome of [`Muster::graceful_shutdown`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShutdownReport {
+    /// The caches for which this was the last node, sorted. Their data is gone.
+    pub discarded_caches: Vec<String>,
+}
+
 impl Muster {
     /// Hands this node's routing work and cache partitions over to the other nodes, and waits until they have
     /// taken over.
@@ -16,13 +24,14 @@ impl Muster {
     /// cache operations keep working. Draining cannot be undone: call [`Muster::shutdown`] once your members
     /// have moved to other nodes.
     ///
-    /// This method also returns `Ok` if the scope stops before or during the drain. To be sure that a cache's
-    /// data was handed over, use the cache's own `drain`, which fails in that case.
+    /// The drain also waits for the broadcasts that this node has accepted. It returns `Ok` at once if the
+    /// scope has already stopped.
     ///
     /// # Errors
-    /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`. The error lists the nodes
-    /// that have not confirmed the drain and the caches that still have data to hand over; call `drain` again
-    /// to keep waiting. It is returned early if only caches remain and no other node can take them over.
+    /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`, or if the scope stops before it
+    /// has. The error lists the nodes that have not confirmed the drain and the caches that still have data to
+    /// hand over, and counts the unconfirmed broadcasts; call `drain` again to keep waiting. It is returned
+    /// early if only caches remain and no other node can take them over.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
@@ -48,22 +57,68 @@ impl Muster {
         driver.pump();
         driver.extensions().for_each(|extension| extension.drain(driver));
         let deadline = Instant::now() + timeout.min(FOREVER);
+        let mut last = None;
         loop {
             let pulse = driver.pulse.notified();
             tokio::pin!(pulse);
             pulse.as_mut().enable();
-            let waiting_for = driver.node.drain_waiting_for();
-            let HandOver { pending: caches, without_taker } = driver.hand_over();
-            if (waiting_for.is_empty() && caches.is_empty()) || driver.is_stopped() {
-                return Ok(());
+            let HandOver { pending, without_taker } = driver.hand_over();
+            let mut left = DrainTimeout::new(driver.node.drain_waiting_for())
+                .with_caches(pending)
+                .with_nobody_for(without_taker);
+            left.broadcasts = driver.node.in_flight().0;
+            // Checked last, because a stopping scope discards the state that was read above.
+            if driver.is_stopped() {
+                return Err(last.unwrap_or(left).with_stopped());
             }
-            // only caches that no other node can take over are left, so waiting is pointless
-            let cannot_progress = waiting_for.is_empty() && caches.len() == without_taker.len();
-            if cannot_progress || tokio::time::timeout_at(deadline, pulse).await.is_err() {
-                return Err(DrainTimeout::new(waiting_for)
-                    .with_caches(caches)
-                    .with_nobody_for(without_taker));
+            if is_finished(&left) {
+                return if left.caches.is_empty() { Ok(()) } else { Err(left) };
             }
+            if tokio::time::timeout_at(deadline, pulse).await.is_err() {
+                return Err(left);
+            }
+            last = Some(left);
+        }
+    }
+
+    /// Drains this node and then stops the scope. Call it when the process is asked to terminate.
+    ///
+    /// Unlike [`Muster::drain`], this succeeds on the last node of a cluster; the report names the caches whose
+    /// data ended with it. Choose a `timeout` below the time after which the process is killed.
+    ///
+    /// # Errors
+    /// Returns [`DrainTimeout`] if the drain did not finish within `timeout`. The scope has stopped in that
+    /// case too.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the drain continues, but the scope may keep running.
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::{Muster, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+    /// muster.graceful_shutdown(std::time::Duration::from_secs(20)).await?;
+    /// assert!(!muster.health().live.ok);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn graceful_shutdown(&self, timeout: Duration) -> Result<ShutdownReport, DrainTimeout> {
+        let drained = self.drain(timeout).await;
+        self.shutdown().await;
+        match drained {
+            Ok(()) => Ok(ShutdownReport::default()),
+            Err(left) if !left.stopped && is_finished(&left) => {
+                let caches = left.caches;
+                tracing::warn!(
+                    scope = self.scope(),
+                    ?caches,
+                    "last node of these caches; their data is discarded"
+                );
+                Ok(ShutdownReport { discarded_caches: caches })
+            }
+            Err(left) => Err(left.with_stopped()),
         }
     }
 
@@ -93,4 +148,9 @@ impl Muster {
         self.driver().begin_stop();
         self.driver().stopped().await;
     }
+}
+
+/// Returns true if nothing is left but caches that no other node can take over, so that waiting is pointless.
+fn is_finished(left: &DrainTimeout) -> bool {
+    left.waiting_for.is_empty() && left.broadcasts == 0 && left.caches.len() == left.without_taker.len()
 }

@@ -148,12 +148,12 @@ pub(super) async fn join(
             Member::new(id, group.clone(), generation, target.target.take(), Arc::downgrade(driver))
         });
         match begin {
-            Begin::Closed => return Err(JoinError::Stopped),
+            Begin::Closed => return Err(closed(driver, &group)),
             Begin::New(member) => {
                 let mut pending = PendingJoin { driver, member, ticket: None, done: false };
                 register_member(&mut pending, now, deadline).await?;
                 if !driver.registry.joined(&pending.member) {
-                    return Err(JoinError::Stopped); // dropping `pending` removes the member
+                    return Err(closed(driver, &group)); // dropping `pending` removes the member
                 }
                 pending.done = true;
                 return Ok(guard(pending.member.generation()));
@@ -245,6 +245,11 @@ fn join_error(driver: &Driver, group: &Group, refused: JoinRefused) -> JoinError
             JoinError::Superseded { node, live }
         }
     }
+}
+
+/// Returns the error for a closed registry.
+fn closed(driver: &Driver, group: &Group) -> JoinError {
+    if driver.is_stopped() { JoinError::Stopped } else { join_error(driver, group, JoinRefused::Superseded) }
 }
 
 fn router_unreachable(driver: &Driver, group: &Group) -> JoinError {

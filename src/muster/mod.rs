@@ -28,6 +28,7 @@ use crate::view::{View, ViewHash};
 
 pub use broadcast::{BroadcastOptions, Decision, Delivery, MAX_HEADERS_LEN, Receipt};
 pub use hops::FirstHop;
+pub use lifecycle::ShutdownReport;
 pub use mailbox::Subscription;
 pub use membership::Membership;
 pub use readiness::NotReady;
@@ -139,8 +140,11 @@ impl Muster {
     }
 
     /// Returns this node's status, which tells whether its routing table can be trusted.
+    ///
+    /// A node is reported as `Converging` while its transport has a [`Problem`](crate::transport::Problem), and
+    /// until the cluster has first reached `min_nodes`.
     pub fn status(&self) -> Status {
-        self.read(|published| published.status).unwrap_or(Status::Converging)
+        self.read(|published| self.driver().status_of(published)).unwrap_or(Status::Converging)
     }
 
     /// Returns the hash of the committed view.

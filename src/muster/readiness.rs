@@ -6,12 +6,14 @@ use tokio::time::timeout;
 
 use super::Muster;
 use crate::driver::ScopeState;
+use crate::driver::readiness::Reason;
 use crate::node::Status;
+use crate::transport::Problem;
 
 /// The error returned by [`Muster::until_ready`] and [`Muster::until`] when the timeout elapses or the scope
 /// stops.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not ready after {waited:?}: the scope is {status}{}", if *.stopped { " and stopped" } else { "" })]
+#[error("not ready after {waited:?}: the scope is {status}{}", describe(*.stopped, .reasons))]
 #[non_exhaustive]
 pub struct NotReady {
     /// The node's status when the wait ended.
@@ -20,29 +22,43 @@ pub struct NotReady {
     pub stopped: bool,
     /// The timeout that the caller passed. The wait ends earlier if the scope stops.
     pub waited: Duration,
+    /// The conditions that kept the node from becoming ready, such as a refused link. Empty if it was only
+    /// waiting for a membership change or for the caller's predicate.
+    pub reasons: Vec<Reason>,
+}
+
+fn describe(stopped: bool, reasons: &[Reason]) -> String {
+    if stopped {
+        " and stopped".to_owned()
+    } else {
+        reasons.iter().map(|reason| format!("; {reason}")).collect()
+    }
 }
 
 impl NotReady {
-    /// Returns `true` unless the scope has stopped.
+    /// Returns `true` unless the scope has stopped or another process has taken over its name.
     pub fn is_retryable(&self) -> bool {
-        !self.stopped
+        let name_taken = |reason| matches!(reason, &Reason::Transport { problem: Problem::NameTaken { .. } });
+        !self.stopped && !self.reasons.iter().any(name_taken)
     }
 }
 
 impl Muster {
     /// Waits until this node is [`Status::Ready`].
     ///
-    /// `Ready` means that all nodes in this node's view agree on it. A node that finds no peers becomes ready
-    /// alone, and its broadcasts reach no other node. To wait for a cluster of a given size, use
-    /// [`Muster::until`].
+    /// `Ready` means that all nodes in this node's view agree on it. A node that every peer refuses does not
+    /// become ready. One that reaches no peer within `singleton_timeout` becomes ready alone; set
+    /// [`min_nodes`](crate::MusterBuilder::min_nodes) to prevent that.
     ///
     /// # Errors
-    /// Returns [`NotReady`] if `timeout` elapses or the scope stops.
+    /// Returns [`NotReady`], with the reasons, if `timeout` elapses, the scope stops or another process takes
+    /// over this node's name.
     ///
     /// # Cancel safety
     /// This method is cancel safe: it only observes state.
     pub async fn until_ready(&self, timeout: Duration) -> Result<(), NotReady> {
-        self.until(timeout, |state| state.status == Status::Ready).await
+        self.until(timeout, |state| state.status == Status::Ready || state.superseded).await?;
+        if self.driver().state.borrow().superseded { Err(self.not_ready(timeout)) } else { Ok(()) }
     }
 
     /// Waits until `wanted` returns `true` for the state of the scope.
@@ -88,6 +104,11 @@ impl Muster {
         if reached == Ok(true) {
             return Ok(());
         }
-        Err(NotReady { status: self.status(), stopped: self.driver().is_stopped(), waited: timeout })
+        Err(self.not_ready(timeout))
+    }
+
+    fn not_ready(&self, waited: Duration) -> NotReady {
+        let driver = self.driver();
+        NotReady { status: self.status(), stopped: driver.is_stopped(), waited, reasons: driver.obstacles() }
     }
 }

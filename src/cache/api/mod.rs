@@ -207,9 +207,7 @@ impl Cache {
     /// # }
     /// ```
     pub fn readiness(&self) -> Readiness {
-        let suspect = self.driver.suspects();
-        let shards = self.hosted.look_at_all(|node| node.readiness_without(&suspect));
-        shards.into_iter().fold(Readiness::default(), Readiness::and)
+        self.hosted.readiness(&self.driver)
     }
 
     /// Waits until [`Readiness::is_ready`] holds: every partition has its full number of active owners.

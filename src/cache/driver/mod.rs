@@ -10,6 +10,7 @@
 //! sent, while answers wake their waiters, and while a user's code runs.
 
 mod events;
+mod health;
 mod outbound;
 mod shards;
 mod stats;
@@ -24,6 +25,7 @@ use crate::cache::node::codec::body::Body;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::at_most;
 use crate::driver::extension::{Extension, HandOver};
+use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
 use crate::driver::{Driver, random_seed};
 use crate::sync::{Mutex, RwLock};
@@ -259,6 +261,14 @@ impl Extension for Caches {
                 state.without_taker.push(hosted.config.name.clone());
             }
         }
+    }
+
+    fn check_serving(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
+        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_serving(driver)));
+    }
+
+    fn check_restart(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
+        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_restart(driver)));
     }
 
     fn close(&self, driver: &Driver) {

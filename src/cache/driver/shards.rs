@@ -49,6 +49,8 @@ pub(crate) struct Hosted {
     /// Operations without an answer.
     pending: AtomicUsize,
     closed: AtomicBool,
+    /// True once the cache has served with options that its cluster shares.
+    pub(super) joined: AtomicBool,
     /// Everything was handed over when it was closed.
     handed_over: AtomicBool,
     timer: Notify,
@@ -194,6 +196,7 @@ impl After {
             hosted.events.publish(&hosted.stats, event);
         }
         if self.changed {
+            hosted.note_if_joined(driver);
             hosted.events.changed.notify_waiters();
             driver.pulse.notify_waiters();
         }
@@ -232,6 +235,7 @@ impl Hosted {
             tickets: AtomicU64::new(1),
             pending: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
+            joined: AtomicBool::new(false),
             handed_over: AtomicBool::new(false),
             timer: Notify::new(),
             armed: AtomicU64::new(NEVER),

@@ -1,0 +1,67 @@
+//! A cache's part in the node's health checks.
+
+use std::sync::atomic::Ordering;
+
+use super::Hosted;
+use crate::cache::replica::OwnerState;
+use crate::cache::{PartitionStatus, Readiness};
+use crate::driver::Driver;
+use crate::driver::readiness::Reason;
+
+impl Hosted {
+    pub(crate) fn readiness(&self, driver: &Driver) -> Readiness {
+        let suspect = driver.suspects();
+        let shards = self.look_at_all(|node| node.readiness_without(&suspect));
+        shards.into_iter().fold(Readiness::default(), Readiness::and)
+    }
+
+    /// Records that the cache has joined its cluster. A peer that arrives later with other options then no longer
+    /// counts against this node.
+    pub(super) fn note_if_joined(&self, driver: &Driver) {
+        if !self.joined.load(Ordering::Relaxed) {
+            let readiness = self.readiness(driver);
+            if readiness.served > 0 && readiness.unknown.is_empty() && !is_outnumbered(&readiness) {
+                self.joined.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    pub(super) fn check_serving(&self, driver: &Driver) -> Option<Reason> {
+        if self.joined.load(Ordering::Relaxed) {
+            return None;
+        }
+        let readiness = self.readiness(driver);
+        is_outnumbered(&readiness)
+            .then(|| Reason::CacheMismatch { cache: self.name.to_string(), peers: readiness.differs })
+    }
+
+    pub(super) fn check_restart(&self, driver: &Driver) -> Option<Reason> {
+        if self.is_drained() {
+            return None;
+        }
+        let (cache, readiness, all) = (self.name.to_string(), self.readiness(driver), self.status());
+        let has_records = all.iter().any(|status| status.records > 0);
+        if self.has_no_taker() || (readiness.nodes <= 1 && has_records) {
+            return Some(Reason::CacheOnlyReplica { cache });
+        }
+        let draining = driver.node.with_published(|published| published.draining);
+        let moving = all.iter().filter(|status| match draining {
+            true => status.state != OwnerState::Absent,
+            false => !is_placed(status),
+        });
+        let moving = u32::try_from(moving.count()).unwrap_or(u32::MAX);
+        let partitions = moving.max(readiness.partitions.saturating_sub(readiness.complete));
+        (draining || partitions > 0 || !readiness.unknown.is_empty())
+            .then_some(Reason::CacheHandOver { cache, partitions })
+    }
+}
+
+fn is_outnumbered(readiness: &Readiness) -> bool {
+    !readiness.differs.is_empty() && readiness.differs.len() >= readiness.nodes as usize
+}
+
+/// Returns true if the partition's owners are those that the ring assigns.
+fn is_placed(status: &PartitionStatus) -> bool {
+    status.owners.len() == status.wanted.len()
+        && status.wanted.iter().all(|peer| status.owners.contains(peer))
+}

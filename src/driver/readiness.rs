@@ -1,0 +1,171 @@
+//! The conditions outside the routing protocol that keep a node from being ready.
+//!
+//! The routing core is `Ready` as soon as its view agrees, even if that view has one member because every peer
+//! refused the link. This gate reports such a node as `Converging` to the application. It never affects the core,
+//! so joins and broadcasts keep working.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use super::Driver;
+use super::casts::Out;
+use super::mailbox::ClosedReason;
+use crate::node::{Published, Status};
+use crate::sync::Mutex;
+use crate::transport::Problem;
+use crate::types::Peer;
+use crate::view::{Standing, View};
+
+/// A reason why a node is not ready, or why a check of [`Health`](crate::Health) fails.
+///
+/// `Display` gives a sentence for an operator. The serialized form has the variant's name in the field `reason`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
+#[serde(tag = "reason", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Reason {
+    /// The scope has stopped.
+    #[error("the scope has stopped")]
+    Stopped,
+    /// The node has not been ready since it started.
+    #[error("the node is still joining the cluster")]
+    Starting,
+    /// The node cannot take part in the cluster.
+    #[error("{problem}")]
+    Transport {
+        /// The cause.
+        problem: Problem,
+    },
+    /// The cluster has not yet reached [`Config::min_nodes`](crate::Config#structfield.min_nodes).
+    #[error("the cluster has {nodes} of the {min_nodes} nodes that min_nodes requires")]
+    TooFewNodes {
+        /// The number of nodes in this node's view.
+        nodes: usize,
+        /// The configured minimum.
+        min_nodes: usize,
+    },
+    /// The node is draining.
+    #[error("the node is draining")]
+    Draining,
+    /// The nodes have not yet agreed on the current membership.
+    #[error("a membership change is in progress")]
+    ViewChange,
+    /// The links to some peers make no progress.
+    #[error("no response from {}", names(.peers))]
+    Suspect {
+        /// The silent peers.
+        peers: Vec<Peer>,
+    },
+    /// This node opened a cache with options that differ from those of the running nodes.
+    #[error("cache {cache:?} has other options on {}", names(.peers))]
+    CacheMismatch {
+        /// The name of the cache.
+        cache: String,
+        /// The nodes with other options.
+        peers: Vec<Peer>,
+    },
+    /// Some partitions of a cache lack a replica or have not reached their assigned owners.
+    #[error("cache {cache:?} has {partitions} partitions that are not fully replicated or handed over")]
+    CacheHandOver {
+        /// The name of the cache.
+        cache: String,
+        /// The number of such partitions.
+        partitions: u32,
+    },
+    /// No other node could take over this node's records of a cache.
+    #[error("no other node can take over the data of cache {cache:?}")]
+    CacheOnlyReplica {
+        /// The name of the cache.
+        cache: String,
+    },
+}
+
+fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
+    peers.into_iter().map(|peer| peer.node.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// Decides the status that the application sees.
+#[derive(Default)]
+pub(super) struct Gate(Mutex<GateState>);
+
+#[derive(Default)]
+struct GateState {
+    problem: Option<Problem>,
+    /// True once the node has been ready. From then on the size of the cluster no longer matters.
+    started: bool,
+}
+
+impl Driver {
+    /// Returns the status of `published` as the application sees it.
+    pub(crate) fn status_of(&self, published: &Published) -> Status {
+        if published.status != Status::Ready {
+            return published.status;
+        }
+        let mut gate = self.gate.0.lock();
+        let ready = gate.problem.is_none() && (gate.started || published.view.len() >= self.config.min_nodes);
+        gate.started |= ready;
+        if ready { Status::Ready } else { Status::Converging }
+    }
+
+    /// Returns the reasons why this node cannot take part in the cluster. A view change is not one of them.
+    pub(crate) fn obstacles(&self) -> Vec<Reason> {
+        if self.is_stopped() {
+            return vec![Reason::Stopped];
+        }
+        let published = self.node.published();
+        let status = self.status_of(&published);
+        let gate = self.gate.0.lock();
+        let name_taken = self.superseded_by().map(|by| Problem::NameTaken { by: by.clone() });
+        let problem = name_taken.or_else(|| gate.problem.clone());
+        let mut reasons: Vec<Reason> =
+            problem.map(|problem| Reason::Transport { problem }).into_iter().collect();
+        let (nodes, min_nodes) = (published.view.len(), self.config.min_nodes);
+        if !gate.started && nodes < min_nodes {
+            reasons.push(Reason::TooFewNodes { nodes, min_nodes });
+        }
+        if !gate.started && status != Status::Ready && reasons.is_empty() {
+            reasons.push(Reason::Starting);
+        }
+        reasons
+    }
+
+    pub(super) fn transport_problem(&self, problem: Option<Problem>) {
+        if let Some(Problem::NameTaken { by }) = &problem {
+            // The core yields only to a later incarnation, but the transport may have chosen an earlier one.
+            let me = self.node.me();
+            let by = Peer::new(me.node.clone(), by.incarnation.max(me.incarnation.next()));
+            self.node.handle_peer_up(by, &mut Out(self), self.now());
+            self.pump();
+            return;
+        }
+        let previous = std::mem::replace(&mut self.gate.0.lock().problem, problem.clone());
+        if previous == problem {
+            return;
+        }
+        let node = &self.node.me().node;
+        match problem {
+            Some(problem) => tracing::warn!(scope = self.scope, %node, %problem, "not ready"),
+            None => tracing::info!(scope = self.scope, %node, "the transport has recovered"),
+        }
+        self.publish_change();
+    }
+
+    pub(super) fn log_view_change(&self, before: &View, after: &View) {
+        let joined = names(after.peers().filter(|peer| !before.contains(peer)));
+        let left = names(before.peers().filter(|peer| !after.contains(peer)));
+        let draining = after.iter().filter(|(_, standing)| *standing == Standing::Draining);
+        let draining = names(draining.map(|(peer, _)| peer));
+        let (node, nodes) = (&self.node.me().node, after.len());
+        tracing::info!(scope = self.scope, %node, nodes, joined, left, draining, "cluster membership changed");
+    }
+}
+
+/// Ends every membership if another process takes over this node's name: no broadcast would reach them again.
+pub(super) async fn close_members_if_superseded(driver: Arc<Driver>) {
+    if driver.state.subscribe().wait_for(|state| state.superseded).await.is_ok() {
+        let node = driver.node.me();
+        tracing::error!(scope = driver.scope, %node, "another process has taken over this node's name");
+        driver.close_members(ClosedReason::Superseded);
+        driver.pump();
+    }
+}

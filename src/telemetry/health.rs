@@ -1,0 +1,104 @@
+//! [`Health`]: the answers to an orchestrator's probes.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::driver::readiness::Reason;
+use crate::muster::Muster;
+use crate::node::Status;
+
+/// The health of a scope on this node, returned by [`Muster::health`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Health {
+    /// For a liveness probe. Fails only once the scope has stopped.
+    pub live: Check,
+    /// For a load balancer. Passes once the node has been ready, until it drains, stops, loses its name or its
+    /// transport goes offline. Another node's start, drain or death does not fail it.
+    pub serving: Check,
+    /// For a rollout. Passes when the cluster is stable and every cache is fully replicated on its assigned
+    /// owners, or when this node has finished draining or has stopped.
+    pub safe_to_restart: Check,
+}
+
+/// The result of one check of [`Health`]. `Display` gives `ok`, or the reasons.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Check {
+    /// True if `reasons` is empty.
+    pub ok: bool,
+    /// The reasons why the check fails.
+    pub reasons: Vec<Reason>,
+}
+
+impl Check {
+    fn new(reasons: Vec<Reason>) -> Self {
+        Self { ok: reasons.is_empty(), reasons }
+    }
+}
+
+impl fmt::Display for Check {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some((first, rest)) = self.reasons.split_first() else { return f.write_str("ok") };
+        write!(f, "{first}")?;
+        rest.iter().try_for_each(|reason| write!(f, "; {reason}"))
+    }
+}
+
+impl Muster {
+    /// Checks whether this node is live, serving and safe to restart.
+    ///
+    /// The call reads local state only. Its cost grows with the number of cache partitions, not with groups.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// # use muster_router::{Muster, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+    /// muster.until_ready(Duration::from_secs(10)).await?;
+    /// assert!(muster.health().serving.ok);
+    ///
+    /// muster.drain(Duration::from_secs(10)).await?;
+    /// assert_eq!(muster.health().serving.to_string(), "the node is draining");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn health(&self) -> Health {
+        let driver = self.driver();
+        if driver.is_stopped() {
+            let stopped = Check::new(vec![Reason::Stopped]);
+            return Health {
+                live: stopped.clone(),
+                serving: stopped,
+                safe_to_restart: Check::new(Vec::new()),
+            };
+        }
+        let published = driver.node.published();
+        let mut serving = driver.obstacles();
+        driver.extensions().for_each(|extension| extension.check_serving(driver, &mut serving));
+        let mut restart = serving.clone();
+        if published.draining {
+            serving.push(Reason::Draining);
+            if !driver.node.drain_waiting_for().is_empty() {
+                restart.push(Reason::Draining);
+            }
+        } else {
+            if restart.is_empty() && published.status != Status::Ready {
+                restart.push(Reason::ViewChange);
+            }
+            let peers = driver.suspects();
+            if !peers.is_empty() {
+                restart.push(Reason::Suspect { peers });
+            }
+        }
+        driver.extensions().for_each(|extension| extension.check_restart(driver, &mut restart));
+        Health {
+            live: Check::new(Vec::new()),
+            serving: Check::new(serving),
+            safe_to_restart: Check::new(restart),
+        }
+    }
+}
