@@ -6,6 +6,7 @@ mod bad_input;
 mod compatibility;
 mod handle;
 mod hazard_index;
+mod health;
 mod hops;
 mod large_group;
 mod lifecycle;
