@@ -31,6 +31,7 @@ use crate::driver::{Driver, random_seed};
 use crate::sync::{Mutex, RwLock};
 use crate::transport::Lane;
 use crate::types::Peer;
+use crate::wire::capabilities::Capabilities;
 use crate::wire::{CacheHead, WireError};
 
 pub use events::CacheEvents;
@@ -218,6 +219,16 @@ impl Extension for Caches {
             earlier.end();
         }
         caches.iter().for_each(|hosted| hosted.peer_up(driver, &session.peer, &link));
+    }
+
+    fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
+        // Under the lock, so that a cache that is being opened either reads them or is in the list.
+        let life = self.life.lock();
+        let Some(link) = life.up.get(&session.peer) else { return };
+        link.capabilities.get_or_init(|| learned);
+        let caches = self.all();
+        drop(life);
+        caches.iter().for_each(|hosted| hosted.capabilities_learned(driver, &session.peer, learned));
     }
 
     fn peer_down(&self, driver: &Driver, peer: &Peer) {

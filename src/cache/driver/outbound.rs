@@ -6,6 +6,7 @@
 //! room, the peer's sender task goes on.
 
 use std::collections::VecDeque;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -14,12 +15,13 @@ use tokio::sync::Notify;
 use super::MAX_CACHES;
 use crate::bounded_yield::BoundedYield;
 use crate::cache::node::codec::body::BodyWriter;
-use crate::cache::node::{CacheMessage, codec};
+use crate::cache::node::{Message, codec};
 use crate::driver::Driver;
 use crate::driver::session::Session;
 use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
+use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
 
 /// No further message goes into a frame that has so many bytes.
@@ -38,7 +40,7 @@ const KEPT_ROOM: usize = 128;
 struct Filling {
     head: Bytes,
     body: BodyWriter,
-    /// See [`CacheMessage::payload_len`].
+    /// See [`Message::payload_len`].
     weight: usize,
 }
 
@@ -58,6 +60,8 @@ struct Queue {
 /// The queues to one peer in one session, one for each lane that caches use.
 #[derive(Default)]
 pub(super) struct Outbound {
+    /// The peer's capabilities once it has answered, for the caches that are opened later.
+    pub(super) capabilities: OnceLock<Capabilities>,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
     /// What the messages that wait weigh together.
@@ -95,7 +99,7 @@ impl Outbound {
     }
 
     /// Writes a message down behind what waits, for the frame with this head if there is room in it.
-    pub(super) fn push(&self, lane: Lane, head: &Bytes, shard: u8, message: &CacheMessage) {
+    pub(super) fn push(&self, lane: Lane, head: &Bytes, shard: u8, message: &Message) {
         let weight = message.payload_len();
         let mut queue = self.queue(lane).lock();
         if queue.over {
@@ -276,6 +280,7 @@ impl Outbound {
 mod tests {
     use super::super::shards::SHARDS;
     use super::*;
+    use crate::cache::node::CacheMessage;
     use crate::cache::node::codec::body::Body;
     use crate::cache::operation::{Outcome, Reply};
     use crate::record;
@@ -285,7 +290,7 @@ mod tests {
     }
 
     fn say(out: &Outbound, lane: Lane, cache: &str, shard: u8) {
-        out.push(lane, &head(cache), shard, &CacheMessage::Bye);
+        out.push(lane, &head(cache), shard, &CacheMessage::Bye.into());
     }
 
     #[test]
@@ -315,7 +320,7 @@ mod tests {
             attempt: 1,
             result: Ok(Reply { outcome: Outcome::Records(vec![record![text.clone()]]), version: None }),
         };
-        (0..5).for_each(|_| out.push(Lane::Bulk, &head, 0, &large()));
+        (0..5).for_each(|_| out.push(Lane::Bulk, &head, 0, &large().into()));
         let mut batch = out.claim(Lane::Bulk).unwrap();
         let frames = std::iter::from_fn(|| out.next_frame(Lane::Bulk, &mut batch));
         let counts: Vec<_> =
@@ -354,7 +359,7 @@ mod tests {
         let (out, head) = (Outbound::default(), head("c"));
         let text = "x".repeat(BUDGET / 2);
         let result = Ok(Reply { outcome: Outcome::Records(vec![record![text]]), version: None });
-        let heavy = CacheMessage::Answer { request: 1, attempt: 1, result };
+        let heavy = CacheMessage::Answer { request: 1, attempt: 1, result }.into();
         out.push(Lane::Bulk, &head, 0, &heavy);
         assert!(!out.is_full());
         out.push(Lane::Control, &head, 0, &heavy);

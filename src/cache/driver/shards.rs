@@ -14,7 +14,7 @@ use super::events::CacheHub;
 use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
 use crate::cache::node::codec::body::Body;
-use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Shard};
+use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Output, Shard};
 use crate::cache::replica::{Budget, CacheEvent};
 use crate::cache::{
     CacheConfig, CacheError, Operation, Options, PartitionId, PartitionStatus, ReadMode, ReadOp, Record,
@@ -24,6 +24,7 @@ use crate::driver::Driver;
 use crate::muster::FOREVER;
 use crate::sync::Mutex;
 use crate::types::Peer;
+use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
 
 /// In how many shards the partitions of a cache lie, partition n in shard n % 16: part of the protocol.
@@ -145,13 +146,14 @@ impl ShardState {
 
     /// Takes out what the machine asks for. Under the lock, so that messages are queued in the order of its steps.
     fn collect(&mut self, hosted: &Hosted, driver: &Driver, shard: u8, after: &mut After) {
-        while let Some(effect) = self.node.poll_effect() {
-            match effect {
-                CacheEffect::Send { to, lane, mut message } => {
+        while let Some(output) = self.node.poll_output() {
+            let effect = match output {
+                Output::Effect(effect) => effect,
+                Output::Send { to, lane, mut message } => {
                     // to nobody who is not up: it would be lost in any case
                     let Some(link) = self.links.get(&to) else { continue };
                     if link.is_full() {
-                        if let CacheMessage::Forward { request, .. } = message {
+                        if let Some(request) = message.forwarded_request() {
                             self.node.not_sent(&to, request, driver.now());
                             continue;
                         }
@@ -161,7 +163,12 @@ impl ShardState {
                     if !after.sends.iter().any(|(peer, _)| *peer == to) {
                         after.sends.push((to, link.clone()));
                     }
+                    continue;
                 }
+            };
+            match effect {
+                // Messages arrive as `Output::Send`.
+                CacheEffect::Send { .. } => {}
                 CacheEffect::Done { ticket, result } => match self.waiting.remove(&ticket) {
                     Some(waiter) => {
                         hosted.pending.fetch_sub(1, Ordering::Relaxed);
@@ -301,6 +308,11 @@ impl Hosted {
             self.step(driver, cell, &mut after, |state| {
                 state.links.clone_from(up);
                 up.keys().for_each(|peer| state.node.handle_peer_up(peer, driver.now()));
+                for (peer, link) in up {
+                    if let Some(learned) = link.capabilities.get() {
+                        state.node.handle_capabilities(peer, *learned, driver.now());
+                    }
+                }
                 state.read_view(driver);
             });
         }
@@ -312,6 +324,10 @@ impl Hosted {
             state.links.insert(peer.clone(), link.clone());
             state.node.handle_peer_up(peer, driver.now());
         });
+    }
+
+    pub(super) fn capabilities_learned(&self, driver: &Driver, peer: &Peer, learned: Capabilities) {
+        self.each(driver, |state| state.node.handle_capabilities(peer, learned, driver.now()));
     }
 
     pub(super) fn peer_down(&self, driver: &Driver, peer: &Peer) {
@@ -340,7 +356,7 @@ impl Hosted {
                         // nothing of a session that is over
                         let up = state.links.contains_key(from);
                         let said = said.by_ref().filter(|_| up);
-                        said.for_each(|message| state.node.handle_message(from, message, now));
+                        said.for_each(|message| state.node.receive(from, message, now));
                     });
                 }
                 said.for_each(drop);
@@ -367,7 +383,7 @@ impl Hosted {
 
     /// The peer has no such cache open.
     pub(super) fn not_open(&self, driver: &Driver, from: &Peer, late: &mut Late) {
-        let messages = vec![CacheMessage::NotOpen; SHARDS.into()];
+        let messages = vec![CacheMessage::NotOpen.into(); SHARDS.into()];
         let shards = (0..SHARDS).map(|shard| (shard, 1)).collect();
         self.messages(driver, from, Body { shards, messages, skipped: 0 }, late);
     }

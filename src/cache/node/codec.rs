@@ -63,29 +63,56 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
 /// [`CodecError::Malformed`] if any of them cannot be decoded.
 pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
     let mut messages = allocate_for(bytes);
-    decode_into(bytes, &mut messages)?;
+    decode_into(bytes, &mut messages, read_base)?;
     Ok(messages)
 }
 
-fn allocate_for(bytes: &[u8]) -> Vec<CacheMessage> {
+fn allocate_for<M>(bytes: &[u8]) -> Vec<M> {
     Vec::with_capacity(bytes.len().div_ceil(TYPICAL_LEN).min(MAX_MESSAGES))
 }
 
 /// Like [`decode`], but appends, and keeps the messages that precede an error.
-fn decode_into(bytes: &[u8], messages: &mut Vec<CacheMessage>) -> Result<(), CodecError> {
+fn decode_into<M>(
+    bytes: &[u8],
+    messages: &mut Vec<M>,
+    read: impl Fn(&[u8]) -> Result<(M, &[u8]), CodecError>,
+) -> Result<(), CodecError> {
     let mut rest = bytes;
-    while let Some(first) = rest.first() {
+    while !rest.is_empty() {
         if messages.len() == MAX_MESSAGES {
             return Err(malformed("too many messages in one frame"));
         }
-        let (message, after) = if compact::begins_with(*first) { read_compact(rest)? } else { read(rest)? };
+        let (message, after) = read(rest)?;
         messages.push(message);
         rest = after;
     }
     Ok(())
 }
 
-fn read(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
+/// Decodes the first message of `bytes`, which must be one that release 0.1.0 knows.
+pub(super) fn read_base(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
+    match bytes.first() {
+        Some(first) if compact::begins_with(*first) => read_compact(bytes),
+        _ => read(bytes),
+    }
+}
+
+/// Appends a tag and the postcard encoding of a new message. `out` is unchanged after an error.
+pub(super) fn write_tagged(
+    tag: u8,
+    body: &impl serde::Serialize,
+    out: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    let length = out.len();
+    let written = postcard::to_io(&(tag, body), &mut *out).map(drop);
+    written.map_err(|error| {
+        out.truncate(length);
+        CodecError::Unwritable { reason: error.to_string() }
+    })
+}
+
+/// Decodes one postcard value, and returns it with the remaining bytes.
+pub(super) fn read<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
     postcard::take_from_bytes(bytes).map_err(malformed)
 }
 

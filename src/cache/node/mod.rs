@@ -55,6 +55,7 @@ use super::version::Version;
 use crate::ring::{Ring, RingConfig};
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
+use crate::wire::capabilities::Capabilities;
 
 mod any_replica;
 mod calls;
@@ -70,12 +71,14 @@ mod serve;
 mod status;
 #[cfg(feature = "consensus")]
 pub mod strong;
+mod tagged;
 #[cfg(test)]
 mod tests;
 
 pub use codec::CodecError;
 pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
 pub use message::{CacheMessage, ForwardOptions};
+pub(crate) use tagged::{Message, Output};
 
 use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};
 use peers::{Hello, PeerUpdate, Peers};
@@ -125,7 +128,7 @@ pub struct CacheNode {
     reply_caches: BTreeMap<Peer, ReplyCache>,
     /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
-    effects: VecDeque<CacheEffect>,
+    effects: tagged::Outputs,
     /// Set when a [`CacheEffect::Changed`] is due at the end of the current input.
     changed: bool,
     /// The cached result of [`Peers::outvoted`], which every operation checks.
@@ -172,7 +175,7 @@ impl CacheNode {
             forwarded_writes: BTreeMap::new(),
             reply_caches: BTreeMap::new(),
             last_id: opened << 4,
-            effects: VecDeque::new(),
+            effects: tagged::Outputs::default(),
             changed: false,
             outvoted: None,
             rules,
@@ -378,6 +381,17 @@ impl CacheNode {
         if let Some(hello) = self.peers.handle_up(peer, &self.config) {
             self.send(peer.clone(), Lane::Control, hello);
         }
+        self.settle(now);
+    }
+
+    /// Handles the capabilities of a peer whose link is up. They may arrive before or after its `Hello`.
+    pub(crate) fn handle_capabilities(&mut self, peer: &Peer, capabilities: Capabilities, now: Duration) {
+        if self.closed || !self.peers.handle_capabilities(peer, capabilities) {
+            return;
+        }
+        self.members_changed(now);
+        self.ready.extend(self.pending.waiting());
+        self.changed = true;
         self.settle(now);
     }
 
@@ -617,7 +631,7 @@ impl CacheNode {
                 break;
             }
         }
-        if std::mem::take(&mut self.changed) && !matches!(self.effects.back(), Some(CacheEffect::Changed)) {
+        if std::mem::take(&mut self.changed) && !self.effects.ends_with_changed() {
             self.effects.push_back(CacheEffect::Changed);
         }
         self.debug_check();
@@ -690,10 +704,6 @@ impl CacheNode {
     fn partition_at(&self, index: usize) -> PartitionId {
         let number = u32::try_from(index).unwrap_or(u32::MAX).saturating_mul(self.shard.of);
         PartitionId::new(number.saturating_add(self.shard.index))
-    }
-
-    fn send(&mut self, to: Peer, lane: Lane, message: CacheMessage) {
-        self.effects.push_back(CacheEffect::Send { to, lane, message });
     }
 }
 
@@ -773,11 +783,6 @@ impl CacheNode {
 
 // Outputs.
 impl CacheNode {
-    /// Returns the next effect. Call it until it returns `None` after every input and command.
-    pub fn poll_effect(&mut self) -> Option<CacheEffect> {
-        self.effects.pop_front()
-    }
-
     /// Returns the time, measured from the node's start, at which to call [`CacheNode::handle_timeout`].
     /// Returns `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Duration> {

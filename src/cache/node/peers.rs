@@ -23,6 +23,7 @@ use std::time::Duration;
 use crate::cache::config::{CacheConfig, CacheTerms};
 use crate::cache::error::CacheError;
 use crate::types::Peer;
+use crate::wire::capabilities::{Capabilities, Capability};
 
 use super::message::CacheMessage;
 
@@ -71,6 +72,24 @@ struct PeerState {
     hello_acked: bool,
     /// The conflicting option, if any.
     mismatch: Option<CacheError>,
+    /// `None` until the peer has answered. They belong to its incarnation, so they outlast a link.
+    capabilities: Option<Capabilities>,
+}
+
+/// The participants that are not known to have a capability.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Support {
+    /// The participants that lack it.
+    pub(crate) lacking: Vec<Peer>,
+    /// The participants whose capabilities have not arrived, and the members that may yet be participants.
+    pub(crate) unknown: Vec<Peer>,
+}
+
+impl Support {
+    /// Returns `true` if every participant has the capability.
+    pub(crate) fn is_unanimous(&self) -> bool {
+        self.lacking.is_empty() && self.unknown.is_empty()
+    }
 }
 
 impl PeerState {
@@ -149,6 +168,28 @@ impl Peers {
             self.known.get(peer).map(|known| known.announced),
             Some(Announcement::Open { draining: true, .. })
         )
+    }
+
+    /// Returns whether `peer`, which may be this node, has a capability, or `None` until it has answered.
+    pub(super) fn has(&self, peer: &Peer, capability: Capability) -> Option<bool> {
+        let capabilities = match *peer == self.me {
+            true => Capabilities::current(),
+            false => self.known.get(peer)?.capabilities?,
+        };
+        Some(capabilities.has(capability))
+    }
+
+    /// Returns the participants that lack a capability or have not answered.
+    pub(super) fn support(&self, capability: Capability) -> Support {
+        let mut support = Support::default();
+        for peer in self.participants().chain(self.unknown()) {
+            match self.has(peer, capability) {
+                Some(true) => {}
+                Some(false) if self.takes_part(peer) => support.lacking.push(peer.clone()),
+                Some(false) | None => support.unknown.push(peer.clone()),
+            }
+        }
+        support
     }
 
     /// Returns this node's opening number.
@@ -263,6 +304,11 @@ impl Peers {
         let known = self.known.entry(peer.clone()).or_default();
         let new = !std::mem::replace(&mut known.link, true);
         new.then(|| self.hello(config.terms(), false))
+    }
+
+    /// Records the capabilities of a known peer. Returns `true` if they are new.
+    pub(super) fn handle_capabilities(&mut self, peer: &Peer, capabilities: Capabilities) -> bool {
+        self.known.get_mut(peer).is_some_and(|known| known.capabilities.replace(capabilities).is_none())
     }
 
     /// Records that a link is down, and returns `true` if the peer was up. Its announcement remains valid
@@ -386,6 +432,28 @@ mod tests {
 
     fn peer(name: &str, incarnation: u64) -> Peer {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::new(incarnation).unwrap())
+    }
+
+    // Catches: taking a peer that has not answered for an old one, and forgetting an answer with its link.
+    #[test]
+    fn support_separates_old_peers_from_those_that_have_not_answered() {
+        let [me, new, old, silent] = ["a", "b", "c", "d"].map(|name| peer(name, 1));
+        let config = CacheConfig::new("users");
+        let mut peers = Peers::new(me.clone(), 1, 1);
+        peers.handle_view(&[me, new.clone(), old.clone(), silent.clone()], true);
+        for peer in [&new, &old, &silent] {
+            peers.handle_up(peer, &config);
+            let hello = Hello { terms: config.terms(), shards: 1, opening: 1, draining: false, heard: true };
+            peers.handle_hello(peer, hello, &config);
+        }
+        assert!(peers.handle_capabilities(&new, Capabilities::current()));
+        assert!(peers.handle_capabilities(&old, Capabilities::default()));
+        peers.handle_down(&new, Duration::ZERO);
+        let support = peers.support(Capability::CacheSkipsUnknown);
+        assert_eq!(support, Support { lacking: vec![old.clone()], unknown: vec![silent.clone()] });
+        peers.handle_not_open(&old);
+        peers.handle_capabilities(&silent, Capabilities::current());
+        assert!(peers.support(Capability::CacheSkipsUnknown).is_unanimous());
     }
 
     // Catches: immediately forgetting a node whose link failed before it entered the view.

@@ -4,10 +4,12 @@ use crate::cache::partition::PartitionId;
 use crate::cache::replica::OwnerState;
 use crate::cache::store::Store;
 use crate::types::Peer;
+use crate::wire::capabilities::Capability;
 
 use super::CacheNode;
 use super::any_replica::Replica;
 use super::effect::{PartitionStatus, Readiness};
+use super::peers::Support;
 use super::reply_cache::ReplyCache;
 
 impl CacheNode {
@@ -103,6 +105,11 @@ impl CacheNode {
     fn has_taker(&self) -> bool {
         let stays = |peer: &Peer| !self.members.draining.contains(peer) && *peer != self.me;
         self.members.live.iter().any(stays)
+    }
+
+    /// Returns the participants that lack a capability or have not answered.
+    pub(crate) fn support(&self, capability: Capability) -> Support {
+        self.peers.support(capability)
     }
 
     /// Returns the number of this node's operations in flight, and the number of forwarded writes being

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::links::{Frame, Links};
 use super::oracle::{Kind, Op, OpKind, Oracle, Requirement, Tally, class_of, describe_op};
 use super::step::{Place, ReadKind, Step, WriteKind};
-use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, PartitionStatus, Shard, codec};
+use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, PartitionStatus, Shard};
 use crate::cache::operation::{Operation, Options, Outcome, ReadOp, Reply, WriteOp};
 use crate::cache::replica::{CacheEvent, OwnerState, ReplicaMessage, Rules};
 use crate::cache::{
@@ -34,6 +34,7 @@ use crate::testing::kit::{Checked, End};
 use crate::testing::oracle::Violation;
 use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
+use crate::wire::capabilities::Capabilities;
 
 /// The time after which the transport drops a blocked link.
 const BLOCKED_LINK_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -95,6 +96,7 @@ struct Slot {
 enum Event {
     Connect(usize, usize),
     Up { at: usize, of: usize, session: u32 },
+    Learn { at: usize, of: usize, session: u32 },
     Down { at: usize, of: usize, session: u32 },
     Suspect { from: usize, to: usize, session: u32 },
     Deliver { from: usize, to: usize, lane: usize, session: u32 },

@@ -11,7 +11,8 @@
 
 use smallvec::SmallVec;
 
-use super::{CacheMessage, CodecError, MAX_MESSAGES, allocate_for, decode_into, encode, malformed};
+use super::{CodecError, MAX_MESSAGES, allocate_for, decode_into, malformed};
+use crate::cache::node::Message;
 
 /// Length of a group's shard number and length field.
 const PREFIX: usize = 5;
@@ -33,14 +34,14 @@ impl BodyWriter {
     }
 
     /// Appends a message and returns the new length of the body.
-    pub(crate) fn add(&mut self, shard: u8, message: &CacheMessage) -> usize {
+    pub(crate) fn add(&mut self, shard: u8, message: &Message) -> usize {
         if self.group.is_none_or(|(open, _)| open != shard) {
             self.close_group();
             self.group = Some((shard, self.bytes.len()));
             self.bytes.push(shard);
             self.bytes.extend_from_slice(&[0; 4]);
         }
-        if let Err(error) = encode(message, &mut self.bytes) {
+        if let Err(error) = message.encode(&mut self.bytes) {
             // Terms are validated before they enter a message, so this is a bug.
             tracing::error!(%error);
         }
@@ -72,7 +73,7 @@ pub(crate) struct Body {
     /// Each shard, ascending, with the number of its messages.
     pub(crate) shards: Vec<(u8, usize)>,
     /// The messages of all shards, in the order of `shards`; each shard's in the order sent.
-    pub(crate) messages: Vec<CacheMessage>,
+    pub(crate) messages: Vec<Message>,
     /// The number of groups that ended early, at a message that could not be decoded.
     pub(crate) skipped: u64,
 }
@@ -89,7 +90,7 @@ impl Body {
         let mut body = Self { messages: allocate_for(bytes), ..Self::default() };
         for (shard, group) in groups {
             let before = body.messages.len();
-            match decode_into(group, &mut body.messages) {
+            match decode_into(group, &mut body.messages, Message::decode) {
                 Ok(()) => {}
                 Err(error) if body.messages.len() == MAX_MESSAGES => return Err(error),
                 Err(_) => body.skipped += 1,
@@ -126,6 +127,7 @@ fn split(mut rest: &[u8], shard_count: u8) -> Result<Groups<'_>, CodecError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cache::node::CacheMessage;
     use crate::cache::operation::{Outcome, Reply};
     use crate::record;
 
@@ -143,9 +145,9 @@ mod tests {
     #[test]
     fn golden_bytes_of_a_body() {
         let mut body = BodyWriter::with_capacity(0);
-        body.add(3, &CacheMessage::NotOpen);
-        body.add(3, &CacheMessage::Bye);
-        body.add(0, &CacheMessage::Bye);
+        body.add(3, &CacheMessage::NotOpen.into());
+        body.add(3, &CacheMessage::Bye.into());
+        body.add(0, &CacheMessage::Bye.into());
         assert_eq!(body.finish(), [3, 2, 0, 0, 0, 1, 2, 0, 1, 0, 0, 0, 2]);
     }
 
@@ -156,7 +158,10 @@ mod tests {
         let bytes = [group(1, &[1]), group(1, &unknown), group(0, &after_bye), group(1, &[2])].concat();
         let body = decode(&bytes).unwrap();
         assert_eq!(body.shards, [(0, 1), (1, 2)]);
-        assert_eq!(body.messages, [CacheMessage::Bye, CacheMessage::NotOpen, CacheMessage::Bye]);
+        assert_eq!(
+            body.messages,
+            [CacheMessage::Bye, CacheMessage::NotOpen, CacheMessage::Bye].map(Message::Base)
+        );
         assert_eq!(body.skipped, 2);
     }
 
@@ -183,10 +188,11 @@ mod tests {
     fn a_message_that_cannot_be_encoded_leaves_no_empty_group() {
         let outcome = Outcome::Records(vec![record![f64::NAN]]);
         let unwritable =
-            CacheMessage::Answer { request: 1, attempt: 1, result: Ok(Reply { outcome, version: None }) };
+            CacheMessage::Answer { request: 1, attempt: 1, result: Ok(Reply { outcome, version: None }) }
+                .into();
         let mut body = BodyWriter::with_capacity(0);
         body.add(1, &unwritable);
-        body.add(2, &CacheMessage::NotOpen);
+        body.add(2, &CacheMessage::NotOpen.into());
         body.add(3, &unwritable);
         assert_eq!(body.finish(), group(2, &[1]));
     }

@@ -47,9 +47,10 @@ impl Cluster {
             );
         }
         loop {
-            let effect = self.slots[place].nodes.get_mut(shard).and_then(CacheNode::poll_effect);
+            let effect = self.slots[place].nodes.get_mut(shard).and_then(CacheNode::poll_output);
             let Some(effect) = effect else { break };
-            let again = matches!(effect, CacheEffect::Send { message: CacheMessage::Forward { .. }, .. });
+            let again =
+                matches!(&effect, Output::Send { message, .. } if message.forwarded_request().is_some());
             if forwarded && again {
                 return broken("loop", format!("n{place} forwards an operation a second time: {effect:?}"));
             }
@@ -71,9 +72,13 @@ impl Cluster {
         }
     }
 
-    pub(super) fn carry_out(&mut self, place: usize, shard: usize, effect: CacheEffect) -> Checked {
+    pub(super) fn carry_out(&mut self, place: usize, shard: usize, output: Output) -> Checked {
+        let effect = match output {
+            Output::Send { to, lane, message } => return self.send(place, shard, &to, lane, &message),
+            Output::Effect(effect) => effect,
+        };
         match effect {
-            CacheEffect::Send { to, lane, message } => self.send(place, shard, &to, lane, &message),
+            CacheEffect::Send { to, lane, message } => self.send(place, shard, &to, lane, &message.into()),
             CacheEffect::Done { ticket, result } => match self.slots[place].waiting.remove(&ticket) {
                 Some((op, _)) => self.answered(op, result),
                 None => {

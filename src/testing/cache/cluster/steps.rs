@@ -121,6 +121,7 @@ impl Cluster {
             if up {
                 let peer = self.session_peer(place, other);
                 self.input(place, |node, now| node.handle_peer_up(&peer, now))?;
+                self.learn_later(place, other);
             }
         }
         self.report_view(place)

@@ -52,6 +52,15 @@ impl Cluster {
                     }
                 }
             }
+            Event::Learn { at, of, session } => {
+                let (link, side) = self.links.link(at, of);
+                if link.session == session && link.ends[side] == End::Up {
+                    let peer = self.session_peer(at, of);
+                    self.input(at, |node, now| {
+                        node.handle_capabilities(&peer, Capabilities::current(), now)
+                    })?;
+                }
+            }
             Event::Down { at, of, session } => {
                 let (link, side) = self.links.link(at, of);
                 if link.session == session && link.ends[side] == End::Up {
@@ -131,8 +140,16 @@ impl Cluster {
         self.note(|| format!("n{at} sees {peer} up"));
         self.view_later(at, of, 1);
         self.input(at, |node, now| node.handle_peer_up(&peer, now))?;
+        self.learn_later(at, of);
         self.resume(of, at);
         Ok(())
+    }
+
+    /// Schedules the peer's answer to the request for its capabilities, which races with its `Hello`.
+    pub(super) fn learn_later(&mut self, at: usize, of: usize) {
+        let session = self.links.link(at, of).0.session;
+        let delay = 1 + self.draw(21, at, of, session.into(), 2 * self.setup.delay + 20);
+        self.later(delay, Event::Learn { at, of, session });
     }
 
     /// Ends a session that was cut before `at` saw it up.
@@ -233,13 +250,16 @@ impl Cluster {
         }
         let Some(frame) = link.lanes[side][lane].frames.pop_front() else { return Ok(()) };
         self.trace = xxh3_64_with_seed(&frame.bytes, self.trace ^ self.now.as_nanos() as u64);
-        let message = match codec::decode(&frame.bytes).map(|mut messages| messages.pop()) {
-            Ok(Some(message)) => message,
+        let message = match Message::decode(&frame.bytes) {
+            Ok((message, [])) => message,
             other => return broken("codec", format!("{other:?}: {:?}", frame.bytes)),
         };
         self.note(|| format!("n{from} -> n{to} {:?}: {message:?}", Lane::ALL[lane]));
-        if let CacheMessage::Replica { partition, message: ReplicaMessage::Position { header, .. }, .. } =
-            &message
+        if let Message::Base(CacheMessage::Replica {
+            partition,
+            message: ReplicaMessage::Position { header, .. },
+            ..
+        }) = &message
         {
             // This message may be the only place in which a replica that is about to be merged shows its
             // lineage.
@@ -247,14 +267,16 @@ impl Cluster {
         }
         if self.is_open(to) {
             self.record_ack(to, &peer, &message);
-            let forwarded = matches!(message, CacheMessage::Forward { .. });
+            let forwarded = message.forwarded_request().is_some();
             let offered = match &message {
-                CacheMessage::Replica {
-                    partition, message: ReplicaMessage::Offer { entries, .. }, ..
-                } => Some((*partition, entries.clone())),
+                Message::Base(CacheMessage::Replica {
+                    partition,
+                    message: ReplicaMessage::Offer { entries, .. },
+                    ..
+                }) => Some((*partition, entries.clone())),
                 _ => None,
             };
-            self.message(to, frame.shard, forwarded, |node, now| node.handle_message(&peer, message, now))?;
+            self.message(to, frame.shard, forwarded, |node, now| node.receive(&peer, message, now))?;
             let node = self.slots[to].nodes.get(frame.shard);
             if let (Some((partition, entries)), Some(node)) = (offered, node)
                 && let Some((store, _)) = node.store(partition)
@@ -263,15 +285,15 @@ impl Cluster {
             }
             return Ok(());
         }
-        if matches!(message, CacheMessage::Hello { .. }) {
-            self.send(to, frame.shard, &peer, Lane::ALL[lane], &CacheMessage::NotOpen)?;
+        if matches!(message, Message::Base(CacheMessage::Hello { .. })) {
+            self.send(to, frame.shard, &peer, Lane::ALL[lane], &CacheMessage::NotOpen.into())?;
         }
         Ok(())
     }
 
     /// Records the position that an active replica has acknowledged to its primary.
-    fn record_ack(&mut self, at: usize, from: &Peer, message: &CacheMessage) {
-        let CacheMessage::Replica { partition, message, .. } = message else { return };
+    fn record_ack(&mut self, at: usize, from: &Peer, message: &Message) {
+        let Message::Base(CacheMessage::Replica { partition, message, .. }) = message else { return };
         let (epoch, end) = match message {
             ReplicaMessage::Ack { epoch, end, whole: true } => (epoch, end.as_ref()),
             ReplicaMessage::Position { epoch, header, whole: true, follows: true, .. } => {
@@ -290,7 +312,7 @@ impl Cluster {
         shard: usize,
         to: &Peer,
         lane: Lane,
-        message: &CacheMessage,
+        message: &Message,
     ) -> Checked {
         let Some(target) = self.slots.iter().position(|slot| slot.id == to.node) else {
             return broken("address", format!("n{from} sends to {to}: {message:?}"));
@@ -300,7 +322,7 @@ impl Cluster {
         }
         let known = self.session_peer(from, target) == *to;
         let mut bytes = Vec::with_capacity(64);
-        if let Err(error) = codec::encode(message, &mut bytes) {
+        if let Err(error) = message.encode(&mut bytes) {
             return broken("codec", format!("{error}: {message:?}"));
         }
         let bytes = Bytes::from(bytes);

@@ -1,0 +1,121 @@
+//! Cache messages added after release 0.1.0, and the outputs that carry them.
+//!
+//! [`CacheMessage`] and [`CacheEffect`] are public and exhaustive, so [`Message`] and [`Output`] wrap them. A new
+//! message is one tag byte followed by its postcard encoding. Tags 0 to 8 and 64 to 67 belong to
+//! [`CacheMessage`].
+//!
+//! Invariant: a new message goes only to a peer that has its capability, or in response to a message that
+//! implies the capability. The receiver therefore knows it, and it may stand anywhere in a group.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::codec::{self, CodecError};
+use super::{CacheEffect, CacheMessage, CacheNode};
+use crate::transport::Lane;
+use crate::types::Peer;
+
+/// Any message between the corresponding shards of two nodes.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Message {
+    /// A message that release 0.1.0 knows.
+    Base(CacheMessage),
+}
+
+impl From<CacheMessage> for Message {
+    fn from(message: CacheMessage) -> Self {
+        Message::Base(message)
+    }
+}
+
+impl Message {
+    /// Appends the encoding to `out`, which is unchanged after an error.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        match self {
+            Message::Base(message) => codec::encode(message, out),
+        }
+    }
+
+    /// Decodes the first message of `bytes`, and returns it with the remaining bytes.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), CodecError> {
+        codec::read_base(bytes).map(|(message, rest)| (Message::Base(message), rest))
+    }
+
+    /// See [`CacheMessage::payload_len`].
+    pub(crate) fn payload_len(&self) -> usize {
+        match self {
+            Message::Base(message) => message.payload_len(),
+        }
+    }
+
+    /// Returns the request ID if this is a forwarded operation, which a congested link refuses.
+    pub(crate) fn forwarded_request(&self) -> Option<u64> {
+        match self {
+            Message::Base(CacheMessage::Forward { request, .. }) => Some(*request),
+            _ => None,
+        }
+    }
+
+    /// See [`CacheMessage::shed_read_result`].
+    pub(crate) fn shed_read_result(&mut self) {
+        match self {
+            Message::Base(message) => message.shed_read_result(),
+        }
+    }
+}
+
+/// An action for the driver.
+#[derive(Debug)]
+pub(crate) enum Output {
+    /// Like [`CacheEffect::Send`], for any message.
+    Send { to: Peer, lane: Lane, message: Message },
+    /// Any effect other than [`CacheEffect::Send`].
+    Effect(CacheEffect),
+}
+
+/// The outputs that have not been polled, in order.
+#[derive(Debug, Default)]
+pub(super) struct Outputs(VecDeque<Output>);
+
+impl Outputs {
+    pub(super) fn push_back(&mut self, effect: CacheEffect) {
+        self.0.push_back(Output::Effect(effect));
+    }
+
+    pub(super) fn ends_with_changed(&self) -> bool {
+        matches!(self.0.back(), Some(Output::Effect(CacheEffect::Changed)))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+}
+
+impl CacheNode {
+    /// Like [`CacheNode::handle_message`], for any message.
+    pub(crate) fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
+        match message {
+            Message::Base(message) => self.handle_message(from, message, now),
+        }
+    }
+
+    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
+        self.effects.0.push_back(Output::Send { to, lane, message: message.into() });
+    }
+
+    /// Like [`CacheNode::poll_effect`], but includes the new messages.
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+        self.effects.0.pop_front()
+    }
+
+    /// Returns the next effect. Call it until it returns `None` after every input and command.
+    pub fn poll_effect(&mut self) -> Option<CacheEffect> {
+        // A driver outside this crate cannot report capabilities, so its node sends no new message.
+        std::iter::from_fn(|| self.poll_output()).find_map(|output| match output {
+            Output::Send { to, lane, message: Message::Base(message) } => {
+                Some(CacheEffect::Send { to, lane, message })
+            }
+            Output::Effect(effect) => Some(effect),
+        })
+    }
+}
