@@ -101,7 +101,7 @@ mod wire;
 pub use builder::MusterBuilder;
 pub use config::{Config, ConfigError};
 pub use driver::ScopeState;
-pub use driver::counting::MemberCount;
+pub use driver::counting::{FloodCause, MemberCount};
 pub use driver::events::{Event, Events};
 pub use driver::mailbox::{ClosedReason, MailboxOptions, Overflow};
 pub use driver::member::Member;
@@ -116,7 +116,7 @@ pub use muster::{
 #[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};
 pub use ring::{Ring, RingConfig, key_hash};
-pub use telemetry::{Check, Dump, Health, Summary};
+pub use telemetry::{Check, Dump, Explanation, Health, Summary};
 pub use types::{
     BroadcastId, Group, Incarnation, MAX_NODE_ID_LEN, MemberId, NameError, NodeId, Peer, Version,
 };

@@ -186,7 +186,6 @@ impl Driver {
                 self.serve_flood_request(from);
                 Ok(Bytes::new())
             }
-            #[allow(unreachable_patterns)]
             Some(service) => {
                 let answer =
                     self.extensions().find_map(|extension| extension.serve(self, from, service, request));

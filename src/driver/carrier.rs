@@ -1,5 +1,7 @@
-//! The user's transport, as the scope calls it: a panic in it is caught here, so that it ends no task of ours and leaves
-//! nothing half done. What it was to carry counts as not accepted, and is sent again.
+//! Calls the transport, and contains its panics.
+//!
+//! A panic must not end one of the scope's tasks or leave the relay half updated. The frame then counts as not
+//! accepted, and is sent again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +12,12 @@ use crate::panics::{catch, catch_future};
 use crate::transport::{Frame, SendError, Transport};
 use crate::types::Peer;
 
-/// How long a `send` that has panicked rests.
-const AGAIN: Duration = Duration::from_millis(10);
+/// The delay before a `send` that panicked is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Only this file calls it.
+/// The transport, which only this module calls.
 pub(crate) struct Carrier {
     transport: Arc<dyn Transport>,
-    /// It never changes.
     max_frame: usize,
 }
 
@@ -31,9 +32,10 @@ impl Carrier {
 }
 
 impl Driver {
-    /// See [`Transport::try_send`]; `None` if it has panicked. For a caller who can make the frame again.
+    /// Calls [`Transport::try_send`], and returns `None` if it panics. For callers that can rebuild the frame.
     pub(super) fn offer(&self, to: &Peer, frame: Frame) -> Option<Result<(), SendError>> {
-        catch(|| self.carrier.transport.try_send(to, frame))
+        let bytes = frame.len() as u64;
+        catch(|| self.carrier.transport.try_send(to, frame).inspect(|()| self.stats.bytes_out.add(bytes)))
             .map_err(|panicked| report_panic(Some(self), "try_send", panicked))
             .ok()
     }
@@ -49,10 +51,10 @@ impl Driver {
         loop {
             let again = frame.clone();
             match catch_future(|| self.carrier.transport.send(to, frame)).await {
-                Ok(sent) => return sent,
+                Ok(sent) => return sent.inspect(|()| self.stats.bytes_out.add(again.len() as u64)),
                 Err(panicked) => report_panic(Some(self), "send", panicked),
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             frame = again;
         }
     }

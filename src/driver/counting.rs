@@ -13,22 +13,22 @@ use tokio::task::JoinSet;
 
 use super::Driver;
 use super::member::Member;
-use crate::node::{Node, Route};
+use crate::node::Node;
 use crate::types::{Group, NodeId, Peer};
 use crate::view::ViewHash;
 use crate::wire::calls::Service;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Request {
-    /// To the router: who holds the group, if you can be sure for a caller of that view?
+    /// Asks the router for the holders, on behalf of a caller with this view hash.
     Holders { group: Group, sender: ViewHash },
-    /// To a holder: how many members have you?
+    /// Asks a holder for its number of members.
     Count { group: Group },
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Reply {
-    /// `None`: cannot be sure.
+    /// `None` if the router would flood.
     Holders(Option<Vec<NodeId>>),
     Count(u64),
 }
@@ -44,7 +44,23 @@ pub struct MemberCount {
     pub missing: Vec<NodeId>,
 }
 
-/// Answers a peer; nothing if its request makes no sense.
+/// The reason why a broadcast would go to every connected node. See [`Muster::explain`](crate::Muster::explain).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum FloodCause {
+    /// This node is starting, or its view is changing or differs from a peer's.
+    #[error("this node's view is not agreed")]
+    NotReady,
+    /// The router is suspect or disconnected, or did not answer.
+    #[error("the router does not respond")]
+    RouterUnreachable,
+    /// The router is not ready, or has another view than this node.
+    #[error("the router is not ready in this node's view")]
+    RouterNotReady,
+}
+
+/// Answers a peer's request, or returns `None` if it is malformed.
 pub(super) fn serve(node: &Node<Member>, request: &[u8]) -> Option<Bytes> {
     let reply = match postcard::from_bytes(request).ok()? {
         Request::Holders { group, sender } => {
@@ -61,10 +77,10 @@ fn encode(message: &impl Serialize) -> Option<Bytes> {
 }
 
 impl Driver {
-    /// Asks all holders at once; takes at most two times `rpc_timeout`.
+    /// Queries all holders in parallel. Takes at most twice `rpc_timeout`.
     pub(crate) async fn member_count(self: &Arc<Self>, group: Group) -> MemberCount {
         let mut count = self.node.local_members(group.as_bytes()).len() as u64;
-        let (asked, mut missing) = self.whom_to_ask(&group).await;
+        let (asked, mut missing) = self.candidates(&group).await;
         let mut answers = JoinSet::new();
         for peer in asked {
             let (driver, group) = (self.clone(), group.clone());
@@ -80,42 +96,43 @@ impl Driver {
             match answer {
                 Ok((_, Some(Reply::Count(more)))) => count = count.saturating_add(more),
                 Ok((peer, _)) => drop(missing.insert(peer.node)),
-                // the runtime ends
+                // The runtime is shutting down.
                 Err(_) => {}
             }
         }
         MemberCount { count, missing: missing.into_iter().collect() }
     }
 
-    /// The other nodes that may hold members, and those of them that are not connected.
-    async fn whom_to_ask(self: &Arc<Self>, group: &Group) -> (Vec<Peer>, BTreeSet<NodeId>) {
-        let holders = self.holders(group).await;
+    /// Returns the connected peers that may hold members, and the holders that are not connected.
+    async fn candidates(self: &Arc<Self>, group: &Group) -> (Vec<Peer>, BTreeSet<NodeId>) {
+        let (_, holders) = self.holders(group).await;
         let connected: Vec<Peer> =
             self.node.with_published(|p| p.connected.iter().map(|c| c.peer.clone()).collect());
-        let Some(holders) = holders else { return (connected, BTreeSet::new()) };
+        let Ok(holders) = holders else { return (connected, BTreeSet::new()) };
         let mut missing: BTreeSet<NodeId> = holders.into_iter().collect();
         missing.remove(&self.node.me().node);
         let asked: Vec<Peer> = connected.into_iter().filter(|peer| missing.remove(&peer.node)).collect();
         (asked, missing)
     }
 
-    /// Who holds the group, if somebody can be sure.
-    async fn holders(self: &Arc<Self>, group: &Group) -> Option<Vec<NodeId>> {
-        let sender = self.node.with_published(crate::node::Published::sender_hash);
-        if sender == ViewHash::UNSETTLED {
-            return None;
-        }
-        let Route::Router(router) = self.node.router(group.as_bytes()) else { return None };
-        if router == self.node.me().node {
-            return self.node.targets(group.as_bytes(), sender).ok().map(|nodes| nodes.as_slice().to_vec());
-        }
-        let router = self.node.with_published(|p| {
-            p.connected.iter().find(|c| c.peer.node == router && !c.suspect).map(|c| c.peer.clone())
-        })?;
-        match self.ask(&router, &Request::Holders { group: group.clone(), sender }).await {
-            Some(Reply::Holders(nodes)) => nodes,
-            Some(Reply::Count(_)) | None => None,
-        }
+    /// Returns the group's router, and the holders in its table if it can vouch for them.
+    pub(crate) async fn holders(&self, group: &Group) -> (NodeId, Result<Vec<NodeId>, FloodCause>) {
+        let published = self.node.published();
+        let (router, sender) = (published.router(group.as_bytes()), published.sender_hash());
+        let holders = if sender == ViewHash::UNSETTLED {
+            Err(FloodCause::NotReady)
+        } else if router == self.node.me() {
+            let targets = self.node.targets(group.as_bytes(), sender);
+            targets.map(|nodes| nodes.as_slice().to_vec()).map_err(|_| FloodCause::NotReady)
+        } else if published.connection(router).is_none_or(|connection| connection.suspect) {
+            Err(FloodCause::RouterUnreachable)
+        } else {
+            match self.ask(router, &Request::Holders { group: group.clone(), sender }).await {
+                Some(Reply::Holders(nodes)) => nodes.ok_or(FloodCause::RouterNotReady),
+                Some(Reply::Count(_)) | None => Err(FloodCause::RouterUnreachable),
+            }
+        };
+        (router.node.clone(), holders)
     }
 
     async fn ask(&self, peer: &Peer, request: &Request) -> Option<Reply> {
@@ -137,7 +154,7 @@ mod tests {
     use crate::types::Incarnation;
 
     #[test]
-    fn a_request_that_makes_no_sense_has_no_answer() {
+    fn a_malformed_request_has_no_answer() {
         let me = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
         let node = Node::new(me, Settings::from(&crate::Config::default()), std::time::Duration::ZERO);
         for hostile in [&[][..], &[2], &[9, 9, 9], &[1, 0xff, 0xff, 0xff, 0xff, 0x0f, 1]] {

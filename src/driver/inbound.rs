@@ -63,6 +63,7 @@ impl Driver {
 
     pub(super) fn frame(self: &Arc<Self>, peer: &Peer, frame: Frame) {
         self.stats.frames_in.add(1);
+        self.stats.bytes_in.add(frame.len() as u64);
         let mut cache_frames = Vec::new();
         if let Some(hop) = self.input(peer, frame, self.now(), &mut cache_frames) {
             self.node.delivered(peer, hop);
@@ -75,6 +76,7 @@ impl Driver {
     /// What follows from all of them is carried out once: that is what makes a burst cheap.
     pub(super) fn frames(self: &Arc<Self>, peer: &Peer, frames: Vec<Frame>) {
         self.stats.frames_in.add(frames.len() as u64);
+        self.stats.bytes_in.add(frames.iter().map(|frame| frame.len() as u64).sum());
         let (now, mut cache_frames, mut delivered) = (self.now(), Vec::new(), None);
         for frame in frames {
             delivered = self.input(peer, frame, now, &mut cache_frames).or(delivered);

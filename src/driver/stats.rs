@@ -1,4 +1,4 @@
-//! What a scope has done, in numbers.
+//! A scope's counters.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,13 +6,13 @@ use serde::Serialize;
 
 use super::message::Delivered;
 
-/// A number that only rises.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub(crate) struct Count(AtomicU64);
 
 impl Count {
     pub(crate) fn add(&self, by: u64) {
-        // most deliveries drop nothing
+        // Callers often add zero, which needs no atomic write.
         if by != 0 {
             self.0.fetch_add(by, Ordering::Relaxed);
         }
@@ -71,6 +71,12 @@ counters! {
     slow_deliveries,
     /// Frames received from peers.
     frames_in,
+    /// Bytes in the frames received from peers, without the transport's own overhead.
+    bytes_in,
+    /// Bytes in the frames that the transport accepted.
+    bytes_out,
+    /// Handshakes that this node or its peer refused.
+    links_refused,
     /// Frames dropped because they had a newer version or an unknown kind, or were malformed.
     frames_ignored,
     /// Outgoing frames that the transport rejected as too large.

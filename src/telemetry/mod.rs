@@ -1,7 +1,9 @@
 //! Read-only views of a scope and its extensions.
 
+pub(crate) mod explain;
 mod health;
 mod summary;
 
+pub use explain::Explanation;
 pub use health::{Check, Health};
 pub use summary::{Dump, Summary};

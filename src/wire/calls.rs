@@ -31,6 +31,8 @@ pub(crate) enum Service {
     Capabilities,
     /// Floods the broadcasts that wait for the caller as their router. Needs the capability `FloodsOnRequest`.
     Flood,
+    /// The peer's health and counters, for the status page. Release 0.1.0 declines it as unknown.
+    Status,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -70,6 +72,7 @@ impl Service {
             Service::Members => 0,
             Service::Capabilities => 1,
             Service::Flood => 2,
+            Service::Status => 7,
         }
     }
 
@@ -79,6 +82,7 @@ impl Service {
             0 => Some(Service::Members),
             1 => Some(Service::Capabilities),
             2 => Some(Service::Flood),
+            7 => Some(Service::Status),
             _ => None,
         }
     }
