@@ -37,7 +37,7 @@ fn a_write_plans_one_entry_per_record_and_one_for_a_no_op() {
     assert_eq!(plan(WriteOp::DeleteMatch(none)), [Write::Nothing]);
     assert_eq!(plan(WriteOp::Put(vec![])), [Write::Nothing]);
     let long = RecordPattern::new(pattern![_, _, _]).unwrap();
-    assert!(matches!(WriteOp::DeleteMatch(long).plan(&store), Err(CacheError::Pattern(_))));
+    assert_eq!(plan(WriteOp::DeleteMatch(long)), [Write::Nothing]);
 }
 
 // Catches: a single log entry of unbounded size, which no frame could carry.

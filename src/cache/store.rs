@@ -36,8 +36,12 @@
 //! * `DuplicateBag` holds one instance per put, identified by its version.
 //!
 //! Iteration is in key order. The records of one key in a bag are in value order (the order of [`Record`]).
+//!
+//! # Memory
+//! A record is stored as its encoding, in the allocation that the log and outgoing messages share. Reads return
+//! undecoded copies. Only [`Store::get`] and [`Store::records`], which lend records, keep unpacked ones.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -45,19 +49,29 @@ use serde::{Deserialize, Serialize};
 use super::config::{CacheConfig, Table};
 use super::error::CacheError;
 use super::pattern::{PatternError, RecordPattern};
-use super::term::{Record, Term};
+use super::term::{Record, ScratchBuffer, Term, encoded_field};
 use super::version::{Epoch, Lineage, Version};
 
+mod absorb;
+mod bag;
 mod exchange;
+mod expiry;
+mod index;
 mod ledger;
+mod purge;
 mod slot;
+mod stamp;
 #[cfg(test)]
 mod tests;
 
 pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
+use expiry::Deadlines;
+use index::Slots;
 pub use ledger::Digest;
 use ledger::{Ledger, OVERHEAD};
-use slot::{Change, Slot};
+use purge::PurgeQueue;
+use slot::Slot;
+use stamp::Epochs;
 
 /// A versioned fact about a partition. A store's contents depend only on the set of entries that it has
 /// absorbed, not on their order.
@@ -101,6 +115,13 @@ impl Entry {
             | Entry::DeletedAll { version } => version,
         }
     }
+
+    pub(crate) fn record_mut(&mut self) -> Option<&mut Record> {
+        match self {
+            Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => Some(record),
+            Entry::DeletedKey { .. } | Entry::DeletedAll { .. } => None,
+        }
+    }
 }
 
 /// An entry of a partition's replication log. It describes an effect, never a condition or a pattern, so
@@ -119,6 +140,18 @@ pub enum Write {
     Merge(Vec<Entry>),
     /// A no-op. It still takes a version, so its confirmation proves that the epoch can commit writes.
     Nothing,
+}
+
+impl Write {
+    /// Calls `visit` for each record that the write stores or deletes.
+    pub(crate) fn for_each_record(&mut self, visit: &mut impl FnMut(&mut Record)) {
+        match self {
+            Write::Put(record) => visit(record),
+            Write::DeleteRecords(records) => records.iter_mut().for_each(visit),
+            Write::Merge(entries) => entries.iter_mut().filter_map(Entry::record_mut).for_each(visit),
+            Write::DeleteKeys(_) | Write::DeleteAll | Write::Nothing => {}
+        }
+    }
 }
 
 /// The result of a successful [`Store::apply`].
@@ -158,7 +191,7 @@ pub enum ApplyError {
         /// The epoch of the write.
         given: Epoch,
     },
-    /// A record in the write has no key field.
+    /// The write contains an invalid term, or a record without a key field.
     #[error(transparent)]
     Malformed(#[from] CacheError),
 }
@@ -205,21 +238,6 @@ pub struct Removal {
     pub removed: Vec<(Term, Version)>,
 }
 
-/// An entry of the purge queue. It becomes stale if its tombstone is overwritten.
-#[derive(Clone, Debug)]
-struct QueuedTombstone {
-    /// The time at which this store received the tombstone.
-    since: Duration,
-    /// The log position at which the tombstone arrived. Every owner that has applied it has the tombstone. It
-    /// differs from `version` for tombstones from a merge or a snapshot.
-    arrived: Version,
-    /// The version of the delete.
-    version: Version,
-    key: Term,
-    /// The deleted record of a bag, or `None` if the whole key was deleted.
-    record: Option<Record>,
-}
-
 /// The records and tombstones of one partition. See the [module documentation](self).
 ///
 /// The methods are grouped into reads, writes, and the exchange with other replicas (snapshots, merges and
@@ -228,15 +246,16 @@ struct QueuedTombstone {
 pub struct Store {
     table: Table,
     key_field: usize,
-    slots: BTreeMap<Term, Slot>,
+    slots: Slots,
+    epochs: Epochs,
     ledger: Ledger,
     lineage: Lineage,
     applied: Option<Version>,
     /// The version of the latest delete of everything. No slot holds a version at or below it.
     floor: Option<Version>,
     purged_through: Option<Version>,
-    /// The tombstones in arrival order, for purging.
-    purge_queue: VecDeque<QueuedTombstone>,
+    purge_queue: PurgeQueue,
+    deadlines: Deadlines,
 }
 
 impl Store {
@@ -245,13 +264,15 @@ impl Store {
         Self {
             table: config.table,
             key_field: config.key_field,
-            slots: BTreeMap::new(),
+            slots: Slots::new(config.key_field),
+            epochs: Epochs::default(),
             ledger: Ledger::default(),
             lineage: Lineage::default(),
             applied: None,
             floor: None,
             purged_through: None,
-            purge_queue: VecDeque::new(),
+            purge_queue: PurgeQueue::default(),
+            deadlines: Deadlines::default(),
         }
     }
 
@@ -311,7 +332,7 @@ impl Store {
         let mut freed = 0;
         for record in records {
             let Some(key) = record.get(self.key_field).filter(|key| keys.insert(*key)) else { continue };
-            freed += self.slots.get(key).map_or(0, |slot| slot.freed_by(key, record, self.table));
+            freed += self.slots.get(key).map_or(0, |slot| slot.freed_by(record, self.table));
         }
         all.saturating_sub(freed)
     }
@@ -320,7 +341,7 @@ impl Store {
     /// record or a tombstone.
     pub(crate) fn bytes_after_deletes(&self, keys: &[Term]) -> Option<u64> {
         let each = |key: &Term| key.encoded_len() as u64 + OVERHEAD;
-        let absent = |key: &Term| self.slots.get(key).is_none_or(Slot::is_empty);
+        let absent = |key: &Term| self.slots.get(key).is_none();
         let all = self.bytes() + keys.iter().map(each).sum::<u64>();
         keys.iter().all(absent).then_some(all)
     }
@@ -334,51 +355,54 @@ impl Store {
     /// or on the order in which entries arrived.
     pub fn digest(&self) -> Digest {
         let mut digest = Digest::default();
-        self.records().for_each(|(record, version)| digest.add(record, version));
+        self.slots.values().flat_map(Slot::live).for_each(|(record, version)| digest.add(&record, &version));
         digest
     }
 
-    /// Returns the records of a key with their versions, in value order.
+    /// Returns the records of a key with their versions, in value order. They stay unpacked in the store until
+    /// the key changes; [`Store::read`] has no such cost.
     pub fn get(&self, key: &Term) -> impl Iterator<Item = (&Record, &Version)> {
-        self.slots.get(key).into_iter().flat_map(Slot::live)
+        self.slots.find_term(key).into_iter().flat_map(|id| self.slots.lend(id))
     }
 
-    /// Returns clones of the records of a key, in value order.
+    /// Returns copies of the records of a key, in value order.
     pub(crate) fn records_of(&self, key: &Term) -> Vec<Record> {
-        self.slots.get(key).map(Slot::records).unwrap_or_default()
+        match self.slots.get(key) {
+            Some(Slot::Bag(bag)) => bag.live().map(|(record, _)| record).collect(),
+            slot => slot.and_then(Slot::record).into_iter().collect(),
+        }
     }
 
     /// Returns the records of a key, with a version by which the results of two replicas can be compared.
     pub fn read(&self, key: &Term) -> Read {
-        let slot = self.slots.get(key);
-        let records = slot.map(Slot::records).unwrap_or_default();
-        let decided = slot.and_then(Slot::version);
         // A key without a slot either never existed, or was deleted at or before one of the two watermarks.
-        let version = decided.max(self.floor.as_ref()).max(match decided {
-            Some(_) => None,
-            None => self.purged_through.as_ref(),
-        });
-        Read { records, version: version.cloned() }
+        let decided = self.slots.get(key).and_then(Slot::version).or_else(|| self.purged_through.clone());
+        Read { records: self.records_of(key), version: decided.max(self.floor.clone()) }
     }
 
-    /// Returns all records with their versions, in key order and then in value order.
+    /// Returns all records with their versions, in key order and then in value order. They stay unpacked in
+    /// the store until their keys change; [`Store::fold`] has no such cost.
     pub fn records(&self) -> impl Iterator<Item = (&Record, &Version)> {
-        self.slots.values().flat_map(Slot::live)
+        self.slots.iter_from(None).flat_map(|(id, _)| self.slots.lend(id))
+    }
+
+    /// Returns copies of the records in the order of [`Store::records`], starting at the key `from`.
+    pub(crate) fn records_from<'a>(&'a self, from: Option<&Term>) -> impl Iterator<Item = Record> + use<'a> {
+        self.slots.iter_from(from).flat_map(|(_, slot)| slot.records())
     }
 
     /// Folds over all records, in the order of [`Store::records`].
     pub fn fold<A>(&self, start: A, mut f: impl FnMut(A, &Record) -> A) -> A {
-        self.records().fold(start, |folded, (record, _)| f(folded, record))
+        self.records_from(None).fold(start, |folded, record| f(folded, &record))
     }
 
     /// Returns the values of the pattern's variables for each matching record, in the order of
     /// [`Store::records`].
     ///
     /// # Errors
-    /// * [`PatternError::TooShort`] if the pattern lacks the key field.
-    /// * [`PatternError::Arity`] if the store has records, but none with the pattern's number of fields.
+    /// Returns [`PatternError::TooShort`] if the pattern lacks the key field.
     pub fn get_by_match(&self, pattern: &RecordPattern) -> Result<Vec<Vec<Term>>, PatternError> {
-        Ok(self.candidates(pattern)?.filter_map(|(record, _)| pattern.bindings(record)).collect())
+        Ok(self.candidates(pattern)?.filter_map(|(record, _)| pattern.bindings(&record)).collect())
     }
 
     /// Returns the matching records, in the order of [`Store::records`].
@@ -386,23 +410,32 @@ impl Store {
     /// # Errors
     /// The same as for [`Store::get_by_match`].
     pub fn match_object(&self, pattern: &RecordPattern) -> Result<Vec<Record>, PatternError> {
-        let fitting = self.candidates(pattern)?.filter(|(record, _)| pattern.fits(record));
-        Ok(fitting.map(|(record, _)| record.clone()).collect())
+        Ok(self
+            .candidates(pattern)?
+            .map(|(record, _)| record)
+            .filter(|record| pattern.fits(record))
+            .collect())
     }
 
-    /// Returns the records that could match: those of one key if the pattern fixes the key, otherwise all.
+    /// Returns the records that have the pattern's arity and its exact fields, without decoding any. A pattern
+    /// that fixes the key visits only that key.
     fn candidates<'a>(
         &'a self,
         pattern: &RecordPattern,
-    ) -> Result<impl Iterator<Item = (&'a Record, &'a Version)> + use<'a>, PatternError> {
+    ) -> Result<impl Iterator<Item = (Record, Version)> + use<'a>, PatternError> {
         pattern.reaches(self.key_field, "key_field")?;
-        self.ledger.check_arity(pattern.arity())?;
-        let key = pattern.exact(self.key_field);
-        let (one, all) = match &key {
-            Some(key) => (self.slots.get(key), None),
-            None => (None, Some(&self.slots)),
+        let (one, all) = match pattern.exact(self.key_field) {
+            Some(key) => (self.slots.get(&key), None),
+            None => (None, Some(self.slots.values())),
         };
-        Ok(one.into_iter().chain(all.into_iter().flat_map(BTreeMap::values)).flat_map(Slot::live))
+        let arity = pattern.arity();
+        let exact = |field| Some((field, ScratchBuffer::of(&pattern.exact(field)?)));
+        let exact: Vec<_> = (0..arity).filter_map(exact).collect();
+        let records = one.into_iter().chain(all.into_iter().flatten()).flat_map(Slot::live);
+        Ok(records.filter(move |(record, _)| {
+            record.len() == arity
+                && exact.iter().all(|(at, term)| encoded_field(record.encoded(), *at) == Some(term.bytes()))
+        }))
     }
 
     /// Plans a delete by pattern without changing the store. The primary applies and replicates the resulting
@@ -415,9 +448,9 @@ impl Store {
         let mut records = Vec::new();
         for (record, version) in self.candidates(pattern)?.filter(|(record, _)| pattern.fits(record)) {
             let Some(key) = record.get(self.key_field) else { continue };
-            removed.push((key.clone(), version.clone()));
-            if records.last() != Some(record) {
-                records.push(record.clone());
+            removed.push((key.clone(), version));
+            if !self.table.is_set() && records.last() != Some(&record) {
+                records.push(record.with_deadline(None));
             }
         }
         let write = if self.table.is_set() {
@@ -472,7 +505,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns an [`ApplyError`], and leaves the store unchanged, if the write belongs to another epoch,
-    /// follows a gap, or contains a record without a key.
+    /// follows a gap, or contains an invalid term or a record without a key.
     pub fn apply(&mut self, write: &Write, version: &Version, now: Duration) -> Result<Step, ApplyError> {
         match self.epoch() {
             Some(current) if version.epoch < *current => {
@@ -492,160 +525,23 @@ impl Store {
         self.check(write)?;
         self.applied = Some(version.clone());
         let removed = self.execute(write, version, now);
+        self.expire(now);
         Ok(Step::Applied { removed })
     }
 
-    /// Rejects a write that contains a record without a key, so that no write is applied partially.
-    fn check(&self, write: &Write) -> Result<(), CacheError> {
-        match write {
-            Write::Put(record) => self.key_of(record).map(drop),
-            Write::DeleteRecords(records) => records.iter().try_for_each(|r| self.key_of(r).map(drop)),
-            Write::Merge(entries) => self.check_entries(entries),
-            Write::DeleteKeys(_) | Write::DeleteAll | Write::Nothing => Ok(()),
-        }
-    }
-
-    fn check_entries(&self, entries: &[Entry]) -> Result<(), CacheError> {
-        entries.iter().try_for_each(|entry| match entry {
-            Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => self.key_of(record).map(drop),
-            Entry::DeletedKey { .. } | Entry::DeletedAll { .. } => Ok(()),
-        })
-    }
-
-    fn key_of<'a>(&self, record: &'a Record) -> Result<&'a Term, CacheError> {
-        let (given, field) = (record.len(), self.key_field);
-        let short = || CacheError::RecordTooShort { given, field, option: "key_field".into() };
-        record.get(field).ok_or_else(short)
-    }
-
-    /// Executes a validated write and returns the number of records removed.
-    fn execute(&mut self, write: &Write, version: &Version, now: Duration) -> u64 {
-        match write {
-            Write::Put(record) => self.put(record, version).removed,
-            Write::DeleteKeys(keys) => {
-                keys.iter().map(|key| self.delete_key(key, version, version, now).removed).sum()
-            }
-            Write::DeleteRecords(records) => {
-                records.iter().map(|record| self.delete_record(record, version, version, now).removed).sum()
-            }
-            Write::DeleteAll => self.delete_all(version).removed,
-            Write::Merge(entries) => {
-                entries.iter().map(|entry| self.absorb(entry, version, now).removed).sum()
-            }
-            Write::Nothing => 0,
-        }
-    }
-
-    /// Absorbs one entry, unless a higher version overrides it. `arrived` is the log position that delivered
-    /// it.
-    fn absorb(&mut self, entry: &Entry, arrived: &Version, now: Duration) -> Change {
-        match entry {
-            Entry::Put { record, version } => self.put(record, version),
-            Entry::DeletedKey { key, version } => self.delete_key(key, version, arrived, now),
-            Entry::DeletedRecord { record, version } => self.delete_record(record, version, arrived, now),
-            Entry::DeletedAll { version } => self.delete_all(version),
-        }
-    }
-
-    fn is_below_floor(&self, version: &Version) -> bool {
-        self.floor.as_ref() >= Some(version)
-    }
-
-    fn put(&mut self, record: &Record, version: &Version) -> Change {
-        let Some(key) = record.get(self.key_field) else { return Change::NONE };
-        if self.is_below_floor(version) {
-            return Change::NONE;
-        }
-        if let Some(slot) = self.slots.get_mut(key) {
-            return slot.put(key, record, version, self.table, &mut self.ledger);
-        }
-        let mut slot = Slot::empty(self.table);
-        let change = slot.put(key, record, version, self.table, &mut self.ledger);
-        self.slots.insert(key.clone(), slot);
-        change
-    }
-
-    fn delete_key(&mut self, key: &Term, version: &Version, arrived: &Version, now: Duration) -> Change {
-        if self.is_below_floor(version) {
-            return Change::NONE;
-        }
-        let slot = self.slots.entry(key.clone()).or_insert_with(|| Slot::empty(self.table));
-        let change = slot.delete_key(key, version, &mut self.ledger);
-        if change.changed {
-            self.queue_tombstone(key.clone(), None, version, arrived, now);
-        }
-        change
-    }
-
-    fn delete_record(
-        &mut self,
-        record: &Record,
-        version: &Version,
-        arrived: &Version,
-        now: Duration,
-    ) -> Change {
-        let Some(key) = record.get(self.key_field) else { return Change::NONE };
-        if self.table.is_set() {
-            return self.delete_key(key, version, arrived, now);
-        }
-        if self.is_below_floor(version) {
-            return Change::NONE;
-        }
-        let slot = self.slots.entry(key.clone()).or_insert_with(|| Slot::empty(self.table));
-        let change = slot.delete_record(record, version, self.table, &mut self.ledger);
-        if change.changed {
-            self.queue_tombstone(key.clone(), Some(record.clone()), version, arrived, now);
-        }
-        change
-    }
-
-    fn delete_all(&mut self, version: &Version) -> Change {
-        if self.is_below_floor(version) {
-            return Change::NONE;
-        }
-        self.floor = Some(version.clone());
-        let mut removed = 0;
-        let ledger = &mut self.ledger;
-        self.slots.retain(|key, slot| {
-            removed += slot.remove_through(key, version, ledger);
-            !slot.is_empty()
-        });
-        Change { changed: true, removed }
-    }
-
-    /// Adds a new tombstone to the purge queue.
-    fn queue_tombstone(
-        &mut self,
-        key: Term,
-        record: Option<Record>,
-        version: &Version,
-        arrived: &Version,
-        now: Duration,
-    ) {
-        let (version, arrived) = (version.clone(), arrived.clone());
-        self.purge_queue.push_back(QueuedTombstone { since: now, arrived, version, key, record });
-        // A key that is repeatedly put and deleted leaves stale queue entries. Compacting at twice the number
-        // of tombstones bounds the queue at constant amortized cost.
-        if self.purge_queue.len() as u64 > 2 * self.ledger.tombstones + 1024 {
-            let slots = &self.slots;
-            self.purge_queue.retain(|queued| slots.get(&queued.key).is_some_and(|slot| slot.holds(queued)));
-        }
-    }
-
-    /// Checks that the counters match the contents, that every record is stored under its key, that no slot
-    /// is empty or holds a version at or below the low watermark, and that the lineage is well-formed.
+    /// Checks that the counters and the indexes match the contents, that no slot is empty or holds a version at
+    /// or below the low watermark, and that the lineage is well-formed.
     ///
     /// # Errors
     /// Returns a description of the first violated invariant.
     pub fn check_invariants(&self) -> Result<(), String> {
         let mut ledger = Ledger::default();
-        for (key, slot) in &self.slots {
-            slot.count(key, &mut ledger);
-            slot.check(key, self.key_field, self.table)?;
-            if slot.is_empty() {
-                return Err(format!("key {key} has an empty slot"));
-            }
-            if self.floor.is_some() && slot.lowest() <= self.floor.as_ref() {
+        self.slots.check()?;
+        for slot in self.slots.values() {
+            slot.count(&mut ledger);
+            slot.bag().map_or(Ok(()), |bag| bag.check(self.key_field, self.table))?;
+            if self.floor.as_ref().is_some_and(|floor| slot.reaches_down_to(floor)) {
+                let key = slot.decode_key(self.key_field);
                 return Err(format!("key {key} has a version at or below the low watermark"));
             }
         }

@@ -60,19 +60,24 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 mod codec;
-mod de;
+pub(in crate::cache) mod de;
+mod encoded;
 mod iterative_drop;
+mod record;
 mod ser;
 #[cfg(test)]
 pub(in crate::cache) mod tests;
 
 pub use de::from_term;
+pub use record::Record;
 pub use ser::to_term;
 
 pub(in crate::cache) use codec::{
-    Reader, ScratchBuffer, Sink, deeper, deserialize, serialize, write_term, write_tuple, write_varint,
+    Reader, ScratchBuffer, Sink, deeper, deserialize, serialize, write_term, write_varint,
 };
+pub(in crate::cache) use encoded::{compare_encoded, encoded_field};
 pub(in crate::cache) use iterative_drop::{Nested, drop_iteratively};
+pub(in crate::cache) use record::Deadline;
 
 /// The maximum nesting depth of lists, tuples and maps. A scalar has depth 0, and a [`Record`] counts as one
 /// level.
@@ -380,141 +385,6 @@ impl fmt::Display for Term {
     }
 }
 
-/// A tuple of [`Term`]s, the unit of storage in a cache.
-///
-/// Records are immutable and reference-counted, so cloning one is cheap. They are ordered lexicographically
-/// by their fields.
-///
-/// # Examples
-/// ```
-/// use muster_router::{cache::{Record, Term}, record};
-/// let user: Record = record!["user", 7, ("Ada", true)];
-/// assert_eq!(user.get(1), Some(&Term::Int(7)));
-/// assert_eq!(user.len(), 3);
-/// ```
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Record {
-    fields: Arc<[Term]>,
-    /// Cached because every stage of a write needs it, also for the replaced record, whose fields are
-    /// unlikely to be in the CPU cache.
-    encoded_len: usize,
-}
-
-impl Record {
-    /// Creates a record from its fields. See also [`record!`](crate::record).
-    pub fn new(fields: impl IntoIterator<Item = Term>) -> Self {
-        Self::of(fields.into_iter().collect())
-    }
-
-    fn of(fields: Arc<[Term]>) -> Self {
-        let mut count = codec::ByteCounter(0);
-        write_tuple(&fields, &mut count);
-        Self { fields, encoded_len: count.0 }
-    }
-
-    /// Returns the field at a zero-based index, or `None` if the index is out of range.
-    pub fn get(&self, field: usize) -> Option<&Term> {
-        self.fields.get(field)
-    }
-
-    /// Returns all fields in order.
-    pub fn fields(&self) -> &[Term] {
-        &self.fields
-    }
-
-    /// Returns the number of fields (the arity).
-    pub fn len(&self) -> usize {
-        self.fields.len()
-    }
-
-    /// Returns `true` if the record has no fields.
-    pub fn is_empty(&self) -> bool {
-        self.fields.is_empty()
-    }
-
-    /// Clones the fields into a [`Term::Tuple`].
-    pub fn to_term(&self) -> Term {
-        Term::Tuple(self.fields.to_vec())
-    }
-
-    /// Checks that the record can be encoded, as [`Term::check`] does for the equivalent tuple.
-    ///
-    /// # Errors
-    /// * [`TermError::NotANumber`] if a field contains NaN.
-    /// * [`TermError::TooDeep`] if the record, which counts as one level, is nested more than
-    ///   [`MAX_TERM_DEPTH`] levels deep.
-    pub fn check(&self) -> Result<(), TermError> {
-        self.fields.iter().try_for_each(|field| field.check_within(MAX_TERM_DEPTH - 1))
-    }
-
-    /// Returns the canonical encoding, which is that of the equivalent tuple.
-    ///
-    /// # Errors
-    /// Fails if [`Record::check`] fails.
-    pub fn encode(&self) -> Result<Vec<u8>, TermError> {
-        self.check()?;
-        let mut out = Vec::with_capacity(self.encoded_len());
-        write_tuple(&self.fields, &mut out);
-        Ok(out)
-    }
-
-    /// Decodes a record that occupies all of `bytes`.
-    ///
-    /// # Errors
-    /// Returns [`TermError::NotARecord`] if the encoded term is not a tuple, and otherwise the errors of
-    /// [`Term::decode`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, TermError> {
-        let mut reader = Reader::new(bytes);
-        let record = reader.record()?;
-        reader.end()?;
-        Ok(record)
-    }
-
-    /// Returns the length of the encoding in bytes, in constant time.
-    pub fn encoded_len(&self) -> usize {
-        self.encoded_len
-    }
-
-    /// Returns the [stable hash](Term::stable_hash) of the equivalent tuple.
-    pub fn stable_hash(&self) -> u64 {
-        codec::hash(|sink| write_tuple(&self.fields, sink))
-    }
-}
-
-impl Hash for Record {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(self.stable_hash());
-    }
-}
-
-impl fmt::Debug for Record {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        tuple(&self.fields, f)
-    }
-}
-
-impl fmt::Display for Record {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        tuple(&self.fields, f)
-    }
-}
-
-impl TryFrom<Term> for Record {
-    type Error = TermError;
-    fn try_from(mut term: Term) -> Result<Self, TermError> {
-        match &mut term {
-            Term::Tuple(fields) => Ok(Self::of(std::mem::take(fields).into())),
-            other => Err(TermError::NotARecord { given: other.kind().into() }),
-        }
-    }
-}
-
-impl From<Record> for Term {
-    fn from(record: Record) -> Self {
-        record.to_term()
-    }
-}
-
 /// Builds a [`Record`](crate::cache::Record) from values that convert into [`Term`](crate::cache::Term)s.
 ///
 /// Numbers, strings, bytes, options, vectors (as lists), tuples and `BTreeMap`s all convert. A `u64` does
@@ -562,6 +432,7 @@ from! {
     char => |char| Term::Str(SmolStr::new(char.encode_utf8(&mut [0; 4])));
     &str => |text| Term::Str(text.into());
     String => |text| Term::Str(text.into());
+    &String => |text| Term::Str(text.as_str().into());
     Arc<str> => |text| Term::Str(text.into());
     Bytes => |bytes| Term::Bytes(bytes);
     &[u8] => |bytes| Term::Bytes(Bytes::copy_from_slice(bytes));

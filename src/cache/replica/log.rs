@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use super::stream::SMALL_PARTITION_BYTES;
 use crate::cache::store::{Entry, Write};
+use crate::cache::term::Record;
 use crate::cache::version::{Epoch, Version};
 
 /// The estimated bytes per write, in memory and on the wire, in addition to its records.
@@ -70,7 +71,8 @@ impl Log {
     }
 
     /// Appends a write, and evicts the oldest entries while the log exceeds `max_bytes`.
-    pub(super) fn push(&mut self, version: Version, write: Write, max_bytes: usize) {
+    pub(super) fn push(&mut self, version: Version, mut write: Write, max_bytes: usize) {
+        write.for_each_record(&mut Record::pack);
         let bytes = write_len(&write);
         self.bytes += bytes;
         self.entries.push_back(LogEntry { version, write, bytes });

@@ -1,4 +1,4 @@
-//! State transfer between replicas: chunked snapshots, merges after a network split, and tombstone purging.
+//! State transfer between replicas: chunked snapshots, and merges after a network split.
 //!
 //! * A snapshot is fuzzy: its chunks are read while writes continue. The receiver also applies the log from
 //!   the header's position onwards, and converges because entries commute.
@@ -133,27 +133,29 @@ impl Store {
     pub fn chunk(&self, after: Option<&Cursor>, max_bytes: usize) -> Chunk {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let mut last: Option<Cursor> = None;
+        let mut last: Option<(&Slot, Option<&Record>, Option<&Version>)> = None;
         if let (None, Some(version)) = (after, &self.floor) {
             entries.push(Entry::DeletedAll { version: version.clone() });
             bytes += ENTRY_OVERHEAD;
         }
-        let start = after.map_or(std::ops::Bound::Unbounded, |cursor| std::ops::Bound::Included(&cursor.key));
-        for (key, slot) in self.slots.range::<Term, _>((start, std::ops::Bound::Unbounded)) {
-            let resumed = after.filter(|cursor| cursor.key == *key);
+        let resumed_slot = after.and_then(|cursor| self.slots.find_term(&cursor.key));
+        for (id, slot) in self.slots.iter_from(after.map(|cursor| &cursor.key)) {
+            let resumed = after.filter(|_| resumed_slot == Some(id));
             let given = resumed.map(|cursor| (cursor.record.as_ref(), cursor.version.as_ref()));
             let from = resumed.and_then(|cursor| cursor.record.as_ref());
-            for (record, version, entry) in slot.entries(key, from) {
+            for (record, version, entry) in slot.entries(self.key_field, from) {
                 if given.is_some_and(|given| (record, version) <= given) {
                     continue;
                 }
                 let length = entry_len(&entry);
-                if bytes + length > max_bytes && last.is_some() {
-                    return Chunk { entries, next: last };
+                if let Some((slot, record, version)) = last.filter(|_| bytes + length > max_bytes) {
+                    let (record, version) = (record.cloned(), version.cloned());
+                    let next = Some(Cursor { key: slot.decode_key(self.key_field), record, version });
+                    return Chunk { entries, next };
                 }
                 bytes += length;
                 entries.push(entry);
-                last = Some(Cursor { key: key.clone(), record: record.cloned(), version: version.cloned() });
+                last = Some((slot, record, version));
             }
         }
         Chunk { entries, next: None }
@@ -188,9 +190,9 @@ impl Store {
     pub fn install(&mut self, entries: &[Entry], now: Duration) -> Result<(), CacheError> {
         self.check_entries(entries)?;
         for entry in entries {
-            let arrived = self.applied.clone().unwrap_or_else(|| entry.version().clone());
-            self.absorb(entry, &arrived, now);
+            self.absorb(entry, now);
         }
+        self.expire(now);
         Ok(())
     }
 
@@ -289,13 +291,14 @@ impl Store {
             }
             Entry::DeletedAll { .. } => self.slots.values().filter_map(|slot| latest(slot, None)).max(),
         };
-        let theirs = by.filter(|by| *by > version).map(|by| self.loser(entry, by.clone()));
+        let theirs = by.filter(|by| by > version).map(|by| self.loser(entry, by));
         let put = match entry {
             Entry::Put { record, .. } => record.get(self.key_field).map(|key| (key, record)),
             _ => None,
         };
         let ours = put.into_iter().flat_map(move |(key, record)| {
-            let slot = self.slots.get(key).into_iter().flat_map(move |slot| slot.tombstones_covering(record));
+            let bag = self.slots.get(key).and_then(Slot::bag).into_iter();
+            let slot = bag.flat_map(move |bag| [bag.tombstone(None), bag.tombstone(Some(record))]).flatten();
             let here = slot.map(move |gone| (Some(key), gone));
             let all = self.floor.iter().map(|gone| (None, gone)).chain(here);
             let before = all.filter(move |(_, gone)| *gone < version);
@@ -320,12 +323,12 @@ impl Store {
         }
         match entry {
             Entry::DeletedAll { .. } => MergeEffect::Wins(
-                self.slots.iter().flat_map(|(k, s)| records_through(k, s, version)).collect(),
+                self.slots.values().flat_map(|slot| self.records_through(slot, version)).collect(),
             ),
             Entry::DeletedRecord { record, .. } if !self.table.is_set() => {
-                let slot = record.get(self.key_field).and_then(|key| self.slots.get_key_value(key));
+                let slot = record.get(self.key_field).and_then(|key| self.slots.get(key));
                 let probe = self.probe(entry);
-                let instances = slot.into_iter().flat_map(|(key, slot)| records_through(key, slot, version));
+                let instances = slot.into_iter().flat_map(|slot| self.records_through(slot, version));
                 probe.unwrap_or_else(|| {
                     MergeEffect::Wins(instances.filter(|(_, r, _)| r.as_ref() == Some(record)).collect())
                 })
@@ -337,15 +340,13 @@ impl Store {
                 None => MergeEffect::Redundant,
             },
             Entry::DeletedKey { key, .. } => {
-                let slot = self.slots.get_key_value(key);
-                let lost = slot.into_iter().flat_map(|(key, slot)| records_through(key, slot, version));
+                let slot = self.slots.get(key);
+                let lost = slot.into_iter().flat_map(|slot| self.records_through(slot, version));
                 self.probe(entry).unwrap_or_else(|| MergeEffect::Wins(lost.collect()))
             }
             Entry::Put { record, .. } => self.probe(entry).unwrap_or_else(|| {
-                let slot = record.get(self.key_field).and_then(|key| self.slots.get_key_value(key));
-                MergeEffect::Wins(
-                    slot.and_then(|(key, slot)| replaced(key, slot, record)).into_iter().collect(),
-                )
+                let slot = record.get(self.key_field).and_then(|key| self.slots.get(key));
+                MergeEffect::Wins(slot.and_then(|slot| self.replaced(slot, record)).into_iter().collect())
             }),
         }
     }
@@ -362,70 +363,28 @@ impl Store {
             self.slots
                 .get(key)?
                 .outcome(entry, self.table)?
-                .map_or(MergeEffect::Redundant, |by| MergeEffect::Loses(by.clone())),
+                .map_or(MergeEffect::Redundant, MergeEffect::Loses),
         )
     }
 
-    // Purging.
+    /// Returns the slot's records up to and including `version`, which a delete at that version would remove.
+    fn records_through(&self, slot: &Slot, version: &Version) -> impl Iterator<Item = OverriddenWrite> {
+        let up_to = slot.live().filter(move |(_, held)| held <= version);
+        up_to.map(|(record, held)| (record.get(self.key_field).cloned(), Some(record), held))
+    }
 
-    /// Purges the tombstones that are at least `ttl` old and that every owner has, and returns their number.
-    ///
-    /// `all_have` is the last write that all owners have applied. Tombstones are visited in arrival order, up
-    /// to the first that is not yet due. At most `max` queue entries are visited, which bounds the duration
-    /// of a call.
-    pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
-        let mut purged = 0;
-        for _ in 0..max {
-            let Some(queued) = self.purge_queue.front() else { break };
-            let held = self.slots.get(&queued.key).is_some_and(|slot| slot.holds(queued));
-            let due = now.saturating_sub(queued.since) >= ttl && queued.arrived <= *all_have;
-            if held && !due {
-                break;
-            }
-            let Some(queued) = self.purge_queue.pop_front() else { break };
-            if !held {
-                continue;
-            }
-            if let Some(slot) = self.slots.get_mut(&queued.key) {
-                slot.purge(&queued, &mut self.ledger);
-                if slot.is_empty() {
-                    self.slots.remove(&queued.key);
-                }
-            }
-            // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own
-            // version is lower.
-            let through = queued.version.max(queued.arrived);
-            self.purged_through = self.purged_through.take().max(Some(through));
-            purged += 1;
-        }
-        purged
+    /// Returns the record or tombstone that putting `by` would replace in a set. Replacing an equal record loses
+    /// nothing.
+    fn replaced(&self, slot: &Slot, by: &Record) -> Option<OverriddenWrite> {
+        let (version, record) = (slot.stamp()?.version(), slot.record());
+        (record.as_ref() != Some(by)).then(|| (Some(slot.decode_key(self.key_field)), record, version))
     }
 }
 
 /// The key, record and version of an overridden write, as in [`Loser`].
 type OverriddenWrite = (Option<Term>, Option<Record>, Version);
 
-/// Returns the slot's records up to and including `version`, which a delete at that version would remove.
-fn records_through<'a>(
-    key: &'a Term,
-    slot: &'a Slot,
-    version: &'a Version,
-) -> impl Iterator<Item = OverriddenWrite> + 'a {
-    let up_to = slot.live().filter(move |(_, held)| *held <= version);
-    up_to.map(move |(record, held)| (Some(key.clone()), Some(record.clone()), held.clone()))
-}
-
 /// Returns the highest live version of the record `of`, or of any record in the slot for `None`.
-fn latest<'a>(slot: &'a Slot, of: Option<&Record>) -> Option<&'a Version> {
-    slot.live().filter(|(record, _)| of.is_none_or(|of| of == *record)).map(|(_, version)| version).max()
-}
-
-/// Returns the record or tombstone that putting `by` would replace in a set. Replacing an equal record loses
-/// nothing.
-fn replaced(key: &Term, slot: &Slot, by: &Record) -> Option<OverriddenWrite> {
-    match slot {
-        Slot::Single { record: Some(record), .. } if record == by => None,
-        Slot::Single { version, record, .. } => Some((Some(key.clone()), record.clone(), version.clone())),
-        Slot::Empty | Slot::Bag(_) => None,
-    }
+fn latest(slot: &Slot, of: Option<&Record>) -> Option<Version> {
+    slot.live().filter(|(record, _)| of.is_none_or(|of| of == record)).map(|(_, version)| version).max()
 }

@@ -2,17 +2,13 @@
 //!
 //! The counters are updated with every change and must always equal a recount of the slots.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::cache::pattern::PatternError;
-use crate::cache::term::{Record, ScratchBuffer, Term, write_tuple};
+use crate::cache::term::{Record, ScratchBuffer, Sink};
 use crate::cache::version::Version;
 
-/// The bytes charged per record or tombstone in addition to its encoding, for its version and its map
-/// entries.
+/// The bytes that `max_partition_bytes` charges per record or tombstone in addition to its encoding.
 pub(super) const OVERHEAD: u64 = 128;
 
 /// An order-independent checksum of a store's records and their versions. Stores with equal digests hold
@@ -28,7 +24,7 @@ pub struct Digest {
 impl Digest {
     pub(super) fn add(&mut self, record: &Record, version: &Version) {
         let mut encoding = ScratchBuffer::new();
-        write_tuple(record.fields(), &mut encoding);
+        encoding.put(record.encoded());
         version.write(&mut encoding);
         self.records += 1;
         self.hash = self.hash.wrapping_add(xxh3_64(encoding.bytes()));
@@ -42,55 +38,27 @@ pub(super) struct Ledger {
     pub(super) bytes: u64,
     pub(super) tombstones: u64,
     pub(super) tombstone_bytes: u64,
-    /// The number of records with each field count.
-    arities: BTreeMap<usize, u64>,
 }
 
+/// Each method takes the length of the encoded record, or of the encoded key for a key's tombstone.
 impl Ledger {
-    pub(super) fn add_record(&mut self, record: &Record) {
+    pub(super) fn add_record(&mut self, len: usize) {
         self.records += 1;
-        self.bytes += record.encoded_len() as u64 + OVERHEAD;
-        *self.arities.entry(record.len()).or_default() += 1;
+        self.bytes += len as u64 + OVERHEAD;
     }
 
-    pub(super) fn remove_record(&mut self, record: &Record) {
-        let bytes = record.encoded_len() as u64 + OVERHEAD;
+    pub(super) fn remove_record(&mut self, len: usize) {
         self.records = self.records.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(bytes);
-        if let Some(count) = self.arities.get_mut(&record.len()) {
-            *count = count.saturating_sub(1);
-            if *count == 0 {
-                self.arities.remove(&record.len());
-            }
-        }
+        self.bytes = self.bytes.saturating_sub(len as u64 + OVERHEAD);
     }
 
-    pub(super) fn add_key_tombstone(&mut self, key: &Term) {
+    pub(super) fn add_tombstone(&mut self, len: usize) {
         self.tombstones += 1;
-        self.tombstone_bytes += key.encoded_len() as u64 + OVERHEAD;
+        self.tombstone_bytes += len as u64 + OVERHEAD;
     }
 
-    pub(super) fn remove_key_tombstone(&mut self, key: &Term) {
+    pub(super) fn remove_tombstone(&mut self, len: usize) {
         self.tombstones = self.tombstones.saturating_sub(1);
-        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(key.encoded_len() as u64 + OVERHEAD);
-    }
-
-    pub(super) fn add_record_tombstone(&mut self, record: &Record) {
-        self.tombstones += 1;
-        self.tombstone_bytes += record.encoded_len() as u64 + OVERHEAD;
-    }
-
-    pub(super) fn remove_record_tombstone(&mut self, record: &Record) {
-        self.tombstones = self.tombstones.saturating_sub(1);
-        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(record.encoded_len() as u64 + OVERHEAD);
-    }
-
-    /// Rejects a pattern whose arity no stored record has. Such a pattern is probably a mistake, which an
-    /// empty result would hide. An empty store accepts any arity.
-    pub(super) fn check_arity(&self, given: usize) -> Result<(), PatternError> {
-        if self.arities.is_empty() || self.arities.contains_key(&given) {
-            return Ok(());
-        }
-        Err(PatternError::Arity { given, held: self.arities.keys().copied().take(8).collect() })
+        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(len as u64 + OVERHEAD);
     }
 }

@@ -15,6 +15,8 @@
 //! * a merge across a purge (`a_replica_that_was_away_too_long_is_not_merged`), and a merge that omits
 //!   losers on either side or reports false conflicts (`merge_is_commutative`).
 
+use std::collections::VecDeque;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -365,8 +367,7 @@ fn patterns_bind_delete_and_refuse() {
         assert_eq!(found, [vec![1.into(), Term::from("a")], vec![2.into(), "c".into()]]);
         let one = fields(pattern!["b", var(1), _]);
         assert_eq!(store.get_by_match(&one).unwrap(), [[Term::from(1)]], "by key");
-        let error = store.get_by_match(&nothing).unwrap_err();
-        assert_eq!(error, PatternError::Arity { given: 2, held: vec![3] });
+        assert_eq!(store.get_by_match(&nothing), Ok(vec![]), "no record has two fields");
         assert!(matches!(store.match_object(&fields(vec![])), Err(PatternError::TooShort { .. })));
 
         let removal = store.plan_delete_match(&fields(pattern![_, 1, _])).unwrap();
@@ -669,4 +670,45 @@ fn writes_and_entries_round_trip() {
     ]);
     let bytes = postcard::to_stdvec(&write).unwrap();
     assert_eq!(postcard::from_bytes::<Write>(&bytes).unwrap(), write);
+}
+
+// Catches: an index that loses its order or a key when leaves split or the slab is compacted; a purge queue that
+// keeps the old slot IDs.
+#[test]
+fn many_keys_stay_ordered_through_growth_and_compaction() {
+    let mut store = opened(Table::Set);
+    let apply = |store: &mut Store, write: Write, now| {
+        store.apply(&write, &store.next_version().unwrap(), now).unwrap();
+    };
+    let scattered = || (0..2_000i64).map(|n| n * 7_919 % 2_000 - 1_000);
+    scattered().for_each(|key| apply(&mut store, Write::Put(record![key, "v"]), T0));
+    let second = Duration::from_secs(1);
+    for (remainder, now) in [(1, T0), (2, second)] {
+        let keys = scattered().filter(|key| key.rem_euclid(3) == remainder).map(Term::from).collect();
+        apply(&mut store, Write::DeleteKeys(keys), now);
+    }
+    let kept: Vec<_> = (-1_000..1_000i64).filter(|key| key % 3 == 0).map(|key| record![key, "v"]).collect();
+    for (now, purged) in [(second, 666), (2 * second, 667)] {
+        let before = store.slots.heap_bytes();
+        assert_eq!(store.purge(now, second, &at(1, "a", 9_999), usize::MAX), purged);
+        store.check_invariants().unwrap();
+        assert_eq!(contents(&store), kept);
+        assert!(store.slots.heap_bytes() < before * 3 / 4);
+    }
+    assert_eq!(store.records_from(Some(&1.into())).next(), Some(record![3, "v"]));
+}
+
+// Catches: storing a record whose encoding cannot be decoded again.
+#[test]
+fn an_invalid_term_is_refused() {
+    let mut store = opened(Table::Set);
+    for write in [Write::Put(record!["k", f64::NAN]), Write::DeleteKeys(vec![f64::NAN.into()])] {
+        let refused = store.apply(&write, &at(1, "a", 1), T0);
+        assert!(matches!(refused, Err(ApplyError::Malformed(CacheError::Term(_)))), "{refused:?}");
+    }
+}
+
+#[test]
+fn a_slot_takes_40_bytes() {
+    assert!(size_of::<Option<Slot>>() <= 40);
 }

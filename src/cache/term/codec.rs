@@ -11,18 +11,18 @@ use serde::de::{self, SeqAccess};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{MAX_TERM_DEPTH, Record, Term, TermError, canonical};
+use super::{MAX_TERM_DEPTH, Term, TermError, canonical};
 
-const NIL: u8 = 0;
-const FALSE: u8 = 1;
-const TRUE: u8 = 2;
-const INT: u8 = 3;
-const FLOAT: u8 = 4;
-const STR: u8 = 5;
-const BYTES: u8 = 6;
-const LIST: u8 = 7;
-const TUPLE: u8 = 8;
-const MAP: u8 = 9;
+pub(super) const NIL: u8 = 0;
+pub(super) const FALSE: u8 = 1;
+pub(super) const TRUE: u8 = 2;
+pub(super) const INT: u8 = 3;
+pub(super) const FLOAT: u8 = 4;
+pub(super) const STR: u8 = 5;
+pub(super) const BYTES: u8 = 6;
+pub(super) const LIST: u8 = 7;
+pub(super) const TUPLE: u8 = 8;
+pub(super) const MAP: u8 = 9;
 
 /// The serde newtype name that marks an encoded term. `to_term` and `from_term` recognize it and pass the
 /// term through unchanged.
@@ -67,6 +67,13 @@ impl ScratchBuffer {
             self.spilled.extend(self.inline.iter().take(self.used));
         }
         self.spilled.extend_from_slice(bytes);
+    }
+
+    /// Encodes a term without validating it; see [`write_term`].
+    pub(crate) fn of(term: &Term) -> Self {
+        let mut encoding = Self::new();
+        write_term(term, &mut encoding);
+        encoding
     }
 }
 
@@ -128,7 +135,7 @@ fn write_items(tag: u8, items: &[Term], levels: usize, out: &mut impl Sink) {
     items.iter().for_each(|item| write_within(item, inner, out));
 }
 
-pub(crate) fn write_tuple(fields: &[Term], out: &mut impl Sink) {
+pub(super) fn write_tuple(fields: &[Term], out: &mut impl Sink) {
     write_items(TUPLE, fields, MAX_TERM_DEPTH, out);
 }
 
@@ -198,7 +205,7 @@ impl<'a> Reader<'a> {
         Ok(*first)
     }
 
-    fn take(&mut self, length: u64) -> Result<&'a [u8], TermError> {
+    pub(super) fn take(&mut self, length: u64) -> Result<&'a [u8], TermError> {
         let length = usize::try_from(length).map_err(|_| TermError::Truncated)?;
         let (taken, rest) = self.0.split_at_checked(length).ok_or(TermError::Truncated)?;
         self.0 = rest;
@@ -279,36 +286,7 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.take(length)?).map_err(|_| TermError::malformed("string is not valid UTF-8"))
     }
 
-    /// Reads a tuple directly into a record, with a single allocation for the fields.
-    pub(crate) fn record(&mut self) -> Result<Record, TermError> {
-        if self.peek() != Some(TUPLE) {
-            let given = self.term(MAX_TERM_DEPTH)?.kind().into();
-            return Err(TermError::NotARecord { given });
-        }
-        let before = self.0.len();
-        self.byte()?;
-        let count = self.count(1)?;
-        let mut first_error = None;
-        let mut field = || {
-            // Collecting into an `Arc` in one allocation needs an iterator of exact length, so after an error
-            // the remaining fields are filled with nil.
-            if first_error.is_some() {
-                return Term::Nil;
-            }
-            self.term(MAX_TERM_DEPTH - 1).unwrap_or_else(|error| {
-                first_error = Some(error);
-                Term::Nil
-            })
-        };
-        let fields = (0..count).map(|_| field()).collect();
-        match first_error {
-            // The encoding is canonical, so the bytes consumed equal the encoded length.
-            None => Ok(Record { fields, encoded_len: before - self.0.len() }),
-            Some(error) => Err(error),
-        }
-    }
-
-    fn float(&mut self) -> Result<f64, TermError> {
+    pub(super) fn float(&mut self) -> Result<f64, TermError> {
         let (bits, rest) = self.0.split_first_chunk::<8>().ok_or(TermError::Truncated)?;
         self.0 = rest;
         let float = f64::from_bits(u64::from_be_bytes(*bits));
@@ -420,17 +398,5 @@ impl Serialize for Term {
 impl<'de> Deserialize<'de> for Term {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserialize(Term::decode, NEWTYPE_NAME, deserializer)
-    }
-}
-
-impl Serialize for Record {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serialize(self.encode(), NEWTYPE_NAME, serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for Record {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserialize(Record::decode, NEWTYPE_NAME, deserializer)
     }
 }

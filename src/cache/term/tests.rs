@@ -50,6 +50,12 @@ fn samples() -> Vec<Term> {
     ]
 }
 
+#[test]
+fn the_encoded_samples_ascend() {
+    let encoded: Vec<_> = samples().iter().map(|term| term.encode().unwrap()).collect();
+    assert!(encoded.is_sorted_by(|a, b| compare_encoded(a, b).is_lt() && compare_encoded(b, a).is_gt()));
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
@@ -420,6 +426,25 @@ proptest! {
         let bytes = record.encode().unwrap();
         prop_assert_eq!(record.encoded_len(), bytes.len());
         prop_assert_eq!(Record::decode(&bytes).unwrap().encoded_len(), bytes.len());
+    }
+
+    // Catches: comparing encodings bytewise, or lists by length first; skipping a field incorrectly.
+    #[test]
+    fn encoded_terms_compare_like_decoded_ones(a in any_term(), b in any_term(), c in any_term()) {
+        let record = Record::new([c.clone(), a.clone(), c.clone()]);
+        let field = encoded_field(record.encoded(), 1).unwrap();
+        prop_assert_eq!(field, &a.encode().unwrap()[..]);
+        prop_assert_eq!(encoded_field(record.encoded(), 3), None);
+        prop_assert_eq!(compare_encoded(field, &b.encode().unwrap()), a.cmp(&b));
+        prop_assert_eq!(record.cmp(&Record::new([c, b.clone()])), a.cmp(&b).then(Ordering::Greater));
+    }
+
+    // Catches: a record that is accepted without decoding, and whose fields then cannot be decoded.
+    #[test]
+    fn validation_agrees_with_decoding(bytes in proptest::collection::vec(0u8..10, 0..12)) {
+        let bytes = [&[8, 1][..], &bytes].concat();
+        let (mut decoder, mut validator) = (Reader::new(&bytes), Reader::new(&bytes));
+        prop_assert_eq!(validator.record().map(Term::from), decoder.term(MAX_TERM_DEPTH));
     }
 
     #[test]

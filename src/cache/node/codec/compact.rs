@@ -23,7 +23,7 @@ use crate::cache::operation::{Operation, Outcome, ReadOp, Reply, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{ReplicaMessage, Writes};
 use crate::cache::store::Write;
-use crate::cache::term::{MAX_TERM_DEPTH, Reader, Record, TermError, write_term, write_tuple, write_varint};
+use crate::cache::term::{MAX_TERM_DEPTH, Reader, Record, TermError, write_term, write_varint};
 use crate::cache::version::{Epoch, Version};
 use crate::types::{Incarnation, Peer, intern};
 
@@ -167,7 +167,7 @@ fn write_replica(
             for (version, write) in entries {
                 encoder.version(Some(version), out);
                 if let Write::Put(record) = write {
-                    write_record(record, out)?;
+                    record.write(out)?;
                 }
             }
         }
@@ -186,13 +186,7 @@ fn is_put(write: &Write) -> bool {
 
 fn write_records(records: &[Record], out: &mut Vec<u8>) -> Result<(), TermError> {
     write_varint(records.len() as u64, out);
-    records.iter().try_for_each(|record| write_record(record, out))
-}
-
-fn write_record(record: &Record, out: &mut Vec<u8>) -> Result<(), TermError> {
-    record.check()?;
-    write_tuple(record.fields(), out);
-    Ok(())
+    records.iter().try_for_each(|record| record.write(out))
 }
 
 /// The state of the delta encoding: the epoch and sequence number that were written last.

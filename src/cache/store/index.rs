@@ -1,0 +1,249 @@
+//! The slots of a store: a slab, with a hash index for lookups and an ordered index for scans.
+//!
+//! Both indexes hold only 4-byte slot IDs and read the keys from the slots, so a key is stored once, inside
+//! its record. An ID is stable until [`Slots::compact`]. The hash index is never iterated in a way that affects
+//! a result.
+
+use std::sync::OnceLock;
+
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::slot::Slot;
+use crate::cache::term::{Record, ScratchBuffer, Term, compare_encoded};
+use crate::cache::version::Version;
+
+/// The position of a slot in the slab.
+pub(super) type SlotId = u32;
+
+/// The number of IDs at which a leaf of the ordered index splits.
+const LEAF_LEN: usize = 256;
+/// The bytes of both indexes per slot, at their usual load.
+const INDEX_BYTES: usize = 16;
+
+/// The records of one slot with their versions, unpacked so that they can be borrowed.
+type Unpacked = OnceLock<Box<[(Record, Version)]>>;
+
+/// The slots of a store. See the [module documentation](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct Slots {
+    key_field: usize,
+    /// Chosen with the first key, so that clients cannot prepare colliding keys.
+    seed: u64,
+    slab: Vec<Option<Slot>>,
+    free: Vec<SlotId>,
+    by_hash: HashTable<SlotId>,
+    /// All IDs in key order, in leaves that are never empty.
+    by_key: Vec<Vec<SlotId>>,
+    /// One cell per slab position. Allocated only if [`Slots::lend`] is used, which a running cache never does.
+    unpacked: OnceLock<Vec<Unpacked>>,
+}
+
+/// The new ID of each slot after a compaction.
+pub(super) struct Renumbering(Vec<Option<SlotId>>);
+
+impl Renumbering {
+    /// Updates `id`. Returns `false` if its slot no longer exists.
+    pub(super) fn apply(&self, id: &mut SlotId) -> bool {
+        self.0.get(*id as usize).copied().flatten().map(|new| *id = new).is_some()
+    }
+}
+
+fn key_in(slab: &[Option<Slot>], id: SlotId, key_field: usize) -> &[u8] {
+    slab.get(id as usize).and_then(Option::as_ref).map_or(&[], |slot| slot.key(key_field))
+}
+
+impl Slots {
+    pub(super) fn new(key_field: usize) -> Self {
+        Self { key_field, ..Self::default() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.by_hash.len()
+    }
+
+    /// Estimates the heap memory of the slab and the indexes, without that to which the slots point.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.slab.capacity() * (size_of::<Option<Slot>>() + INDEX_BYTES)
+            + self.free.capacity() * size_of::<SlotId>()
+    }
+
+    pub(super) fn hash(&self, key: &[u8]) -> u64 {
+        xxh3_64_with_seed(key, self.seed)
+    }
+
+    /// Returns the encoded key of a slot.
+    pub(super) fn key(&self, id: SlotId) -> &[u8] {
+        key_in(&self.slab, id, self.key_field)
+    }
+
+    /// Looks up an encoded key.
+    pub(super) fn find(&self, key: &[u8]) -> Option<SlotId> {
+        self.by_hash.find(self.hash(key), |id| self.key(*id) == key).copied()
+    }
+
+    pub(super) fn find_term(&self, key: &Term) -> Option<SlotId> {
+        self.find(ScratchBuffer::of(key).bytes())
+    }
+
+    pub(super) fn get(&self, key: &Term) -> Option<&Slot> {
+        self.at(self.find_term(key)?)
+    }
+
+    pub(super) fn at(&self, id: SlotId) -> Option<&Slot> {
+        self.slab.get(id as usize)?.as_ref()
+    }
+
+    /// Returns a slot for a change that keeps its key.
+    pub(super) fn at_mut(&mut self, id: SlotId) -> Option<&mut Slot> {
+        self.drop_unpacked(id);
+        self.slab.get_mut(id as usize)?.as_mut()
+    }
+
+    /// Returns the slots in key order, starting at the first key that is not below `from`.
+    pub(super) fn iter_from<'a>(
+        &'a self,
+        from: Option<&Term>,
+    ) -> impl Iterator<Item = (SlotId, &'a Slot)> + use<'a> {
+        let (leaf, place) = from.map_or((0, 0), |key| self.locate(ScratchBuffer::of(key).bytes()));
+        let ids = self.by_key.iter().skip(leaf).flatten().skip(place);
+        ids.filter_map(|id| Some((*id, self.at(*id)?)))
+    }
+
+    /// Returns the slots in key order.
+    pub(super) fn values(&self) -> impl Iterator<Item = &Slot> {
+        self.iter_from(None).map(|(_, slot)| slot)
+    }
+
+    /// Returns the records of a slot as references. They stay unpacked until the slot changes.
+    pub(super) fn lend(&self, id: SlotId) -> impl Iterator<Item = (&Record, &Version)> {
+        let cells = self.unpacked.get_or_init(|| vec![Unpacked::new(); self.slab.len()]);
+        let both = cells.get(id as usize).zip(self.at(id));
+        let records = both.map(|(cell, slot)| cell.get_or_init(|| slot.live().collect()));
+        records.into_iter().flatten().map(|(record, version)| (record, version))
+    }
+
+    fn drop_unpacked(&mut self, id: SlotId) {
+        if let Some(cells) = self.unpacked.get_mut() {
+            cells.resize_with(self.slab.len(), Unpacked::new);
+            cells.get_mut(id as usize).map(Unpacked::take);
+        }
+    }
+
+    /// Returns the leaf, and the position in it, at which `key` is or belongs.
+    fn locate(&self, key: &[u8]) -> (usize, usize) {
+        let order = |id: &SlotId| compare_encoded(self.key(*id), key);
+        let after = self.by_key.partition_point(|leaf| leaf.first().is_some_and(|id| order(id).is_le()));
+        let leaf = after.saturating_sub(1);
+        (leaf, self.by_key.get(leaf).map_or(0, |ids| ids.partition_point(|id| order(id).is_lt())))
+    }
+
+    /// Adds a slot whose key is absent. `version` is that of the write that creates it.
+    pub(super) fn insert(&mut self, slot: Slot, version: &Version) -> SlotId {
+        if self.by_hash.is_empty() {
+            self.seed = version.epoch.counter.rotate_left(32) ^ version.epoch.primary.incarnation.get();
+        }
+        let key = slot.key(self.key_field);
+        let (hash, (leaf, place)) = (self.hash(key), self.locate(key));
+        let id = self.free.pop().unwrap_or_else(|| {
+            // Doubling would waste up to a slot per record.
+            if self.slab.len() == self.slab.capacity() {
+                self.slab.reserve_exact(self.slab.len() / 8 + 2);
+            }
+            self.slab.push(None);
+            (self.slab.len() - 1) as SlotId
+        });
+        if let Some(cell) = self.slab.get_mut(id as usize) {
+            *cell = Some(slot);
+        }
+        self.drop_unpacked(id);
+        let (slab, key_field, seed) = (&self.slab, self.key_field, self.seed);
+        self.by_hash.insert_unique(hash, id, |id| xxh3_64_with_seed(key_in(slab, *id, key_field), seed));
+        match self.by_key.get_mut(leaf) {
+            None => self.by_key.push(vec![id]),
+            Some(ids) => {
+                ids.insert(place, id);
+                if ids.len() == LEAF_LEN {
+                    let upper = ids.split_off(LEAF_LEN / 2);
+                    self.by_key.insert(leaf + 1, upper);
+                }
+            }
+        }
+        id
+    }
+
+    pub(super) fn remove(&mut self, id: SlotId) {
+        if self.at(id).is_none() {
+            return;
+        }
+        let (hash, (leaf, place)) = (self.hash(self.key(id)), self.locate(self.key(id)));
+        if let Ok(entry) = self.by_hash.find_entry(hash, |other| *other == id) {
+            entry.remove();
+        }
+        if let Some(ids) = self.by_key.get_mut(leaf).filter(|ids| ids.get(place) == Some(&id)) {
+            ids.remove(place);
+            if ids.is_empty() {
+                self.by_key.remove(leaf);
+            }
+        }
+        self.slab.get_mut(id as usize).map(Option::take);
+        self.drop_unpacked(id);
+        self.free.push(id);
+    }
+
+    /// Removes the slots for which `keep` returns `false`.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut Slot) -> bool) {
+        self.unpacked.take();
+        for (id, cell) in (0..).zip(&mut self.slab) {
+            if cell.take_if(|slot| !keep(slot)).is_some() {
+                self.free.push(id);
+            }
+        }
+        let exists = |id: &SlotId| self.slab.get(*id as usize).is_some_and(Option::is_some);
+        self.by_hash.retain(|id| exists(id));
+        self.by_key.iter_mut().for_each(|ids| ids.retain(exists));
+        self.by_key.retain(|ids| !ids.is_empty());
+    }
+
+    /// Returns unused memory to the allocator once a quarter of the slab is free. The caller must then update
+    /// all IDs that it holds.
+    pub(super) fn compact(&mut self) -> Option<Renumbering> {
+        if self.free.len() * 4 <= self.slab.len() {
+            return None;
+        }
+        let mut ids = 0..;
+        let renumbering =
+            Renumbering(self.slab.iter().map(|cell| cell.as_ref().and_then(|_| ids.next())).collect());
+        self.slab.retain(Option::is_some);
+        self.slab.shrink_to_fit();
+        self.free = Vec::new();
+        self.unpacked.take();
+        let mut ordered: Vec<SlotId> = self.by_key.concat();
+        for id in ordered.iter_mut().chain(self.by_hash.iter_mut()) {
+            renumbering.apply(id);
+        }
+        self.by_key = ordered.chunks(LEAF_LEN / 2).map(<[SlotId]>::to_vec).collect();
+        let (slab, key_field, seed) = (&self.slab, self.key_field, self.seed);
+        self.by_hash.shrink_to_fit(|id| xxh3_64_with_seed(key_in(slab, *id, key_field), seed));
+        Some(renumbering)
+    }
+
+    /// Checks that both indexes list exactly the slots of the slab, and that the keys ascend.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let (mut count, mut last) = (0, None);
+        for id in self.by_key.iter().flatten() {
+            let key = self.key(*id);
+            if last.replace(key).is_some_and(|last| compare_encoded(last, key).is_ge()) {
+                return Err(format!("slot {id} is out of key order"));
+            }
+            if self.by_hash.find(self.hash(key), |other| other == id).is_none() {
+                return Err(format!("slot {id} is missing from the hash index"));
+            }
+            count += 1;
+        }
+        if count != self.len() || count + self.free.len() != self.slab.len() {
+            return Err(format!("{count} ordered and {} hashed slots do not match the slab", self.len()));
+        }
+        Ok(())
+    }
+}

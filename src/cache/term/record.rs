@@ -1,0 +1,329 @@
+//! [`Record`], the unit of storage.
+//!
+//! A record is its canonical encoding, in one allocation that the store, the log and messages share. Its fields
+//! are decoded on first use, and are cached only in that copy of the record and in its later clones.
+//!
+//! # Deadlines
+//! A record with a time to live carries its [`Deadline`], on the clock of the node that holds it. The deadline
+//! is metadata: it affects neither equality, nor the hash, nor the public encoding. Only a record that is
+//! [marked for the wire](Record::mark_for_wire) is serialized with it:
+//!
+//! ```text
+//! 0f deadline-varint tuple
+//! ```
+
+use std::cmp::Ordering;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::codec::{self, NEWTYPE_NAME, Reader, ScratchBuffer, TUPLE, write_tuple, write_varint};
+use super::{MAX_TERM_DEPTH, Term, TermError, compare_encoded, tuple};
+
+/// The tag that precedes a record's deadline on the wire.
+const DEADLINE: u8 = 0x0f;
+
+/// The time at which a record expires, in milliseconds since the node's start. Six big-endian bytes, so that it
+/// fits into the padding of a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Deadline([u8; 6]);
+
+impl Deadline {
+    /// The deadline of a record without a time to live. It sorts after all others.
+    pub(crate) const NEVER: Self = Self([0xff; 6]);
+
+    fn from_millis(millis: u128) -> Self {
+        let [.., a, b, c, d, e, f] = millis.min((1 << 48) - 2).to_be_bytes();
+        Self([a, b, c, d, e, f])
+    }
+
+    fn millis(self) -> u64 {
+        let [a, b, c, d, e, f] = self.0;
+        u64::from_be_bytes([0, 0, a, b, c, d, e, f])
+    }
+
+    pub(crate) fn time(self) -> Option<Duration> {
+        (self != Self::NEVER).then(|| Duration::from_millis(self.millis()))
+    }
+
+    pub(crate) fn has_passed(self, now: Duration) -> bool {
+        self.time().is_some_and(|time| time <= now)
+    }
+}
+
+/// A tuple of [`Term`]s, the unit of storage in a cache.
+///
+/// Records are immutable and reference-counted, so cloning one is cheap. They are ordered lexicographically
+/// by their fields. A record that was read from a cache decodes its fields when they are first accessed.
+///
+/// # Examples
+/// ```
+/// use muster_router::{cache::{Record, Term}, record};
+/// let user: Record = record!["user", 7, ("Ada", true)];
+/// assert_eq!(user.get(1), Some(&Term::Int(7)));
+/// assert_eq!(user.len(), 3);
+/// ```
+#[derive(Clone)]
+pub struct Record {
+    encoded: Arc<[u8]>,
+    fields: OnceLock<Arc<[Term]>>,
+    deadline: Deadline,
+    /// False if [`Record::check`] fails. `encoded` then cannot be decoded, and `fields` is always set.
+    valid: bool,
+    /// True if the deadline is serialized.
+    for_wire: bool,
+}
+
+impl Record {
+    /// Creates a record from its fields. See also [`record!`](crate::record).
+    pub fn new(fields: impl IntoIterator<Item = Term>) -> Self {
+        Self::of(fields.into_iter().collect())
+    }
+
+    fn of(fields: Arc<[Term]>) -> Self {
+        let mut encoding = ScratchBuffer::new();
+        write_tuple(&fields, &mut encoding);
+        let valid = check_fields(&fields).is_ok();
+        Self { fields: fields.into(), valid, ..Self::from_parts(encoding.bytes().into(), Deadline::NEVER) }
+    }
+
+    /// Returns the field at a zero-based index, or `None` if the index is out of range.
+    pub fn get(&self, field: usize) -> Option<&Term> {
+        self.fields().get(field)
+    }
+
+    /// Returns all fields in order.
+    pub fn fields(&self) -> &[Term] {
+        self.fields.get_or_init(|| {
+            // The encoding has been validated, so decoding cannot fail.
+            let (count, mut reader) = self.header();
+            (0..count).map(|_| reader.term(MAX_TERM_DEPTH - 1).unwrap_or_default()).collect()
+        })
+    }
+
+    /// Returns the number of fields, and a reader at the first.
+    fn header(&self) -> (usize, Reader<'_>) {
+        let mut reader = Reader::new(self.encoded.get(1..).unwrap_or_default());
+        (reader.count(1).unwrap_or(0), reader)
+    }
+
+    /// Returns the number of fields (the arity).
+    pub fn len(&self) -> usize {
+        self.header().0
+    }
+
+    /// Returns `true` if the record has no fields.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Clones the fields into a [`Term::Tuple`].
+    pub fn to_term(&self) -> Term {
+        Term::Tuple(self.fields().to_vec())
+    }
+
+    /// Checks that the record can be encoded, as [`Term::check`] does for the equivalent tuple.
+    ///
+    /// # Errors
+    /// * [`TermError::NotANumber`] if a field contains NaN.
+    /// * [`TermError::TooDeep`] if the record, which counts as one level, is nested more than
+    ///   [`MAX_TERM_DEPTH`] levels deep.
+    pub fn check(&self) -> Result<(), TermError> {
+        if self.valid { Ok(()) } else { check_fields(self.fields()) }
+    }
+
+    /// Returns the canonical encoding, which is that of the equivalent tuple.
+    ///
+    /// # Errors
+    /// Fails if [`Record::check`] fails.
+    pub fn encode(&self) -> Result<Vec<u8>, TermError> {
+        self.check()?;
+        Ok(self.encoded.to_vec())
+    }
+
+    /// Decodes a record that occupies all of `bytes`.
+    ///
+    /// # Errors
+    /// Returns [`TermError::NotARecord`] if the encoded term is not a tuple, and otherwise the errors of
+    /// [`Term::decode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, TermError> {
+        let mut reader = Reader::new(bytes);
+        let record = reader.tuple()?;
+        reader.end()?;
+        Ok(record)
+    }
+
+    /// Returns the length of the encoding in bytes, in constant time.
+    pub fn encoded_len(&self) -> usize {
+        self.encoded.len()
+    }
+
+    /// Returns the [stable hash](Term::stable_hash) of the equivalent tuple.
+    pub fn stable_hash(&self) -> u64 {
+        xxh3_64(&self.encoded)
+    }
+}
+
+fn check_fields(fields: &[Term]) -> Result<(), TermError> {
+    fields.iter().try_for_each(|field| field.check_within(MAX_TERM_DEPTH - 1))
+}
+
+// The packed form, and the deadline.
+impl Record {
+    /// Creates a record from the encoding of a valid one.
+    pub(crate) fn from_parts(encoded: Arc<[u8]>, deadline: Deadline) -> Self {
+        Self { encoded, fields: OnceLock::new(), deadline, valid: true, for_wire: false }
+    }
+
+    pub(crate) fn encoded(&self) -> &Arc<[u8]> {
+        &self.encoded
+    }
+
+    /// Drops the decoded fields, which take several times the memory of the encoding.
+    pub(crate) fn pack(&mut self) {
+        if self.valid {
+            self.fields.take();
+        }
+    }
+
+    pub(crate) fn expiry(&self) -> Deadline {
+        self.deadline
+    }
+
+    /// Returns the time since this node's start at which the record expires.
+    pub(crate) fn deadline(&self) -> Option<Duration> {
+        self.deadline.time()
+    }
+
+    /// Sets or clears the deadline, which is rounded down to a millisecond.
+    #[must_use]
+    pub(crate) fn with_deadline(mut self, deadline: Option<Duration>) -> Self {
+        self.set_deadline(deadline);
+        self
+    }
+
+    pub(crate) fn set_deadline(&mut self, deadline: Option<Duration>) {
+        self.deadline = deadline.map_or(Deadline::NEVER, |time| Deadline::from_millis(time.as_millis()));
+        self.for_wire = false;
+    }
+
+    /// Includes the deadline in the serialized form. Returns `true` if there is one.
+    pub(crate) fn mark_for_wire(&mut self) -> bool {
+        self.for_wire = self.deadline != Deadline::NEVER;
+        self.for_wire
+    }
+
+    /// Appends the form that [`Reader::record`] reads.
+    pub(crate) fn write(&self, out: &mut Vec<u8>) -> Result<(), TermError> {
+        self.check()?;
+        if self.for_wire {
+            out.push(DEADLINE);
+            write_varint(self.deadline.millis(), out);
+        }
+        out.extend_from_slice(&self.encoded);
+        Ok(())
+    }
+}
+
+impl Reader<'_> {
+    /// Reads a record, with the deadline on the sender's clock if it has one.
+    pub(crate) fn record(&mut self) -> Result<Record, TermError> {
+        if self.peek() != Some(DEADLINE) {
+            return self.tuple();
+        }
+        self.byte()?;
+        let deadline = Deadline::from_millis(self.varint()?.into());
+        Ok(Record { deadline, for_wire: true, ..self.tuple()? })
+    }
+
+    fn tuple(&mut self) -> Result<Record, TermError> {
+        if self.peek() != Some(TUPLE) {
+            let given = self.term(MAX_TERM_DEPTH)?.kind().into();
+            return Err(TermError::NotARecord { given });
+        }
+        Ok(Record::from_parts(self.validate(MAX_TERM_DEPTH)?.into(), Deadline::NEVER))
+    }
+}
+
+impl Serialize for Record {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut out = Vec::new();
+        codec::serialize(self.write(&mut out).map(|()| out), NEWTYPE_NAME, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Record {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let decode = |bytes: &[u8]| {
+            let mut reader = Reader::new(bytes);
+            let record = reader.record()?;
+            reader.end().map(|()| record)
+        };
+        codec::deserialize(decode, NEWTYPE_NAME, deserializer)
+    }
+}
+
+impl Ord for Record {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match self.valid && other.valid {
+            true => compare_encoded(&self.encoded, &other.encoded),
+            false => self.fields().cmp(other.fields()),
+        }
+    }
+}
+
+impl PartialOrd for Record {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Record {
+    fn eq(&self, other: &Self) -> bool {
+        match self.valid && other.valid {
+            true => self.encoded == other.encoded,
+            false => self.fields() == other.fields(),
+        }
+    }
+}
+
+impl Eq for Record {}
+
+impl Hash for Record {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.stable_hash());
+    }
+}
+
+impl fmt::Debug for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Formatting a stored record must not leave its decoded fields in the store.
+        tuple(self.clone().fields(), f)
+    }
+}
+
+impl fmt::Display for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+impl TryFrom<Term> for Record {
+    type Error = TermError;
+    fn try_from(mut term: Term) -> Result<Self, TermError> {
+        match &mut term {
+            Term::Tuple(fields) => Ok(Self::of(std::mem::take(fields).into())),
+            other => Err(TermError::NotARecord { given: other.kind().into() }),
+        }
+    }
+}
+
+impl From<Record> for Term {
+    fn from(record: Record) -> Self {
+        record.to_term()
+    }
+}
