@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use super::exchange::{MAX_NOTICE_ENTRIES, Notice};
+use super::inputs::LINK_WITHIN;
+use super::plan::MAX_DIALS;
 use super::*;
 use crate::types::Incarnation;
 

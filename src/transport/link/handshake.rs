@@ -1,0 +1,336 @@
+//! The handshake: admits a connection, and begins or resumes a session on it. The [parent module](super)
+//! shows the message flow.
+
+use super::packet::{ControlMessage, Hello, PerLane};
+use super::raw::{Phase, RawConnection};
+use super::{DownReason, Effect, LinkMutation, Links, RawId, Refusal};
+use crate::transport::Terms;
+use crate::types::Incarnation;
+
+impl Links {
+    pub(super) fn on_control(&mut self, raw: RawId, message: ControlMessage) {
+        let Some(state) = self.raws.get(&raw) else { return };
+        let phase = state.phase;
+        if phase == Phase::Live {
+            self.on_live_control(raw, message);
+            return;
+        }
+        if matches!(phase, Phase::Asked | Phase::Proposed { .. } | Phase::Offered { .. })
+            && !self.is_current(raw)
+        {
+            // Another connection has been selected for this name in the meantime.
+            self.abort_raw(raw);
+            return;
+        }
+        match (phase, message) {
+            (Phase::Greeting, ControlMessage::Hello(hello)) => self.on_hello(raw, hello),
+            (_, ControlMessage::Refused(refusal)) => self.on_refused(raw, refusal),
+            (Phase::Ready, ControlMessage::Ask) => self.on_ask(raw),
+            (Phase::Probing { token, of, .. }, ControlMessage::Ask) => {
+                self.set_phase(raw, Phase::Probing { token, of, asked: true });
+            }
+            (Phase::Asked, ControlMessage::Propose { session, received }) => {
+                self.on_propose(raw, session, received);
+            }
+            (Phase::Proposed { session }, ControlMessage::Resume { received }) => {
+                self.on_resume(raw, session, received);
+            }
+            (Phase::Proposed { .. }, ControlMessage::Fresh { session }) => self.on_fresh(raw, session),
+            (Phase::Offered { session }, ControlMessage::Up { session: theirs }) if session == theirs => {
+                self.on_confirmed(raw, session);
+            }
+            (_, ControlMessage::Ping { token, .. }) if phase != Phase::Greeting => {
+                self.queue_pong(raw, token);
+            }
+            (_, ControlMessage::Pong { token }) => self.on_pong(raw, token),
+            (_, ControlMessage::Down) => self.abort_raw(raw),
+            (_, _) => self.unexpected(raw),
+        }
+    }
+
+    fn on_hello(&mut self, raw: RawId, hello: Hello) {
+        if let Some(refusal) = self.mismatch(&hello.terms, hello.max_frame) {
+            self.refuse(raw, refusal);
+            return;
+        }
+        let Hello { peer, settled, .. } = hello;
+        let authenticated = self.raws.get(&raw).and_then(|state| state.authenticated.as_ref());
+        if authenticated.is_some_and(|authenticated| *authenticated != peer.node) {
+            self.stats.impostors += 1;
+            self.abort_raw(raw);
+            return;
+        }
+        if peer.node == self.me.node {
+            self.on_own_name(raw, peer.incarnation);
+            return;
+        }
+        if let Some(state) = self.raws.get_mut(&raw) {
+            state.peer = Some(peer);
+            state.settled = settled;
+        }
+        self.admit(raw, false);
+    }
+
+    pub(super) fn max_frame(&self) -> u64 {
+        u64::try_from(self.config.max_frame).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the first mismatch between the peer's parameters and the local ones.
+    fn mismatch(&self, terms: &Terms, max_frame: u64) -> Option<Refusal> {
+        let ours = &self.terms;
+        if terms.protocol != ours.protocol {
+            return Some(Refusal::Protocol { theirs: terms.protocol, ours: ours.protocol });
+        }
+        if terms.scope != ours.scope {
+            return Some(Refusal::Scope { theirs: terms.scope.clone(), ours: ours.scope.clone() });
+        }
+        if terms.vnodes != ours.vnodes {
+            return Some(Refusal::Vnodes { theirs: terms.vnodes, ours: ours.vnodes });
+        }
+        if max_frame != self.max_frame() {
+            return Some(Refusal::MaxFrame { theirs: max_frame, ours: self.max_frame() });
+        }
+        None
+    }
+
+    /// Handles a `Hello` that carries the local node's own name. The higher incarnation keeps the name.
+    fn on_own_name(&mut self, raw: RawId, theirs: Incarnation) {
+        let ours = self.me.incarnation;
+        match theirs.cmp(&ours) {
+            std::cmp::Ordering::Less => self.refuse(raw, Refusal::Superseded { theirs, live: ours }),
+            // This node has dialled itself.
+            std::cmp::Ordering::Equal => self.abort_raw(raw),
+            std::cmp::Ordering::Greater => {
+                self.effects.push_back(Effect::Superseded { live: theirs });
+                self.abort_raw(raw);
+            }
+        }
+    }
+
+    /// Decides whether `raw` may become the connection of its name, by the rules under "Two nodes with the
+    /// same name". `asked` is true if the leader has already sent `Ask` on it.
+    fn admit(&mut self, raw: RawId, asked: bool) {
+        let Some(RawConnection { peer: Some(peer), settled, .. }) = self.raws.get(&raw) else { return };
+        let (peer, settled) = (peer.clone(), *settled);
+        let leader = self.me.node < peer.node;
+        let session = self.sessions.get(&peer.node).map(|session| session.peer.incarnation);
+        let current = self.current.get(&peer.node).copied().filter(|current| *current != raw);
+        let rival = session.or_else(|| {
+            let current = self.raws.get(&current?)?;
+            current.peer.as_ref().map(|peer| peer.incarnation)
+        });
+        let ours = peer.incarnation;
+        if rival.is_some_and(|rival| rival < ours) {
+            self.retire(&peer.node);
+        } else if let Some(rival) = rival {
+            let older = ours < rival || (session.is_some() && !settled);
+            if let Some(current) = current
+                && (older || leader)
+            {
+                let suspect = self.sessions.get(&peer.node).is_some_and(|session| session.suspect);
+                if older || !suspect {
+                    self.probe(raw, current, asked);
+                    return;
+                }
+                // The same incarnation has reconnected, and the suspect connection has been pinged already.
+                // The peer's `reconnect_grace` is running, so do not spend it on another probe.
+                self.abort_raw(current);
+                if let Some(earlier) = self.parked.remove(&peer.node).filter(|earlier| *earlier != raw) {
+                    self.abort_raw(earlier);
+                }
+            }
+            if older && settled {
+                self.retire(&peer.node);
+            } else if older {
+                self.refuse(raw, Refusal::Known { theirs: ours, incarnation: rival });
+                return;
+            }
+        }
+        if let Some(known) = self.known.get(&peer.node).filter(|known| !settled && ours <= **known) {
+            self.refuse(raw, Refusal::Known { theirs: ours, incarnation: *known });
+            return;
+        }
+        self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
+        if leader {
+            self.current.insert(peer.node.clone(), raw);
+            self.set_phase(raw, Phase::Asked);
+            self.send_control(raw, &ControlMessage::Ask);
+        } else {
+            self.set_phase(raw, Phase::Ready);
+            if asked {
+                self.on_ask(raw);
+            }
+        }
+    }
+
+    /// Pings the name's `current` connection, and parks `raw` until the reply or the timeout.
+    ///
+    /// At most one connection per name is parked. A later one closes the earlier one and inherits its token
+    /// and deadline, so a stream of connections can neither multiply the pings nor extend the wait.
+    fn probe(&mut self, raw: RawId, current: RawId, asked: bool) {
+        let Some(node) = self.peer_of(raw).map(|peer| peer.node) else { return };
+        let earlier = self.parked.insert(node, raw).filter(|earlier| *earlier != raw);
+        let asked_for = earlier.and_then(|earlier| match self.raws.get(&earlier) {
+            Some(RawConnection { phase: Phase::Probing { token, of, .. }, timer: Some(at), .. })
+                if *of == current =>
+            {
+                Some((*token, *at))
+            }
+            _ => None,
+        });
+        if let Some(earlier) = earlier {
+            self.abort_raw(earlier);
+        }
+        let (token, until) = asked_for.unwrap_or_else(|| {
+            self.last_token += 1;
+            let sent = self.session_on(current).map_or([0; 3], |session| session.sent());
+            self.send_control(current, &ControlMessage::Ping { token: self.last_token, sent });
+            (self.last_token, self.now + self.config.suspect_after)
+        });
+        self.set_phase(raw, Phase::Probing { token, of: current, asked });
+        self.set_raw_timer(raw, Some(until));
+    }
+
+    /// Handles a ping reply. If it answers the probe or a later ping, the existing connection is alive and
+    /// the parked one is closed.
+    pub(super) fn on_pong(&mut self, current: RawId, answered: u64) {
+        let Some(node) = self.peer_of(current).map(|peer| peer.node) else { return };
+        let Some(raw) = self.parked.get(&node).copied() else { return };
+        let Some(RawConnection {
+            phase: Phase::Probing { token, of, .. }, peer: Some(peer), settled, ..
+        }) = self.raws.get(&raw)
+        else {
+            return;
+        };
+        if *of != current || *token > answered {
+            return;
+        }
+        let (theirs, settled) = (peer.incarnation, *settled);
+        let live = self.sessions.get(&node).map(|session| session.peer.incarnation);
+        match live {
+            // Almost always one process that opened two connections while it started, so emit no effect. A
+            // different process that chose the same incarnation still learns of it from `Refused`.
+            Some(live) if !settled && theirs == live => {
+                self.send_control(raw, &ControlMessage::Refused(Refusal::Superseded { theirs, live }));
+                self.close(raw);
+            }
+            Some(live) if theirs < live || !settled => self.refuse(raw, Refusal::Superseded { theirs, live }),
+            Some(_) | None => self.abort_raw(raw),
+        }
+    }
+
+    /// Repeats admission for the parked connection of each name that has lost its selected connection.
+    pub(super) fn readmit(&mut self) {
+        while let Some(node) = self.vacant.pop_first() {
+            let Some(raw) = self.parked.remove(&node) else { continue };
+            if let Some(Phase::Probing { asked, .. }) = self.raws.get(&raw).map(|state| state.phase) {
+                self.admit(raw, asked);
+            }
+        }
+    }
+
+    fn on_ask(&mut self, raw: RawId) {
+        let Some(peer) = self.peer_of(raw) else { return };
+        // Each step gets the full timeout, so that the handshake completes on a slow network.
+        self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
+        if let Some(current) = self.current.get(&peer.node).copied()
+            && current != raw
+        {
+            self.abort_raw(current);
+        }
+        self.current.insert(peer.node.clone(), raw);
+        let held = self.sessions.get(&peer.node).filter(|session| session.peer == peer);
+        let (session, received) = held.map_or((None, [0; 3]), |session| (Some(session.id), session.received));
+        self.set_phase(raw, Phase::Proposed { session });
+        self.send_control(raw, &ControlMessage::Propose { session, received });
+    }
+
+    fn on_propose(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
+        let Some(peer) = self.peer_of(raw) else { return };
+        self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
+        let held = self.sessions.get(&peer.node).map(|session| session.id);
+        if held.is_some() && held == proposed {
+            if self.resume(raw, &peer, received) {
+                let received = self.session_on(raw).map_or([0; 3], |session| session.received);
+                self.send_control(raw, &ControlMessage::Resume { received });
+            }
+            return;
+        }
+        self.down(&peer.node, DownReason::Forgotten);
+        self.last_session += 1;
+        let session = self.last_session;
+        self.set_phase(raw, Phase::Offered { session });
+        self.send_control(raw, &ControlMessage::Fresh { session });
+    }
+
+    fn on_resume(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
+        let Some(peer) = self.peer_of(raw) else { return };
+        let held = self.sessions.get(&peer.node).map(|session| session.id);
+        if held.is_none() || held != proposed {
+            // The session ended while `Resume` was in flight. The leader must end it too.
+            self.send_control(raw, &ControlMessage::Down);
+            self.close(raw);
+            return;
+        }
+        self.resume(raw, &peer, received);
+    }
+
+    fn on_fresh(&mut self, raw: RawId, session: u64) {
+        let Some(peer) = self.peer_of(raw) else { return };
+        let unacked = match self.sessions.get(&peer.node) {
+            Some(session) if self.rules.breaks(LinkMutation::QueueOutlives) => session.unacked(),
+            Some(_) | None => Vec::new(),
+        };
+        self.down(&peer.node, DownReason::Forgotten);
+        self.up(raw, &peer, session);
+        if let Some(session) = self.session_on(raw) {
+            session.inherit(unacked);
+        }
+    }
+
+    fn on_confirmed(&mut self, raw: RawId, session: u64) {
+        let Some(peer) = self.peer_of(raw) else { return };
+        self.up(raw, &peer, session);
+        if let Some(session) = self.session_on(raw) {
+            session.confirmed = true;
+        }
+    }
+
+    fn on_refused(&mut self, raw: RawId, refusal: Refusal) {
+        let node = self.name_of(raw);
+        match refusal {
+            Refusal::Known { incarnation, .. } if !self.settled => {
+                self.me.incarnation = self.me.incarnation.max(incarnation).next();
+                self.effects.push_back(Effect::Reborn);
+                // Every open connection has announced the old incarnation.
+                let all: Vec<RawId> = self.raws.keys().copied().collect();
+                for raw in all {
+                    self.abort_raw(raw);
+                }
+                return;
+            }
+            Refusal::Superseded { live, .. } if live == self.me.incarnation && self.settled => {
+                // The live node is this very process, seen on another connection that may have closed since.
+                // This happens when two nodes dial each other simultaneously.
+                self.abort_raw(raw);
+                return;
+            }
+            Refusal::Superseded { live, .. } => self.effects.push_back(Effect::Superseded { live }),
+            Refusal::Known { .. }
+            | Refusal::Scope { .. }
+            | Refusal::Vnodes { .. }
+            | Refusal::Protocol { .. }
+            | Refusal::LinkVersion { .. }
+            | Refusal::MaxFrame { .. } => {}
+        }
+        self.effects.push_back(Effect::Refused { raw, node, refusal });
+        self.abort_raw(raw);
+    }
+
+    pub(super) fn refuse(&mut self, raw: RawId, refusal: Refusal) {
+        let node = self.name_of(raw);
+        self.send_control(raw, &ControlMessage::Refused(refusal.clone()));
+        self.effects.push_back(Effect::Refused { raw, node, refusal });
+        self.close(raw);
+    }
+}

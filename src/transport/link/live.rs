@@ -1,0 +1,266 @@
+//! Sessions as [`Links`] runs them: their start and end, the packets of a live connection, and their timers.
+
+use std::collections::BTreeSet;
+
+use super::chunks::Chunk;
+use super::packet::{ControlMessage, PerLane};
+use super::raw::Phase;
+use super::session::{Due, Session};
+use super::{DownReason, Effect, LinkConfig, LinkMutation, Links, RawId, Time, Timer, session};
+use crate::types::{NodeId, Peer};
+
+/// The limit on names whose highest incarnation is remembered. Names with a session are never evicted.
+const KNOWN_NAMES: usize = 16_384;
+
+impl Links {
+    pub(super) fn up(&mut self, raw: RawId, peer: &Peer, id: u64) {
+        self.settled = true;
+        self.remember(peer);
+        let session = Session::new(peer.clone(), id, raw, self.now, self.rules);
+        self.sessions.insert(peer.node.clone(), session);
+        self.set_phase(raw, Phase::Live);
+        self.set_raw_timer(raw, None);
+        self.effects.push_back(Effect::Up(peer.clone()));
+        self.pending_ups += 1;
+        self.send_control(raw, &ControlMessage::Up { session: id });
+        self.arm_session(&peer.node);
+    }
+
+    fn remember(&mut self, peer: &Peer) {
+        let known = self.known.entry(peer.node.clone()).or_insert(peer.incarnation);
+        *known = (*known).max(peer.incarnation);
+        if self.known.len() > KNOWN_NAMES {
+            let idle = self.known.keys().find(|node| !self.sessions.contains_key(*node)).cloned();
+            if let Some(idle) = idle {
+                self.known.remove(&idle);
+            }
+        }
+    }
+
+    /// Resumes the session on `raw` and returns `true`. Ends the session and returns `false` if `received` is
+    /// impossible.
+    pub(super) fn resume(&mut self, raw: RawId, peer: &Peer, received: PerLane) -> bool {
+        let now = self.now;
+        let Some(session) = self.sessions.get_mut(&peer.node) else { return false };
+        if session.resume(raw, received, now).is_err() {
+            self.send_control(raw, &ControlMessage::Down);
+            self.close(raw);
+            self.down(&peer.node, DownReason::Broken);
+            return false;
+        }
+        self.stats.resumed += 1;
+        if std::mem::take(&mut session.suspect) {
+            self.effects.push_back(Effect::Resumed(peer.clone()));
+        }
+        if std::mem::take(&mut session.wants_capacity) {
+            self.effects.push_back(Effect::Room(peer.clone()));
+        }
+        self.set_phase(raw, Phase::Live);
+        self.set_raw_timer(raw, None);
+        self.arm_session(&peer.node);
+        self.dirty.insert(raw);
+        true
+    }
+
+    pub(super) fn on_live_control(&mut self, raw: RawId, message: ControlMessage) {
+        let now = self.now;
+        let Some(session) = self.session_on(raw) else { return };
+        session.record_received(now);
+        self.clear_suspicion_if_idle(raw);
+        let Some(session) = self.session_on(raw) else { return };
+        match message {
+            ControlMessage::Ack { received } => self.on_ack(raw, received),
+            ControlMessage::Ping { token, sent } => {
+                let lost = sent.iter().zip(session.received).any(|(sent, received)| *sent > received);
+                self.queue_pong(raw, token);
+                if lost {
+                    self.stats.gaps += 1;
+                    self.abort_raw(raw);
+                }
+            }
+            ControlMessage::Pong { token } => self.on_pong(raw, token),
+            ControlMessage::Up { session: id } if !session.confirmed && session.id == id => {
+                session.confirmed = true;
+                self.dirty.insert(raw);
+            }
+            ControlMessage::Down => {
+                if let Some(node) = self.peer_of(raw).map(|peer| peer.node) {
+                    self.down(&node, DownReason::Goodbye);
+                }
+                self.abort_raw(raw);
+            }
+            ControlMessage::Hello(_)
+            | ControlMessage::Ask
+            | ControlMessage::Propose { .. }
+            | ControlMessage::Resume { .. }
+            | ControlMessage::Fresh { .. }
+            | ControlMessage::Up { .. }
+            | ControlMessage::Refused(_) => self.unexpected(raw),
+        }
+    }
+
+    fn on_ack(&mut self, raw: RawId, received: PerLane) {
+        let now = self.now;
+        let Some(session) = self.session_on(raw) else { return };
+        match session.acknowledge(received, now) {
+            Ok(progress) => {
+                if progress && std::mem::take(&mut session.wants_capacity) {
+                    let peer = session.peer.clone();
+                    self.effects.push_back(Effect::Room(peer));
+                }
+                if progress {
+                    self.clear_suspicion(raw);
+                }
+            }
+            Err(session::InvalidAck) => {
+                let node = session.peer.node.clone();
+                self.down(&node, DownReason::Broken);
+            }
+        }
+    }
+
+    pub(super) fn on_chunk(&mut self, raw: RawId, number: u64, chunk: Chunk) {
+        let (max_frame, rules) = (self.config.max_frame, self.rules);
+        let now = self.now;
+        let Some(state) = self.raws.get(&raw).filter(|state| state.phase == Phase::Live) else {
+            self.unexpected(raw);
+            return;
+        };
+        let session = state.peer.as_ref().and_then(|peer| self.sessions.get_mut(&peer.node));
+        let Some(session) = session.filter(|session| session.raw == Some(raw)) else { return };
+        session.record_received(now);
+        let lane = chunk.part.lane.index();
+        let expected = session.received[lane] + 1;
+        let again = number < expected && rules.breaks(LinkMutation::GivesTwice);
+        let behind = number > expected && rules.breaks(LinkMutation::TakesBehindGap);
+        if number == expected || again || behind {
+            let Ok(frame) = session.incoming[lane].add(chunk, max_frame) else {
+                // A retransmission would be too long as well, so a reconnect cannot help.
+                let node = session.peer.node.clone();
+                self.stats.malformed += 1;
+                self.down(&node, DownReason::Broken);
+                return;
+            };
+            session.received[lane] = number.max(session.received[lane]);
+            session.ack_due = true;
+            let suspect = session.suspect;
+            if let Some(frame) = frame {
+                let peer = session.peer.clone();
+                self.effects.push_back(Effect::Frame(peer, frame));
+            }
+            self.dirty.insert(raw);
+            if suspect {
+                self.clear_suspicion_if_idle(raw);
+            }
+        } else if number < expected {
+            // Acknowledge again, in case the sender missed the first acknowledgement.
+            session.ack_due = true;
+            self.stats.duplicates += 1;
+            self.dirty.insert(raw);
+        } else {
+            self.stats.gaps += 1;
+            self.abort_raw(raw);
+        }
+    }
+
+    /// Clears suspicion after any packet, unless frames are outstanding. In that case only acknowledgement
+    /// progress clears it.
+    fn clear_suspicion_if_idle(&mut self, raw: RawId) {
+        if self.session_on(raw).is_some_and(|session| session.suspect && !session.outstanding()) {
+            self.clear_suspicion(raw);
+        }
+    }
+
+    fn clear_suspicion(&mut self, raw: RawId) {
+        let Some(session) = self.session_on(raw) else { return };
+        if std::mem::take(&mut session.suspect) {
+            let peer = session.peer.clone();
+            self.effects.push_back(Effect::Resumed(peer.clone()));
+            self.arm_session(&peer.node);
+        }
+    }
+
+    /// Ends the session with `node`, if there is one, and closes its connection.
+    pub(super) fn down(&mut self, node: &NodeId, reason: DownReason) {
+        let Some(session) = self.sessions.remove(node) else { return };
+        if let Some(at) = session.armed {
+            self.timers.remove(&(at, Timer::Session(node.clone())));
+        }
+        if reason == DownReason::Stalled {
+            self.stats.stalled += 1;
+        }
+        if reason == DownReason::Broken && self.warnings.first_occurrence(Some(node), "broken") {
+            tracing::warn!(
+                me = %self.me, peer = %session.peer, %reason,
+                "link closed after a protocol violation; repeats are logged at debug level"
+            );
+        }
+        let silent = reason == DownReason::Forgotten && self.rules.breaks(LinkMutation::ReplacesInSilence);
+        if !silent {
+            self.effects.push_back(Effect::Down(session.peer, reason));
+        }
+        if let Some(raw) = session.raw {
+            self.send_control(raw, &ControlMessage::Down);
+            self.close(raw);
+        }
+    }
+
+    /// Ends the session of a replaced incarnation and closes the connection selected for its name.
+    pub(super) fn retire(&mut self, node: &NodeId) {
+        self.down(node, DownReason::Reborn);
+        if let Some(current) = self.current.get(node).copied() {
+            self.abort_raw(current);
+        }
+    }
+
+    pub(super) fn on_session_timer(&mut self, node: &NodeId) {
+        let now = self.now;
+        let Some(session) = self.sessions.get_mut(node) else { return };
+        session.armed = None;
+        let due = session.due(&self.config, now);
+        match due {
+            Due::Nothing => {}
+            Due::Ping => self.ping(node),
+            Due::Suspect => {
+                session.suspect = true;
+                self.effects.push_back(Effect::Suspect(session.peer.clone()));
+                self.ping(node);
+            }
+            Due::Down(reason) => {
+                self.down(node, reason);
+                return;
+            }
+        }
+        self.arm_session(node);
+    }
+
+    fn ping(&mut self, node: &NodeId) {
+        self.last_token += 1;
+        let token = self.last_token;
+        let Some(session) = self.sessions.get_mut(node) else { return };
+        session.pinged(self.now);
+        let sent = session.sent();
+        if let Some(raw) = session.raw {
+            self.send_control(raw, &ControlMessage::Ping { token, sent });
+        }
+    }
+
+    pub(super) fn arm_session(&mut self, node: &NodeId) {
+        if let Some(session) = self.sessions.get_mut(node) {
+            arm(&mut self.timers, &self.config, session);
+        }
+    }
+}
+
+/// Arms the session's timer, unless it is already armed for an earlier time. A timer that fires early finds
+/// nothing due and is re-armed, which is cheaper than moving it on every packet.
+pub(super) fn arm(timers: &mut BTreeSet<(Time, Timer)>, config: &LinkConfig, session: &mut Session) {
+    let Some(deadline) = session.deadline(config) else { return };
+    if session.armed.is_some_and(|armed| armed <= deadline) {
+        return;
+    }
+    if let Some(armed) = session.armed.replace(deadline) {
+        timers.remove(&(armed, Timer::Session(session.peer.node.clone())));
+    }
+    timers.insert((deadline, Timer::Session(session.peer.node.clone())));
+}

@@ -1,0 +1,138 @@
+//! The outputs of [`Links`]: effects for the router, packets for the connections, and the next timeout.
+
+use std::collections::VecDeque;
+
+#[cfg(feature = "tcp")]
+use super::chunks::Chunk;
+use super::packet::ControlMessage;
+use super::raw::Phase;
+use super::{Effect, Links, Output, RawId, Time, packet};
+use crate::types::Peer;
+
+impl Links {
+    /// Takes the next effect. All effects taken earlier must have been carried out.
+    pub fn poll_effect(&mut self) -> Option<Effect> {
+        let effect = self.effects.pop_front()?;
+        if let Effect::Up(peer) = &effect {
+            self.mark_reported(peer);
+        }
+        Some(effect)
+    }
+
+    /// Takes a batch of effects. All effects taken earlier must have been carried out.
+    ///
+    /// Call this until it returns an empty batch. An [`Effect::Up`] is always the first of its batch, so the
+    /// effects that precede it have been carried out when its session starts to accept frames.
+    pub fn take_effects(&mut self) -> VecDeque<Effect> {
+        if self.pending_ups == 0 {
+            if self.effects.is_empty() {
+                return VecDeque::new();
+            }
+            // Expect the next batch to be about as long as this one.
+            let next = VecDeque::with_capacity(self.effects.len());
+            return std::mem::replace(&mut self.effects, next);
+        }
+        let is_up = |effect: &Effect| matches!(effect, Effect::Up(_));
+        let next = self.effects.iter().skip(1).position(is_up).map_or(self.effects.len(), |place| place + 1);
+        let rest = self.effects.split_off(next);
+        let taken = std::mem::replace(&mut self.effects, rest);
+        if let Some(Effect::Up(peer)) = taken.front() {
+            self.mark_reported(peer);
+        }
+        taken
+    }
+
+    /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
+    /// is still queued, the present session belongs to that one and has to wait for it.
+    fn mark_reported(&mut self, peer: &Peer) {
+        self.pending_ups = self.pending_ups.saturating_sub(1);
+        let again = self.pending_ups > 0
+            && self
+                .effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Up(later) if later.node == peer.node));
+        if let Some(session) = self.sessions.get_mut(&peer.node).filter(|session| session.peer == *peer)
+            && !again
+        {
+            session.reported = true;
+        }
+    }
+
+    /// Takes a connection that may have output. It is returned once, so call [`Links::poll_output`] on it
+    /// until that yields no more packets.
+    pub fn poll_dirty(&mut self) -> Option<RawId> {
+        self.dirty.pop_first()
+    }
+
+    /// Returns the next action on `raw`. Carry out all effects first.
+    ///
+    /// Pass `frames: false` while the connection's write buffer is full. The session's frames are then held
+    /// back, but control messages are still returned: they are few and must not be delayed.
+    pub fn poll_output(&mut self, raw: RawId, frames: bool) -> Output {
+        let Some(state) = self.raws.get_mut(&raw) else { return Output::Idle };
+        if let Some(packet) = state.out.pop_front() {
+            return Output::Packet(packet);
+        }
+        if let Some(token) = state.pong.take() {
+            return Output::Packet(packet::encode_control(&ControlMessage::Pong { token }));
+        }
+        match state.phase {
+            Phase::Closing => {
+                self.forget(raw);
+                Output::Close
+            }
+            Phase::Live => self.poll_session(raw, frames),
+            Phase::Greeting
+            | Phase::Probing { .. }
+            | Phase::Ready
+            | Phase::Asked
+            | Phase::Proposed { .. }
+            | Phase::Offered { .. } => Output::Idle,
+        }
+    }
+
+    /// Returns when [`Links::handle_timeout`] must be called next, or `None` if no timer is set.
+    pub fn poll_timeout(&self) -> Option<Time> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Passes the chunks that [`Links::poll_output`] would return to `write`, with their sequence numbers,
+    /// until `write` returns `false`. The chunk of that last call also counts as written.
+    ///
+    /// This lets a driver encode chunks in place, without a [`Packet`](super::Packet) for each. Drain the
+    /// control messages first, with `frames: false`.
+    #[cfg(feature = "tcp")]
+    pub(crate) fn poll_chunks(&mut self, raw: RawId, mut write: impl FnMut(u64, &Chunk) -> bool) {
+        if self.raws.get(&raw).is_none_or(|state| state.phase != Phase::Live) {
+            return;
+        }
+        let Some(session) = self.session_on(raw).filter(|session| session.confirmed) else { return };
+        while let Some((number, chunk)) = session.next_chunk() {
+            if !write(number, chunk) {
+                return;
+            }
+        }
+    }
+
+    fn poll_session(&mut self, raw: RawId, frames: bool) -> Output {
+        let Some(node) = self.raws.get(&raw).and_then(|state| state.peer.as_ref()).map(|peer| &peer.node)
+        else {
+            return Output::Idle;
+        };
+        let session = self.sessions.get_mut(node).filter(|session| session.raw == Some(raw));
+        let Some(session) = session else { return Output::Idle };
+        if session.ack_due {
+            session.ack_due = false;
+            return Output::Packet(packet::encode_control(&ControlMessage::Ack {
+                received: session.received,
+            }));
+        }
+        if !frames || !session.confirmed {
+            return Output::Idle;
+        }
+        match session.next_chunk() {
+            Some((number, chunk)) => Output::Packet(packet::encode_chunk(number, chunk, &mut self.scratch)),
+            None => Output::Idle,
+        }
+    }
+}

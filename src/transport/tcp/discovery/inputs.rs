@@ -1,0 +1,240 @@
+//! The inputs of the address book: lookup and dial results, link changes, peer messages and the time.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::exchange::{Ignored, Message};
+use super::options::{canonical, unusable};
+use super::random::Random;
+use super::{AddressBook, DiscoveryOptions, Entry, MAX_REPORTED, Node, Outcome, Time, exchange};
+use crate::transport::tick_timeout::TickTimeout;
+use crate::types::{NodeId, Peer};
+
+/// Link changes are batched for this long before they are sent to peers.
+const NOTICE_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which an own address is retried while no peer is linked.
+const OWN_RECHECK: Duration = Duration::from_secs(60);
+/// A node that answered a dial must link within this time, or its address is dialled again.
+pub(super) const LINK_WITHIN: Duration = Duration::from_secs(10);
+
+impl AddressBook {
+    /// Handles the result of a lookup. An empty answer means that it failed.
+    pub(crate) fn handle_resolved(&mut self, name: &str, answer: &[SocketAddr], now: Time) {
+        self.tick(now);
+        let answer: BTreeSet<SocketAddr> = answer
+            .iter()
+            .map(|address| canonical(*address))
+            .filter(|address| unusable(*address).is_none() && *address != self.advertise)
+            .take(MAX_REPORTED)
+            .collect();
+        let failed = answer.is_empty();
+        if failed {
+            self.stats.failed_lookups += 1;
+        }
+        for source in self.sources.iter_mut().filter(|s| s.name == name && s.due.is_none()) {
+            source.tried = true;
+            // a failed lookup keeps the previous addresses
+            if !failed {
+                source.addresses.clone_from(&answer);
+            }
+            // a seed's name backs off even after success, because it is looked up only while no node behind
+            // it is linked; see `plan_lookups`
+            source.failures =
+                if failed || source.every.is_none() { source.failures.saturating_add(1) } else { 0 };
+            let delay = self.options.delay(source.failures, &mut self.random);
+            let delay = match (source.every, failed) {
+                (Some(every), false) => every,
+                (Some(every), true) => delay.min(every),
+                (None, _) => delay,
+            };
+            source.due = Some(self.now + delay);
+        }
+        for address in answer {
+            self.add(address, None);
+        }
+        self.plan();
+    }
+
+    /// Handles the result of a dial.
+    pub(crate) fn handle_dialled(&mut self, address: SocketAddr, outcome: Outcome, now: Time) {
+        self.tick(now);
+        let address = canonical(address);
+        let delay_by = |entry: &mut Entry, options: &DiscoveryOptions, random: &mut Random| {
+            entry.failures = entry.failures.saturating_add(1);
+            options.delay(entry.failures, random)
+        };
+        let Some(entry) = self.entries.get_mut(&address).filter(|entry| entry.dialling) else { return };
+        entry.dialling = false;
+        entry.tried = true;
+        entry.own = false;
+        match outcome {
+            Outcome::Failed => {
+                self.stats.failed_dials += 1;
+                entry.answered = false;
+                entry.due = self.now + delay_by(entry, &self.options, &mut self.random);
+            }
+            Outcome::Answered(node) if node == self.me.node => {
+                entry.own = true;
+                entry.node = None;
+                entry.due = self.now + OWN_RECHECK;
+            }
+            Outcome::Answered(node) => {
+                entry.node = Some(node.clone());
+                entry.answered = true;
+                // takes effect only if no link follows, so a node that accepts and then refuses is not
+                // dialled in a tight loop
+                entry.due = self.now + delay_by(entry, &self.options, &mut self.random);
+                self.nodes
+                    .entry(node)
+                    .or_insert_with(|| Node::pending_until(now.saturating_add(LINK_WITHIN)));
+            }
+        }
+        self.plan();
+    }
+
+    /// Handles a link to `node`, which advertises `advertised`. May be called again for the same link.
+    pub(crate) fn handle_linked(&mut self, node: &NodeId, advertised: SocketAddr, now: Time) {
+        self.tick(now);
+        if *node == self.me.node {
+            return;
+        }
+        let peer_address =
+            Some(canonical(advertised)).filter(|a| unusable(*a).is_none() && *a != self.advertise);
+        let known = self.nodes.entry(node.clone()).or_insert_with(|| Node::pending_until(now));
+        let newly = known.linked.is_none();
+        known.linked.get_or_insert(self.now);
+        let moved = known.peer_address != peer_address;
+        known.peer_address = peer_address;
+        self.forget_stale_addresses(node, peer_address);
+        if let Some(peer_address) = peer_address {
+            let entry = self.entries.entry(peer_address).or_insert_with(Entry::new);
+            entry.node = Some(node.clone());
+            entry.tried = true;
+        }
+        if newly {
+            self.send_peer_list(node);
+        }
+        if newly || moved {
+            self.changes.insert(node.clone(), peer_address);
+            self.notice_due.get_or_insert(self.now + NOTICE_DELAY);
+        }
+        if let Some(gossip) = self.gossip.as_mut().filter(|_| newly) {
+            gossip.handle_linked(node, advertised, self.now);
+        }
+        self.plan();
+    }
+
+    /// Handles a link's move to a new connection by resending the full peer list. Unlike frames, discovery
+    /// messages are not retransmitted.
+    pub(crate) fn handle_reconnected(&mut self, node: &NodeId, now: Time) {
+        self.tick(now);
+        if self.is_linked(node) {
+            self.send_peer_list(node);
+        }
+    }
+
+    /// Handles the loss of the last connection to `node`.
+    pub(crate) fn handle_unlinked(&mut self, node: &NodeId, now: Time) {
+        self.tick(now);
+        let Some(gone) = self.nodes.remove(node) else { return };
+        for address in gone.reported.values() {
+            self.remove_report(*address);
+        }
+        if gone.linked.is_some() {
+            self.changes.insert(node.clone(), None);
+            self.notice_due.get_or_insert(self.now + NOTICE_DELAY);
+        }
+        let lasted =
+            gone.linked.is_some_and(|since| self.now.saturating_sub(since) >= self.options.redial_cap);
+        for entry in self.entries.values_mut().filter(|e| e.node.as_ref() == Some(node)) {
+            entry.answered = false;
+            if lasted {
+                entry.failures = 0;
+                entry.due = self.now + self.random.up_to(self.options.redial_base);
+            } else {
+                // back off after a short-lived link, to avoid a tight reconnect loop
+                entry.failures = entry.failures.max(1);
+                entry.due = entry.due.max(self.now + self.options.delay(entry.failures, &mut self.random));
+            }
+        }
+        if lasted && self.is_alone() {
+            for entry in self.entries.values_mut().filter(|e| e.seed && !e.own) {
+                entry.failures = 0;
+                entry.due = self.now + self.random.up_to(self.options.redial_base);
+            }
+        }
+        // seed names may resolve to different addresses by now
+        for source in self.sources.iter_mut().filter(|s| s.every.is_none()) {
+            source.failures = 0;
+            let soon = self.now + self.random.up_to(self.options.redial_base);
+            source.due = source.due.map(|due| due.min(soon));
+        }
+        self.plan();
+    }
+
+    /// Handles a discovery message from an authenticated node, whose link may have just gone down.
+    pub(crate) fn handle_message(&mut self, from: &NodeId, message: &[u8], now: Time) {
+        self.tick(now);
+        match exchange::decode(message) {
+            // a node's reports count only while it is linked
+            Ok(Message::Notice(notice)) if self.is_linked(from) => self.on_notice(from, notice),
+            Ok(Message::Notice(_)) => {}
+            // gossip is accepted after the link is down, because a leave message may be handled late
+            Ok(Message::Gossip(data)) => {
+                let result = match &mut self.gossip {
+                    Some(gossip) => gossip.handle_message(from, data, self.now),
+                    None => Err(Ignored::Unknown),
+                };
+                result.err().into_iter().for_each(|ignored| self.ignored(ignored));
+            }
+            Err(ignored) => self.ignored(ignored),
+        }
+        self.plan();
+    }
+
+    fn ignored(&mut self, ignored: Ignored) {
+        match ignored {
+            Ignored::Unknown => self.stats.unknown += 1,
+            Ignored::Malformed => self.stats.malformed += 1,
+            Ignored::Overflow => self.stats.overflow += 1,
+        }
+    }
+
+    /// Handles a change of this node's incarnation.
+    pub(crate) fn handle_new_incarnation(&mut self, me: Peer, now: Time) {
+        self.tick(now);
+        self.me = me;
+        if let Some(gossip) = &mut self.gossip {
+            gossip.handle_identity(&self.me, self.advertise, self.now);
+        }
+        self.plan();
+    }
+
+    /// Announces that this node is leaving. The driver must then carry out the pending
+    /// [`Action::Send`](super::Action::Send)s, and may ignore other actions.
+    pub(crate) fn handle_leaving(&mut self, now: Time) {
+        self.tick(now);
+        if let Some(gossip) = &mut self.gossip {
+            gossip.handle_leaving(self.now);
+            self.take_gossip();
+        }
+    }
+
+    /// Runs the timers that are due. The first call starts discovery.
+    pub(crate) fn handle_timeout(&mut self, now: Time) {
+        self.tick(now);
+        if self.settle_timer.is_none() {
+            self.settle_timer = Some(TickTimeout::new(self.now, self.options.settle_within));
+            self.entries.values_mut().for_each(|entry| entry.due = now);
+            self.sources.iter_mut().for_each(|source| source.due = Some(now));
+        } else if self.wake.is_none_or(|wake| wake > self.now) {
+            return;
+        }
+        self.plan();
+    }
+
+    fn tick(&mut self, now: Time) {
+        self.now = self.now.max(now);
+    }
+}

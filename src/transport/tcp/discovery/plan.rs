@@ -1,0 +1,181 @@
+//! Planning, which runs after every input: it starts the lookups and dials that are due, expires addresses,
+//! and computes the next timeout.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::{Action, AddressBook, Entry, Target, Time, earliest};
+use crate::transport::tick_timeout::TickTimeout;
+use crate::types::NodeId;
+
+/// Maximum number of concurrent dials.
+pub(super) const MAX_DIALS: usize = 64;
+
+// Addresses.
+impl AddressBook {
+    /// Ensures that the address has an entry. Returns `false` if the address book is full.
+    pub(super) fn add(&mut self, address: SocketAddr, due: Option<Time>) -> bool {
+        if self.entries.contains_key(&address) {
+            return true;
+        }
+        if self.entries.len() >= self.options.max_addresses {
+            self.stats.overflow += 1;
+            return false;
+        }
+        self.entries.insert(address, Entry { due: due.unwrap_or(self.now), ..Entry::new() });
+        true
+    }
+
+    /// Removes a linked node's other addresses, unless they are in use or still have a source.
+    pub(super) fn forget_stale_addresses(&mut self, node: &NodeId, peer_address: Option<SocketAddr>) {
+        let Self { entries, sources, .. } = self;
+        entries.retain(|address, entry| {
+            entry.node.as_ref() != Some(node)
+                || Some(*address) == peer_address
+                || entry.answered
+                || entry.dialling
+                || entry.seed
+                || entry.reports > 0
+                || sources.iter().any(|s| s.addresses.contains(address))
+        });
+    }
+
+    fn has_source(&self, address: &SocketAddr, entry: &Entry) -> bool {
+        // a link keeps alive only the address that was dialled and the one that the node advertises
+        let node = entry.node.as_ref().and_then(|node| self.nodes.get(node));
+        entry.seed
+            || entry.reports > 0
+            || node.is_some_and(|node| entry.answered || node.peer_address == Some(*address))
+            || self.sources.iter().any(|s| s.addresses.contains(address))
+    }
+
+    /// Removes addresses that have had no source for `forget_after`. Returns the time of the next expiry.
+    fn plan_forgetting(&mut self) -> Option<Time> {
+        let mut next = None;
+        let has_source: BTreeSet<SocketAddr> =
+            self.entries.iter().filter(|(a, e)| self.has_source(a, e)).map(|(address, _)| *address).collect();
+        let Self { entries, options, stats, now, .. } = self;
+        entries.retain(|address, entry| {
+            if has_source.contains(address) {
+                entry.orphaned_since = None;
+                return true;
+            }
+            let until = entry.orphaned_since.get_or_insert(*now).saturating_add(options.forget_after);
+            if until <= *now && !entry.dialling {
+                stats.forgotten += 1;
+                return false;
+            }
+            // an expired address that is being dialled is checked again when the dial ends
+            next = earliest(next, Some(until).filter(|until| until > now));
+            true
+        });
+        next
+    }
+}
+
+impl AddressBook {
+    pub(super) fn plan(&mut self) {
+        if self.settle_timer.is_none() {
+            return;
+        }
+        self.members_changed = true;
+        let mut wake = self.expire_pending_links();
+        wake = earliest(wake, self.plan_gossip());
+        wake = earliest(wake, self.plan_lookups());
+        wake = earliest(wake, self.plan_dials());
+        wake = earliest(wake, self.plan_forgetting());
+        if self.notice_due.is_some_and(|due| due <= self.now) {
+            self.send_changes();
+        }
+        wake = earliest(wake, self.notice_due);
+        if !self.settled {
+            let tried = self.all_tried();
+            let over = self.settle_timer.as_mut().is_some_and(|settle_timer| settle_timer.poll(self.now));
+            if tried || over {
+                self.settled = true;
+                self.actions.push_back(Action::Settled);
+            } else {
+                wake = earliest(wake, self.settle_timer.as_ref().and_then(TickTimeout::next_tick));
+            }
+        }
+        self.wake = wake;
+    }
+
+    fn all_tried(&self) -> bool {
+        let tried = |entry: &Entry| {
+            entry.tried || entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node))
+        };
+        self.sources.iter().all(|source| source.tried)
+            && self.entries.values().all(tried)
+            && self.nodes.values().all(|node| node.linked.is_some() && node.sent_peer_list)
+    }
+
+    /// Gives up on nodes that answered a dial but did not link in time.
+    fn expire_pending_links(&mut self) -> Option<Time> {
+        let mut next = None;
+        self.nodes.retain(|_, node| {
+            let waiting = node.linked.is_none();
+            if waiting && node.link_deadline > self.now {
+                next = earliest(next, Some(node.link_deadline));
+            }
+            !waiting || node.link_deadline > self.now
+        });
+        next
+    }
+
+    fn plan_lookups(&mut self) -> Option<Time> {
+        let mut next = None;
+        let linked = |address: &SocketAddr| {
+            let node = self.entries.get(address).and_then(|entry| entry.node.as_ref());
+            node.is_some_and(|node| self.is_linked_or_pending(node))
+        };
+        let asleep: Vec<bool> =
+            self.sources.iter().map(|s| s.every.is_none() && s.addresses.iter().any(linked)).collect();
+        for (source, asleep) in self.sources.iter_mut().zip(asleep) {
+            let Some(due) = source.due else { continue };
+            if asleep {
+                continue;
+            }
+            if due <= self.now {
+                source.due = None;
+                self.actions.push_back(Action::Resolve(source.name.clone()));
+            } else {
+                next = earliest(next, Some(due));
+            }
+        }
+        next
+    }
+
+    fn plan_dials(&mut self) -> Option<Time> {
+        let mut free_slots = MAX_DIALS.saturating_sub(self.entries.values().filter(|e| e.dialling).count());
+        let mut busy: BTreeSet<NodeId> =
+            self.entries.values().filter(|e| e.dialling).filter_map(|e| e.node.clone()).collect();
+        let alone = self.is_alone();
+        let mut next = None;
+        let mut due: Vec<(Time, SocketAddr)> = Vec::new();
+        for (address, entry) in &self.entries {
+            let held = entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node));
+            if entry.dialling || held || (entry.own && !alone) {
+                continue;
+            }
+            if entry.due <= self.now {
+                due.push((entry.due, *address));
+            } else {
+                next = earliest(next, Some(entry.due));
+            }
+        }
+        due.sort_unstable();
+        for (_, address) in due {
+            let Some(entry) = self.entries.get_mut(&address).filter(|_| free_slots > 0) else { break };
+            // dial only one address of a node at a time
+            if entry.node.clone().is_some_and(|node| !busy.insert(node)) {
+                continue;
+            }
+            entry.dialling = true;
+            free_slots -= 1;
+            self.stats.dials += 1;
+            self.actions.push_back(Action::Dial(Target { address, node: entry.node.clone() }));
+        }
+        next
+    }
+}

@@ -1,0 +1,181 @@
+//! Addresses that other nodes report, by peer exchange or by gossip, and the reports that this node sends.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::exchange::{MAX_NOTICE_ENTRIES, Notice};
+use super::options::{canonical, unusable};
+use super::{Action, AddressBook, MAX_REPORTED, MemberState, Time, exchange};
+use crate::types::NodeId;
+
+impl AddressBook {
+    /// Sends the full peer list to `node`.
+    pub(super) fn send_peer_list(&mut self, node: &NodeId) {
+        let all: Vec<(NodeId, SocketAddr)> = self
+            .nodes
+            .iter()
+            .filter(|(other, known)| *other != node && known.linked.is_some())
+            .filter_map(|(other, known)| Some((other.clone(), known.peer_address?)))
+            .collect();
+        let mut chunks = all.chunks(MAX_NOTICE_ENTRIES);
+        let notice =
+            Notice { first: true, linked: chunks.next().unwrap_or_default().to_vec(), gone: Vec::new() };
+        self.send_notice(node, &notice);
+        for chunk in chunks {
+            self.send_notice(node, &Notice { first: false, linked: chunk.to_vec(), gone: Vec::new() });
+        }
+    }
+
+    /// Sends the batched link changes to all linked nodes. A node that linked meanwhile gets some entries
+    /// twice, which is harmless.
+    pub(super) fn send_changes(&mut self) {
+        self.notice_due = None;
+        let changes: Vec<(NodeId, Option<SocketAddr>)> =
+            std::mem::take(&mut self.changes).into_iter().collect();
+        let linked: Vec<NodeId> =
+            self.nodes.iter().filter(|(_, n)| n.linked.is_some()).map(|(node, _)| node.clone()).collect();
+        for chunk in changes.chunks(MAX_NOTICE_ENTRIES) {
+            for to in &linked {
+                let others = chunk.iter().filter(|(node, _)| node != to);
+                let (mut up, mut gone) = (Vec::new(), Vec::new());
+                for (node, peer_address) in others {
+                    match peer_address {
+                        Some(peer_address) => up.push((node.clone(), *peer_address)),
+                        None => gone.push(node.clone()),
+                    }
+                }
+                if !up.is_empty() || !gone.is_empty() {
+                    self.send_notice(to, &Notice { first: false, linked: up, gone });
+                }
+            }
+        }
+    }
+
+    fn send_notice(&mut self, to: &NodeId, notice: &Notice) {
+        if let Some(message) = notice.encode() {
+            self.actions.push_back(Action::Send(to.clone(), message));
+        }
+    }
+
+    pub(super) fn on_notice(&mut self, from: &NodeId, notice: Notice) {
+        let Some(reporter) = self.nodes.get_mut(from) else { return };
+        let mut withdrawn: Vec<SocketAddr> = Vec::new();
+        if notice.first {
+            reporter.sent_peer_list = true;
+            withdrawn.extend(std::mem::take(&mut reporter.reported).into_values());
+        }
+        withdrawn.extend(notice.gone.iter().filter_map(|node| reporter.reported.remove(node)));
+        let mut reported = Vec::new();
+        for (node, address) in notice.linked {
+            let address = canonical(address);
+            if node == self.me.node || address == self.advertise || unusable(address).is_some() {
+                continue;
+            }
+            if reporter.reported.len() >= MAX_REPORTED && !reporter.reported.contains_key(&node) {
+                self.stats.overflow += 1;
+                continue;
+            }
+            withdrawn.extend(reporter.reported.insert(node.clone(), address));
+            reported.push((node, address));
+        }
+        for (node, address) in reported {
+            if !self.add_report(node.clone(), address) {
+                self.nodes.get_mut(from).and_then(|reporter| reporter.reported.remove(&node));
+            }
+        }
+        for address in withdrawn {
+            self.remove_report(address);
+        }
+    }
+
+    /// Records a report that `node` is at `address`. Returns `false` if the address book is full.
+    fn add_report(&mut self, node: NodeId, address: SocketAddr) -> bool {
+        // both nodes learn of each other at about the same time; the one whose connection would win the
+        // tie-break dials first
+        let tie_break_delay = if self.me.node < node { Duration::ZERO } else { self.options.redial_base };
+        let soon = self.now + tie_break_delay + self.random.up_to(self.options.redial_base);
+        let known = self.entries.contains_key(&address);
+        if !self.add(address, Some(soon)) {
+            return false;
+        }
+        let occupied = self.entries.get(&address).and_then(|entry| entry.node.clone());
+        let occupied = occupied.is_some_and(|occupant| self.is_linked_or_pending(&occupant));
+        let Some(entry) = self.entries.get_mut(&address) else { return false };
+        entry.reports = entry.reports.saturating_add(1);
+        if !occupied {
+            entry.node = Some(node);
+        }
+        // another node can reach the address now, so reset its backoff
+        if known && !entry.own {
+            entry.failures = 0;
+            entry.due = entry.due.min(soon);
+        }
+        true
+    }
+
+    pub(super) fn remove_report(&mut self, address: SocketAddr) {
+        if let Some(entry) = self.entries.get_mut(&address) {
+            entry.reports = entry.reports.saturating_sub(1);
+        }
+    }
+}
+
+// Gossip.
+impl AddressBook {
+    pub(super) fn plan_gossip(&mut self) -> Option<Time> {
+        self.gossip.as_mut()?.handle_timeout(self.now);
+        self.take_gossip();
+        self.gossip.as_ref()?.poll_timeout()
+    }
+
+    pub(super) fn take_gossip(&mut self) {
+        let Some(gossip) = &mut self.gossip else { return };
+        let output = gossip.take_output();
+        for (to, data) in output.sends {
+            // drop messages to unlinked nodes, so that their direct probes fail as they should
+            if self.is_linked(&to) {
+                self.actions.push_back(Action::Send(to, exchange::gossip(&data)));
+            }
+        }
+        if output.changed {
+            self.follow_gossip();
+        }
+    }
+
+    /// Treats each live or suspect gossip member as a report of its address, and backs off from those that
+    /// are down.
+    fn follow_gossip(&mut self) {
+        let Some(gossip) = &self.gossip else { return };
+        let member_states: Vec<(NodeId, SocketAddr, MemberState)> =
+            gossip.member_states().map(|(node, address, state)| (node.clone(), address, state)).collect();
+        let mut alive = BTreeMap::new();
+        for (node, address, state) in member_states {
+            let address = canonical(address);
+            let usable = unusable(address).is_none() && address != self.advertise && node != self.me.node;
+            if state == MemberState::Down || !usable {
+                continue;
+            }
+            if self.alive.get(&node) == Some(&address) || self.add_report(node.clone(), address) {
+                alive.insert(node, address);
+            }
+        }
+        for (node, address) in std::mem::replace(&mut self.alive, alive) {
+            if self.alive.get(&node) != Some(&address) {
+                self.remove_report(address);
+                self.slow_down(&node);
+            }
+        }
+    }
+
+    fn slow_down(&mut self, node: &NodeId) {
+        if self.is_linked_or_pending(node) || self.alive.contains_key(node) {
+            return;
+        }
+        let Self { entries, options, random, now, .. } = self;
+        for entry in entries.values_mut().filter(|e| e.node.as_ref() == Some(node) && e.reports == 0) {
+            entry.failures = entry.failures.max(16);
+            entry.due = entry.due.max(*now + options.delay(entry.failures, random));
+        }
+    }
+}
