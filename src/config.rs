@@ -3,6 +3,10 @@
 //! [`Config::validate`] checks the range of each option and then the constraints between options. The cache
 //! configuration reuses the range checks.
 
+#[cfg(feature = "cache")]
+pub(crate) mod choice;
+pub(crate) mod input;
+
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -25,8 +29,16 @@ const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 /// Start from [`Config::default`] and change options with the setters of the same name. Starting a scope
 /// calls [`Config::validate`].
 ///
-/// When a configuration is deserialized, durations are strings such as `"30s"` or `"250ms"`, missing fields
-/// take their defaults, and unknown fields are rejected.
+/// # Configuration files
+/// This type and the options of caches and transports can be deserialized from any `serde` format. Missing
+/// fields take their defaults, unknown fields are rejected, and whitespace around a value is ignored.
+///
+/// | kind of value | accepted | rejected as ambiguous |
+/// |---|---|---|
+/// | count | `3`, `"3"`, `"1_000"`, `1e3` | `"1,000"`, `2.5` |
+/// | bytes | a count; `"64MiB"`, `"64Mi"` (binary); `"64MB"`, `"64M"` (decimal) | `"1,5MiB"` |
+/// | duration | `"250ms"`, `"1m 30s"`, `"90 seconds"` | `30`, `"30"` |
+/// | mode | `"ordered_set"`, `"OrderedSet"`, `"ORDERED-SET"` | |
 ///
 /// # Examples
 /// ```
@@ -45,11 +57,13 @@ pub struct Config {
     /// **Must be the same on every node**; nodes with different values refuse to connect. More tokens spread
     /// groups more evenly but make the ring slower to build. With 128 tokens, the busiest of 50 nodes routes
     /// about 1.2 times the mean, and rarely more than 1.3 times.
+    #[serde(deserialize_with = "input::number")]
     pub vnodes: u32,
     /// The number of independently locked shards for this node's groups. Range: 1 to 65,536. Default: four
     /// times the available cores.
     ///
     /// Raise it if joins and leaves contend for locks.
+    #[serde(deserialize_with = "input::number")]
     pub shards: usize,
     /// How long this node stays registered at a group's router after its last local member has left. Range: 0
     /// to 1 day. Default: 30 s.
@@ -60,20 +74,20 @@ pub struct Config {
     ///
     /// Groups that this node routes itself skip the cooldown: joining them needs no round trip, so they are
     /// released as soon as their last member leaves.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub vacancy_cooldown: Duration,
     /// How often groups whose cooldown has ended are retracted from their routers, in one batch per router.
     /// Range: 1 ms to 1 hour. Default: 5 s.
     ///
     /// A shorter interval frees routing table rows sooner; a longer one makes larger batches.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub flush_interval: Duration,
     /// How often a node announces its view again and compares digests with its peers. Range: 1 ms to 1 hour.
     /// Default: 10 s.
     ///
     /// This anti-entropy exchange repairs state that the event-driven protocol missed: a cluster is ready
     /// within two intervals after the last fault. A ready node sends a heartbeat to at most 64 peers per interval.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub heartbeat_interval: Duration,
     /// How long a starting node waits for peers before it forms a cluster of one. Range: 1 ms to 1 hour, and
     /// below `join_timeout`. Default: 5 s.
@@ -81,20 +95,20 @@ pub struct Config {
     /// Joins wait during this time; broadcasts do not. The wait ends early if the transport reports that
     /// discovery has finished. Choose a value above your slowest connection setup. Otherwise the other nodes
     /// do not learn of early joins until the views have merged.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub singleton_timeout: Duration,
     /// How long a request to another node may go without progress. Range: 1 ms to 10 minutes, and below
     /// `tombstone_ttl`. Default: 5 s.
     ///
     /// This is an idle timeout: a long transfer does not time out while it makes progress.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub rpc_timeout: Duration,
     /// The total time allowed for a join. Range: 1 ms to 1 hour, and above `singleton_timeout`. Default:
     /// 30 s.
     ///
     /// Choose a value above the duration of a view change, so that a join can be retried at the new router if
     /// the old one fails.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub join_timeout: Duration,
     /// How long a router keeps the tombstone of a retracted claim. Range: above 15 s and above `rpc_timeout`,
     /// up to 1 day. Default: 25 s.
@@ -102,23 +116,25 @@ pub struct Config {
     /// A delayed claim that arrives after the tombstone has expired could resurrect the row. The 15 s minimum
     /// is the longest time that a link with default options takes to go down (stall timeout, ping timeout and
     /// reconnect grace). Five times `rpc_timeout` is a good choice.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub tombstone_ttl: Duration,
     /// How often the routing table is swept for groups that this node no longer routes. Range: 1 ms to 1 day.
     /// Default: 25 s.
     ///
     /// Such rows only cost memory.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub sweep_interval: Duration,
     /// The maximum length of a group name, in bytes. Range: 1 to 65,535. Default: 1024.
     ///
     /// **Must be the same on every node**, because a group's router has to accept every name that its holders
     /// accept. Each name is stored once on each holder and once on the router.
+    #[serde(deserialize_with = "input::bytes")]
     pub max_group_len: usize,
     /// The maximum size of a broadcast's payload, in bytes. Range: 1 byte to 1 GiB. Default: 1 MiB.
     ///
     /// **Must be the same on every node.** A payload stays in memory until every target node has acknowledged
     /// it.
+    #[serde(deserialize_with = "input::bytes")]
     pub max_payload_len: usize,
     /// The maximum total size of this node's unacknowledged broadcasts (group names, headers and payloads),
     /// in bytes. Range: `max_payload_len` to 4 GiB - 1. Default: 64 MiB.
@@ -127,6 +143,7 @@ pub struct Config {
     /// `broadcast` waits and `try_broadcast` returns `Busy`. Choose your bandwidth times the link's reconnect
     /// grace. The queue to each peer is bounded separately, by the transport's
     /// [`LinkConfig`](crate::transport::link::LinkConfig).
+    #[serde(deserialize_with = "input::bytes")]
     pub max_unacknowledged: usize,
     /// Twice the distance that this node's broadcast sequence numbers may run ahead of its oldest
     /// unacknowledged broadcast. Range: 2 to 67,108,864. Default: 1,048,576.
@@ -134,6 +151,7 @@ pub struct Config {
     /// At half this distance, `broadcast` waits and `try_broadcast` returns `Busy`. The option limits only
     /// the sender: receivers deduplicate over the largest allowed window, and allocate memory on demand.
     /// Choose twice the number of broadcasts that the node sends in the time that a link takes to go down.
+    #[serde(deserialize_with = "input::number")]
     pub dedupe_window: u64,
     /// The number of nodes, including this one, that the cluster must reach before this node first becomes
     /// ready. Range: 1 to 65,536. Default: 1.
@@ -141,6 +159,7 @@ pub struct Config {
     /// Until then `until_ready` waits and the node is not serving, but joins and broadcasts work. Once the
     /// node has been ready, a smaller cluster does not make it unready.
     #[serde(skip_serializing_if = "is_one")]
+    #[serde(deserialize_with = "input::number")]
     pub min_nodes: usize,
 }
 

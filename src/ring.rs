@@ -26,6 +26,7 @@ use crate::types::NodeId;
 pub struct RingConfig {
     /// Tokens per node, from [`RingConfig::MIN_VNODES`] to [`RingConfig::MAX_VNODES`]. A ring clamps other
     /// values to this range.
+    #[serde(deserialize_with = "crate::config::input::number")]
     pub vnodes: u32,
 }
 

@@ -8,20 +8,21 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::error::CacheError;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Record, Term};
-use crate::config::{ConfigError, at_most, within};
+use crate::config::choice::Choice;
+use crate::config::{ConfigError, at_most, input, within};
 use crate::types::Peer;
 
 /// The kind of table, which determines how many records a key can have.
 ///
 /// In both kinds of bag, the records of a key are returned in value order, not in insertion order: they are
 /// compared field by field, using the [order of terms](super::term#ordering-and-hashing).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Table {
     /// One record per key within a partition. A put replaces the existing record.
@@ -47,7 +48,7 @@ impl Table {
 }
 
 /// Determines when a write is acknowledged to the caller.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteMode {
     /// Acknowledges once the primary has applied the write. The write can be lost if the primary crashes.
@@ -65,7 +66,7 @@ pub enum WriteMode {
 }
 
 /// Determines which replica answers a read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReadMode {
     /// Reads the local replica if this node is an active owner. Otherwise reads from another owner, chosen
@@ -79,9 +80,20 @@ pub enum ReadMode {
     Quorum,
 }
 
-/// Implements `Display` and `FromStr` with the names that configuration files use.
+/// Implements `Display`, `FromStr` and `Deserialize` with the names that configuration files use. List the
+/// variants in declaration order, because the wire format encodes their positions.
 macro_rules! names {
     ($type:ident, $option:literal: $($variant:ident = $name:literal),*) => {
+        impl $type {
+            const CHOICE: Choice<Self> = Choice { names: &[$($name),*], variants: &[$($type::$variant),*] };
+        }
+
+        impl<'de> Deserialize<'de> for $type {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                Self::CHOICE.read(stringify!($type), deserializer)
+            }
+        }
+
         impl fmt::Display for $type {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str(match self {
@@ -93,10 +105,7 @@ macro_rules! names {
         impl FromStr for $type {
             type Err = ConfigError;
             fn from_str(name: &str) -> Result<Self, ConfigError> {
-                match name {
-                    $($name => Ok($type::$variant),)*
-                    _ => Err(one_of($option, name, &[$($name),*].join(", "))),
-                }
+                Self::CHOICE.find(name).ok_or_else(|| one_of($option, name, &Self::CHOICE.names.join(", ")))
             }
         }
     };
@@ -111,8 +120,7 @@ names! { ReadMode, "read_mode": Local = "local", Primary = "primary", Quorum = "
 /// Start with [`CacheConfig::new`] and override options with the setters of the same name. Opening the cache
 /// calls [`CacheConfig::validate`].
 ///
-/// The type can be deserialized from a configuration file. Durations are strings such as `"30s"`, missing
-/// fields take their defaults, and unknown fields are rejected.
+/// It can be deserialized from a configuration file, [like `Config`](crate::Config#configuration-files).
 ///
 /// Some options **must match on all nodes**. Peers compare them when they connect. Nodes that disagree
 /// exchange no data and report [`CacheError::ConfigMismatch`] with both values.
@@ -135,6 +143,7 @@ pub struct CacheConfig {
     /// The zero-based index of the record field that holds the key.
     ///
     /// Range: 0 to 1023. Default: 0. **Must match on all nodes.**
+    #[serde(deserialize_with = "input::number")]
     pub key_field: usize,
     /// The zero-based index of the record field that determines the partition.
     ///
@@ -142,11 +151,13 @@ pub struct CacheConfig {
     /// partition.
     ///
     /// Range: 0 to 1023. Default: 0. **Must match on all nodes.**
+    #[serde(deserialize_with = "input::number")]
     pub partition_field: usize,
     /// The number of fields that every record must have, or `None` to allow records of different lengths.
     ///
     /// Range: greater than `key_field` and `partition_field`, up to 1024. Default: `None`. **Must match on
     /// all nodes.**
+    #[serde(deserialize_with = "input::optional_number")]
     pub arity: Option<usize>,
     /// The kind of table, which determines how many records a key can have.
     ///
@@ -158,6 +169,7 @@ pub struct CacheConfig {
     /// least ten per node for the largest cluster that you expect.
     ///
     /// Range: 1 to 65,536. Default: 256. **Must match on all nodes.**
+    #[serde(deserialize_with = "input::number")]
     pub partitions: u32,
     /// The number of nodes that store each partition, including the primary.
     ///
@@ -165,6 +177,7 @@ pub struct CacheConfig {
     /// crash.
     ///
     /// Range: 1 to 16. Default: 2. **Must match on all nodes.**
+    #[serde(deserialize_with = "input::number")]
     pub replicas: usize,
     /// When writes are acknowledged.
     ///
@@ -181,6 +194,7 @@ pub struct CacheConfig {
     /// `Sync` write also waits for at least this many owners to confirm it.
     ///
     /// Range: 1 to `replicas`. Default: 1.
+    #[serde(deserialize_with = "input::number")]
     pub min_copies: usize,
     /// The intended size of the cluster. Set it whenever the size is fixed.
     ///
@@ -191,6 +205,7 @@ pub struct CacheConfig {
     /// until this many nodes have connected, and the cluster must stay below twice this size.
     ///
     /// Range: `replicas` to 1024. Default: `None`. **Must match on all nodes.**
+    #[serde(deserialize_with = "input::optional_number")]
     pub expected_nodes: Option<usize>,
     /// The minimum time for which a tombstone records a delete. A tombstone is also kept until all owners
     /// have it.
@@ -199,7 +214,7 @@ pub struct CacheConfig {
     /// than the longest network split that should be merged.
     ///
     /// Range: 1 s to 7 days. Default: 10 min.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub tombstone_ttl: Duration,
     /// The rate, in bytes per second, at which a node sends data to fill other nodes' replicas after a change
     /// of owners. The limit covers all partitions of the cache together.
@@ -207,19 +222,22 @@ pub struct CacheConfig {
     /// Choose about a quarter of the network bandwidth, because the cache keeps serving during a transfer.
     ///
     /// Range: 64 KiB to 1 TiB. Default: 64 MiB.
+    #[serde(deserialize_with = "input::rate")]
     pub transfer_rate: u64,
     /// The time limit for one operation, including forwarding and retries.
     ///
     /// Range: 1 ms to 10 min. Default: 5 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "input::duration")]
     pub operation_timeout: Duration,
     /// The maximum encoded size of a record, in bytes.
     ///
     /// Range: 16 bytes to 64 MiB. Default: 1 MiB. **Must match on all nodes.**
+    #[serde(deserialize_with = "input::bytes")]
     pub max_record_len: usize,
     /// The maximum number of records or keys in one batch.
     ///
     /// Range: 1 to 1,048,576. Default: 65,536.
+    #[serde(deserialize_with = "input::number")]
     pub max_batch_records: usize,
     /// The maximum size of a partition, in bytes. Each record and tombstone counts with its encoded size plus
     /// 128 bytes.
@@ -228,6 +246,7 @@ pub struct CacheConfig {
     /// fails with [`CacheError::Busy`] while it and the writes in flight might together exceed the limit.
     ///
     /// Range: `max_record_len` to 1 TiB. Default: 1 GiB.
+    #[serde(deserialize_with = "input::bytes")]
     pub max_partition_bytes: u64,
     /// The maximum size, in bytes, of the log that a node keeps per partition for lagging replicas. A replica
     /// that falls further behind receives a snapshot instead.
@@ -237,15 +256,18 @@ pub struct CacheConfig {
     /// partition during a short outage.
     ///
     /// Range: `max_record_len` to 1 GiB. Default: 4 MiB.
+    #[serde(deserialize_with = "input::bytes")]
     pub max_log_bytes: usize,
     /// The target size of a snapshot chunk, in bytes. A larger record is sent as a chunk of its own.
     ///
     /// Range: 1 KiB to 16 MiB. Default: 256 KiB.
+    #[serde(deserialize_with = "input::bytes")]
     pub chunk_bytes: usize,
     /// The maximum number of this node's operations that can be in flight at once. Further operations fail
     /// with [`CacheError::Busy`].
     ///
     /// Range: 1 to 1,048,576. Default: 65,536.
+    #[serde(deserialize_with = "input::number")]
     pub max_pending: usize,
 }
 
@@ -608,7 +630,7 @@ impl CacheConfig {
 ///
 /// The list is compared by position, so its length and order are part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct CacheTerms(Vec<(String, String)>);
+pub struct CacheTerms(pub(super) Vec<(String, String)>);
 
 #[cfg(test)]
 #[path = "config_tests.rs"]

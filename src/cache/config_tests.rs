@@ -103,7 +103,7 @@ fn an_unknown_mode_is_refused_with_the_known_ones() {
         "fast".parse::<WriteMode>().unwrap_err().to_string(),
         r#"option write_mode is "fast"; expected one of async, sync, strong"#
     );
-    assert!("Local".parse::<ReadMode>().unwrap_err().to_string().contains("local, primary, quorum"));
+    assert!("Nearest".parse::<ReadMode>().unwrap_err().to_string().contains("local, primary, quorum"));
     let file = serde_json::from_str::<CacheConfig>(r#"{"read_mode": "nearest"}"#).unwrap_err().to_string();
     assert!(file.contains("nearest") && file.contains("quorum"), "{file}");
     assert!(serde_json::from_str::<CacheConfig>(r#"{"replica": 2}"#).is_err(), "an unknown option");

@@ -10,6 +10,7 @@ mod health;
 mod hops;
 mod large_group;
 mod lifecycle;
+mod options;
 mod ring;
 mod sessions;
 #[path = "../support/mod.rs"]

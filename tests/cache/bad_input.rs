@@ -126,7 +126,7 @@ async fn a_pattern_of_other_arity_than_the_records_is_an_error_and_not_an_empty_
 
 #[tokio::test(start_paused = true)]
 async fn unknown_and_unsupported_modes_are_named() {
-    for name in ["", "SYNC", "eventual"] {
+    for name in ["", "SYNCED", "eventual"] {
         let error: ConfigError = name.parse::<WriteMode>().unwrap_err();
         assert_eq!(error.option(), "write_mode");
         assert_eq!(name.parse::<ReadMode>().unwrap_err().option(), "read_mode");

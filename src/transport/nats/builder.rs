@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions, Event, ServerAddr};
+use serde::{Deserialize, Serialize};
 
 use super::NatsTransport;
 use super::connection::MIN_MESSAGE;
 use super::subject::prefix_error;
+use crate::config::input;
 use crate::transport::link::LinkConfig;
 use crate::types::{NameError, NodeId};
 
@@ -89,41 +91,51 @@ impl NatsConfigError {
 }
 
 /// Resource limits and timeouts of a [`NatsTransport`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// It can be deserialized from a configuration file, [like `Config`](crate::Config#configuration-files).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct NatsLimits {
     /// The flow-control window: the bytes that may be in flight to one peer. Range: 64 KiB to 1 GiB. Default:
     /// 1 MiB.
     ///
     /// Each message counts as at least 4 KiB. Choose the bandwidth-delay product, and keep the window times
     /// the number of peers below the server's per-client buffer (`max_pending`, 64 MiB by default).
+    #[serde(deserialize_with = "input::bytes")]
     pub window: usize,
     /// The maximum number of data bytes per NATS message. Range: 512 bytes to 64 MiB. Default: 64 KiB.
     ///
     /// Longer packets are split across messages, and the server's `max_payload` also applies. Shorter
     /// messages let high-priority frames overtake sooner.
+    #[serde(deserialize_with = "input::bytes")]
     pub message: usize,
     /// The maximum number of remote node instances tracked at a time. Range: 2 to 65,536. Default: 4096.
     ///
     /// Further instances are ignored and counted in [`NatsStats::too_many`](super::NatsStats::too_many).
+    #[serde(deserialize_with = "input::number")]
     pub peers: usize,
     /// The interval between presence heartbeats. Range: 50 ms to 1 minute. Default: 1 s.
     ///
     /// In a large cluster the interval grows to 20 ms per known node. Heartbeats serve discovery only;
     /// [`LinkConfig`] governs failure detection.
+    #[serde(with = "input::duration")]
     pub presence_interval: Duration,
     /// How long a starting node waits for other nodes to answer. Range: 1 ms to 1 minute. Default: 500 ms.
     ///
     /// The wait ends early once the answers show that all nodes are known. Choose a value above the slowest
     /// expected answer. A pause of the process counts as at most a tenth of the window.
+    #[serde(with = "input::duration")]
     pub discovery_window: Duration,
     /// How long a starting node waits for an existing holder of its name to answer before it presumes the
     /// holder dead. Range: 1 ms to 1 minute. Default: 1 s.
     ///
     /// The permission check at start-up uses the longer of this and [`LinkConfig::handshake_timeout`]. If the
     /// node's own messages do not come back in that time, the start fails.
+    #[serde(with = "input::duration")]
     pub claim_timeout: Duration,
     /// How long a shutdown may spend on sending queued frames, and then again on announcing the departure.
     /// Range: 1 ms to 1 minute. Default: 2 s.
+    #[serde(with = "input::duration")]
     pub shutdown_timeout: Duration,
 }
 
@@ -206,14 +218,21 @@ impl NatsBuilder {
         }
     }
 
-    /// Adds servers of one NATS cluster, as a comma-separated list of URLs.
+    /// Adds servers of one NATS cluster, as a list of URLs separated by commas or whitespace.
     ///
     /// Unless [`NatsBuilder::options`] is set, a URL may contain credentials: `nats://user:password@host` or
     /// `nats://token@host`. They are used for all servers, so all URLs with credentials must agree. Within
     /// credentials, write `%2C` for a comma and `%40` for `@`.
     pub fn servers(mut self, servers: impl AsRef<str>) -> Self {
-        let servers = servers.as_ref().split(',').map(str::trim).filter(|server| !server.is_empty());
-        self.servers.extend(servers.map(str::to_owned));
+        for entry in servers.as_ref().split(',').map(input::trim) {
+            // A password may contain a space, so credentials are split only between complete URLs.
+            if !entry.contains('@') || entry.split_whitespace().all(|word| word.contains("://")) {
+                self.servers.extend(entry.split_whitespace().map(str::to_owned));
+            } else {
+                self.servers
+                    .extend(entry.lines().map(input::trim).filter(|url| !url.is_empty()).map(str::to_owned));
+            }
+        }
         self
     }
 
@@ -285,6 +304,7 @@ impl NatsBuilder {
     /// another.
     pub fn build(self) -> Result<NatsTransport, NatsConfigError> {
         let Self { node, servers, options, client, prefix, link, limits, on_event } = self;
+        input::warn_if_padded("node", &node);
         let node = NodeId::new(node)?;
         let source = match (client, servers.is_empty(), options) {
             (Some(_), false, _) => return Err(NatsConfigError::BesideClient { option: "servers" }),
@@ -469,6 +489,15 @@ mod tests {
         assert_eq!(login, Some(("s3cret".to_owned(), None)), "a token");
         assert_eq!(read("one,two:4222").unwrap().1, None);
         assert!(read("nats://me:x@one,nats://me:x@two").is_ok());
+    }
+
+    // Catches: joining the lines of a file into one host name, and splitting a password at a space.
+    #[test]
+    fn servers_are_read_as_people_write_them() {
+        for list in ["one two", "\u{feff}one\r\ntwo\r\n", "nats://me:x@one nats://two", "me:x y@one\ntwo"] {
+            assert_eq!(read(list).unwrap().0, ["nats://one", "nats://two"], "{list:?}");
+        }
+        assert_eq!(read("nats://me:x y@one").unwrap().1, Some(("me".to_owned(), Some("x y".to_owned()))));
     }
 
     #[test]

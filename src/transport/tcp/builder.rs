@@ -8,11 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::TcpTransport;
 use super::auth::Secret;
 use super::discovery::{DiscoveryOptions, Endpoint, GossipOptions};
 use super::resolver::Resolver;
 use super::tls::TlsOptions;
+use crate::config::input;
 use crate::transport::link::LinkConfig;
 use crate::types::{Incarnation, NameError, NodeId};
 
@@ -110,21 +113,29 @@ impl TcpConfigError {
 }
 
 /// Limits on connections and on the resources that unauthenticated peers can use.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// It can be deserialized from a configuration file, [like `Config`](crate::Config#configuration-files).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct TcpLimits {
     /// The maximum number of incoming connections in their handshake. Range: 1 to 65,536. Default: 256.
     ///
     /// Further connections are closed immediately and counted.
+    #[serde(deserialize_with = "input::number")]
     pub pending_handshakes: usize,
     /// The maximum number of those that come from one IP address. Range: 1 to 65,536. Default: 64.
+    #[serde(deserialize_with = "input::number")]
     pub pending_per_ip: usize,
     /// The time allowed for TLS and authentication on a new connection. Range: 10 ms to 60 s. Default: 5 s.
+    #[serde(with = "input::duration")]
     pub handshake_timeout: Duration,
     /// The time allowed for a TCP connect, and for a name lookup. Range: 10 ms to 60 s. Default: 3 s.
+    #[serde(with = "input::duration")]
     pub connect_timeout: Duration,
     /// The maximum number of authenticated connections. Range: 1 to 1,048,576. Default: 8192.
     ///
     /// Each peer uses one connection, and briefly two.
+    #[serde(deserialize_with = "input::number")]
     pub connections: usize,
 }
 
@@ -275,6 +286,9 @@ impl TcpBuilder {
     ///
     /// A host name is resolved again, with backoff, while no node behind it is linked. The seeds may include
     /// this node's own address, so all nodes can use the same list.
+    ///
+    /// `address` may also be a list, as from an environment variable or a file: addresses separated by
+    /// commas, semicolons or whitespace, with `#` comments. Each may be quoted or begin with `tcp://`.
     pub fn seed(mut self, address: impl Into<String>) -> Self {
         self.seeds.push(address.into());
         self
@@ -288,7 +302,8 @@ impl TcpBuilder {
 
     /// Adds a `host:port` whose name resolves to all nodes, such as a Kubernetes headless service.
     ///
-    /// The name is resolved again at the interval `every`, which must be between 100 ms and 1 day.
+    /// The name is resolved again at the interval `every`, which must be between 100 ms and 1 day. It may be
+    /// a list, as for [`TcpBuilder::seed`].
     pub fn dns(mut self, name: impl Into<String>, every: Duration) -> Self {
         self.dns.push((name.into(), every));
         self
@@ -382,6 +397,7 @@ impl TcpBuilder {
 
     fn validate(self) -> Result<Settings, TcpConfigError> {
         let node = NodeId::new(&self.node)?;
+        input::warn_if_padded("node", &self.node);
         let Some(listen) = self.listen else {
             return Err(TcpConfigError::Missing {
                 option: "listen",
@@ -391,7 +407,7 @@ impl TcpBuilder {
         let listen = host_port("listen", &listen)?;
         let advertise = self.advertise.as_deref().map(|text| host_port("advertise", text)).transpose()?;
         check_advertise(&listen, advertise.as_ref())?;
-        let seeds = self.seeds.iter().map(|text| endpoint("seed", text)).collect::<Result<Vec<_>, _>>()?;
+        let seeds = endpoints("seed", &self.seeds)?;
         let dns = self.dns.iter().map(|(text, every)| dns(text, *every)).collect::<Result<Vec<_>, _>>()?;
         if let Some(tls) = &self.tls {
             tls.use_for(&node).map_err(|error| TcpConfigError::Tls { reason: error.to_string() })?;
@@ -413,7 +429,7 @@ impl TcpBuilder {
             listen,
             advertise,
             seeds,
-            dns,
+            dns: dns.concat(),
             discovery: self.discovery,
             gossip: self.gossip,
             resolver: self.resolver,
@@ -426,8 +442,36 @@ impl TcpBuilder {
     }
 }
 
+/// Removes the whitespace, quotes and `tcp://` scheme around a `host:port`.
+fn bare(text: &str) -> &str {
+    let text = input::trim(text).trim_matches(['"', '\'']);
+    match text.split_once("://") {
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("tcp") => rest.strip_suffix('/').unwrap_or(rest),
+        Some(_) | None => text,
+    }
+}
+
+/// Parses lists of addresses. Lists without any address are refused: they usually come from an unset
+/// variable, and the node would silently start alone.
+fn endpoints(option: &'static str, lists: &[String]) -> Result<Vec<Endpoint>, TcpConfigError> {
+    let lines = lists.iter().flat_map(|list| list.split(['\n', '\r']));
+    let words = lines.flat_map(|line| {
+        let code = line.split_once('#').map_or(line, |(code, _)| code);
+        code.split(|c: char| c.is_whitespace() || c == ',' || c == ';')
+    });
+    let addresses: Vec<&str> = words.map(bare).filter(|word| !word.is_empty()).collect();
+    if let (Some(blank), []) = (lists.first(), &addresses[..]) {
+        return Err(TcpConfigError::Value {
+            option,
+            given: format!("{blank:?}"),
+            allowed: "at least one host:port",
+        });
+    }
+    addresses.into_iter().map(|address| endpoint(option, address)).collect()
+}
+
 fn host_port(option: &'static str, text: &str) -> Result<HostPort, TcpConfigError> {
-    HostPort::parse(text).ok_or_else(|| TcpConfigError::Value {
+    HostPort::parse(bare(text)).ok_or_else(|| TcpConfigError::Value {
         option,
         given: format!("{text:?}"),
         allowed: "host:port, an IPv6 address in brackets",
@@ -442,7 +486,7 @@ fn endpoint(option: &'static str, text: &str) -> Result<Endpoint, TcpConfigError
     })
 }
 
-fn dns(text: &str, every: Duration) -> Result<(Endpoint, Duration), TcpConfigError> {
+fn dns(text: &str, every: Duration) -> Result<Vec<(Endpoint, Duration)>, TcpConfigError> {
     if !(Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&every) {
         return Err(TcpConfigError::Value {
             option: "dns",
@@ -450,7 +494,7 @@ fn dns(text: &str, every: Duration) -> Result<(Endpoint, Duration), TcpConfigErr
             allowed: "an interval of 100ms to 1 day",
         });
     }
-    Ok((endpoint("dns", text)?, every))
+    Ok(endpoints("dns", &[text.to_owned()])?.into_iter().map(|name| (name, every)).collect())
 }
 
 fn check_advertise(listen: &HostPort, advertise: Option<&HostPort>) -> Result<(), TcpConfigError> {
@@ -588,6 +632,35 @@ mod tests {
         assert_eq!(refused(builder().advertise("10.0.0.1:0")).0, "advertise");
         let (option, text) = refused(builder().listen("0.0.0.0:7001").insecure());
         assert!(option == "advertise" && text.contains("missing"), "{text}");
+    }
+
+    // Catches: refusing a list from an environment variable or a file, or reading a blank one as no seeds.
+    #[test]
+    fn addresses_are_read_as_people_write_them() {
+        let clean = builder().seeds(["a:7001", "[::1]:7001"]).validate().unwrap().seeds;
+        assert_eq!(clean.len(), 2);
+        for list in [
+            "a:7001, [::1]:7001",
+            "a:7001,[::1]:7001,\n",
+            "a:7001 [::1]:7001",
+            "a:7001;[::1]:7001",
+            "tcp://a:7001, TCP://[::1]:7001/",
+            "\"a:7001\", '[::1]:7001'",
+            "\u{feff}# seeds\r\na:7001 # old:7001\r\n\r\n\t[::1]:7001\r\n",
+        ] {
+            assert_eq!(builder().seed(list).validate().unwrap().seeds, clean, "{list:?}");
+            assert_eq!(builder().seeds(list.split(',')).validate().unwrap().seeds, clean, "{list:?}");
+            let dns = builder().dns(list, Duration::from_secs(1)).validate().unwrap().dns;
+            assert_eq!(dns.into_iter().map(|(name, _)| name).collect::<Vec<_>>(), clean, "{list:?}");
+        }
+        let own = builder().listen("tcp://127.0.0.1:1\n").advertise(" a:1\r\n").validate().unwrap();
+        assert_eq!((own.listen.as_str(), own.advertise.unwrap().as_str()), ("127.0.0.1:1", "a:1"));
+        for (list, named) in
+            [("", "at least one"), (" ,\n", "at least one"), ("a:1, b", "\"b\""), ("tls://a:1", "tls://")]
+        {
+            let (option, text) = refused(builder().seed(list));
+            assert!(option == "seed" && text.contains(named), "{text}");
+        }
     }
 
     #[test]

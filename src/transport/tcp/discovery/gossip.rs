@@ -26,6 +26,7 @@ use super::Time;
 use super::exchange::{Ignored, MAX_MESSAGE_LEN};
 use super::members::MemberState;
 use super::options::unusable;
+use crate::config::input;
 use crate::types::{Incarnation, NodeId, Peer};
 
 /// Maximum size of a gossip message. It must be the same on all nodes, because foca rejects longer ones.
@@ -36,30 +37,40 @@ const _: () = assert!(MAX_PACKET < MAX_MESSAGE_LEN);
 ///
 /// Once a dead node is probed, all nodes learn that it is down after about `probe_interval` plus `suspicion`
 /// plus a few `gossip_interval`s.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// It can be deserialized from a configuration file, [like `Config`](crate::Config#configuration-files).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct GossipOptions {
     /// The interval between probes; each probe targets one member. Range: 100 ms to 1 minute. Default: 1 s.
+    #[serde(with = "input::duration")]
     pub probe_interval: Duration,
     /// The time to wait for a direct answer before probing indirectly. Range: 1 ms to half of
     /// `probe_interval`, which leaves time for the indirect probes. Default: 400 ms.
     ///
     /// Choose a value above your slowest round trip.
+    #[serde(with = "input::duration")]
     pub probe_timeout: Duration,
     /// The number of members that are asked to probe indirectly. Range: 1 to 16. Default: 3.
+    #[serde(deserialize_with = "input::number")]
     pub indirect_probes: usize,
     /// The time that a suspect member has to refute the suspicion before it is declared down. Range:
     /// `probe_interval` to 1 hour. Default: 4 s.
     ///
     /// A longer time gives fewer false positives on slow machines; a shorter one detects failures sooner.
+    #[serde(with = "input::duration")]
     pub suspicion: Duration,
     /// The interval at which updates are sent in addition to those piggybacked on probes. Range: 10 ms to 1
     /// minute. Default: 200 ms.
+    #[serde(with = "input::duration")]
     pub gossip_interval: Duration,
     /// The number of members that each such update is sent to. Range: 1 to 16. Default: 3.
+    #[serde(deserialize_with = "input::number")]
     pub gossip_fanout: usize,
     /// The interval at which one member is asked for its member list. Range: 1 s to 1 hour. Default: 30 s.
     ///
     /// Members that are down are contacted six times as often, to heal a network split.
+    #[serde(with = "input::duration")]
     pub sync_interval: Duration,
 }
 

@@ -3,37 +3,48 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::random::Random;
+use crate::config::input;
 
 /// The timeouts and limits of discovery. The defaults suit nodes on one local network.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// It can be deserialized from a configuration file, [like `Config`](crate::Config#configuration-files).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct DiscoveryOptions {
     /// The delay before the first redial of a failed address. Must not be zero. Default: 50 ms.
     ///
     /// The delay doubles with each failure, up to `redial_cap`. Each delay is shortened by a random amount of
     /// up to half, so that nodes do not dial in step.
+    #[serde(with = "input::duration")]
     pub redial_base: Duration,
     /// The maximum delay between dials of one address. At least `redial_base`. Default: 5 s.
     ///
     /// Seeds are redialled indefinitely, so this is also about how long an isolated node takes to find the
     /// cluster after the network recovers.
+    #[serde(with = "input::duration")]
     pub redial_cap: Duration,
     /// The maximum time that a starting node waits for addresses that have not answered. Must not be zero.
     /// Default: 5 s.
     ///
     /// A pause of the process counts as at most one tenth of this time, so that a node that was not scheduled
     /// does not conclude that it is alone.
+    #[serde(with = "input::duration")]
     pub settle_within: Duration,
     /// How long an address is still dialled after its last source is gone. At least `redial_cap`. Default: 10
     /// minutes.
     ///
     /// The sources are DNS answers, reports from linked peers, gossip, and a link to the node at that
     /// address. Seeds are never forgotten.
+    #[serde(with = "input::duration")]
     pub forget_after: Duration,
     /// The maximum number of known addresses. Must not be zero. Default: 4096.
     ///
     /// Further addresses from peers or DNS are ignored and counted in
     /// [`DiscoveryStats::overflow`](super::DiscoveryStats::overflow).
+    #[serde(deserialize_with = "input::number")]
     pub max_addresses: usize,
 }
 

@@ -1,0 +1,123 @@
+//! Options as configuration files, templates and environment variables spell them.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use muster_router::{Config, RingConfig};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, from_value, json, to_value};
+
+fn config(value: Value) -> Config {
+    from_value(value.clone()).unwrap_or_else(|error| panic!("{value}: {error}"))
+}
+
+/// Checks that every field of `T` is optional and may be a padded string, and that unknown fields are
+/// refused.
+fn assert_reads_from_files<T>()
+where
+    T: Default + Debug + PartialEq + Serialize + DeserializeOwned,
+{
+    let Value::Object(fields) = to_value(T::default()).unwrap() else { panic!("expected a map") };
+    for (name, value) in fields {
+        let text = match &value {
+            Value::Number(number) => json!(format!("\u{feff} {number}\r\n")),
+            other => other.clone(),
+        };
+        for value in [value, text] {
+            let read = from_value::<T>(json!({ name.clone(): value }));
+            assert_eq!(read.map_err(|error| error.to_string()), Ok(T::default()), "{name}");
+        }
+    }
+    assert!(from_value::<T>(json!({ "typo": 1 })).unwrap_err().to_string().contains("typo"));
+}
+
+// Catches: an option type without serde, and a new numeric field without the lenient adapter.
+#[test]
+fn every_option_type_reads_from_a_file() {
+    assert_reads_from_files::<Config>();
+    #[cfg(feature = "cache")]
+    assert_reads_from_files::<muster_router::cache::CacheConfig>();
+    #[cfg(feature = "tcp")]
+    assert_reads_from_files::<muster_router::transport::tcp::TcpLimits>();
+    #[cfg(feature = "tcp")]
+    assert_reads_from_files::<muster_router::transport::tcp::DiscoveryOptions>();
+    #[cfg(feature = "gossip")]
+    assert_reads_from_files::<muster_router::transport::tcp::GossipOptions>();
+    #[cfg(feature = "nats")]
+    assert_reads_from_files::<muster_router::transport::nats::NatsLimits>();
+    assert_eq!(from_value::<RingConfig>(json!({ "vnodes": "3" })).unwrap().vnodes, 3);
+}
+
+// Catches: asking a binary format, which does not describe itself, whether a value is a string.
+#[test]
+fn binary_formats_keep_their_encoding() {
+    assert_eq!(postcard::from_bytes(&[0x80, 1]), Ok(RingConfig { vnodes: 128 }));
+    #[cfg(feature = "cache")]
+    assert_eq!(postcard::from_bytes(&[2]), Ok(muster_router::cache::Table::Bag));
+}
+
+// Catches: refusing "3", "64MiB" or "30S", and confusing decimal with binary units.
+#[test]
+fn numbers_sizes_and_durations_are_read_in_their_usual_forms() {
+    for count in [json!(1000), json!("1000"), json!("+1_000\n"), json!(1e3), json!({ "$text": "1000" })] {
+        assert_eq!(config(json!({ "vnodes": count })).vnodes, 1000);
+    }
+    for (size, bytes) in [
+        ("64MiB", 64 << 20),
+        ("64 mib\n", 64 << 20),
+        ("64Mi", 64 << 20),
+        ("64MB", 64_000_000),
+        ("1.5KiB", 1536),
+        ("512B", 512),
+    ] {
+        assert_eq!(config(json!({ "max_unacknowledged": size })).max_unacknowledged, bytes, "{size}");
+    }
+    for time in ["90s", "1m 30s", "90S", " 90 Seconds\n", "1.5m", "90000MS"] {
+        assert_eq!(config(json!({ "join_timeout": time })).join_timeout, Duration::from_secs(90), "{time}");
+    }
+}
+
+// Catches: guessing at an ambiguous value, and rounding or truncating one.
+#[test]
+fn an_ambiguous_value_is_refused_with_an_example() {
+    for (file, named) in [
+        (json!({ "vnodes": "1,000" }), "\"1,000\", expected a whole number"),
+        (json!({ "vnodes": "1.000" }), "\"1.000\""),
+        (json!({ "vnodes": 2.5 }), "2.5"),
+        (json!({ "vnodes": "1KiB" }), "1KiB"),
+        (json!({ "vnodes": "" }), "whole number"),
+        (json!({ "vnodes": "4294967297" }), "too large"),
+        (json!({ "max_payload_len": "1,5MiB" }), "64MiB"),
+        (json!({ "max_payload_len": "-1MiB" }), "-1MiB"),
+        (json!({ "max_payload_len": "99EiB" }), "99EiB"),
+        (json!({ "join_timeout": "30" }), "with a unit"),
+        (json!({ "join_timeout": 30 }), "with a unit"),
+    ] {
+        let error = from_value::<Config>(file.clone()).unwrap_err().to_string();
+        assert!(error.contains(named), "{file}: {error}");
+    }
+}
+
+// Catches: refusing "Sync", and a change to what serde writes.
+#[cfg(feature = "cache")]
+#[test]
+fn cache_options_are_read_in_any_case_and_written_as_before() {
+    use muster_router::cache::{CacheConfig, ReadMode, Table, WriteMode};
+    for table in ["ordered_set", "OrderedSet", "ORDERED_SET", "ordered-set", " ordered set\n"] {
+        assert_eq!(from_value::<Table>(json!(table)).unwrap(), Table::OrderedSet);
+        assert_eq!(table.parse(), Ok(Table::OrderedSet));
+    }
+    assert_eq!(from_value::<WriteMode>(json!({ "async": null })).unwrap(), WriteMode::Async);
+    let read: CacheConfig = from_value(json!({
+        "write_mode": "Sync", "read_mode": "QUORUM", "replicas": "3", "expected_nodes": "5", "arity": "",
+        "max_log_bytes": "64MiB", "transfer_rate": "1MiB/s",
+    }))
+    .unwrap();
+    let expected = CacheConfig::default().read_mode(ReadMode::Quorum).replicas(3).expected_nodes(Some(5));
+    assert_eq!(read, expected.max_log_bytes(64 << 20).transfer_rate(1 << 20));
+    let written = to_value(read).unwrap();
+    let fields = ["write_mode", "replicas", "max_log_bytes", "tombstone_ttl"].map(|name| &written[name]);
+    assert_eq!(json!(fields), json!(["sync", 3, 67_108_864, "10m"]));
+    assert!(from_value::<CacheConfig>(json!({ "transfer_rate": "100Mb/s" })).is_err(), "bits or bytes");
+}
