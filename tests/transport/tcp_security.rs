@@ -3,6 +3,7 @@
 
 mod certificates;
 mod peers;
+mod secrets;
 mod unauthenticated;
 
 use std::io;

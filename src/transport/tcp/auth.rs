@@ -21,9 +21,9 @@
 //! guessing attack. Without a secret the proofs are empty; under TLS the certificates then authenticate the
 //! nodes.
 
+mod secret;
+
 use std::fmt;
-use std::io::Read;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -34,90 +34,7 @@ use subtle::ConstantTimeEq;
 use super::preamble::{self, Foreign, HandshakeMessage, Mode, Preamble, PreambleBody};
 use crate::types::NodeId;
 
-/// Minimum length of a secret, in bytes.
-const MIN_SECRET: usize = 16;
-/// Maximum length of a secret, in bytes.
-const MAX_SECRET: usize = 64 << 10;
-
-/// The error returned when a [`Secret`] cannot be created.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum SecretError {
-    /// The secret is shorter than 16 bytes or longer than 64 KiB.
-    #[error(
-        "a secret of {given} bytes was given; {MIN_SECRET} to {MAX_SECRET} bytes are allowed \
-         (openssl rand -hex 32)"
-    )]
-    Length {
-        /// The length in bytes, excluding a file's trailing newlines.
-        given: usize,
-    },
-    /// The file could not be read.
-    #[error("the secret could not be read from {}: {error}", path.display())]
-    Read {
-        /// The path of the file.
-        path: PathBuf,
-        /// The underlying I/O error.
-        error: std::io::Error,
-    },
-}
-
-/// A secret that all nodes of a scope share to authenticate each other. It is never sent over the network.
-///
-/// A holder of the secret can claim any node's name. The secret authenticates only the handshake: without
-/// TLS, later traffic is neither encrypted nor protected against tampering. See the [security
-/// guide](crate::guide::security).
-#[derive(Clone)]
-pub struct Secret {
-    bytes: Arc<[u8]>,
-    alternatives: Vec<Arc<[u8]>>,
-}
-
-impl Secret {
-    /// Creates a secret from at least 16 bytes, which should come from a secure random generator.
-    ///
-    /// # Errors
-    /// Returns [`SecretError::Length`] if `bytes` is shorter than 16 bytes or longer than 64 KiB.
-    pub fn new(bytes: impl AsRef<[u8]>) -> Result<Self, SecretError> {
-        let bytes = bytes.as_ref();
-        if !(MIN_SECRET..=MAX_SECRET).contains(&bytes.len()) {
-            return Err(SecretError::Length { given: bytes.len() });
-        }
-        Ok(Self { bytes: bytes.into(), alternatives: Vec::new() })
-    }
-
-    /// Reads a secret from a file. Trailing `\n` and `\r` bytes are removed; all other bytes are significant.
-    ///
-    /// # Errors
-    /// Returns [`SecretError::Read`] if the file cannot be read, and [`SecretError::Length`] as for
-    /// [`Secret::new`].
-    pub fn from_file(path: impl AsRef<Path>) -> Result<Self, SecretError> {
-        let path = path.as_ref();
-        let mut bytes = Vec::new();
-        std::fs::File::open(path)
-            .and_then(|file| file.take(MAX_SECRET as u64 + 3).read_to_end(&mut bytes))
-            .map_err(|error| SecretError::Read { path: path.to_owned(), error })?;
-        let end = bytes.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |last| last + 1);
-        bytes.truncate(end);
-        Self::new(bytes)
-    }
-
-    /// Also accepts incoming connections that prove `other`. Outgoing connections still use this secret.
-    ///
-    /// To rotate the secret without downtime, roll out `old.accept(new)`, then `new.accept(old)`, then `new`.
-    /// Secrets that `other` itself accepts are not included.
-    #[must_use]
-    pub fn accept(mut self, other: Secret) -> Self {
-        self.alternatives.push(other.bytes);
-        self
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
-    }
-}
+pub use secret::{Secret, SecretError};
 
 /// The reason why a connection was refused. See [`TcpStats::refused`](super::TcpStats::refused).
 ///
@@ -263,8 +180,8 @@ pub(crate) enum Reject {
     PlainForTls,
     #[error("node {node:?} at {address:?} did not prove the secret that node {us:?} uses")]
     Secret { node: NodeId, address: String, us: NodeId },
-    #[error("the certificate of node {node:?} names {names}, not that node")]
-    CertificateName { node: NodeId, names: String },
+    #[error("the certificate of node {node:?} names {names}, not {expected}")]
+    CertificateName { node: NodeId, names: String, expected: String },
     /// A certificate was not trusted. The text gives the relevant values of both sides.
     #[error("{reason}")]
     Certificate { reason: String },
@@ -387,8 +304,18 @@ impl Role {
 pub(crate) struct TlsPeer {
     /// Keying material exported from the TLS session, known only to its two ends.
     pub(crate) binding: [u8; 32],
-    /// The node names in the peer's certificate.
-    pub(crate) names: Vec<String>,
+    pub(crate) identity: Identity,
+}
+
+/// The node names that a certificate entitles its holder to use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Identity {
+    /// The `nodes` that the certificate names. `names` lists all its names, for error messages.
+    Nodes { nodes: Vec<String>, names: String },
+    /// Any name, because the certificate has the identity that all nodes share.
+    AnyNode,
+    /// No name, because the certificate lacks the identity that all nodes share.
+    NotShared { names: String, expected: String },
 }
 
 /// The caller's next action.
@@ -560,12 +487,18 @@ impl Handshake {
             let (theirs, ours) = (theirs.mode, self.ours.mode);
             return Err(Reject::Mode { node: them.node.clone(), theirs, us: us.node.clone(), ours });
         }
-        match &self.tls {
-            Some(tls) if !tls.names.iter().any(|name| name == them.node.as_str()) => {
-                Err(Reject::CertificateName { node: them.node.clone(), names: format_names(&tls.names) })
+        let (names, expected) = match self.tls.as_ref().map(|tls| &tls.identity) {
+            Some(Identity::Nodes { nodes, names })
+                if !nodes.iter().any(|name| name == them.node.as_str()) =>
+            {
+                (names.clone(), "that node".to_owned())
             }
-            _ => Ok(()),
-        }
+            Some(Identity::NotShared { names, expected }) => {
+                (names.clone(), format!("the shared identity {expected}"))
+            }
+            Some(Identity::Nodes { .. } | Identity::AnyNode) | None => return Ok(()),
+        };
+        Err(Reject::CertificateName { node: them.node.clone(), names, expected })
     }
 
     fn mac(&self, secret: &[u8], role: Role) -> Option<Hmac<Sha256>> {

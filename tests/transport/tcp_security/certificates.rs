@@ -114,6 +114,7 @@ async fn a_certificate_of_another_name() {
     let (cert, key) = leaf(&ca, "b", VALID);
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
+    #[allow(deprecated, reason = "rustls 0.23.48 deprecates ring")]
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&version::TLS13])
         .unwrap()

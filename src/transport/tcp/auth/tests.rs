@@ -3,6 +3,7 @@
 
 use proptest::prelude::*;
 
+use super::secret::MAX_SECRET;
 use super::*;
 
 const SECRET: &[u8] = b"sixteen bytes and some more";
@@ -26,7 +27,9 @@ fn acceptor(secret: Option<&Secret>) -> Handshake {
 }
 
 fn tls(binding: u8, names: &[&str]) -> TlsPeer {
-    TlsPeer { binding: [binding; 32], names: names.iter().map(|name| (*name).to_owned()).collect() }
+    let nodes: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+    let identity = Identity::Nodes { names: format_names(&nodes), nodes };
+    TlsPeer { binding: [binding; 32], identity }
 }
 
 /// Feeds `input` to one end. Returns the messages that it sent and its outcome so far.

@@ -1,6 +1,8 @@
 //! Tests of mutual TLS between two ends on loopback, with generated certificates: trust, validity, names and
 //! reloading.
 
+mod inputs;
+
 use std::net::SocketAddr;
 
 use bytes::BytesMut;
@@ -9,10 +11,14 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     SanType, date_time_ymd,
 };
-use tokio::net::TcpListener;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, version};
 
 use super::*;
-use crate::transport::tcp::auth::{Handshake, RefusalCause, Role, Secret, Step};
+use crate::transport::tcp::auth::{Handshake, RefusalCause, Reject, Role, Secret, Step};
 use crate::transport::tcp::preamble::Preamble;
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
@@ -203,10 +209,15 @@ async fn a_certificate_of_another_name_is_refused_on_both_ends_in_either_directi
 #[tokio::test]
 async fn a_certificate_with_the_wrong_key_usage_is_refused() {
     let ca = authority("cluster");
-    let a = options(&ca, |params| {
+    let (cert, key) = leaf(&ca, |params| {
         params.subject_alt_names.push(dns("a"));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
     });
+    // Skip the check at load time, which a 0.1.0 peer does not have.
+    let a = named_dns(&ca, "a");
+    let provider = builder::default_provider().unwrap();
+    let unchecked = Credentials::parse(ca.pem().as_bytes(), cert.as_bytes(), key.as_bytes(), provider);
+    a.shared.loaded.store(Arc::new(unchecked.unwrap()));
     refused(&a, &named_dns(&ca, "b"), RefusalCause::Certificate, &["\"a\""], &["not valid for this use"])
         .await;
 }
@@ -244,7 +255,7 @@ async fn a_node_without_a_certificate_gets_no_link() {
     let tls = named_dns(&ca, "b");
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
-    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+    let provider = builder::default_provider().unwrap();
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&version::TLS13])
         .unwrap()
