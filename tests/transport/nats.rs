@@ -259,6 +259,23 @@ async fn credentials_in_a_url_are_used_at_every_server() {
     a.transport.shutdown().await;
 }
 
+// Catches: a `nkeys` feature that does not reach the client. The fixtures hold a throwaway operator's account
+// and user, which do not expire.
+#[cfg(feature = "nkeys")]
+#[tokio::test]
+async fn a_creds_file_authenticates() {
+    if !is_installed("a .creds file") {
+        return;
+    }
+    let server = NatsServer::start_configured(include_str!("nats/operator.conf"));
+    let build = |options| builder_with(&server, options).build().expect("valid");
+    let error = Node::start(build(connect_options()), "s").await.err().expect("refused").to_string();
+    assert!(error.contains("authorization"), "{error}");
+    let creds = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transport/nats/user.creds");
+    let options = connect_options().credentials_file(creds).await.expect("readable");
+    Node::start(build(options), "s").await.expect("starts").transport.shutdown().await;
+}
+
 /// A subscribe or publish without permission does not fail at the client. A node that started anyway would be
 /// isolated, and its members would miss every broadcast.
 #[tokio::test]
