@@ -1,13 +1,16 @@
 //! [`MusterBuilder`], which validates the options of a scope and starts it with the extensions of this build.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
-use crate::config::Config;
+use crate::config::{Config, input};
 use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::error::StartError;
 use crate::muster::Muster;
+use crate::panics;
 use crate::transport::Transport;
 
 /// Maximum length of a scope name, in bytes.
@@ -118,8 +121,8 @@ impl MusterBuilder {
     /// met its peers when this returns; see [`Muster::until`].
     ///
     /// # Errors
-    /// Returns a [`StartError`] if the scope name or an option is invalid, no transport was set, or the
-    /// transport fails to start. Nothing is left running in that case.
+    /// Returns a [`StartError`] if the scope name or an option is invalid, no transport was set, the
+    /// runtime has no timers, or the transport fails to start. Nothing is left running in that case.
     ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped while the transport is starting, no scope is
@@ -131,8 +134,21 @@ impl MusterBuilder {
         }
         config.validate()?;
         let Some(transport) = transport else { return Err(StartError::MissingTransport { scope }) };
+        input::warn_if_padded("scope", &scope);
+        check_timers()?;
         Driver::start(scope, config, transport, extensions()).await.map(Muster::new)
     }
+}
+
+/// Fails if the current runtime has no timers. Tokio reveals that only by panicking when a timer is used.
+fn check_timers() -> Result<(), StartError> {
+    if tokio::runtime::Handle::try_current().is_err() {
+        // `Driver::start` reports the missing runtime
+        return Ok(());
+    }
+    let mut context = Context::from_waker(Waker::noop());
+    let probe = panics::catch(|| pin!(tokio::time::sleep(Duration::from_secs(1))).poll(&mut context));
+    probe.map(|_| ()).map_err(|_| StartError::NoTimers)
 }
 
 fn extensions() -> Vec<Box<dyn Extension>> {

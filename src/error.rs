@@ -49,6 +49,19 @@ pub enum StartError {
         /// The configured maximum group name length, in bytes.
         max_group_len: usize,
     },
+    /// The Tokio runtime was built without timers.
+    #[error(
+        "the scope did not start: the Tokio runtime has no timers; call `enable_time` or `enable_all` on its \
+         builder"
+    )]
+    NoTimers,
+    /// The transport panicked while it started. Tokio panics if the runtime was built without I/O, and rustls
+    /// if it cannot choose a cryptography provider.
+    #[error("the scope did not start: its transport panicked: {message}")]
+    TransportPanicked {
+        /// The panic's message.
+        message: String,
+    },
     /// The transport is already running, so this node is already in a scope.
     #[error(
         "scope {scope:?} did not start: node {node} has joined it already; \
@@ -76,6 +89,8 @@ impl StartError {
             | StartError::ScopeLength { .. }
             | StartError::MissingTransport { .. }
             | StartError::FrameLimit { .. }
+            | StartError::NoTimers
+            | StartError::TransportPanicked { .. }
             | StartError::AlreadyJoined { .. } => false,
         }
     }

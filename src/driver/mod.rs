@@ -174,7 +174,8 @@ impl Driver {
         let inbound =
             Inbound::new(Arc::downgrade(&receiver), terms).with_singleton_timeout(config.singleton_timeout);
         let mut unfinished = Unfinished { transport: Some(transport.clone()), runtime: runtime.clone() };
-        let started = transport.start(inbound).await;
+        let started = crate::panics::catch_future(|| transport.start(inbound)).await;
+        let started = started.map_err(|panicked| StartError::TransportPanicked { message: panicked.0 })?;
         unfinished.transport = None;
         let me = match started {
             Ok(me) => me,

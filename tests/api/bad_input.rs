@@ -129,6 +129,28 @@ fn without_a_runtime_the_start_is_refused_and_not_a_panic() {
     assert!(matches!(error, StartError::Transport(_)), "{error}");
 }
 
+// Catches: a start that succeeds although the scope's tasks then die at their first timer.
+#[test]
+fn a_runtime_without_timers_is_refused() {
+    let network = Network::new();
+    let start = || Muster::builder("rooms").transport(network.node("a")).start();
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let error = runtime.build().unwrap().block_on(start()).unwrap_err();
+    assert!(matches!(error, StartError::NoTimers) && !error.is_retryable(), "{error}");
+    assert!(error.to_string().contains("enable_time"), "{error}");
+    runtime.enable_time().build().unwrap().block_on(start()).unwrap();
+}
+
+// Catches: Tokio's panic reaching the caller of `start`.
+#[cfg(feature = "tcp")]
+#[test]
+fn a_runtime_without_io_is_refused_for_tcp() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let start = Muster::builder("rooms").transport(tolerant_tcp("a").build().unwrap()).start();
+    let error = runtime.block_on(start).unwrap_err();
+    assert!(error.to_string().contains("enable_io") && !error.is_retryable(), "{error}");
+}
+
 // ---- names and sizes
 
 #[tokio::test(start_paused = true)]
