@@ -41,10 +41,6 @@ impl<T> Mutex<T> {
         }
     }
 
-    pub(crate) fn get_mut(&mut self) -> &mut T {
-        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads the mutex to prefetch its cache line before it is locked. The return value is meaningless.
     pub(crate) fn prefetch(&self) -> bool {
         self.0.is_poisoned()

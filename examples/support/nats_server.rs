@@ -76,6 +76,33 @@ impl NatsServer {
         format!("nats://{}", self.address())
     }
 
+    /// Returns the URL to which the other servers of a cluster connect. Requires the argument `--cluster`.
+    pub fn route(&self) -> String {
+        let text = std::fs::read_to_string(self.ports_file().expect("it runs")).expect("readable");
+        let route = text.split(r#""cluster":[""#).nth(1).and_then(|rest| rest.split('"').next());
+        route.expect("a cluster port").to_owned()
+    }
+
+    /// Sends a signal, such as `STOP`, to the server.
+    pub fn signal(&self, name: &str) {
+        let file = self.ports_file().expect("it runs");
+        let pid = file.file_stem().and_then(|stem| stem.to_str()?.rsplit('_').next()).expect("a process id");
+        let sent = Command::new("sh").args(["-c", r#"kill -s "$0" "$1""#, name, pid]).status();
+        assert!(sent.is_ok_and(|status| status.success()), "could not send {name} to nats-server");
+    }
+
+    /// Replaces the configuration file and makes the server reload it.
+    pub fn reconfigure(&self, config: &str) {
+        std::fs::write(self.config.as_ref().expect("a configuration file"), config).expect("writable");
+        self.signal("HUP");
+    }
+
+    /// Returns the file `nats-server_<pid>.ports`.
+    fn ports_file(&self) -> Option<PathBuf> {
+        let files = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        files.map(|file| file.path()).find(|path| path.extension().is_some_and(|e| e == "ports"))
+    }
+
     /// Kills it, as `kill -9` does.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
@@ -113,12 +140,7 @@ impl NatsServer {
 
     /// Whether it has written its port and greets.
     fn is_up(&mut self) -> bool {
-        let files = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let Some(file) =
-            files.map(|file| file.path()).find(|path| path.extension().is_some_and(|e| e == "ports"))
-        else {
-            return false;
-        };
+        let Some(file) = self.ports_file() else { return false };
         let text = std::fs::read_to_string(file).unwrap_or_default();
         let port =
             text.split("nats://127.0.0.1:").nth(1).and_then(|rest| rest.split('"').next()?.parse().ok());

@@ -11,6 +11,7 @@
 //! | [`endpoint`] | building blocks for a custom transport |
 //! | [`link`](mod@link) | the reliable session protocol that all of the above share |
 
+mod driver;
 pub mod endpoint;
 pub mod link;
 pub mod memory;
@@ -20,7 +21,7 @@ mod problem;
 #[cfg(feature = "tcp")]
 pub mod tcp;
 mod tick_timeout;
-pub(crate) mod waiters;
+mod waiters;
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -272,9 +273,16 @@ pub trait Receiver: Send + Sync + 'static {
     /// Reports that `peer` shut down in order and that all its frames were delivered. [`Receiver::peer_down`]
     /// follows at once.
     fn peer_left(&self, _peer: &Peer) {}
-    /// Reports the transport's current problem, which replaces the previous one. `None` means that it has none.
+    /// Reports the transport's current problem, which replaces the previous one. `None` means that it has
+    /// none.
     fn problem(&self, _problem: Option<Problem>) {}
-    /// Reports that initial discovery is complete: every known address has been tried once.
+    /// Reports that a handshake was refused by either end, for example for other terms or a wrong secret.
+    fn link_refused(&self) {}
+    /// Reports that initial discovery has begun, and promises that [`Receiver::discovery_settled`] follows.
+    /// The node is then not ready before that report, even if it has peers.
+    fn discovery_started(&self) {}
+    /// Reports that initial discovery is complete: every known address has been tried. If none answered, the
+    /// transport should first retry them for [`Inbound::singleton_timeout`].
     fn discovery_settled(&self);
     /// Delivers one frame from `peer`.
     fn frame(&self, peer: &Peer, frame: Frame);
@@ -374,6 +382,20 @@ impl Inbound {
     pub fn problem(&self, problem: Option<Problem>) {
         if let Some(receiver) = self.receiver.upgrade() {
             receiver.problem(problem);
+        }
+    }
+
+    /// Reports a refused handshake. See [`Receiver::link_refused`].
+    pub fn link_refused(&self) {
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.link_refused();
+        }
+    }
+
+    /// Reports that initial discovery has begun. See [`Receiver::discovery_started`].
+    pub fn discovery_started(&self) {
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.discovery_started();
         }
     }
 

@@ -11,6 +11,7 @@ mod nats;
 #[path = "../support/nats.rs"]
 mod nats_server;
 mod own_transport;
+mod problems;
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(feature = "tcp")]

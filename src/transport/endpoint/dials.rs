@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::transport::driver::backoff;
 use crate::transport::link::Time;
 use crate::types::NodeId;
 
-/// The base of the backoff. The first retry is immediate, and retry `n + 1` waits `BASE_BACKOFF * 2^n`.
-const BASE_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The wait after a refusal, which only a change of configuration or membership can cure.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
 /// The limit on tracked names. When it is reached, all backoffs are forgotten, so some nodes are redialled
@@ -48,10 +46,7 @@ impl Dials {
     pub(super) fn end(&mut self, node: &NodeId, now: Time, seed: u64) {
         let Some(dial) = self.names.get_mut(node) else { return };
         dial.in_progress = false;
-        let wait = match dial.failed {
-            0 => Duration::ZERO,
-            failed => MAX_BACKOFF.min(BASE_BACKOFF * (1 << failed.min(10))),
-        };
+        let wait = backoff(dial.failed);
         dial.failed = dial.failed.saturating_add(1);
         let jitter = xxh3_64_with_seed(node.as_bytes(), seed.wrapping_add(u64::from(dial.failed))) % 256;
         // Between 75% and 100% of the nominal wait.
@@ -97,7 +92,7 @@ mod tests {
         }
         assert_eq!(waits[0], Duration::ZERO);
         for (failed, wait) in (1..).zip(&waits[1..]) {
-            let whole = MAX_BACKOFF.min(BASE_BACKOFF * (1 << failed));
+            let whole = Duration::from_secs(1).min(Duration::from_millis(5) * (1 << failed));
             let whole_tick = whole + Duration::from_millis(1);
             assert!(*wait >= whole * 3 / 4 && *wait <= whole_tick, "{waits:?}");
         }

@@ -20,23 +20,22 @@
 
 mod connection;
 mod dials;
-mod event_loop;
-mod shared;
+mod io;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_sink::Sink;
 
+use super::driver::{self, Awaited, LinkDriver, Slot, StartGuard, Stop, next_incarnation};
 use super::link::{LinkConfig, LinkStats, Links};
 use super::{Frame, Inbound, SendError, TransportError};
-use crate::sync::Mutex;
-use crate::types::{Incarnation, NodeId, Peer};
-use shared::{Event, Progress, Shared, Stop};
+use crate::types::{NodeId, Peer};
+use io::{EndpointIo, Shared, Tasks};
 
 /// The network-independent part of a transport. See the [module documentation](self).
 ///
@@ -47,14 +46,7 @@ pub struct Endpoint {
     node: NodeId,
     config: LinkConfig,
     max_connections: usize,
-    current: Mutex<EndpointState>,
-}
-
-#[derive(Default)]
-struct EndpointState {
-    shared: Option<Arc<Shared>>,
-    /// The incarnation of the latest start.
-    last: Option<Incarnation>,
+    slot: Slot<Shared>,
 }
 
 impl Endpoint {
@@ -64,7 +56,7 @@ impl Endpoint {
     /// [`MESSAGE_OVERHEAD`] in well under [`LinkConfig::ping_timeout`]. A scope whose
     /// [`Config`](crate::Config) allows longer frames fails to start.
     pub fn new(node: NodeId, config: LinkConfig) -> Self {
-        Self { node, config, max_connections: MAX_CONNECTIONS, current: Mutex::default() }
+        Self { node, config, max_connections: MAX_CONNECTIONS, slot: Slot::new() }
     }
 
     /// Sets the limit on concurrent connections, incoming and outgoing together. The default is
@@ -95,8 +87,9 @@ impl Endpoint {
     /// [`Running::spawn`], and return the nodes known to exist, without waiting to connect to them.
     ///
     /// This method then waits until each of those nodes is linked, has refused the link or has proved
-    /// unreachable, and reports that discovery has settled. It waits for at most
-    /// [`LinkConfig::handshake_timeout`]; a pause of the process counts as at most a tenth of that.
+    /// unreachable. It waits for at most [`LinkConfig::handshake_timeout`]; a pause of the process counts as
+    /// at most a tenth of that. Discovery settles at the same time, unless all those nodes were unreachable:
+    /// it then settles with the first answer, or after [`Inbound::singleton_timeout`].
     ///
     /// # Errors
     ///
@@ -114,56 +107,33 @@ impl Endpoint {
         J: FnOnce(Running) -> Result<N, TransportError>,
         N: IntoIterator<Item = NodeId>,
     {
-        let failed = |reason: String| TransportError::Failed { reason };
-        let runtime = tokio::runtime::Handle::try_current().map_err(|error| failed(error.to_string()))?;
-        let (shared, mut progress) = {
-            let mut current = self.current.lock();
-            if current.shared.as_ref().is_some_and(|shared| !shared.is_gone()) {
-                return Err(TransportError::AlreadyStarted { node: self.node.clone() });
-            }
-            let incarnation = next_incarnation(current.last);
-            current.last = Some(incarnation);
-            let peer = Peer::new(self.node.clone(), incarnation);
-            let mut links = Links::new(peer, inbound.terms().clone(), self.config.clone());
+        let (shared, alive) = self.slot.begin(|last| {
+            let me = Peer::new(self.node.clone(), next_incarnation(None, last));
+            let (driver, alive) = LinkDriver::new(me, inbound, self.config.clone());
             // Both ends may dial, and two connections from one unsettled incarnation would look like two
             // processes with the same name.
-            links.settle();
-            let (progress_tx, progress) = tokio::sync::watch::channel(Progress::Starting);
-            let shared = Arc::new(Shared::new(
-                links,
-                inbound,
-                runtime.clone(),
-                progress.clone(),
-                self.max_connections,
-            ));
-            runtime.spawn(event_loop::EventLoop::new(shared.clone(), &self.config, progress_tx).run());
-            current.shared = Some(shared.clone());
-            (shared, progress)
-        };
-        let mut guard = StartGuard(Some(shared.clone()));
-        let others = match join(Running(shared.clone())) {
-            Ok(others) => others.into_iter().filter(|node| *node != self.node).collect(),
+            driver.links(Links::settle);
+            Ok((Arc::new(Shared::new(driver, self.max_connections)), alive))
+        })?;
+        let guard = StartGuard::new(|| shared.driver.stop(Stop::Abort));
+        let tasks = Tasks(shared.clone());
+        let others = |nodes: N| nodes.into_iter().filter(|node| *node != self.node).collect::<BTreeSet<_>>();
+        let known = match join(Running(shared.clone())).map(others) {
+            Ok(known) => known,
             Err(error) => {
-                self.abort().await;
+                drop(guard);
+                tasks.shutdown().await;
                 return Err(error);
             }
         };
-        shared.push(Event::Expect(others));
-        let reached = match progress.wait_for(|progress| *progress != Progress::Starting).await {
-            Ok(reached) => reached.clone(),
-            Err(_) => return Err(failed("the node was stopped during start-up".into())),
-        };
-        match reached {
-            Progress::Settled(peer) => {
-                guard.0 = None;
-                Ok(peer)
-            }
-            Progress::Superseded(live) => {
-                self.shutdown().await;
-                Err(TransportError::Superseded { node: self.node.clone(), live })
-            }
-            Progress::Starting => Err(failed("the node was stopped during start-up".into())),
-        }
+        let awaited = Awaited::new(known, shared.driver.now(), self.config.handshake_timeout);
+        let run = driver::run(shared.clone(), EndpointIo { shared: shared.clone(), awaited }, alive.clone());
+        tokio::spawn(async move {
+            run.await;
+            tasks.shutdown().await;
+            drop(alive);
+        });
+        guard.started(&shared.driver).await
     }
 
     /// Queues a frame without waiting. Implements [`Transport::try_send`](super::Transport::try_send).
@@ -172,10 +142,7 @@ impl Endpoint {
     ///
     /// Returns [`SendError::Busy`] if the queue is full, and otherwise the same errors as [`Endpoint::send`].
     pub fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        match self.shared() {
-            Some(shared) => shared.try_send(to, frame),
-            None => Err(SendError::NoLink(frame)),
-        }
+        self.slot.try_send(to, frame)
     }
 
     /// Queues a frame, waiting for capacity. Implements [`Transport::send`](super::Transport::send).
@@ -189,10 +156,7 @@ impl Endpoint {
     ///
     /// Cancel safe. If the future is dropped before it completes, the frame was not accepted.
     pub async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        match self.shared() {
-            Some(shared) => shared.send(to, frame).await,
-            None => Err(SendError::NoLink(frame)),
-        }
+        self.slot.send(to, frame).await
     }
 
     /// Shuts down gracefully. Implements [`Transport::shutdown`](super::Transport::shutdown).
@@ -203,7 +167,7 @@ impl Endpoint {
     ///
     /// Cancel safe. Once the future has been polled, the shutdown completes in the background.
     pub async fn shutdown(&self) {
-        self.end(Stop::Graceful).await;
+        self.slot.stop(Stop::Graceful).await;
     }
 
     /// Stops without notifying the peers, as if the process had been killed. Intended for tests.
@@ -212,41 +176,26 @@ impl Endpoint {
     ///
     /// Cancel safe. Once the future has been polled, the endpoint stops in the background.
     pub async fn abort(&self) {
-        self.end(Stop::Abort).await;
+        self.slot.stop(Stop::Abort).await;
     }
 
     /// Breaks the connections to `node` to simulate a network fault. The node may be redialled immediately.
     /// Intended for tests.
     pub fn break_connection(&self, node: &NodeId) {
-        if let Some(shared) = self.shared() {
-            shared.push(Event::Break(node.clone()));
+        if let Some(shared) = self.slot.running() {
+            shared.driver.break_connections(node);
         }
     }
 
     /// Returns the link counters of the current incarnation, or zeros if the endpoint is not running.
     pub fn stats(&self) -> LinkStats {
-        self.shared().map(|shared| shared.links.lock().stats()).unwrap_or_default()
+        self.slot.running().map(|shared| shared.driver.links(|links| links.stats())).unwrap_or_default()
     }
 
     /// Returns how many connections the current incarnation has dropped because of the [connection
     /// limit](Endpoint::max_connections), or 0 if the endpoint is not running.
     pub fn turned_away(&self) -> u64 {
-        self.shared().map_or(0, |shared| shared.turned_away.load(std::sync::atomic::Ordering::Relaxed))
-    }
-
-    fn shared(&self) -> Option<Arc<Shared>> {
-        self.current.lock().shared.as_ref().filter(|shared| !shared.is_gone()).cloned()
-    }
-
-    async fn end(&self, how: Stop) {
-        let shared = self.current.lock().shared.clone();
-        let Some(shared) = shared else { return };
-        shared.stop(how);
-        shared.ended().await;
-        let mut current = self.current.lock();
-        if current.shared.as_ref().is_some_and(|there| Arc::ptr_eq(there, &shared)) {
-            current.shared = None;
-        }
+        self.slot.running().map_or(0, |shared| shared.turned_away.load(std::sync::atomic::Ordering::Relaxed))
     }
 }
 
@@ -255,32 +204,6 @@ pub const MAX_CONNECTIONS: usize = 4096;
 
 /// An upper bound on the bytes that an [`Endpoint`] adds to a frame when it encodes it as a message.
 pub const MESSAGE_OVERHEAD: usize = 64;
-
-/// Returns the wall-clock time in microseconds, raised above `last` if the clock went backwards.
-fn next_incarnation(last: Option<Incarnation>) -> Incarnation {
-    let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-    let clock = Incarnation::new(u64::try_from(clock).unwrap_or(u64::MAX)).unwrap_or(Incarnation::MIN);
-    last.map_or(clock, |last| clock.max(last.next()))
-}
-
-/// Aborts the new incarnation if `start` fails or is cancelled.
-struct StartGuard(Option<Arc<Shared>>);
-
-impl Drop for StartGuard {
-    fn drop(&mut self) {
-        if let Some(shared) = self.0.take() {
-            shared.stop(Stop::Abort);
-        }
-    }
-}
-
-impl Drop for Endpoint {
-    fn drop(&mut self) {
-        if let Some(shared) = self.current.get_mut().shared.take() {
-            shared.stop(Stop::Graceful);
-        }
-    }
-}
 
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -298,7 +221,7 @@ pub struct Running(Arc<Shared>);
 impl Running {
     /// Returns the local node's name.
     pub fn node(&self) -> &NodeId {
-        &self.0.node
+        self.0.driver.node()
     }
 
     /// Spawns a task that is tied to this incarnation.
@@ -341,7 +264,7 @@ impl Running {
 
 impl fmt::Debug for Running {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Running").field(&self.0.node).finish()
+        f.debug_tuple("Running").field(self.node()).finish()
     }
 }
 

@@ -22,6 +22,10 @@ impl Dirty {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn pop_first(&mut self) -> Option<RawId> {
         self.0.pop_front()
     }

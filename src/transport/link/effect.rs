@@ -87,7 +87,7 @@ pub enum DownReason {
     /// No frame was acknowledged for `stall_timeout` on one connection, or for the sum of `stall_timeout`,
     /// `ping_timeout` and `reconnect_grace` across reconnects.
     Stalled,
-    /// The peer ended the session or shut down, or the driver called
+    /// The peer ended the session, or the driver called
     /// [`Links::disconnect`](super::Links::disconnect).
     Goodbye,
     /// The handshake showed that the peer no longer holds this session.
@@ -97,6 +97,9 @@ pub enum DownReason {
     /// The peer violated the protocol: it sent an impossible acknowledgement, or chunks that add up to more
     /// than `max_frame`.
     Broken,
+    /// The peer shut down in order, and every frame that it had accepted was delivered. Call
+    /// [`Inbound::peer_left`](crate::transport::Inbound::peer_left) before `peer_down`.
+    Left,
 }
 
 /// An action that the driver must carry out. Effects must be carried out in the order in which they are
@@ -175,6 +178,7 @@ impl fmt::Display for DownReason {
             DownReason::Silent => "nothing received within `ping_timeout`",
             DownReason::Stalled => "timed out waiting for an acknowledgement",
             DownReason::Goodbye => "session closed by either end",
+            DownReason::Left => "peer shut down",
             DownReason::Forgotten => "peer no longer has the session",
             DownReason::Reborn => "replaced by another incarnation",
             DownReason::Broken => "peer sent an invalid acknowledgement or an oversized frame",

@@ -50,12 +50,18 @@ impl Links {
 
     fn on_hello(&mut self, raw: RawId, hello: Hello) {
         if let Some(refusal) = self.mismatch(&hello.terms, hello.max_frame) {
+            if let Some(state) = self.raws.get_mut(&raw) {
+                state.peer = Some(hello.peer);
+            }
             self.refuse(raw, refusal);
             return;
         }
         let Hello { peer, settled, .. } = hello;
         let authenticated = self.raws.get(&raw).and_then(|state| state.authenticated.as_ref());
-        if authenticated.is_some_and(|authenticated| *authenticated != peer.node) {
+        if let Some(expected) = authenticated.filter(|authenticated| **authenticated != peer.node) {
+            if self.warnings.first_occurrence(Some(expected), "impostor") {
+                tracing::warn!(me = %self.me, %expected, node = %peer.node, "peer claimed an unexpected name");
+            }
             self.stats.impostors += 1;
             self.abort_raw(raw);
             return;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::chunks::Chunk;
-use super::packet::{ControlMessage, PerLane};
+use super::packet::{ControlMessage, LEAVING_TOKEN, PerLane};
 use super::raw::Phase;
 use super::session::{Due, Session};
 use super::{DownReason, Effect, LinkConfig, LinkMutation, Links, RawId, Time, Timer, session};
@@ -72,6 +72,12 @@ impl Links {
             ControlMessage::Ack { received } => self.on_ack(raw, received),
             ControlMessage::Ping { token, sent } => {
                 let lost = sent.iter().zip(session.received).any(|(sent, received)| *sent > received);
+                if token == LEAVING_TOKEN && !lost {
+                    session.leaving = true;
+                    return;
+                }
+                // The last acknowledgement may have been lost, and no later frame may come to cause another.
+                session.ack_due |= sent != [0; 3];
                 self.queue_pong(raw, token);
                 if lost {
                     self.stats.gaps += 1;
@@ -84,9 +90,9 @@ impl Links {
                 self.dirty.insert(raw);
             }
             ControlMessage::Down => {
-                if let Some(node) = self.peer_of(raw).map(|peer| peer.node) {
-                    self.down(&node, DownReason::Goodbye);
-                }
+                let reason = if session.leaving { DownReason::Left } else { DownReason::Goodbye };
+                let node = session.peer.node.clone();
+                self.down(&node, reason);
                 self.abort_raw(raw);
             }
             ControlMessage::Hello(_)

@@ -25,7 +25,8 @@
 //! * A receiver that detects a loss closes the connection, which leads to a reconnect and so to
 //!   retransmission. It detects a loss from a gap in the sequence numbers or, at the end of a burst, from a
 //!   ping, which carries the last numbers sent.
-//! * A receiver drops a duplicate and acknowledges it again.
+//! * A receiver drops a duplicate and acknowledges it again. It also repeats its acknowledgement when it is
+//!   pinged.
 //! * A frame is never sent again in another session. When a session ends, its unacknowledged frames are
 //!   discarded; each may or may not have been delivered, and both routers see `peer_down`.
 //!
@@ -261,6 +262,12 @@ impl Links {
         self.sessions.get(node)?.raw
     }
 
+    /// Returns all connections on which `node` has identified itself.
+    pub(crate) fn connections_of(&self, node: &NodeId) -> impl Iterator<Item = RawId> {
+        let leads_there = move |state: &RawConnection| state.peer.as_ref().is_some_and(|p| p.node == *node);
+        self.raws.iter().filter(move |(_, state)| leads_there(state)).map(|(raw, _)| *raw)
+    }
+
     /// Returns `true` if the connection is unknown, or is only waiting for [`Links::poll_output`] to return
     /// [`Output::Close`].
     pub fn is_closing(&self, raw: RawId) -> bool {
@@ -460,6 +467,10 @@ impl Links {
                 && let Some((number, chunk)) = session.next_chunk()
             {
                 raw.out.push_back(packet::encode_chunk(number, chunk, &mut self.scratch));
+            }
+            if session.confirmed || !session.outstanding() {
+                let leaving = ControlMessage::Ping { token: packet::LEAVING_TOKEN, sent: session.sent() };
+                raw.out.push_back(packet::encode_control(&leaving));
             }
             raw.out.push_back(packet::encode_control(&ControlMessage::Down));
         }

@@ -10,6 +10,15 @@ use super::{Effect, Links, Output, RawId, Time, packet};
 use crate::types::Peer;
 
 impl Links {
+    pub(crate) fn has_effects(&self) -> bool {
+        !self.effects.is_empty()
+    }
+
+    /// Returns `true` if [`Links::poll_dirty`] would return a connection.
+    pub(crate) fn has_output(&self) -> bool {
+        !self.dirty.is_empty()
+    }
+
     /// Takes the next effect. All effects taken earlier must have been carried out.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         let effect = self.effects.pop_front()?;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::Refusal;
 use super::chunks::Chunk;
 use crate::transport::{Frame, Lane, Terms};
-use crate::types::{NodeId, Peer};
+use crate::types::Peer;
 
 /// The version of the link layer. Nodes with different versions refuse each other.
 pub(crate) const LINK_VERSION: u8 = 1;
@@ -31,6 +31,10 @@ const FRAME: u8 = 0xf0;
 const CHUNK: u8 = 0xf1;
 /// The length of the kind, lane and sequence number that precede a frame's head.
 pub(crate) const FRAME_PREFIX: usize = 10;
+
+/// The token of a `Ping` that directly precedes the `Down` of a shutdown, and asserts that every accepted
+/// frame has been written. Other tokens start at 1. An older release treats it as any other ping.
+pub(crate) const LEAVING_TOKEN: u64 = 0;
 
 /// The unit of transfer on a raw connection, which must deliver packets whole and in order until it breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,17 +80,6 @@ impl Packet {
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
         let body = 4_usize.checked_add(length).filter(|_| length <= rest.len())?;
         Some(Self { head: bytes.slice(4..body), body: bytes.slice(body..) })
-    }
-
-    /// Returns the sender's name if this is a valid `Hello` of the local link version.
-    pub(crate) fn hello_sender(&self) -> Option<NodeId> {
-        if self.head.first() != Some(&HELLO) {
-            return None;
-        }
-        match decode_hello(&self.head) {
-            Ok(Decoded::Control(ControlMessage::Hello(hello))) => Some(hello.peer.node),
-            Ok(_) | Err(_) => None,
-        }
     }
 
     /// Returns `true` for an `Ack`. Acknowledgements are cumulative, so a later one replaces a lost one.

@@ -68,10 +68,10 @@ impl Links {
         self.raws.get(&raw)?.peer.clone()
     }
 
-    /// Returns the remote name from the `Hello` or, before that, from authentication.
+    /// Returns the remote name from authentication or, without that, from the `Hello`.
     pub(super) fn name_of(&self, raw: RawId) -> Option<NodeId> {
         let state = self.raws.get(&raw)?;
-        state.peer.as_ref().map(|peer| peer.node.clone()).or_else(|| state.authenticated.clone())
+        state.authenticated.clone().or_else(|| state.peer.as_ref().map(|peer| peer.node.clone()))
     }
 
     /// Returns the session that `raw` carries.

@@ -49,6 +49,8 @@ pub(crate) struct Session {
     pub(crate) incoming: [Reassembler; 3],
     pub(crate) ack_due: bool,
     pub(crate) suspect: bool,
+    /// True once the peer has announced its shutdown, with no frame missing.
+    pub(crate) leaving: bool,
     /// True if a sender got `Busy`, so that the next progress must emit `Effect::Room`.
     pub(crate) wants_capacity: bool,
     /// The time for which the session's timer is armed.
@@ -98,6 +100,7 @@ impl Session {
             incoming: Default::default(),
             ack_due: false,
             suspect: false,
+            leaving: false,
             wants_capacity: false,
             armed: None,
             rules,

@@ -7,41 +7,34 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::sync::Mutex;
-use crate::transport::link::{Links, Packet, RawId, Time};
-use crate::transport::waiters::SendWaiters;
-use crate::transport::{Frame, SendError};
-use crate::transport::{Inbound, Lane};
+use crate::transport::Lane;
+use crate::transport::driver::{LinkDriver, Stop};
+use crate::transport::link::{Packet, RawId};
 use crate::types::{NodeId, Peer};
 
 /// The in-flight limit of each direction. A frame counts 1, plus 1 per KiB.
 const WINDOW: usize = 4096;
 
-/// One incarnation of a node, shared between its event loop, its transport and the network.
+/// One incarnation of a node, shared between its task, its transport and the network.
 pub(super) struct NodeState {
     pub(super) peer: Peer,
-    pub(super) links: Mutex<Links>,
-    pub(super) inbound: Inbound,
-    /// Wakes the event loop.
-    pub(super) wake: Notify,
+    pub(super) driver: LinkDriver,
     pub(super) frozen: AtomicBool,
     /// While true, peers cannot write frames to this node.
     pub(super) slow: AtomicBool,
-    /// True once a graceful shutdown has been requested.
-    pub(super) stopping: AtomicBool,
-    /// True once the node has been removed from the network.
-    pub(super) gone: AtomicBool,
-    /// Becomes true when discovery has settled. The event loop drops the sender when it exits.
-    pub(super) settled: watch::Receiver<bool>,
-    epoch: Instant,
     inbox: Mutex<VecDeque<Arrival>>,
-    pub(super) waiters: SendWaiters,
 }
 
-/// An input for a node's event loop.
+impl AsRef<LinkDriver> for NodeState {
+    fn as_ref(&self) -> &LinkDriver {
+        &self.driver
+    }
+}
+
+/// An input for a node's task.
 pub(super) struct Arrival {
     /// The earliest time at which to process the item, or `None` for no delay.
     pub(super) due: Option<Instant>,
@@ -68,59 +61,24 @@ impl Item {
 }
 
 impl NodeState {
-    pub(super) fn new(peer: Peer, links: Links, inbound: Inbound, settled: watch::Receiver<bool>) -> Self {
-        Self {
-            peer,
-            links: Mutex::new(links),
-            inbound,
-            wake: Notify::new(),
-            frozen: AtomicBool::new(false),
-            slow: AtomicBool::new(false),
-            stopping: AtomicBool::new(false),
-            gone: AtomicBool::new(false),
-            settled,
-            epoch: Instant::now(),
-            inbox: Mutex::default(),
-            waiters: SendWaiters::default(),
-        }
+    pub(super) fn new(driver: LinkDriver) -> Self {
+        let (frozen, slow) = Default::default();
+        Self { peer: driver.me(), driver, frozen, slow, inbox: Mutex::default() }
     }
 
-    pub(super) fn now(&self) -> Time {
-        Instant::now().saturating_duration_since(self.epoch)
-    }
-
-    pub(super) fn instant(&self, at: Time) -> Instant {
-        self.epoch + at
-    }
-
-    /// Asks the event loop to shut down gracefully.
-    pub(super) fn stop(&self) {
-        self.stopping.store(true, Ordering::Release);
-        self.wake.notify_one();
-    }
-
-    pub(super) fn is_gone(&self) -> bool {
-        self.gone.load(Ordering::Acquire)
-    }
-
-    pub(super) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        if self.is_gone() {
-            return Err(SendError::NoLink(frame));
-        }
-        self.links.lock().try_send(to, frame, self.now())?;
-        self.wake.notify_one();
-        Ok(())
+    pub(super) fn wake(&self) {
+        self.driver.waker().notify_one();
     }
 
     pub(super) fn push(&self, arrivals: impl IntoIterator<Item = Arrival>) {
         {
             let mut inbox = self.inbox.lock();
-            if self.is_gone() {
+            if self.driver.is_halted() {
                 return;
             }
             inbox.extend(arrivals);
         }
-        self.wake.notify_one();
+        self.wake();
     }
 
     pub(super) fn push_now(&self, item: Item) {
@@ -134,16 +92,11 @@ impl NodeState {
         }
     }
 
-    /// Marks the node removed, discards its inbox and fails the waiting senders.
+    /// Halts the node and discards its inbox.
     pub(super) fn leave(&self) {
-        let rest = {
-            let mut inbox = self.inbox.lock();
-            self.gone.store(true, Ordering::Release);
-            std::mem::take(&mut *inbox)
-        };
+        self.driver.stop(Stop::Abort);
+        let rest = std::mem::take(&mut *self.inbox.lock());
         drop(rest);
-        self.wake.notify_one();
-        self.waiters.close();
     }
 }
 
@@ -169,13 +122,13 @@ impl Connection {
         {
             let mut inboxes = [one.inbox.lock(), other.inbox.lock()];
             for (end, inbox) in self.ends.iter().zip(&mut inboxes) {
-                if !end.is_gone() {
+                if !end.driver.is_halted() {
                     inbox.push_back(Arrival { due: None, item: Item::Opened(self.clone()) });
                 }
             }
         }
-        one.wake.notify_one();
-        other.wake.notify_one();
+        one.wake();
+        other.wake();
     }
 
     pub(super) fn new(raw: RawId, ends: [Arc<NodeState>; 2]) -> Self {
@@ -199,7 +152,7 @@ impl Connection {
         &self.ends[1 - side]
     }
 
-    /// Returns whether `side` may write a frame. If not, its event loop is woken when it may.
+    /// Returns whether `side` may write a frame. If not, its task is woken when it may.
     pub(super) fn has_capacity(&self, side: usize) -> bool {
         let below_window = || {
             self.in_flight[side].load(Ordering::SeqCst) < WINDOW
@@ -228,7 +181,7 @@ impl Connection {
 
     pub(super) fn unblock(&self, side: usize) {
         if self.blocked[side].load(Ordering::SeqCst) && self.blocked[side].swap(false, Ordering::SeqCst) {
-            self.ends[side].wake.notify_one();
+            self.ends[side].wake();
         }
     }
 }

@@ -21,20 +21,20 @@
 //! Requires a Tokio runtime of either flavour with the time driver enabled. A paused clock is supported.
 
 mod connection;
-mod event_loop;
 mod faults;
+mod io;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation};
 use super::link::{LinkConfig, LinkStats, Links, RawId};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::sync::Mutex;
@@ -67,7 +67,7 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    last_incarnation: u64,
+    last_incarnation: Option<Incarnation>,
     last_raw: u64,
     nodes: BTreeMap<NodeId, Arc<NodeState>>,
     /// The connection of each pair of nodes, keyed with the lower name first.
@@ -128,7 +128,7 @@ impl Network {
     /// If `name` is not a valid [`NodeId`], starting the transport fails with [`TransportError::Name`].
     pub fn node(&self, name: impl AsRef<str>) -> MemoryTransport {
         let node = NodeId::new(name.as_ref());
-        MemoryTransport(Arc::new(Inner { network: self.clone(), node, running: Mutex::new(None) }))
+        MemoryTransport(Arc::new(Inner { network: self.clone(), node, slot: Slot::new() }))
     }
 
     /// Returns the running nodes, ordered by name.
@@ -139,8 +139,7 @@ impl Network {
     /// Returns the link counters of `node`, or `None` if it is not running.
     pub fn link_stats(&self, node: &str) -> Option<LinkStats> {
         let end = self.0.state.lock().nodes.get(node).cloned()?;
-        let stats = end.links.lock().stats();
-        Some(stats)
+        Some(end.driver.links(|links| links.stats()))
     }
 }
 
@@ -230,7 +229,7 @@ impl Network {
     pub fn thaw(&self, node: &str) {
         if let Some(end) = self.0.state.lock().nodes.get(node) {
             end.frozen.store(false, Ordering::Release);
-            end.wake.notify_one();
+            end.wake();
         }
     }
 
@@ -327,21 +326,18 @@ impl Shared {
         &self,
         node: &NodeId,
         inbound: Inbound,
-        settled: watch::Receiver<bool>,
-    ) -> Result<(Arc<NodeState>, BTreeSet<NodeId>), TransportError> {
+    ) -> Result<(Arc<NodeState>, (TaskGuard, BTreeSet<NodeId>)), TransportError> {
         let mut state = self.state.lock();
         if let Some(live) = state.nodes.get(node) {
             return Err(TransportError::Superseded { node: node.clone(), live: live.peer.incarnation });
         }
-        let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         // Stay above every earlier incarnation on this network, even if the clock went backwards.
-        state.last_incarnation =
-            u64::try_from(clock).unwrap_or(u64::MAX).max(state.last_incarnation.saturating_add(1));
-        let incarnation = Incarnation::new(state.last_incarnation).unwrap_or(Incarnation::MIN);
-        let peer = Peer::new(node.clone(), incarnation);
-        let mut links = Links::new(peer.clone(), inbound.terms().clone(), self.config.clone());
-        links.settle();
-        let end = Arc::new(NodeState::new(peer, links, inbound, settled));
+        let incarnation = next_incarnation(None, state.last_incarnation);
+        state.last_incarnation = Some(incarnation);
+        let (driver, alive) =
+            LinkDriver::new(Peer::new(node.clone(), incarnation), inbound, self.config.clone());
+        driver.links(Links::settle);
+        let end = Arc::new(NodeState::new(driver));
         let others: Vec<Arc<NodeState>> = state.nodes.values().cloned().collect();
         for other in &others {
             state.connect(&end, other);
@@ -353,7 +349,7 @@ impl Shared {
         };
         let untried =
             others.iter().map(|other| other.peer.node.clone()).filter(|other| !cut(other)).collect();
-        Ok((end, untried))
+        Ok((end, (alive, untried)))
     }
 
     fn remove(&self, end: &Arc<NodeState>) {
@@ -365,7 +361,7 @@ impl Shared {
     fn connect(&self, end: &Arc<NodeState>, node: &NodeId) -> bool {
         let mut state = self.state.lock();
         let Some(other) = state.nodes.get(node).cloned() else { return false };
-        // Do not use `is_gone`, which is set only after the connections were broken. A connection made in
+        // Do not use `is_halted`, which is set only after the connections were broken. A connection made in
         // between would never be broken.
         if state.has(end) {
             state.connect(end, &other);
@@ -461,31 +457,12 @@ pub struct MemoryTransport(Arc<Inner>);
 struct Inner {
     network: Network,
     node: Result<NodeId, NameError>,
-    running: Mutex<Option<Arc<NodeState>>>,
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        if let Some(end) = self.running.get_mut() {
-            end.stop();
-        }
-    }
+    slot: Slot<NodeState>,
 }
 
 impl fmt::Debug for MemoryTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryTransport").field("node", self.node()).finish_non_exhaustive()
-    }
-}
-
-/// Removes the node from the network if `start` fails or is cancelled.
-struct StartGuard<'a>(&'a Shared, Option<Arc<NodeState>>);
-
-impl Drop for StartGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(end) = self.1.take() {
-            self.0.remove(&end);
-        }
     }
 }
 
@@ -510,83 +487,36 @@ impl Transport for MemoryTransport {
     /// Waits for at most [`LinkConfig::suspect_after`]; a pause of the process counts as at most a tenth of
     /// that.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        let failed = |reason: String| TransportError::Failed { reason };
-        let node = self.0.node.clone()?;
-        let runtime = tokio::runtime::Handle::try_current().map_err(|error| failed(error.to_string()))?;
-        let shared = &self.0.network.0;
-        let (settle, mut settled) = watch::channel(false);
-        let end = {
-            let mut running = self.0.running.lock();
-            if running.as_ref().is_some_and(|end| !end.is_gone()) {
-                return Err(TransportError::AlreadyStarted { node });
-            }
-            let (end, untried) = shared.add(&node, inbound, settled.clone())?;
-            *running = Some(end.clone());
-            runtime.spawn(event_loop::EventLoop::new(shared.clone(), end.clone(), untried, settle).run());
-            end
-        };
-        let mut guard = StartGuard(shared, Some(end.clone()));
-        let tried = settled.wait_for(|settled| *settled).await.is_ok();
-        if !tried {
-            return Err(failed("the node was removed from the network during start-up".into()));
-        }
-        guard.1 = None;
-        Ok(end.peer.clone())
+        let (node, network) = (self.0.node.clone()?, &self.0.network.0);
+        let (end, (alive, known)) = self.0.slot.begin(|_| network.add(&node, inbound))?;
+        tokio::spawn(driver::run(end.clone(), io::MemoryIo::new(network.clone(), end.clone(), known), alive));
+        StartGuard::new(|| network.remove(&end)).started(&end.driver).await
     }
 
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        let Some(end) = self.end() else { return Err(SendError::NoLink(frame)) };
-        // Retry on this incarnation only. The next one has its own waiters.
-        end.waiters.send(to, frame, |to, frame| end.try_send(to, frame)).await
+        self.0.slot.send(to, frame).await
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        match self.end() {
-            Some(end) => end.try_send(to, frame),
-            None => Err(SendError::NoLink(frame)),
-        }
+        self.0.slot.try_send(to, frame)
     }
 
     async fn shutdown(&self) {
-        let end = self.0.running.lock().clone();
-        let Some(end) = end else { return };
-        end.stop();
-        // The task drops the sender when it exits.
-        let mut ended = end.settled.clone();
-        while ended.changed().await.is_ok() {}
-        self.0.network.0.remove(&end);
-        let mut running = self.0.running.lock();
-        if running.as_ref().is_some_and(|there| Arc::ptr_eq(there, &end)) {
-            *running = None;
-        }
+        self.0.slot.stop(Stop::Graceful).await;
     }
 }
 
-impl MemoryTransport {
-    /// Returns the running incarnation, if any.
-    fn end(&self) -> Option<Arc<NodeState>> {
-        self.0.running.lock().as_ref().filter(|end| !end.is_gone()).cloned()
-    }
-}
-
-#[cfg(all(test, feature = "conformance"))]
+#[cfg(test)]
 mod tests {
-    use std::sync::Weak;
-
     use super::*;
-    use crate::testing::conformance::Recorder;
-    use crate::transport::Terms;
+    use crate::transport::driver::tests::no_inbound;
 
-    // Catches: a `connect` that checks `is_gone`, which lets peers resume sessions with a dead node and
+    // Catches: a `connect` that checks `is_halted`, which lets peers resume sessions with a dead node and
     // keep them forever
     #[test]
     fn a_node_that_is_being_removed_does_not_reconnect() {
         let network = Network::new().0;
-        let [a, b] = ["a", "b"].map(|name| {
-            let terms = Terms { scope: "rooms".into(), vnodes: 128, protocol: 1 };
-            let inbound = Inbound::new(Weak::<Recorder>::new(), terms);
-            network.add(&NodeId::new(name).unwrap(), inbound, watch::channel(false).1).unwrap().0
-        });
+        let [a, b] = ["a", "b"].map(|name| network.add(&NodeId::new(name).unwrap(), no_inbound()).unwrap().0);
         assert_eq!(network.state.lock().connections.len(), 1);
 
         // The first half of a crash. The node's task then sees its connection break and redials.

@@ -25,14 +25,11 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::envelope::{Presence, PresenceKind};
 use super::subject::InstanceId;
+use crate::transport::driver::backoff;
 use crate::transport::link::Time;
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 
-/// The base of the backoff. The first retry is immediate, and retry `n + 1` waits `REDIAL * 2^n`, up to
-/// [`REDIAL_MAX`].
-const REDIAL: Duration = Duration::from_millis(5);
-const REDIAL_MAX: Duration = Duration::from_secs(1);
 /// The initial timeout for the reply to an `Open`. It doubles with each timeout, up to `link_timeout`,
 /// because the round trip may exceed any fixed value.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -227,6 +224,11 @@ impl Directory {
         }
     }
 
+    /// Returns the names of the known instances.
+    pub(super) fn names(&self) -> Vec<String> {
+        self.known.values().map(|known| known.node.to_string()).collect()
+    }
+
     pub(super) fn knows(&self, instance: InstanceId) -> bool {
         self.known.contains_key(&instance)
     }
@@ -372,10 +374,7 @@ impl Directory {
 impl RemoteInstance {
     /// Returns the delay before the next dial: zero after a working link, then growing exponentially.
     fn back_off(&mut self, random: u64) -> Duration {
-        let wait = match self.attempts {
-            0 => Duration::ZERO,
-            n => REDIAL_MAX.min(REDIAL * (1 << n.min(10))),
-        };
+        let wait = backoff(self.attempts);
         self.attempts = self.attempts.saturating_add(1);
         // Between 75% and 100% of the nominal delay, so that the retries of many nodes do not coincide.
         wait.mul_f64(0.75 + (random >> 11) as f64 / (1_u64 << 53) as f64 / 4.0)
@@ -388,6 +387,7 @@ mod tests {
     use crate::types::Incarnation;
 
     const S: Time = Duration::from_secs(1);
+    const REDIAL_MAX: Duration = S;
 
     fn peer(name: &str) -> Peer {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)

@@ -1,4 +1,4 @@
-//! The start-up sequence: connect, verify permissions, claim the node's name and spawn the event loop.
+//! The start-up sequence: connect, verify permissions, and claim the node's name.
 //!
 //! Permissions are verified by loopback: the node publishes to each of its subscriptions and waits for its
 //! own message. The name is claimed by a request to its subject, which a live holder answers with `Taken`.
@@ -7,53 +7,50 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use async_nats::{Client, Message, StatusCode, Subject, Subscriber};
 use bytes::Bytes;
 use futures_util::StreamExt;
-use tokio::sync::watch;
 
 use super::builder::{Settings, Source};
 use super::directory::{Directory, DirectoryConfig};
 use super::envelope::{Envelope, Key, Presence, PresenceKind};
-use super::event_loop::EventLoop;
-use super::shared::{Progress, Shared, Signals};
+use super::io::NatsIo;
+use super::stats::Signals;
 use super::subject::{InstanceId, Subjects};
-use super::{Inner, Subscriptions, connection, envelope, failed, within};
-use crate::transport::link::Links;
-use crate::transport::{Inbound, TransportError};
-use crate::types::{Incarnation, Peer};
+use super::subscriptions::{Subscriptions, Topic};
+use super::{Inner, Shared, connection, envelope, failed, within};
+use crate::transport::TransportError;
+use crate::types::Incarnation;
 
-/// The limit on messages buffered for the event loop during start-up. The excess is dropped; peers repeat it.
+/// The limit on messages buffered during start-up. The excess is dropped; peers repeat it.
 const MAX_EARLY_MESSAGES: usize = 4096;
 
 impl Inner {
-    /// Runs the start-up sequence. Discovery continues in the event loop after this returns.
-    pub(super) async fn join(&self, inbound: Inbound) -> Result<Arc<Shared>, TransportError> {
+    /// Runs the start-up sequence. Discovery continues in the driver's task after this returns.
+    pub(super) async fn join(&self, end: &Arc<Shared>) -> Result<NatsIo, TransportError> {
         let Settings { node, prefix, limits, link, .. } = &self.settings;
-        let signals = Arc::new(Signals { on_event: self.settings.on_event.clone(), ..Signals::default() });
-        let client = self.connect(&signals).await?;
+        let (driver, signals) = (&end.driver, &end.signals);
+        let client = self.connect(signals).await?;
         let max_payload = client.max_payload();
         if max_payload < connection::MIN_MESSAGE + envelope::DATA_PREFIX {
             return Err(failed(format!("the server's max_payload of {max_payload} bytes is too small")));
         }
         let (instance, seed) = (InstanceId(random()?), random()?);
-        let subjects = Subjects::new(prefix, &inbound.terms().scope);
-        let me = Peer::new(node.clone(), self.incarnation());
+        let subjects = Subjects::new(prefix, &driver.inbound().terms().scope);
         let config = DirectoryConfig {
             beat: limits.presence_interval,
             window: limits.discovery_window,
             link_timeout: link.handshake_timeout,
             max_instances: limits.peers,
         };
-        let directory = Directory::new(me.clone(), instance, config, seed, Duration::ZERO);
+        let directory = Directory::new(driver.me(), instance, config, seed, driver.now());
         let mut inbox = client.subscribe(subjects.everything_for(node, instance)).await.map_err(failed)?;
         let mut presence = client.subscribe(subjects.presence()).await.map_err(failed)?;
         let mut permissions = PermissionCheck {
             client: &client,
-            signals: &signals,
+            signals,
             prefix,
             // Allow the longer timeout, so that a slow server is not mistaken for missing permissions.
             timeout: limits.claim_timeout.max(link.handshake_timeout),
@@ -62,29 +59,21 @@ impl Inner {
         // The probe closes a connection that never existed, so every receiver ignores it.
         let probe = Envelope::Close { key: Key { dialer: instance.0, acceptor: random()? } }.encode();
         let [own, ..] = subjects.lanes(node, instance);
-        permissions.verify(&mut inbox, own, None, &probe).await?;
+        permissions.verify(&mut inbox, own.clone(), None, &probe).await?;
         permissions.verify(&mut presence, subjects.presence(), None, &probe).await?;
         let claim = directory.presence(PresenceKind::Hello, 0);
         let name = self.claim(&mut permissions, &subjects, &mut inbox, &claim).await?;
         let early = permissions.early;
-        let links = Links::new(me, inbound.terms().clone(), link.clone());
-        let (started, progress) = watch::channel(Progress::Starting);
-        let end = Arc::new(Shared::new(links, inbound, signals, progress));
-        let subscriptions = Subscriptions { inbox, presence, name };
-        let event_loop = EventLoop::new(
-            end.clone(),
-            client,
-            subjects,
-            (directory, instance),
-            subscriptions,
-            limits,
-            started,
-        );
-        let mut event_loop = event_loop.longest_packet(link.max_frame);
-        event_loop.arrived = early;
-        self.running.lock().end = Some(end.clone());
-        tokio::spawn(event_loop.run());
-        Ok(end)
+        let topics = [
+            Topic { pattern: subjects.everything_for(node, instance), probe: own },
+            Topic { pattern: subjects.name(node), probe: subjects.name(node) },
+            Topic { pattern: subjects.presence(), probe: subjects.presence() },
+        ];
+        let subscriptions = Subscriptions::new([inbox, name, presence], topics, probe, link.ping_timeout);
+        let (directory, limits) = ((directory, instance), (limits, link.max_frame));
+        let mut io = NatsIo::new(end.clone(), client, subjects, directory, subscriptions, limits);
+        io.arrived = early;
+        Ok(io)
     }
 
     async fn connect(&self, signals: &Arc<Signals>) -> Result<Client, TransportError> {
@@ -99,17 +88,6 @@ impl Inner {
                 options.clone().event_callback(callback).connect(servers.as_slice()).await.map_err(failed)
             }
         }
-    }
-
-    /// Returns the wall-clock time in microseconds, raised above this transport's last incarnation if the
-    /// clock went backwards.
-    fn incarnation(&self) -> Incarnation {
-        let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let clock = u64::try_from(clock).unwrap_or(u64::MAX);
-        let after = |last: u64| Some(clock.max(last.saturating_add(1)));
-        let last = self.last_incarnation.fetch_update(Ordering::SeqCst, Ordering::SeqCst, after);
-        let last = last.unwrap_or_default();
-        Incarnation::new(clock.max(last.saturating_add(1))).unwrap_or(Incarnation::MIN)
     }
 
     /// Checks that no live node holds the name, then subscribes to its subject.

@@ -50,33 +50,34 @@ mod builder;
 mod connection;
 mod directory;
 mod envelope;
-mod event_loop;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod io;
 mod join;
-mod shared;
+mod stats;
 mod subject;
+mod subscriptions;
 mod traffic;
 
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_nats::{ConnectOptions, Subscriber};
+use async_nats::{ConnectOptions, ReconnectToServer, Server, ServerAddr};
 use async_trait::async_trait;
-use tokio::sync::Notify;
 
 pub use async_nats;
 pub use builder::{NatsBuilder, NatsConfigError, NatsLimits};
-pub use shared::NatsStats;
+pub use stats::NatsStats;
 
+use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, next_incarnation};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::sync::Mutex;
 use crate::types::{NodeId, Peer};
 use builder::Settings;
-use shared::{Progress, Shared};
+use stats::Signals;
 
 /// The transport of one node over NATS. Clones refer to the same transport. See the [module
 /// documentation](self) for an example.
@@ -92,22 +93,20 @@ pub struct NatsTransport(Arc<Inner>);
 
 struct Inner {
     settings: Settings,
-    running: Mutex<Running>,
-    last_incarnation: AtomicU64,
+    slot: Slot<Shared>,
+    /// True from a simulated crash until the next shutdown or start.
+    crashed: AtomicBool,
 }
 
-#[derive(Default)]
-struct Running {
-    /// Present while a start is in progress. Notifying it cancels the start.
-    starting: Option<Arc<Notify>>,
-    end: Option<Arc<Shared>>,
+/// One incarnation of a node on NATS.
+struct Shared {
+    driver: LinkDriver,
+    signals: Arc<Signals>,
 }
 
-impl Drop for Inner {
-    fn drop(&mut self) {
-        if let Some(end) = &self.running.get_mut().end {
-            end.stop();
-        }
+impl AsRef<LinkDriver> for Shared {
+    fn as_ref(&self) -> &LinkDriver {
+        &self.driver
     }
 }
 
@@ -126,12 +125,18 @@ impl NatsTransport {
     /// Returns NATS client options that suit this transport. Add credentials and TLS settings to them, and
     /// pass them to [`NatsBuilder::options`].
     ///
-    /// They detect a dead server within seconds and wait at most 250 ms between reconnection attempts,
-    /// because sessions survive an outage only for `reconnect_grace`.
+    /// Sessions end after `ping_timeout` of silence, so the client must fail over sooner. These options give
+    /// up a silent server after 1.2 s, reconnect to another server first, and wait at most 250 ms between
+    /// attempts. To choose the server yourself, set `reconnect_to_server_callback`.
     pub fn connect_options() -> ConnectOptions {
+        let last = Mutex::new(None);
         ConnectOptions::new()
-            .ping_interval(Duration::from_secs(2))
-            .connection_timeout(Duration::from_secs(2))
+            .ping_interval(Duration::from_millis(400))
+            .connection_timeout(Duration::from_millis(1500))
+            .reconnect_to_server_callback(move |servers, _| {
+                let next = next_server(&servers, &mut last.lock());
+                std::future::ready(next.map(|addr| ReconnectToServer { addr, delay: None }))
+            })
             .reconnect_delay_callback(|attempts| match attempts {
                 0 | 1 => Duration::ZERO,
                 n => Duration::from_millis((2_u64 << n.min(8)).min(250)),
@@ -140,8 +145,8 @@ impl NatsTransport {
 
     /// Returns the counters of the current incarnation, or of the last one if the transport has stopped.
     pub fn stats(&self) -> NatsStats {
-        let end = self.0.running.lock().end.clone();
-        end.map(|end| end.stats()).unwrap_or_default()
+        let stats = |end: Arc<Shared>| end.driver.links(|links| end.signals.counters.stats(links));
+        self.0.slot.latest().map(stats).unwrap_or_default()
     }
 
     /// Stops immediately without notifying the peers, as `kill -9` would. Intended for tests.
@@ -154,27 +159,36 @@ impl NatsTransport {
     ///
     /// Cancel safe. Once the future has been polled, the transport stops in the background.
     pub async fn crash(&self) {
-        let end = self.0.running.lock().end.clone();
-        let Some(end) = end else { return };
-        end.crash();
-        end.ended().await;
+        if self.0.slot.running().is_some() {
+            self.0.crashed.store(true, Ordering::Release);
+        }
+        self.0.slot.stop(Stop::Abort).await;
     }
 
     fn new(settings: Settings) -> Self {
-        Self(Arc::new(Inner { settings, running: Mutex::default(), last_incarnation: AtomicU64::new(0) }))
+        Self(Arc::new(Inner { settings, slot: Slot::new(), crashed: AtomicBool::new(false) }))
+    }
+
+    /// Discards the frames that a crashed node cannot send.
+    fn unless_crashed(&self, sent: Result<(), SendError>) -> Result<(), SendError> {
+        sent.or_else(|error| if self.0.crashed.load(Ordering::Acquire) { Ok(()) } else { Err(error) })
     }
 }
 
-/// Clears the start-in-progress marker, and stops the event loop if `start` fails or is cancelled.
-struct StartGuard<'a>(&'a Inner, Option<Arc<Shared>>);
-
-impl Drop for StartGuard<'_> {
-    fn drop(&mut self) {
-        self.0.running.lock().starting = None;
-        if let Some(end) = &self.1 {
-            end.stop();
-        }
+/// Chooses the server for a reconnect, avoiding the `last` choice. A frozen server still accepts connections,
+/// so returning to it would cost a whole connection timeout. The first connect is left to the client.
+fn next_server(servers: &[Server], last: &mut Option<ServerAddr>) -> Option<ServerAddr> {
+    if !servers.iter().any(|server| server.did_connect) {
+        *last = None;
+        return None;
     }
+    let rank = |server: &&Server| {
+        let was_last = last.as_ref().map_or(server.did_connect, |last| *last == server.addr);
+        // The random number spreads the clients of a failed server over the others.
+        (was_last, server.failed_attempts, getrandom::u32().unwrap_or(0))
+    };
+    *last = servers.iter().min_by_key(rank).map(|server| server.addr.clone());
+    last.clone()
 }
 
 #[async_trait]
@@ -190,77 +204,40 @@ impl Transport for NatsTransport {
     /// Connects to NATS, claims the node's name, and waits until every node that answers has been linked, has
     /// refused the link, or has been tried for `handshake_timeout`.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        let cancelled = Arc::new(Notify::new());
-        {
-            let mut running = self.0.running.lock();
-            if running.starting.is_some() || running.end.as_ref().is_some_and(|end| !end.is_gone()) {
-                return Err(TransportError::AlreadyStarted { node: self.node().clone() });
-            }
-            running.starting = Some(cancelled.clone());
-        }
-        let mut guard = StartGuard(&self.0, None);
-        let stopped = || TransportError::Failed { reason: "the node was stopped during start-up".to_owned() };
-        let end = tokio::select! {
-            joined = self.0.join(inbound) => joined?,
-            () = cancelled.notified() => return Err(stopped()),
+        let Inner { settings, slot, crashed } = &*self.0;
+        let (end, alive) = slot.begin(|last| {
+            let me = Peer::new(settings.node.clone(), next_incarnation(None, last));
+            let (driver, alive) = LinkDriver::new(me, inbound, settings.link.clone());
+            let (wake, on_event) = (driver.waker().clone(), settings.on_event.clone());
+            let signals = Arc::new(Signals { wake, on_event, ..Signals::default() });
+            Ok((Arc::new(Shared { driver, signals }), alive))
+        })?;
+        crashed.store(false, Ordering::Release);
+        let guard = StartGuard::new(|| end.driver.stop(Stop::Graceful));
+        let io = tokio::select! {
+            joined = self.0.join(&end) => joined?,
+            () = end.driver.stopping() => return Err(driver::stopped_during_start()),
         };
-        guard.1 = Some(end.clone());
-        let mut progress = end.progress.clone();
-        let result = match progress.wait_for(|progress| *progress != Progress::Starting).await.as_deref() {
-            Ok(Progress::Started) => Ok(end.links.lock().me().clone()),
-            Ok(Progress::Superseded(live)) => {
-                Err(TransportError::Superseded { node: self.node().clone(), live: *live })
-            }
-            Ok(Progress::Failed(reason)) => Err(failed(reason)),
-            Ok(Progress::Starting) | Err(_) => Err(stopped()),
-        };
-        if result.is_ok() {
-            guard.1 = None;
-        } else {
-            end.ended().await;
-        }
-        result
+        tokio::spawn(driver::run(end.clone(), io, alive));
+        guard.started(&end.driver).await
     }
 
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        let end = self.0.running.lock().end.clone();
-        let Some(end) = end else { return Err(SendError::NoLink(frame)) };
-        // Retry on this incarnation only. The next one has its own waiters.
-        end.waiters.send(to, frame, |to, frame| end.try_send(to, frame)).await
+        self.unless_crashed(self.0.slot.send(to, frame).await)
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        let end = self.0.running.lock().end.clone();
-        match end {
-            Some(end) => end.try_send(to, frame),
-            None => Err(SendError::NoLink(frame)),
-        }
+        self.unless_crashed(self.0.slot.try_send(to, frame))
     }
 
     async fn shutdown(&self) {
-        let end = {
-            let running = self.0.running.lock();
-            if let Some(starting) = &running.starting {
-                starting.notify_one();
-            }
-            running.end.clone()
-        };
-        if let Some(end) = end {
-            end.stop();
-            end.ended().await;
-        }
+        self.0.crashed.store(false, Ordering::Release);
+        self.0.slot.stop(Stop::Graceful).await;
     }
 }
 
 fn failed(error: impl fmt::Display) -> TransportError {
     TransportError::Failed { reason: error.to_string() }
-}
-
-/// The three subscriptions of a node.
-struct Subscriptions {
-    inbox: Subscriber,
-    presence: Subscriber,
-    name: Subscriber,
 }
 
 async fn within<T>(time: Duration, future: impl Future<Output = T>) -> Option<T> {

@@ -1,4 +1,4 @@
-//! The event loop's handling of raw connections: it dispatches incoming NATS messages, opens and closes
+//! The raw connections of a NATS node. This module dispatches incoming NATS messages, opens and closes
 //! connections, and turns the link layer's output into messages.
 //!
 //! There is at most one raw connection per remote instance. Any NATS message can be lost, so no step depends
@@ -13,10 +13,11 @@ use bytes::Bytes;
 
 use super::connection::{BreakReason, MIN_MESSAGE, PROBE, RawConnection};
 use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, PresenceKind};
-use super::event_loop::{Connection, EventLoop};
-use super::shared::{Progress, count};
+use super::io::{Connection, NatsIo};
+use super::stats::count;
 use super::subject::{InstanceId, connection_of_reply};
 use crate::transport::Lane;
+use crate::transport::driver::Event;
 use crate::transport::link::{Links, Output, RawId, Time};
 use crate::types::NodeId;
 
@@ -40,19 +41,14 @@ enum FillOutcome {
 }
 
 // Input.
-impl EventLoop {
+impl NatsIo {
     /// Processes a batch of received messages, and returns whether more are waiting.
-    pub(super) fn read(&mut self) -> bool {
+    pub(super) fn read_messages(&mut self) -> bool {
         for _ in 0..BATCH {
             let Some(message) = self.arrived.pop_front() else { break };
             self.handle_message(&message);
         }
-        // Fire timers only after all input, so that a peer whose messages were waiting is not judged silent.
-        let more = !self.arrived.is_empty();
-        if !more {
-            self.end.links.lock().handle_timeout(self.end.now());
-        }
-        more
+        !self.arrived.is_empty()
     }
 
     fn handle_message(&mut self, message: &Message) {
@@ -105,7 +101,7 @@ impl EventLoop {
         if self.leaving {
             return;
         }
-        let actions = self.directory.handle_presence(presence, self.end.now());
+        let actions = self.directory.handle_presence(presence, self.end.driver.now());
         if actions.too_many {
             count(&self.end.signals.counters.too_many, 1);
         }
@@ -123,8 +119,7 @@ impl EventLoop {
     fn close_old(&mut self, instance: InstanceId, epoch: u64) {
         let Some(raw) = self.instances.get(&instance).copied() else { return };
         if self.connections.get(&raw).is_some_and(|connection| connection.wire.epoch < epoch) {
-            self.forget(raw);
-            self.end.links.lock().handle_closed(raw, self.end.now());
+            self.close(raw, false);
         }
     }
 
@@ -134,13 +129,13 @@ impl EventLoop {
         if claim.node != me.node || claim.instance == me.instance || self.leaving {
             return;
         }
-        let started = *self.progress.borrow() != Progress::Starting;
+        let started = !self.end.driver.is_starting();
         // A running node keeps its name. Of two starting nodes, the lower incarnation keeps it.
         if started || (me.incarnation, me.instance) < (claim.incarnation, claim.instance) {
             let [to, ..] = self.subjects.lanes(&claim.node, claim.instance);
             self.publish(to, Envelope::Taken(me).encode());
         } else {
-            self.superseded = Some(claim.incarnation);
+            self.end.driver.push(Event::Superseded(claim.incarnation));
         }
     }
 
@@ -148,14 +143,13 @@ impl EventLoop {
         let me = self.directory.presence(PresenceKind::Answer, 0);
         let ours = holder.node == me.node && holder.instance != me.instance;
         // After the start, a late `Taken` is ignored and the link handshake decides which node stays.
-        if ours && *self.progress.borrow() == Progress::Starting {
-            self.superseded = Some(holder.incarnation);
+        if ours && self.end.driver.is_starting() {
+            self.end.driver.push(Event::Superseded(holder.incarnation));
         }
     }
 
     fn on_open(&mut self, from: Presence, dialer: u64, window: u32) {
-        let me = self.end.links.lock().me().node.clone();
-        if self.leaving || from.node >= me || from.kind == PresenceKind::Leaving {
+        if self.leaving || from.node >= *self.end.driver.node() || from.kind == PresenceKind::Leaving {
             return;
         }
         self.on_presence(&from);
@@ -167,8 +161,7 @@ impl EventLoop {
                 return;
             }
             // The peer dials only when it has no connection, so the old one is dead.
-            self.forget(old);
-            self.end.links.lock().handle_closed(old, self.end.now());
+            self.close(old, false);
         }
         // Bound the connections separately from the directory. A sender could otherwise open one for each of
         // many invented instances, and free their directory entries with `Leaving`.
@@ -200,11 +193,8 @@ impl EventLoop {
         let received = connection.wire.receive(number, segment, &mut self.packets);
         self.touched.insert(raw);
         if !self.packets.is_empty() {
-            let mut links = self.end.links.lock();
-            let now = self.end.now();
-            for packet in self.packets.drain(..) {
-                links.handle_packet(raw, packet, now);
-            }
+            let packets = self.packets.drain(..);
+            self.end.driver.feed(|links, now| packets.for_each(|p| links.handle_packet(raw, p, now)));
         }
         if let Err(broken) = received {
             let counters = &self.end.signals.counters;
@@ -218,7 +208,7 @@ impl EventLoop {
 }
 
 // Connections.
-impl EventLoop {
+impl NatsIo {
     fn connection(&mut self, key: Key) -> Option<&mut Connection> {
         self.connections.get_mut(self.keys.get(&key)?)
     }
@@ -237,8 +227,8 @@ impl EventLoop {
         self.instances.insert(instance, raw);
         let reply_to = format!("{}{}", self.reply_to, raw.0).into();
         self.connections.insert(raw, Connection { wire, subjects, reply_to });
-        self.unlinked.insert((self.end.now() + PROBE, raw));
-        self.end.links.lock().handle_opened(raw, self.end.now());
+        self.unlinked.insert((self.end.driver.now() + PROBE, raw));
+        self.end.driver.feed(|links, now| links.handle_opened(raw, now));
     }
 
     /// Closes a raw connection and informs the link layer. If `notify_peer` is true, also sends `Close` to
@@ -248,7 +238,7 @@ impl EventLoop {
             self.send_close(raw);
         }
         self.forget(raw);
-        self.end.links.lock().handle_closed(raw, self.end.now());
+        self.end.driver.feed(|links, now| links.handle_closed(raw, now));
     }
 
     /// Shrinks the initial window of the next connection to this peer. The peer has closed the current one,
@@ -276,13 +266,13 @@ impl EventLoop {
                 self.recently_closed.iter().min_by_key(|(_, (_, sent_at))| *sent_at).map(|(key, _)| *key);
             oldest.and_then(|oldest| self.recently_closed.remove(&oldest));
         }
-        self.recently_closed.insert(key, (to.clone(), self.end.now()));
+        self.recently_closed.insert(key, (to.clone(), self.end.driver.now()));
         self.publish(to, Envelope::Close { key }.encode());
     }
 
     /// Repeats `Close` after data arrived on a closed connection, since the peer may have missed it.
     fn repeat_close(&mut self, key: Key) {
-        let now = self.end.now();
+        let now = self.end.driver.now();
         let Some((to, sent_at)) =
             self.recently_closed.get_mut(&key).filter(|(_, sent_at)| now >= *sent_at + CLOSE_REPEAT_INTERVAL)
         else {
@@ -296,17 +286,18 @@ impl EventLoop {
     fn forget(&mut self, raw: RawId) {
         let Some(Connection { wire, .. }) = self.connections.remove(&raw) else { return };
         self.keys.remove(&wire.key);
+        self.closed.insert(raw, wire.instance);
         if self.instances.get(&wire.instance) == Some(&raw) {
             self.instances.remove(&wire.instance);
         }
         self.blocked.remove(&raw);
         self.touched.remove(&raw);
-        self.directory.closed(wire.instance, self.end.now());
+        self.directory.closed(wire.instance, self.end.driver.now());
     }
 }
 
 // Output.
-impl EventLoop {
+impl NatsIo {
     pub(super) fn publish(&mut self, subject: Subject, payload: Bytes) {
         self.publish_with(subject, None, payload);
     }
@@ -316,13 +307,12 @@ impl EventLoop {
         self.outbox.push_back(OutboundMessage { subject, payload, reply, headers: None });
     }
 
-    pub(super) fn write(&mut self) {
+    pub(super) fn write_all(&mut self) {
         for raw in std::mem::take(&mut self.blocked) {
             self.write_one(raw);
             self.probe(raw);
         }
-        loop {
-            let Some(raw) = self.end.links.lock().poll_dirty() else { break };
+        while let Some(raw) = self.end.driver.links(Links::poll_dirty) {
             self.write_one(raw);
         }
         // Return credit last, because the data written above has already carried some of it.
@@ -341,12 +331,10 @@ impl EventLoop {
         while let Some((_, raw)) = self.unlinked.first().copied().filter(|(at, _)| *at <= now) {
             self.unlinked.pop_first();
             let Some(connection) = self.connections.get_mut(&raw) else { continue };
-            let links = self.end.links.lock();
             let node = &connection.wire.node;
-            if links.is_linked(node) && links.connection(node) == Some(raw) {
+            if self.end.driver.links(|links| links.is_linked(node) && links.connection(node) == Some(raw)) {
                 continue;
             }
-            drop(links);
             self.unlinked.insert((now + PROBE, raw));
             let (probe, reply_to) = (connection.wire.probe_message(), connection.reply_to.clone());
             let [to, ..] = connection.subjects.clone();
@@ -356,7 +344,7 @@ impl EventLoop {
 
     /// Probes a connection whose window has stayed full.
     fn probe(&mut self, raw: RawId) {
-        let now = self.end.now();
+        let now = self.end.driver.now();
         let Some(connection) = self.connections.get_mut(&raw) else { return };
         if let Some(probe) = connection.wire.probe(now) {
             let ([to, ..], reply_to) = (connection.subjects.clone(), connection.reply_to.clone());
@@ -373,10 +361,8 @@ impl EventLoop {
                 return;
             }
             let Some(connection) = self.connections.get_mut(&raw) else { return };
-            let (filled, packets) = {
-                let mut links = self.end.links.lock();
-                fill(&mut links, &mut connection.wire, message, self.leaving)
-            };
+            let (filled, packets) =
+                self.end.driver.links(|links| fill(links, &mut connection.wire, message, self.leaving));
             count(&self.end.signals.counters.packets_out, packets);
             let closed = matches!(filled, FillOutcome::Closed);
             let mut messages: Vec<(Lane, Bytes)> = Vec::new();

@@ -1,35 +1,36 @@
 //! The reader and writer tasks of an authenticated connection.
 //!
-//! The reader decodes records and waits until the mesh has handled them, which applies backpressure to the
-//! peer. The writer drains the link's output into vectored writes. Both tasks end by a shared deadline, which
-//! is set when the connection starts to close and can only move earlier.
+//! The reader decodes records and waits until the driver has handled them, which applies backpressure to the
+//! peer. The writer drains the link's output into vectored writes. Both tasks end by the deadline of the
+//! connection's [`RawHandle`].
 
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::mesh::{Mesh, Read, TaskGuard, WriterStep};
+use super::mesh::{Input, Mesh};
 use super::record::{self, Batch, Record};
 use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
-use crate::transport::link::RawId;
+use crate::transport::driver::{RawHandle, TaskGuard, WriterStep};
+use crate::transport::link::{Links, Output, Packet, RawId};
 use crate::types::NodeId;
 
 /// Minimum free space in the buffer before each read, in bytes.
 const READ_SIZE: usize = 64 << 10;
 /// Maximum space reserved per read, so that a length prefix alone cannot cause a large allocation.
 const MAX_RESERVE: usize = 1 << 20;
-/// Time allowed for a closing connection to write its remaining output and for the peer to close its side.
-const LINGER: Duration = Duration::from_secs(1);
+/// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
+const OUTPUT_BYTES: usize = 128 << 10;
+/// The frames taken from the link layer per write.
+const OUTPUT_PACKETS: usize = 1024;
 /// A writer that was idle for less than this is considered busy, and yields before it writes again so that
 /// more frames share the write.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
@@ -41,50 +42,16 @@ pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The state that an authenticated connection's two tasks share with the mesh.
 pub(super) struct Connection {
-    pub(super) raw: RawId,
+    pub(super) handle: Arc<RawHandle>,
     pub(super) node: NodeId,
     /// The address that the peer advertises.
     pub(super) advertise: SocketAddr,
-    /// Wakes the writer.
-    pub(super) wake: Notify,
-    /// True if the writer was woken for link output and has not polled since. Accessed only under the mesh's
-    /// lock.
-    pub(super) woken: AtomicBool,
     messages: Mutex<VecDeque<Bytes>>,
-    /// The time by which both tasks must end; `None` until the connection starts to close.
-    deadline: watch::Sender<Option<Instant>>,
 }
 
 impl Connection {
-    pub(super) fn new(raw: RawId, node: NodeId, advertise: SocketAddr) -> Self {
-        Self {
-            raw,
-            node,
-            advertise,
-            wake: Notify::new(),
-            woken: AtomicBool::new(false),
-            messages: Mutex::default(),
-            deadline: watch::Sender::new(None),
-        }
-    }
-
-    /// Starts a graceful close: the tasks end when they are done, or after [`LINGER`].
-    pub(super) fn end_soon(&self) {
-        self.end_at(Instant::now() + LINGER);
-    }
-
-    pub(super) fn end_now(&self) {
-        self.end_at(Instant::now());
-    }
-
-    fn end_at(&self, at: Instant) {
-        self.deadline.send_if_modified(|deadline| {
-            let earlier = deadline.is_none_or(|there| at < there);
-            if earlier {
-                *deadline = Some(at);
-            }
-            earlier
-        });
+    pub(super) fn new(handle: Arc<RawHandle>, node: NodeId, advertise: SocketAddr) -> Self {
+        Self { handle, node, advertise, messages: Mutex::default() }
     }
 
     /// Queues a discovery message. Returns `false`, dropping it, if the queue is full.
@@ -95,7 +62,7 @@ impl Connection {
             messages.push_back(message);
         }
         drop(messages);
-        self.wake.notify_one();
+        self.handle.wake.notify_one();
         has_capacity
     }
 
@@ -128,20 +95,11 @@ pub(super) fn spawn(
     });
 }
 
-/// Completes when the connection's deadline has passed.
-async fn deadline_passed(deadline: &mut watch::Receiver<Option<Instant>>) {
-    loop {
-        let at = *deadline.borrow_and_update();
-        let changed = match at {
-            Some(at) => tokio::time::timeout_at(at, deadline.changed()).await,
-            None => Ok(deadline.changed().await),
-        };
-        match changed {
-            // the deadline has passed, or the connection was dropped
-            Err(_) | Ok(Err(_)) => return,
-            Ok(Ok(())) => {}
-        }
-    }
+/// The records decoded from one read.
+#[derive(Debug, Default)]
+struct Read {
+    packets: Vec<Packet>,
+    messages: Vec<Bytes>,
 }
 
 struct Reader {
@@ -154,13 +112,13 @@ struct Reader {
 /// Reports the connection as closed, even if the task is aborted or a receiver callback panics.
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.mesh.closed(&self.connection);
+        self.mesh.driver.closed(&self.connection.handle);
+        self.mesh.forget(&self.connection);
     }
 }
 
 impl Reader {
     async fn run(mut self) {
-        let mut deadline = self.connection.deadline.subscribe();
         let mut read = Read::default();
         loop {
             // decode before the first read too: the handshake may have read past its last message
@@ -169,15 +127,24 @@ impl Reader {
                 self.log(&error);
                 return;
             }
-            if !read.packets.is_empty() || !read.messages.is_empty() {
-                self.mesh.received(&self.connection, &mut read).await;
+            if !read.packets.is_empty() {
+                let (raw, packets) = (self.connection.handle.raw, read.packets.drain(..));
+                self.mesh
+                    .driver
+                    .input(|links, now| packets.for_each(|p| links.handle_packet(raw, p, now)))
+                    .await;
+            }
+            // after the packets' effects: a link's first messages often arrive in the same read as the packet
+            // that completes its handshake
+            for message in read.messages.drain(..) {
+                self.mesh.push(Input::Message(self.connection.node.clone(), message));
             }
             let more = record::missing(&self.buffer).clamp(READ_SIZE, MAX_RESERVE);
             self.buffer.reserve(more);
             let result = tokio::select! {
                 biased;
                 result = self.io.read_buf(&mut self.buffer) => result,
-                () = deadline_passed(&mut deadline) => return,
+                () = self.connection.handle.expired() => return,
             };
             match result {
                 Ok(0) | Err(_) => return,
@@ -192,7 +159,7 @@ impl Reader {
         while let Some(record) = record::decode(&mut whole)? {
             match record {
                 Record::Packet(packet) => read.packets.push(packet),
-                Record::Message(message) => read.messages.push_back(message),
+                Record::Message(message) => read.messages.push(message),
                 Record::Unknown => {
                     self.mesh.counters.unknown_record();
                     self.log(&"a record of an unknown kind");
@@ -220,27 +187,30 @@ struct Writer {
 
 impl Writer {
     async fn run(mut self) {
-        let mut deadline = self.connection.deadline.subscribe();
-        if self.write_all(&mut deadline).await.is_err() {
+        if self.write_all().await.is_err() {
             // give the reader time for data that the peer sent before the failure
-            self.connection.end_soon();
+            self.connection.handle.end_soon();
         }
     }
 
-    async fn write_all(&mut self, deadline: &mut watch::Receiver<Option<Instant>>) -> io::Result<()> {
+    async fn write_all(&mut self) -> io::Result<()> {
         let mut batch = Batch::default();
         let mut yielder = BoundedYield::new();
         loop {
             // take the messages before polling the link but write them after its output, so that none
             // overtakes the packet that establishes the link
             let messages = std::mem::take(&mut *self.connection.messages.lock());
-            let polled = self.mesh.output(&self.connection, &mut batch);
+            let handle = &self.connection.handle;
+            let polled = self.mesh.driver.output(handle, |links| take(links, handle.raw, &mut batch));
+            if polled == WriterStep::Closed {
+                self.mesh.forget(&self.connection);
+            }
             if polled == WriterStep::Later {
                 self.connection.put_back(messages);
             } else {
                 messages.into_iter().for_each(|message| batch.message(message));
             }
-            self.write(&mut batch, deadline).await?;
+            self.write(&mut batch).await?;
             match polled {
                 WriterStep::More => {}
                 WriterStep::Closed => {
@@ -249,15 +219,15 @@ impl Writer {
                     return tokio::select! {
                         biased;
                         done = self.io.shutdown() => done,
-                        () = deadline_passed(deadline) => Err(io::ErrorKind::TimedOut.into()),
+                        () = self.connection.handle.expired() => Err(io::ErrorKind::TimedOut.into()),
                     };
                 }
                 WriterStep::Idle | WriterStep::Later => {
                     let rest = Instant::now();
                     tokio::select! {
                         biased;
-                        () = self.connection.wake.notified() => {}
-                        () = deadline_passed(deadline) => return Ok(()),
+                        () = self.connection.handle.wake.notified() => {}
+                        () = self.connection.handle.expired() => return Ok(()),
                     }
                     if rest.elapsed() < BUSY_THRESHOLD {
                         // other tasks are likely to queue more frames; yield so that they share one write
@@ -268,18 +238,14 @@ impl Writer {
         }
     }
 
-    async fn write(
-        &mut self,
-        batch: &mut Batch,
-        deadline: &mut watch::Receiver<Option<Instant>>,
-    ) -> io::Result<()> {
+    async fn write(&mut self, batch: &mut Batch) -> io::Result<()> {
         while !batch.is_empty() {
             let mut slices: Vec<IoSlice<'_>> = Vec::new();
             batch.slices(&mut slices);
             let written = tokio::select! {
                 biased;
                 written = self.io.write_vectored(&slices) => written?,
-                () = deadline_passed(deadline) => return Err(io::ErrorKind::TimedOut.into()),
+                () = self.connection.handle.expired() => return Err(io::ErrorKind::TimedOut.into()),
             };
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -291,7 +257,43 @@ impl Writer {
         tokio::select! {
             biased;
             flushed = self.io.flush() => flushed,
-            () = deadline_passed(deadline) => Err(io::ErrorKind::TimedOut.into()),
+            () = self.connection.handle.expired() => Err(io::ErrorKind::TimedOut.into()),
         }
+    }
+}
+
+/// Moves a bounded amount of output into `into`, most urgent first.
+fn take(links: &mut Links, raw: RawId, into: &mut Batch) -> WriterStep {
+    // link control packets are few and precede the frames
+    loop {
+        match links.poll_output(raw, false) {
+            Output::Packet(packet) => into.packet(packet),
+            Output::Close => return WriterStep::Closed,
+            Output::Idle => break,
+        }
+    }
+    let (mut bytes, mut count) = (0, 0);
+    links.poll_chunks(raw, |number, chunk| {
+        into.chunk(number, chunk);
+        bytes += chunk.part.len();
+        count += 1;
+        bytes < OUTPUT_BYTES && count < OUTPUT_PACKETS
+    });
+    if into.is_empty() { WriterStep::Idle } else { WriterStep::More }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::transport::driver::tests::no_inbound;
+    use crate::transport::tcp::TcpTransport;
+    use crate::types::NodeId;
+
+    #[tokio::test]
+    async fn unwritten_messages_are_bounded() {
+        let transport = TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap();
+        let (mesh, _alive) = transport.begin(no_inbound()).unwrap();
+        let connection = mesh.open(NodeId::new("b").unwrap(), "127.0.0.1:2".parse().unwrap(), false).unwrap();
+        let taken = (0..1000).filter(|_| connection.queue_message("m".into())).count();
+        assert_eq!(taken, 256);
     }
 }

@@ -25,10 +25,11 @@ use tokio::net::{TcpListener, TcpStream};
 use super::auth::{Handshake, RefusalCause, Reject, Role, Step};
 use super::builder::TcpLimits;
 use super::connection::{self, ReadHalf, WriteHalf};
-use super::mesh::{Mesh, TaskGuard};
+use super::mesh::Mesh;
 use super::preamble::Preamble;
 use super::tls::TlsOptions;
 use crate::sync::Mutex;
+use crate::transport::driver::TaskGuard;
 use crate::types::NodeId;
 
 /// Delay after a failed accept, whose usual cause is a lack of file descriptors.
@@ -99,7 +100,7 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
     loop {
         let accepted = tokio::select! {
             biased;
-            () = mesh.stopped() => return,
+            () = mesh.driver.stopping() => return,
             accepted = listener.accept() => accepted,
         };
         let (stream, from) = match accepted {
@@ -121,12 +122,12 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
         tokio::spawn(async move {
             let accepted = tokio::select! {
                 biased;
-                () = mesh.stopped() => return,
+                () = mesh.driver.stopping() => return,
                 accepted = authenticate(&mesh, Role::Acceptor, &ours, stream) => accepted,
             };
             drop(permit);
             match accepted {
-                Ok(authenticated) => open(&mesh, &alive, authenticated),
+                Ok(authenticated) => open(&mesh, &alive, Role::Acceptor, authenticated),
                 Err(reject) => refused(&mesh, &from.ip().to_canonical().to_string(), &reject),
             }
         });
@@ -140,9 +141,18 @@ pub(super) fn refused(mesh: &Mesh, remote: &str, reject: &Reject) {
     if matches!(reject, Reject::Itself) {
         return;
     }
+    if is_refusal(reject) {
+        mesh.driver.inbound().link_refused();
+    }
     if mesh.counters.should_log_from(remote, reject.node(), &reject.cause()) {
         tracing::warn!(me = %mesh.settings.node, remote, %reject, "connection refused");
     }
+}
+
+/// Returns whether the two ends are incompatible, as opposed to a handshake that merely did not complete.
+pub(super) fn is_refusal(reject: &Reject) -> bool {
+    use RefusalCause::{Closed, Deadline, Itself, TooMany};
+    !matches!(reject.cause(), Closed | Deadline | Itself | TooMany)
 }
 
 /// An authenticated stream, and the bytes that were read beyond the handshake.
@@ -154,12 +164,12 @@ pub(super) struct Authenticated {
 
 /// Registers the connection with the mesh and spawns its tasks. At the connection limit, closes it and counts
 /// a refusal.
-pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, authenticated: Authenticated) {
+pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, role: Role, authenticated: Authenticated) {
     let Authenticated { peer, io, rest } = authenticated;
     // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
     let advertise = peer.advertise.parse().unwrap_or(nowhere);
-    match mesh.open(peer.node, advertise) {
+    match mesh.open(peer.node, advertise, role == Role::Dialer) {
         Some(connection) => connection::spawn(mesh, alive, &connection, io, rest),
         None => mesh.counters.refused(RefusalCause::TooMany),
     }

@@ -52,10 +52,11 @@
 pub(crate) mod auth;
 mod builder;
 mod connection;
+mod dial;
 mod discovery;
-mod driver;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod io;
 mod listener;
 mod mesh;
 pub(crate) mod preamble;
@@ -67,19 +68,17 @@ pub(crate) mod tls;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use tokio::net::TcpListener;
 
-use crate::sync::Mutex;
+use crate::transport::driver::{self, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation};
 use crate::transport::{Frame, Inbound, SendError, Transport, TransportError};
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{NodeId, Peer};
 use builder::{HostPort, Settings};
+use dial::Dialer;
 use discovery::AddressBook;
-use driver::Driver;
-use mesh::{Mesh, Phase, TaskGuard};
+use mesh::Mesh;
 use preamble::Preamble;
 use stats::Counters;
 
@@ -95,11 +94,7 @@ pub use tls::{TlsError, TlsOptions};
 pub struct TcpTransport {
     settings: Arc<Settings>,
     counters: Arc<Counters>,
-    /// The current or most recent incarnation. Written under the `last` lock; every send reads it without
-    /// locking.
-    mesh: ArcSwapOption<Mesh>,
-    /// The highest incarnation number used so far.
-    last: Mutex<u64>,
+    slot: Slot<Mesh>,
 }
 
 impl TcpTransport {
@@ -109,13 +104,12 @@ impl TcpTransport {
     }
 
     fn new(settings: Settings) -> Self {
-        let settings = Arc::new(settings);
-        Self { settings, counters: Arc::default(), mesh: ArcSwapOption::empty(), last: Mutex::default() }
+        Self { settings: Arc::new(settings), counters: Arc::default(), slot: Slot::new() }
     }
 
     /// Returns the address that the transport listens on, or `None` if it is not running.
     pub fn local_addr(&self) -> Option<SocketAddr> {
-        self.mesh()?.local.get().copied()
+        self.slot.running()?.local.get().copied()
     }
 
     /// Returns the other nodes that this node knows of and their states, ordered by name.
@@ -123,39 +117,26 @@ impl TcpTransport {
     /// The list is empty if the transport is not running. The state of a node that is not linked comes from
     /// other nodes and may be out of date.
     pub fn members(&self) -> Vec<MemberInfo> {
-        self.mesh().map_or_else(Vec::new, |mesh| mesh.members.lock().to_vec())
+        self.slot.running().map_or_else(Vec::new, |mesh| mesh.members.lock().to_vec())
     }
 
     /// Returns a snapshot of the transport's counters.
     pub fn stats(&self) -> TcpStats {
         let mut stats = self.counters.stats();
-        if let Some(mesh) = self.mesh() {
-            let state = mesh.state.lock();
-            stats.link = state.links.stats();
-            stats.connections = state.connections.len();
+        if let Some(mesh) = self.slot.running() {
+            stats.link = mesh.driver.links(|links| links.stats());
+            stats.connections = mesh.connections.lock().len();
         }
         stats
     }
 
-    /// Returns the current incarnation, unless all its tasks have ended.
-    fn mesh(&self) -> Option<Arc<Mesh>> {
-        self.mesh.load_full().filter(|mesh| !mesh.has_ended())
-    }
-
     fn begin(&self, inbound: Inbound) -> Result<(Arc<Mesh>, TaskGuard), TransportError> {
-        let mut last = self.last.lock();
-        if self.mesh().is_some() {
-            return Err(TransportError::AlreadyStarted { node: self.settings.node.clone() });
-        }
-        let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let clock = u64::try_from(clock).unwrap_or(u64::MAX);
-        let clock = self.settings.incarnation.map_or(clock, Incarnation::get);
-        // exceed every earlier incarnation of this transport, even if the clock went back
-        *last = clock.max(last.saturating_add(1));
-        let incarnation = Incarnation::new(*last).unwrap_or(Incarnation::MIN);
-        let (mesh, alive) = Mesh::new(self.settings.clone(), self.counters.clone(), inbound, incarnation);
-        self.mesh.store(Some(mesh.clone()));
-        Ok((mesh, alive))
+        let settings = &self.settings;
+        self.slot.begin(|last| {
+            let me = Peer::new(settings.node.clone(), next_incarnation(settings.incarnation, last));
+            let (driver, alive) = LinkDriver::new(me, inbound, settings.link.clone());
+            Ok((Arc::new(Mesh::new(driver, settings.clone(), self.counters.clone())), alive))
+        })
     }
 }
 
@@ -165,25 +146,6 @@ impl fmt::Debug for TcpTransport {
             .field("node", &self.settings.node)
             .field("listen", &self.settings.listen)
             .finish_non_exhaustive()
-    }
-}
-
-impl Drop for TcpTransport {
-    fn drop(&mut self) {
-        if let Some(mesh) = &*self.mesh.load() {
-            mesh.stop();
-        }
-    }
-}
-
-/// Stops the mesh if `start` fails or is cancelled.
-struct StartGuard(Option<Arc<Mesh>>);
-
-impl Drop for StartGuard {
-    fn drop(&mut self) {
-        if let Some(mesh) = self.0.take() {
-            mesh.stop();
-        }
     }
 }
 
@@ -198,16 +160,16 @@ impl Transport for TcpTransport {
     }
 
     /// Binds the listen address, and returns when every known address has been tried once or
-    /// [`DiscoveryOptions::settle_within`] has elapsed.
+    /// [`DiscoveryOptions::settle_within`] has elapsed. If no seed has answered by then, discovery settles
+    /// later: with the first answer, or after [`Inbound::singleton_timeout`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the transport stops in the background. It can be started again once it has
     /// stopped.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         let failed = |reason: String| TransportError::Failed { reason };
-        tokio::runtime::Handle::try_current().map_err(|error| failed(error.to_string()))?;
         let (mesh, alive) = self.begin(inbound)?;
-        let mut start_guard = StartGuard(Some(mesh.clone()));
+        let guard = StartGuard::new(|| mesh.driver.stop(Stop::Graceful));
         let listener = bind(&self.settings).await.map_err(failed)?;
         let local = listener.local_addr().map_err(|error| failed(error.to_string()))?;
         let advertise = match &self.settings.advertise {
@@ -216,16 +178,7 @@ impl Transport for TcpTransport {
         };
         let _ = mesh.local.set(local);
         launch(&mesh, alive, listener, advertise).map_err(failed)?;
-        let mut phase = mesh.phase.clone();
-        let started = phase.wait_for(|phase| !matches!(phase, Phase::Starting)).await;
-        if !started.is_ok_and(|phase| matches!(*phase, Phase::Running)) {
-            return Err(mesh.failure());
-        }
-        start_guard.0 = None;
-        let me = mesh.settle();
-        let mut last = self.last.lock();
-        *last = (*last).max(me.incarnation.get());
-        Ok(me)
+        guard.started(&mesh.driver).await
     }
 
     /// Queues a frame for `to`, waiting for capacity if the queue is full.
@@ -233,15 +186,11 @@ impl Transport for TcpTransport {
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, the frame was not queued.
     async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        let Some(mesh) = self.mesh() else { return Err(SendError::NoLink(frame)) };
-        mesh.waiters.send(to, frame, |to, frame| mesh.try_send(to, frame)).await
+        self.slot.send(to, frame).await
     }
 
     fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        match &*self.mesh.load() {
-            Some(mesh) if !mesh.has_ended() => mesh.try_send(to, frame),
-            Some(_) | None => Err(SendError::NoLink(frame)),
-        }
+        self.slot.try_send(to, frame)
     }
 
     /// Closes all connections and waits for the transport's tasks to end.
@@ -250,15 +199,7 @@ impl Transport for TcpTransport {
     /// This method is cancel safe. The shutdown starts on the first poll and continues if the future is
     /// dropped.
     async fn shutdown(&self) {
-        let Some(mesh) = self.mesh.load_full() else { return };
-        mesh.stop();
-        // every task holds the sender, so the channel closes when the last task ends
-        let mut phase = mesh.phase.clone();
-        while phase.changed().await.is_ok() {}
-        let _last = self.last.lock();
-        if self.mesh.load().as_ref().is_some_and(|there| Arc::ptr_eq(there, &mesh)) {
-            self.mesh.store(None);
-        }
+        self.slot.stop(Stop::Graceful).await;
     }
 }
 
@@ -298,11 +239,11 @@ fn launch(
     let settings = &mesh.settings;
     let ours = Preamble {
         node: settings.node.clone(),
-        scope: mesh.inbound.terms().scope.clone(),
+        scope: mesh.driver.inbound().terms().scope.clone(),
         advertise: advertise.to_string(),
         instance: random()?,
     };
-    let me = mesh.state.lock().links.me().clone();
+    let me = mesh.driver.me();
     let config = discovery::Config {
         me,
         advertise,
@@ -311,8 +252,10 @@ fn launch(
         options: settings.discovery.clone(),
         gossip: settings.gossip.clone(),
     };
-    let book = AddressBook::new(config, random()?);
+    let mut book = AddressBook::new(config, random()?);
+    book.set_retrying(!mesh.driver.inbound().singleton_timeout().is_zero());
     tokio::spawn(listener::listen(mesh.clone(), alive.clone(), ours.clone(), listener));
-    tokio::spawn(Driver::new(mesh.clone(), alive, ours, book).run());
+    let dialer = Dialer { mesh: mesh.clone(), alive: alive.clone(), ours };
+    tokio::spawn(driver::run(mesh.clone(), io::TcpIo::new(dialer, book), alive));
     Ok(())
 }

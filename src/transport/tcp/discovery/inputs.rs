@@ -22,6 +22,8 @@ impl AddressBook {
     /// Handles the result of a lookup. An empty answer means that it failed.
     pub(crate) fn handle_resolved(&mut self, name: &str, answer: &[SocketAddr], now: Time) {
         self.tick(now);
+        let own = answer.iter().any(|address| canonical(*address) == self.advertise);
+        let max_delay = self.max_delay();
         let answer: BTreeSet<SocketAddr> = answer
             .iter()
             .map(|address| canonical(*address))
@@ -33,7 +35,7 @@ impl AddressBook {
             self.stats.failed_lookups += 1;
         }
         for source in self.sources.iter_mut().filter(|s| s.name == name && s.due.is_none()) {
-            source.tried = true;
+            (source.tried, source.own) = (true, own);
             // a failed lookup keeps the previous addresses
             if !failed {
                 source.addresses.clone_from(&answer);
@@ -45,8 +47,8 @@ impl AddressBook {
             let delay = self.options.delay(source.failures, &mut self.random);
             let delay = match (source.every, failed) {
                 (Some(every), false) => every,
-                (Some(every), true) => delay.min(every),
-                (None, _) => delay,
+                (Some(every), true) => delay.min(every).min(max_delay),
+                (None, _) => delay.min(max_delay),
             };
             source.due = Some(self.now + delay);
         }
@@ -60,9 +62,10 @@ impl AddressBook {
     pub(crate) fn handle_dialled(&mut self, address: SocketAddr, outcome: Outcome, now: Time) {
         self.tick(now);
         let address = canonical(address);
+        let max_delay = self.max_delay();
         let delay_by = |entry: &mut Entry, options: &DiscoveryOptions, random: &mut Random| {
             entry.failures = entry.failures.saturating_add(1);
-            options.delay(entry.failures, random)
+            options.delay(entry.failures, random).min(max_delay)
         };
         let Some(entry) = self.entries.get_mut(&address).filter(|entry| entry.dialling) else { return };
         entry.dialling = false;

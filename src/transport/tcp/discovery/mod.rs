@@ -43,6 +43,7 @@ mod options;
 mod plan;
 mod random;
 mod reports;
+mod startup;
 
 #[cfg(test)]
 mod cluster_tests;
@@ -121,8 +122,8 @@ pub(crate) enum Action {
     Resolve(String),
     /// Send a discovery message to a linked node. It may be dropped if the link has just gone down.
     Send(NodeId, Bytes),
-    /// Initial discovery has finished: every known address was tried, or `settle_within` elapsed. Emitted
-    /// once.
+    /// The first round of discovery has finished: every known address was tried, or `settle_within` elapsed.
+    /// Emitted once.
     Settled,
 }
 
@@ -170,6 +171,8 @@ struct Source {
     failures: u32,
     /// Whether at least one lookup has finished, successfully or not.
     tried: bool,
+    /// Whether the latest lookup returned the advertised address.
+    own: bool,
     addresses: BTreeSet<SocketAddr>,
 }
 
@@ -219,6 +222,10 @@ pub(crate) struct AddressBook {
     /// The timeout of initial discovery; `None` until the first `handle_timeout`.
     settle_timer: Option<TickTimeout>,
     settled: bool,
+    /// True while the start waits for an answer from any seed, so that failures are retried quickly.
+    retrying: bool,
+    /// When the first peer list arrived.
+    reached_at: Option<Time>,
     sources: Vec<Source>,
     entries: BTreeMap<SocketAddr, Entry>,
     nodes: BTreeMap<NodeId, Node>,
@@ -253,6 +260,8 @@ impl AddressBook {
             now: Time::ZERO,
             settle_timer: None,
             settled: false,
+            retrying: false,
+            reached_at: None,
             sources: Vec::new(),
             entries: BTreeMap::new(),
             nodes: BTreeMap::new(),
@@ -352,7 +361,15 @@ impl AddressBook {
 impl Source {
     fn new(name: String, every: Option<Duration>) -> Self {
         let every = every.map(|every| every.max(MIN_DNS_INTERVAL));
-        Self { name, every, due: Some(Time::ZERO), failures: 0, tried: false, addresses: BTreeSet::new() }
+        Self {
+            name,
+            every,
+            due: Some(Time::ZERO),
+            failures: 0,
+            tried: false,
+            own: false,
+            addresses: BTreeSet::new(),
+        }
     }
 }
 

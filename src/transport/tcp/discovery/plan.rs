@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::{Action, AddressBook, Entry, Target, Time, earliest};
-use crate::transport::tick_timeout::TickTimeout;
 use crate::types::NodeId;
 
 /// Maximum number of concurrent dials.
@@ -88,26 +87,8 @@ impl AddressBook {
             self.send_changes();
         }
         wake = earliest(wake, self.notice_due);
-        if !self.settled {
-            let tried = self.all_tried();
-            let over = self.settle_timer.as_mut().is_some_and(|settle_timer| settle_timer.poll(self.now));
-            if tried || over {
-                self.settled = true;
-                self.actions.push_back(Action::Settled);
-            } else {
-                wake = earliest(wake, self.settle_timer.as_ref().and_then(TickTimeout::next_tick));
-            }
-        }
+        wake = earliest(wake, self.plan_startup());
         self.wake = wake;
-    }
-
-    fn all_tried(&self) -> bool {
-        let tried = |entry: &Entry| {
-            entry.tried || entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node))
-        };
-        self.sources.iter().all(|source| source.tried)
-            && self.entries.values().all(tried)
-            && self.nodes.values().all(|node| node.linked.is_some() && node.sent_peer_list)
     }
 
     /// Gives up on nodes that answered a dial but did not link in time.

@@ -63,6 +63,7 @@ impl AddressBook {
         let mut withdrawn: Vec<SocketAddr> = Vec::new();
         if notice.first {
             reporter.sent_peer_list = true;
+            self.reached_at.get_or_insert(self.now);
             withdrawn.extend(std::mem::take(&mut reporter.reported).into_values());
         }
         withdrawn.extend(notice.gone.iter().filter_map(|node| reporter.reported.remove(node)));
@@ -110,6 +111,7 @@ impl AddressBook {
         if known && !entry.own {
             entry.failures = 0;
             entry.due = entry.due.min(soon);
+            entry.tried = false;
         }
         true
     }

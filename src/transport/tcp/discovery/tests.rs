@@ -175,6 +175,59 @@ fn a_seed_that_never_answers_delays_settled_by_a_bounded_time() {
     assert_eq!(now, Duration::from_secs(5));
 }
 
+// Catches: a backoff that grows to seconds while the start waits, so that a late seed is missed.
+#[test]
+fn seeds_are_retried_quickly_while_the_start_waits_for_them() {
+    let mut book = AddressBook::new(config("a", 1, &[1, 2]), 1);
+    book.set_retrying(true);
+    book.handle_timeout(Time::ZERO);
+    let seen = run_failing(&mut book, ms(5000));
+    assert!(seen.len() >= 25 && seen.windows(2).all(|w| w[1].0 - w[0].0 <= ms(200)), "{seen:?}");
+    assert_eq!((book.has_tried_all(), book.other_addresses()), (true, vec![host(2).to_string()]));
+    book.set_retrying(false);
+    assert!(run_failing(&mut book, ms(15_000)).len() <= 5);
+}
+
+// Catches: settling at the first link with a late seed, before the rest of its cluster is linked.
+#[test]
+fn the_peers_of_a_late_seed_are_awaited() {
+    let mut book = book(config("a", 1, &[2]));
+    book.set_retrying(true);
+    run_failing(&mut book, ms(1000));
+    book.handle_linked(&id("b"), host(2), ms(1000));
+    assert!(!book.has_tried_all(), "the peer list has not arrived");
+    introduce(&mut book, "b", &[("c", 3)], ms(1001));
+    book.handle_timeout(ms(2000));
+    assert!(!book.has_tried_all(), "c has not answered");
+    answer(&mut book, 3, "c", ms(2001));
+    introduce(&mut book, "c", &[("b", 2)], ms(2001));
+    assert!(book.has_tried_all());
+}
+
+// Catches: waiting for the connect timeout of a dead seed after the cluster has been found.
+#[test]
+fn a_silent_seed_does_not_hold_up_a_node_that_has_found_the_cluster() {
+    let mut book = book(config("a", 1, &[2, 3]));
+    answer(&mut book, 2, "b", ms(1));
+    introduce(&mut book, "b", &[], ms(2));
+    let mut now = ms(2);
+    while !actions(&mut book).contains(&Action::Settled) {
+        now = book.poll_timeout().unwrap();
+        book.handle_timeout(now);
+    }
+    assert_eq!(now, ms(252));
+}
+
+// Catches: waiting for `[::1]` on a node whose only seed is its own `localhost` port.
+#[test]
+fn both_addresses_of_localhost_are_the_own_node() {
+    let seeds = vec![Endpoint::Name("localhost:7".into())];
+    let me = Peer::new(id("a"), Incarnation::MIN);
+    let mut book = book(Config { seeds, ..Config::new(me, addr("127.0.0.1:7")) });
+    book.handle_resolved("localhost:7", &[addr("[::1]:7"), addr("127.0.0.1:7")], ms(1));
+    assert_eq!(book.other_addresses(), [""; 0]);
+}
+
 #[test]
 fn a_process_pause_does_not_count_as_discovery_time() {
     let mut book = book(config("a", 1, &[2]));

@@ -1,21 +1,15 @@
-//! The state that one incarnation of a NATS transport shares between its event loop, the NATS client's event
-//! callback and the callers of the transport.
+//! The counters of a NATS transport, and the NATS client's event callback, which updates some of them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use async_nats::{Event, ServerError};
-use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::sync::Notify;
 
 use super::builder::OnEvent;
 use crate::panics::{Panicked, catch};
 use crate::sync::Mutex;
-use crate::transport::Inbound;
-use crate::transport::link::{LinkStats, Links, Time};
-use crate::transport::waiters::SendWaiters;
-use crate::transport::{Frame, SendError};
-use crate::types::{Incarnation, Peer};
+use crate::transport::link::{LinkStats, Links};
 
 /// Counters and gauges for one incarnation of a [`NatsTransport`](super::NatsTransport).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,11 +79,11 @@ pub(super) fn count(counter: &AtomicU64, by: usize) {
 /// The state that the NATS client's event callback updates.
 #[derive(Default)]
 pub(super) struct Signals {
-    /// Wakes the event loop.
-    pub(super) wake: Notify,
+    /// Wakes the driver's task.
+    pub(super) wake: Arc<Notify>,
     pub(super) counters: Counters,
     pub(super) on_event: Option<OnEvent>,
-    /// The text of the first permissions violation that the server reported.
+    /// The text of the first permissions violation that has not been taken yet.
     pub(super) denial: Mutex<Option<String>>,
     pub(super) denied: Notify,
 }
@@ -109,7 +103,7 @@ impl Signals {
             | Event::Draining
             | Event::Closed => {}
         }
-        // Let the event loop react to a reconnect immediately.
+        // Let the driver's task react to a reconnect immediately.
         self.wake.notify_one();
         // An uncaught panic would end the client's event task, and no further events would arrive.
         if let Some(callback) = &self.on_event
@@ -142,133 +136,27 @@ impl Signals {
     }
 }
 
-/// The progress of a start.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
-    Starting,
-    Started,
-    /// A live node with this incarnation holds the local name.
-    Superseded(Incarnation),
-    /// The start failed for this reason.
-    Failed(&'static str),
-}
-
-/// One incarnation of a node on NATS.
-pub(super) struct Shared {
-    pub(super) links: Mutex<Links>,
-    pub(super) inbound: Inbound,
-    pub(super) signals: Arc<Signals>,
-    /// True once a graceful shutdown has been requested.
-    pub(super) stopping: AtomicBool,
-    /// True once a simulated crash has been requested.
-    pub(super) crashed: AtomicBool,
-    /// True once the event loop has exited.
-    gone: AtomicBool,
-    /// The event loop drops the sender when it exits.
-    pub(super) progress: watch::Receiver<Progress>,
-    epoch: Instant,
-    pub(super) waiters: SendWaiters,
-}
-
-impl Shared {
-    pub(super) fn new(
-        links: Links,
-        inbound: Inbound,
-        signals: Arc<Signals>,
-        progress: watch::Receiver<Progress>,
-    ) -> Self {
-        Self {
-            links: Mutex::new(links),
-            inbound,
-            signals,
-            stopping: AtomicBool::new(false),
-            crashed: AtomicBool::new(false),
-            gone: AtomicBool::new(false),
-            progress,
-            epoch: Instant::now(),
-            waiters: SendWaiters::default(),
-        }
-    }
-
-    pub(super) fn now(&self) -> Time {
-        Instant::now().saturating_duration_since(self.epoch)
-    }
-
-    pub(super) fn instant(&self, at: Time) -> Instant {
-        self.epoch + at
-    }
-
-    pub(super) fn stop(&self) {
-        self.stopping.store(true, Ordering::Release);
-        self.signals.wake.notify_one();
-    }
-
-    pub(super) fn crash(&self) {
-        self.crashed.store(true, Ordering::Release);
-        self.signals.wake.notify_one();
-    }
-
-    /// Returns `true` between a simulated crash and the following shutdown.
-    pub(super) fn has_crashed(&self) -> bool {
-        self.crashed.load(Ordering::Acquire) && !self.stopping.load(Ordering::Acquire)
-    }
-
-    /// Queues a frame. A crashed node discards it and reports success; a node that stopped in any other way
-    /// returns `NoLink`.
-    pub(super) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        if self.has_crashed() {
-            return Ok(());
-        }
-        if self.is_gone() {
-            return Err(SendError::NoLink(frame));
-        }
-        self.links.lock().try_send(to, frame, self.now())?;
-        self.signals.wake.notify_one();
-        Ok(())
-    }
-
-    pub(super) fn is_gone(&self) -> bool {
-        self.gone.load(Ordering::Acquire)
-    }
-
-    /// Records that the event loop has exited, and fails the waiting senders.
-    pub(super) fn leave(&self) {
-        self.gone.store(true, Ordering::Release);
-        self.signals.counters.connected.store(false, Ordering::Relaxed);
-        self.waiters.close();
-    }
-
-    /// Waits until the event loop has exited.
-    pub(super) async fn ended(&self) {
-        let mut progress = self.progress.clone();
-        while progress.changed().await.is_ok() {}
-    }
-
-    pub(super) fn stats(&self) -> NatsStats {
-        let (link, peers) = {
-            let links = self.links.lock();
-            (links.stats(), links.peers().count())
-        };
-        let counters = &self.signals.counters;
+impl Counters {
+    pub(super) fn stats(&self, links: &Links) -> NatsStats {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         NatsStats {
-            connected: counters.connected.load(Ordering::Relaxed),
-            peers,
-            messages_in: of(&counters.messages_in),
-            messages_out: of(&counters.messages_out),
-            packets_out: of(&counters.packets_out),
-            bytes_in: of(&counters.bytes_in),
-            bytes_out: of(&counters.bytes_out),
-            malformed: of(&counters.malformed),
-            gaps: of(&counters.gaps),
-            opened: of(&counters.opened),
-            dials: of(&counters.dials),
-            refused: of(&counters.refused),
-            too_many: of(&counters.too_many),
-            slow_consumers: of(&counters.slow_consumers),
-            errors: of(&counters.errors),
-            disconnects: of(&counters.disconnects),
-            link,
+            connected: self.connected.load(Ordering::Relaxed),
+            peers: links.peers().count(),
+            messages_in: of(&self.messages_in),
+            messages_out: of(&self.messages_out),
+            packets_out: of(&self.packets_out),
+            bytes_in: of(&self.bytes_in),
+            bytes_out: of(&self.bytes_out),
+            malformed: of(&self.malformed),
+            gaps: of(&self.gaps),
+            opened: of(&self.opened),
+            dials: of(&self.dials),
+            refused: of(&self.refused),
+            too_many: of(&self.too_many),
+            slow_consumers: of(&self.slow_consumers),
+            errors: of(&self.errors),
+            disconnects: of(&self.disconnects),
+            link: links.stats(),
         }
     }
 }

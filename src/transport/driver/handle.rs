@@ -1,0 +1,169 @@
+//! Connections that are read and written by tasks of their own.
+//!
+//! The driver wakes a connection's writer when it has output. Its tasks end by a shared deadline, which is
+//! set when the connection starts to close and can only move earlier.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use smallvec::SmallVec;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::{LinkDriver, State};
+use crate::transport::link::{Links, RawId};
+use crate::types::NodeId;
+
+/// Time allowed for a closing connection to write its remaining output and for the peer to close its side.
+pub(super) const LINGER: Duration = Duration::from_secs(1);
+
+/// The state that a connection's tasks share with the driver.
+pub(crate) struct RawHandle {
+    pub(crate) raw: RawId,
+    /// Wakes the writer.
+    pub(crate) wake: Notify,
+    /// True if the writer was woken and has not polled since. Accessed only under the driver's lock.
+    woken: AtomicBool,
+    /// The time by which the tasks must end; `None` until the connection starts to close.
+    deadline: watch::Sender<Option<Instant>>,
+}
+
+/// The writer's next step after [`LinkDriver::output`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriterStep {
+    /// Write the output, then poll again.
+    More,
+    /// There is no output. The writer is woken when there is.
+    Idle,
+    /// Effects are pending. The writer is woken when they have run.
+    Later,
+    /// Write the output, then close the connection.
+    Closed,
+}
+
+/// Returns whether the local node dialled this connection of [`LinkDriver::open`]. The identifier holds the
+/// answer, because a refusal may be handled after its connection is gone.
+pub(crate) fn is_dialled(raw: RawId) -> bool {
+    raw.0 & 1 == 1
+}
+
+impl RawHandle {
+    /// Starts a graceful close: the tasks end when they are done, or after [`LINGER`].
+    pub(crate) fn end_soon(&self) {
+        self.end_at(Instant::now() + LINGER);
+    }
+
+    pub(super) fn end_now(&self) {
+        self.end_at(Instant::now());
+    }
+
+    fn end_at(&self, at: Instant) {
+        self.deadline.send_if_modified(|deadline| {
+            let earlier = deadline.is_none_or(|there| at < there);
+            if earlier {
+                *deadline = Some(at);
+            }
+            earlier
+        });
+    }
+
+    /// Completes when the deadline has passed.
+    pub(crate) async fn expired(&self) {
+        let mut deadline = self.deadline.subscribe();
+        loop {
+            let at = *deadline.borrow_and_update();
+            match at {
+                None => drop(deadline.changed().await),
+                Some(at) if at <= Instant::now() => return,
+                Some(at) => drop(tokio::time::timeout_at(at, deadline.changed()).await),
+            }
+        }
+    }
+}
+
+impl State {
+    /// Returns the connections that have output and whose writers have not been woken yet.
+    pub(super) fn take_writers(&mut self) -> SmallVec<[Arc<RawHandle>; 4]> {
+        let mut writers = SmallVec::new();
+        while let Some(raw) = self.links.poll_dirty().or_else(|| self.take_waiting()) {
+            let Some(handle) = self.handles.get(&raw) else { continue };
+            if self.links.is_closing(raw) {
+                handle.end_soon();
+            }
+            if !handle.woken.load(Ordering::Relaxed) {
+                handle.woken.store(true, Ordering::Relaxed);
+                writers.push(handle.clone());
+            }
+        }
+        writers
+    }
+
+    fn take_waiting(&mut self) -> Option<RawId> {
+        if self.links.has_effects() { None } else { self.waiting_writers.pop_first() }
+    }
+}
+
+impl LinkDriver {
+    /// Registers a connection and begins its handshake. If `node` is given, the peer must have that name.
+    /// Returns `None` if `limit` connections are open, or the driver has halted.
+    pub(crate) fn open(&self, node: Option<NodeId>, dialled: bool, limit: usize) -> Option<Arc<RawHandle>> {
+        let mut state = self.state.lock();
+        if state.handles.len() >= limit || self.is_halted() {
+            return None;
+        }
+        state.last_raw += 1;
+        let raw = RawId((state.last_raw << 1) | u64::from(dialled));
+        let deadline = watch::Sender::new(None);
+        let handle =
+            Arc::new(RawHandle { raw, wake: Notify::new(), woken: AtomicBool::new(false), deadline });
+        state.handles.insert(raw, handle.clone());
+        match node {
+            Some(node) => state.links.handle_opened_as(raw, node, self.now()),
+            None => state.links.handle_opened(raw, self.now()),
+        }
+        self.unlock(state);
+        Some(handle)
+    }
+
+    /// Removes a connection that has ended. Never calls the router, so it is safe in a destructor.
+    pub(crate) fn closed(&self, handle: &RawHandle) {
+        let mut state = self.state.lock();
+        state.links.handle_closed(handle.raw, self.now());
+        state.handles.remove(&handle.raw);
+        state.waiting_writers.remove(&handle.raw);
+        self.unlock(state);
+        handle.end_now();
+        // A graceful stop waits for the last connection.
+        if self.is_stopping() {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Breaks the connections to `node`.
+    pub(crate) fn break_connections(&self, node: &NodeId) {
+        let state = self.state.lock();
+        let handles = state.links.connections_of(node).filter_map(|raw| state.handles.get(&raw));
+        handles.for_each(|handle| handle.end_now());
+    }
+
+    /// Lets `take` move a bounded amount of the connection's output out of the link layer, if it may be
+    /// written now.
+    pub(crate) fn output(
+        &self,
+        handle: &RawHandle,
+        take: impl FnOnce(&mut Links) -> WriterStep,
+    ) -> WriterStep {
+        let mut state = self.state.lock();
+        handle.woken.store(false, Ordering::Relaxed);
+        if state.running || state.links.has_effects() || self.is_halted() {
+            state.waiting_writers.insert(handle.raw);
+            return WriterStep::Later;
+        }
+        let step = take(&mut state.links);
+        if step == WriterStep::Closed {
+            handle.end_soon();
+        }
+        step
+    }
+}

@@ -1,0 +1,309 @@
+//! The link driver: runs one incarnation's [`Links`] on Tokio, under every transport.
+//!
+//! ```text
+//!   try_send ─▶ ┌────────────┐ ─▶ output ─▶ ┌──────────────────┐
+//!               │ LinkDriver │              │ Io: the network, │
+//!   Inbound ◀── └────────────┘ ◀─ input ─── │ and discovery    │
+//!                 one task: timers, start-up, problems, shutdown
+//! ```
+//!
+//! A transport implements [`Io`] and keeps its incarnations in a [`Slot`]. It either moves all packets in the
+//! driver's task (memory, NATS), or gives each connection a [`RawHandle`] and tasks of its own (TCP,
+//! endpoint).
+//!
+//! Any task may feed input to the link layer. That task then runs the resulting effects, unless another task
+//! is already running effects and will pick them up (a combining lock). Invariants:
+//! * Reports about peers are ordered and never overlap, and the lock is not held during a report.
+//! * Nothing is written while effects are pending or running, because an acknowledgement must not be sent
+//!   before the router has received the frame.
+//! * Nothing is reported once the driver has halted.
+
+mod effects;
+mod handle;
+mod slot;
+mod startup;
+mod task;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use smallvec::SmallVec;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::link::{LinkConfig, Links, RawId, Refusal, Time};
+use super::waiters::SendWaiters;
+use super::{Frame, Inbound, SendError, TransportError};
+use crate::sync::{Mutex, MutexGuard};
+use crate::types::{Incarnation, NodeId, Peer};
+pub(crate) use handle::{RawHandle, WriterStep, is_dialled};
+pub(crate) use slot::{Slot, StartGuard, next_incarnation};
+pub(crate) use startup::Awaited;
+pub(crate) use task::{Io, run};
+
+/// Returns the wait before a redial after `failures` consecutive failures: none at first, then from 10 ms,
+/// doubling up to 1 s.
+pub(crate) fn backoff(failures: u32) -> Duration {
+    match failures {
+        0 => Duration::ZERO,
+        n => Duration::from_secs(1).min(Duration::from_millis(5) * (1 << n.min(10))),
+    }
+}
+
+/// The progress of a start. Only `Starting` ever changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Starting,
+    Started(Peer),
+    /// A live node with this incarnation holds the local name.
+    Superseded(Incarnation),
+    Failed(&'static str),
+}
+
+/// Held by each task of an incarnation, which has ended once all guards are dropped.
+pub(crate) type TaskGuard = Arc<watch::Sender<Phase>>;
+
+/// How an incarnation stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// Write the queued frames and notify the peers.
+    Graceful,
+    /// Stop at once, as a killed process would.
+    Abort,
+}
+
+/// An input for the driver's task, from an effect or from the transport.
+#[derive(Debug)]
+#[cfg_attr(
+    not(all(feature = "tcp", feature = "nats")),
+    allow(dead_code, reason = "some events come from one transport only")
+)]
+pub(crate) enum Event {
+    /// A session began or resumed, and the router has been told.
+    Linked(NodeId),
+    /// A session became suspect or ended.
+    Unlinked(NodeId),
+    /// One of the two ends refused the link handshake.
+    Refused { raw: RawId, node: Option<NodeId>, refusal: Refusal },
+    /// A dial was refused before the link handshake, for example by authentication.
+    DialRefused { peer: String, reason: String },
+    /// The local incarnation was raised.
+    Reborn,
+    /// A live node with this incarnation holds the local name.
+    Superseded(Incarnation),
+    /// The transport cannot receive, for this reason. `None` means that it can again.
+    Offline(Option<String>),
+    /// The start cannot complete. Ignored after the start.
+    StartFailed(&'static str),
+}
+
+struct State {
+    links: Links,
+    /// The connections that have tasks of their own.
+    handles: BTreeMap<RawId, Arc<RawHandle>>,
+    /// Connections that tried to write while effects were pending.
+    waiting_writers: BTreeSet<RawId>,
+    last_raw: u64,
+    events: Vec<Event>,
+    /// True while a task is running effects.
+    running: bool,
+    /// True if the driver's task will look at this state again before it sleeps.
+    awake: bool,
+    /// The time until which the driver's task sleeps.
+    alarm: Option<Time>,
+}
+
+impl State {
+    /// Returns whether the driver's task has work other than timers.
+    fn has_work(&self) -> bool {
+        !self.events.is_empty() || (!self.running && (self.links.has_effects() || self.links.has_output()))
+    }
+}
+
+/// The link layer of one incarnation, shared by its tasks and by the callers of the transport.
+pub(crate) struct LinkDriver {
+    node: NodeId,
+    inbound: Inbound,
+    state: Mutex<State>,
+    /// Wakes the driver's task.
+    wake: Arc<Notify>,
+    /// Notified when all pending effects have run.
+    quiet: Notify,
+    stop: watch::Sender<Option<Stop>>,
+    /// True after an abort, and once a graceful stop is complete.
+    halted: AtomicBool,
+    phase: watch::Receiver<Phase>,
+    waiters: SendWaiters,
+    epoch: Instant,
+}
+
+// Getters.
+impl LinkDriver {
+    /// Creates the driver. Pass the guard to [`run`].
+    pub(crate) fn new(me: Peer, inbound: Inbound, config: LinkConfig) -> (Self, TaskGuard) {
+        let (alive, phase) = watch::channel(Phase::Starting);
+        let node = me.node.clone();
+        let state = State {
+            links: Links::new(me, inbound.terms().clone(), config),
+            handles: BTreeMap::new(),
+            waiting_writers: BTreeSet::new(),
+            last_raw: 0,
+            events: Vec::new(),
+            running: false,
+            awake: true,
+            alarm: None,
+        };
+        let driver = Self {
+            node,
+            inbound,
+            state: Mutex::new(state),
+            wake: Arc::default(),
+            quiet: Notify::new(),
+            stop: watch::Sender::new(None),
+            halted: AtomicBool::new(false),
+            phase,
+            waiters: SendWaiters::default(),
+            epoch: Instant::now(),
+        };
+        (driver, Arc::new(alive))
+    }
+
+    pub(crate) fn node(&self) -> &NodeId {
+        &self.node
+    }
+
+    #[cfg(any(feature = "tcp", feature = "nats"))]
+    pub(crate) fn inbound(&self) -> &Inbound {
+        &self.inbound
+    }
+
+    pub(crate) fn me(&self) -> Peer {
+        self.links(|links| links.me().clone())
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.time_of(Instant::now())
+    }
+
+    pub(crate) fn time_of(&self, instant: Instant) -> Time {
+        instant.saturating_duration_since(self.epoch)
+    }
+
+    /// Calls `access` with the link layer locked. Inputs belong in [`LinkDriver::feed`] instead. Output may
+    /// be taken here only from [`Io::write`], and only if no other task feeds input.
+    pub(crate) fn links<T>(&self, access: impl FnOnce(&mut Links) -> T) -> T {
+        access(&mut self.state.lock().links)
+    }
+
+    /// Returns the notifier that makes the driver's task run the transport's [`Io`].
+    pub(crate) fn waker(&self) -> &Arc<Notify> {
+        &self.wake
+    }
+
+    pub(crate) fn is_starting(&self) -> bool {
+        *self.phase.borrow() == Phase::Starting
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop.borrow().is_some()
+    }
+
+    pub(crate) fn is_halted(&self) -> bool {
+        self.halted.load(Ordering::Acquire)
+    }
+
+    /// Returns `true` until the driver has halted or all tasks have ended.
+    fn is_running(&self) -> bool {
+        !self.is_halted() && self.phase.has_changed().is_ok()
+    }
+}
+
+// Sending and waking.
+impl LinkDriver {
+    pub(crate) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        if self.is_halted() {
+            return Err(SendError::NoLink(frame));
+        }
+        let mut state = self.state.lock();
+        state.links.try_send_at(to, frame, || self.now())?;
+        self.unlock(state);
+        Ok(())
+    }
+
+    /// Passes an event to the driver's task.
+    pub(crate) fn push(&self, event: Event) {
+        let mut state = self.state.lock();
+        state.events.push(event);
+        self.unlock(state);
+    }
+
+    /// Releases the lock, then wakes the tasks that have work.
+    fn unlock(&self, mut state: MutexGuard<'_, State>) {
+        // The task that is running effects does this when it has finished.
+        if state.running {
+            return;
+        }
+        let writers = if state.handles.is_empty() { SmallVec::new() } else { state.take_writers() };
+        let is_early = |due| state.alarm.is_none_or(|alarm| due < alarm);
+        let wake = !state.awake && (state.has_work() || state.links.poll_timeout().is_some_and(is_early));
+        state.awake |= wake;
+        drop(state);
+        for writer in writers {
+            writer.wake.notify_one();
+        }
+        if wake {
+            self.wake.notify_one();
+        }
+    }
+}
+
+// Starting and stopping.
+impl LinkDriver {
+    /// Waits for the outcome of the start. A failure is returned once all tasks have ended, so the caller
+    /// must not hold a [`TaskGuard`].
+    pub(crate) async fn started(&self) -> Result<Peer, TransportError> {
+        let mut phase = self.phase.clone();
+        let outcome = phase.wait_for(|phase| *phase != Phase::Starting).await.map(|phase| phase.clone());
+        let error = match outcome {
+            Ok(Phase::Started(me)) => return Ok(me),
+            Ok(Phase::Superseded(live)) => TransportError::Superseded { node: self.node.clone(), live },
+            Ok(Phase::Failed(reason)) => TransportError::Failed { reason: reason.to_owned() },
+            Ok(Phase::Starting) | Err(_) => stopped_during_start(),
+        };
+        self.ended().await;
+        Err(error)
+    }
+
+    /// Begins to stop. A graceful stop never overrides an abort.
+    pub(crate) fn stop(&self, how: Stop) {
+        self.stop.send_modify(|stop| *stop = if *stop == Some(Stop::Abort) { *stop } else { Some(how) });
+        if how == Stop::Abort {
+            self.halted.store(true, Ordering::Release);
+            self.state.lock().handles.values().for_each(|handle| handle.end_now());
+            self.waiters.close();
+            self.quiet.notify_waiters();
+        }
+        self.wake.notify_one();
+    }
+
+    /// Waits until a stop is requested.
+    #[cfg(any(feature = "tcp", feature = "nats"))]
+    pub(crate) async fn stopping(&self) {
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.stop.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Waits until all tasks have ended.
+    pub(crate) async fn ended(&self) {
+        let mut phase = self.phase.clone();
+        while phase.changed().await.is_ok() {}
+    }
+}
+
+pub(crate) fn stopped_during_start() -> TransportError {
+    TransportError::Failed { reason: "the node was stopped during start-up".to_owned() }
+}

@@ -1,0 +1,326 @@
+//! The driver's task: the one event loop of an incarnation, and the [`Io`] trait that a transport gives it.
+//!
+//! Each pass reads input, fires timers, runs effects, handles their events, advances discovery and writes, in
+//! that order. Timers come after the input, so that a peer whose packets were waiting is not judged silent.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use super::handle::LINGER;
+use super::startup::{RefusalLog, Startup};
+use super::{Event, LinkDriver, Phase, Stop, TaskGuard};
+use crate::transport::Problem;
+use crate::transport::link::{Links, RawId, Refusal, Time};
+use crate::types::{Incarnation, NodeId, Peer};
+
+/// The longest that continuous input may delay timers.
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(50);
+/// A timer that is later than this indicates that the process was paused.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
+/// The number of passes without a sleep after which the task yields.
+const MAX_PASSES: u32 = 32;
+
+/// The network and the discovery of one incarnation. All methods are called by the driver's task, in the
+/// order of their declaration. The value is dropped on every exit of the task, including a panic.
+pub(crate) trait Io: Send + 'static {
+    /// How long timers wait after a pause of the process, so that readers can process buffered input first.
+    const PAUSE_GRACE: Duration = Duration::from_millis(20);
+
+    /// Returns `true` while the task must do nothing. Wake it when that ends.
+    fn is_frozen(&self) -> bool {
+        false
+    }
+
+    /// Takes a batch of input, and passes packets to [`LinkDriver::feed`]. Returns whether more is waiting.
+    fn read(&mut self) -> bool;
+
+    /// Handles the start or resumption of a session.
+    fn handle_linked(&mut self, node: &NodeId);
+
+    /// Handles a session that became suspect or ended.
+    fn handle_unlinked(&mut self, _node: &NodeId) {}
+
+    /// Handles a refused handshake. Returns whether the local node sought this peer, as opposed to being
+    /// dialled by an unknown one.
+    fn handle_refused(&mut self, raw: RawId, node: Option<&NodeId>, refusal: &Refusal) -> bool;
+
+    /// Handles a raise of the local incarnation.
+    fn handle_reborn(&mut self, _me: Peer) {}
+
+    /// Starts the dials and other steps of discovery that are due.
+    fn discover(&mut self, now: Time);
+
+    /// Returns whether each node known so far is linked or has been tried. Called until discovery settles.
+    fn poll_tried(&mut self, now: Time) -> bool;
+
+    /// Returns the other nodes or seeds that are known to exist. Called only while none has answered.
+    fn unreachable(&self) -> Vec<String>;
+
+    /// Handles the end of initial discovery.
+    fn handle_settled(&mut self) {}
+
+    /// Writes the link layer's output, if the connections have no tasks of their own.
+    fn write(&mut self) {}
+
+    /// Returns when the next pass is due at the latest.
+    fn poll_timeout(&self) -> Option<Time>;
+
+    /// Makes progress on the network between passes. `Ready` starts the next pass.
+    fn poll_network(&mut self, _context: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+
+    /// Prepares a graceful stop, while the sessions still exist.
+    fn leave(&mut self) {}
+
+    /// Writes the last output of a graceful stop, in bounded time.
+    fn flush(&mut self) -> impl Future<Output = ()> + Send {
+        self.write();
+        std::future::ready(())
+    }
+}
+
+/// Returns the task of the driver in `shared`. The driver halts when the future completes or is dropped.
+pub(crate) fn run<T, I>(
+    shared: Arc<T>,
+    io: I,
+    alive: TaskGuard,
+) -> impl Future<Output = ()> + Send + use<T, I>
+where
+    T: AsRef<LinkDriver> + Send + Sync + 'static,
+    I: Io,
+{
+    let driver = T::as_ref(&shared);
+    driver.inbound.discovery_started();
+    let startup = Startup::new(driver.now(), driver.inbound.singleton_timeout());
+    let refusal_log = RefusalLog::default();
+    Task { shared, io, startup, refusal_log, timers_wait: None, alive }.run()
+}
+
+struct Task<I> {
+    shared: Arc<dyn AsRef<LinkDriver> + Send + Sync>,
+    io: I,
+    startup: Startup,
+    refusal_log: RefusalLog,
+    /// After a pause of the process, the time before which no link timer fires.
+    timers_wait: Option<Time>,
+    /// Dropped last, so that a shutdown returns after `io` is gone.
+    alive: TaskGuard,
+}
+
+impl<I> Drop for Task<I> {
+    fn drop(&mut self) {
+        (*self.shared).as_ref().stop(Stop::Abort);
+    }
+}
+
+// The loop.
+impl<I: Io> Task<I> {
+    async fn run(mut self) {
+        let shared = self.shared.clone();
+        let driver = (*shared).as_ref();
+        let mut passes = 0;
+        while !driver.is_stopping() {
+            if self.io.is_frozen() {
+                driver.wake.notified().await;
+                continue;
+            }
+            let more = self.pass(driver);
+            let slept = self.sleep(driver, more).await;
+            passes = if slept { 0 } else { passes + 1 };
+            if more || passes >= MAX_PASSES {
+                passes = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+        if !driver.is_halted() {
+            self.goodbye(driver).await;
+        }
+        // Another task may be in the middle of a report.
+        driver.stop(Stop::Abort);
+        while driver.state.lock().running {
+            driver.input(|_, _| {}).await;
+        }
+    }
+
+    /// Returns whether more input is waiting.
+    fn pass(&mut self, driver: &LinkDriver) -> bool {
+        driver.state.lock().awake = true;
+        let more = self.io.read();
+        self.fire_timers(driver, more);
+        driver.run_effects(driver.state.lock());
+        let events = std::mem::take(&mut driver.state.lock().events);
+        for event in events {
+            if !driver.is_stopping() {
+                self.handle(driver, event);
+            }
+        }
+        if !driver.is_stopping() {
+            self.io.discover(driver.now());
+            self.settle(driver);
+            self.io.write();
+        }
+        more
+    }
+
+    fn fire_timers(&mut self, driver: &LinkDriver, more: bool) {
+        let now = driver.now();
+        let Some(late) = driver.links(|links| links.poll_timeout()).and_then(|due| now.checked_sub(due))
+        else {
+            self.timers_wait = None;
+            return;
+        };
+        if more && late <= MAX_TIMER_DELAY {
+            return;
+        }
+        if late > PAUSE_THRESHOLD && now < *self.timers_wait.get_or_insert(now + I::PAUSE_GRACE) {
+            return;
+        }
+        self.timers_wait = None;
+        driver.feed(Links::handle_timeout);
+    }
+
+    /// Waits for a wake-up, the network or a timeout, unless there is work. Returns whether it had to wait.
+    async fn sleep(&mut self, driver: &LinkDriver, more: bool) -> bool {
+        let others = [self.io.poll_timeout(), self.startup.poll_timeout()];
+        let (busy, alarm) = {
+            let mut state = driver.state.lock();
+            let links = state.links.poll_timeout().map(|due| due.max(self.timers_wait.unwrap_or_default()));
+            state.alarm = others.into_iter().chain([links]).flatten().min();
+            state.awake = more || state.has_work();
+            (state.awake, state.alarm)
+        };
+        let mut woken = pin!(driver.wake.notified());
+        let mut timer = pin!(async {
+            match alarm.and_then(|at| driver.epoch.checked_add(at)) {
+                Some(at) => tokio::time::sleep_until(at).await,
+                None => std::future::pending().await,
+            }
+        });
+        let mut slept = false;
+        poll_fn(|context| {
+            // The network comes first, so that a stream of wake-ups cannot starve it.
+            let ready = self.io.poll_network(context).is_ready()
+                || busy
+                || woken.as_mut().poll(context).is_ready()
+                || timer.as_mut().poll(context).is_ready();
+            slept |= !ready;
+            if ready { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        slept
+    }
+
+    /// Ends all sessions, and waits in bounded time until their queued frames are written.
+    async fn goodbye(&mut self, driver: &LinkDriver) {
+        // The link layer's shutdown would discard pending effects.
+        driver.input(|_, _| {}).await;
+        self.io.leave();
+        driver.feed(Links::shutdown);
+        driver.waiters.close();
+        self.io.flush().await;
+        let closed = async {
+            while !driver.is_halted() && !driver.state.lock().handles.is_empty() {
+                driver.wake.notified().await;
+            }
+        };
+        let _ = tokio::time::timeout(LINGER, closed).await;
+    }
+}
+
+// Events and start-up.
+impl<I: Io> Task<I> {
+    fn handle(&mut self, driver: &LinkDriver, event: Event) {
+        match event {
+            Event::Linked(node) => {
+                self.startup.handle_linked();
+                self.refusal_log.handle_linked();
+                self.io.handle_linked(&node);
+            }
+            Event::Unlinked(node) => self.io.handle_unlinked(&node),
+            Event::Refused { raw, node, refusal } => {
+                driver.inbound.link_refused();
+                let sought = self.io.handle_refused(raw, node.as_ref(), &refusal);
+                let node = node.as_ref().map_or("?", NodeId::as_str);
+                if self.refusal_log.should_log(sought, node, &refusal) {
+                    tracing::warn!(me = %driver.node, node, %refusal, "link refused");
+                }
+                // These two are about an incarnation, not about the configuration.
+                if sought && !matches!(refusal, Refusal::Known { .. } | Refusal::Superseded { .. }) {
+                    self.startup.handle_refused(node.to_owned(), refusal.to_string());
+                }
+            }
+            Event::DialRefused { peer, reason } => self.startup.handle_refused(peer, reason),
+            Event::Reborn => {
+                let me = driver.me();
+                tracing::info!(%me, "a peer knew an equal or later incarnation; continuing with a higher one");
+                self.io.handle_reborn(me);
+            }
+            Event::Superseded(live) => self.lose_name(driver, live),
+            Event::Offline(reason) => self.startup.handle_offline(reason),
+            Event::StartFailed(reason) => {
+                if driver.is_starting() {
+                    self.alive.send_replace(Phase::Failed(reason));
+                    driver.stop(Stop::Abort);
+                }
+            }
+        }
+    }
+
+    /// Fails the start or, after it, tells the router. Then ends all sessions and stops.
+    fn lose_name(&mut self, driver: &LinkDriver, live: Incarnation) {
+        if driver.is_starting() {
+            self.alive.send_replace(Phase::Superseded(live));
+        } else {
+            tracing::error!(me = %driver.node, %live, "another live node has this name; shutting down");
+            let by = Peer::new(driver.node.clone(), live);
+            // Before the peers go down, so that the router stops instead of concluding that it is alone.
+            driver.inbound.problem(Some(Problem::NameTaken { by: by.clone() }));
+            driver.inbound.peer_up(by);
+        }
+        driver.feed(|links, now| {
+            let peers: Vec<Peer> = links.peers().cloned().collect();
+            peers.iter().for_each(|peer| links.disconnect(peer, now));
+        });
+        driver.stop(Stop::Graceful);
+    }
+
+    /// Reports a changed problem, settles discovery and completes the start, in that order.
+    fn settle(&mut self, driver: &LinkDriver) {
+        let (mut tried, mut settles) = (false, false);
+        if !self.startup.is_settled() {
+            let now = driver.now();
+            let expired = self.startup.poll_expired(now);
+            tried = self.io.poll_tried(now);
+            // Discovery may already know of a link or a refusal whose event is still queued.
+            if !driver.state.lock().events.is_empty() {
+                return;
+            }
+            let unreachable = if self.startup.is_unanswered() { self.io.unreachable() } else { Vec::new() };
+            settles =
+                if tried { expired || unreachable.is_empty() } else { expired && !driver.is_starting() };
+            if settles && !unreachable.is_empty() {
+                let seeds = unreachable.join(", ");
+                tracing::warn!(me = %driver.node, seeds, "no seed answered; starting alone and still dialling");
+            }
+        }
+        if settles {
+            self.startup.settle();
+            self.io.handle_settled();
+        }
+        if let Some(problem) = self.startup.poll_problem() {
+            driver.inbound.problem(problem);
+        }
+        if settles {
+            driver.inbound.discovery_settled();
+        }
+        if tried && driver.is_starting() {
+            // The router now relies on this incarnation, so it must not change again.
+            driver.links(Links::settle);
+            self.alive.send_replace(Phase::Started(driver.me()));
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The state of one incarnation of an endpoint, and its part in the driver's task: dial results and the wait
+//! for the nodes that were known at the start.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use super::dials::Dials;
+use crate::sync::Mutex;
+use crate::transport::driver::{Awaited, Io, LinkDriver, is_dialled};
+use crate::transport::link::{RawId, Refusal, Time};
+use crate::types::NodeId;
+
+/// The state that the driver's task, the transport's tasks and its callers share.
+pub(super) struct Shared {
+    pub(super) driver: LinkDriver,
+    pub(super) max_connections: usize,
+    /// The number of connections dropped because of `max_connections`.
+    pub(super) turned_away: AtomicU64,
+    dials: Mutex<Dials>,
+    /// The nodes whose dial attempt has ended since the last pass of the driver's task.
+    attempted: Mutex<Vec<NodeId>>,
+    runtime: Handle,
+    /// The transport's tasks, or `None` once the incarnation has stopped.
+    tasks: Mutex<Option<JoinSet<()>>>,
+}
+
+impl AsRef<LinkDriver> for Shared {
+    fn as_ref(&self) -> &LinkDriver {
+        &self.driver
+    }
+}
+
+impl Shared {
+    /// Must be called within a Tokio runtime.
+    pub(super) fn new(driver: LinkDriver, max_connections: usize) -> Self {
+        Self {
+            driver,
+            max_connections,
+            turned_away: AtomicU64::new(0),
+            dials: Mutex::default(),
+            attempted: Mutex::default(),
+            runtime: Handle::current(),
+            tasks: Mutex::new(Some(JoinSet::new())),
+        }
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(tasks) = &mut *self.tasks.lock() {
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn_on(task, &self.runtime);
+        }
+    }
+
+    /// Begins a dial attempt, if `node` should be dialled now.
+    pub(super) fn attempt(&self, node: &NodeId) -> bool {
+        let driver = &self.driver;
+        node != driver.node()
+            && !driver.is_stopping()
+            && !driver.links(|links| links.has_connection(node))
+            && self.dials.lock().begin(node, driver.now())
+    }
+
+    pub(super) fn attempted(&self, node: &NodeId) {
+        let (now, seed) = (self.driver.now(), self.driver.me().incarnation.get());
+        self.dials.lock().end(node, now, seed);
+        if self.driver.is_starting() {
+            self.attempted.lock().push(node.clone());
+            self.driver.waker().notify_one();
+        }
+    }
+}
+
+/// Cancels the transport's tasks when it is dropped.
+pub(super) struct Tasks(pub(super) Arc<Shared>);
+
+impl Tasks {
+    /// Cancels the tasks and waits until they have ended.
+    pub(super) async fn shutdown(self) {
+        let tasks = self.0.tasks.lock().take();
+        if let Some(mut tasks) = tasks {
+            tasks.shutdown().await;
+        }
+    }
+}
+
+impl Drop for Tasks {
+    fn drop(&mut self) {
+        let tasks = self.0.tasks.lock().take();
+        drop(tasks);
+    }
+}
+
+pub(super) struct EndpointIo {
+    pub(super) shared: Arc<Shared>,
+    pub(super) awaited: Awaited,
+}
+
+impl Io for EndpointIo {
+    fn read(&mut self) -> bool {
+        let attempted = std::mem::take(&mut *self.shared.attempted.lock());
+        for node in attempted {
+            // Another connection to the node may still be in its handshake.
+            if !self.shared.driver.links(|links| links.has_connection(&node)) {
+                self.awaited.handle_tried(&node);
+            }
+        }
+        false
+    }
+
+    fn handle_linked(&mut self, node: &NodeId) {
+        self.shared.dials.lock().linked(node);
+        self.awaited.handle_linked(node);
+    }
+
+    fn handle_refused(&mut self, raw: RawId, node: Option<&NodeId>, refusal: &Refusal) -> bool {
+        let Some(node) = node else { return false };
+        // After `Known`, the node returns with a higher incarnation.
+        if !matches!(refusal, Refusal::Known { .. }) {
+            // An inbound connection can claim any name, so only a refused dial triggers the backoff.
+            if is_dialled(raw) {
+                self.shared.dials.lock().refused(node, self.shared.driver.now());
+            }
+            self.awaited.handle_tried(node);
+        }
+        // A known node may be the dialling side of the pair.
+        is_dialled(raw) || self.awaited.is_known(node)
+    }
+
+    /// The transport's own tasks dial.
+    fn discover(&mut self, _: Time) {}
+
+    fn poll_tried(&mut self, now: Time) -> bool {
+        self.awaited.poll(&self.shared.driver, now)
+    }
+
+    fn unreachable(&self) -> Vec<String> {
+        self.awaited.names()
+    }
+
+    fn poll_timeout(&self) -> Option<Time> {
+        self.awaited.poll_timeout()
+    }
+}

@@ -1,0 +1,214 @@
+//! The I/O of an in-memory node: its inbox, its delayed packets and its redials.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Shared;
+use super::connection::{Arrival, Connection, Item, NodeState};
+use crate::transport::driver::{Awaited, Io, backoff};
+use crate::transport::link::{Links, Output, RawId, Refusal, Time};
+use crate::types::NodeId;
+
+/// The number of arrivals processed before their effects are run.
+const BATCH: usize = 512;
+
+pub(super) struct MemoryIo {
+    network: Arc<Shared>,
+    end: Arc<NodeState>,
+    connections: BTreeMap<RawId, Arc<Connection>>,
+    /// Connections that have frames to write but no capacity.
+    blocked: BTreeSet<RawId>,
+    arrived: VecDeque<Arrival>,
+    late: BTreeMap<(Instant, u64), Item>,
+    last_late: u64,
+    /// The time of the next dial to each node.
+    redial: BTreeMap<NodeId, Time>,
+    attempts: BTreeMap<NodeId, u32>,
+    /// Nodes whose handshake was refused. Their terms can change only by a restart, which reconnects them.
+    refused: BTreeSet<NodeId>,
+    awaited: Awaited,
+}
+
+impl Drop for MemoryIo {
+    fn drop(&mut self) {
+        self.network.remove(&self.end);
+    }
+}
+
+impl Io for MemoryIo {
+    /// All input that has been sent is already in the inbox.
+    const PAUSE_GRACE: Duration = Duration::ZERO;
+
+    fn is_frozen(&self) -> bool {
+        self.end.frozen.load(Ordering::Acquire)
+    }
+
+    fn read(&mut self) -> bool {
+        let (end, instant) = (self.end.clone(), Instant::now());
+        end.driver.feed(|links, now| {
+            for _ in 0..BATCH {
+                if let Some(ripe) = self.late.first_entry().filter(|entry| entry.key().0 <= instant) {
+                    let item = ripe.remove();
+                    self.take(links, item, now);
+                    continue;
+                }
+                end.take(&mut self.arrived);
+                let Some(arrival) = self.arrived.pop_front() else { break };
+                match arrival.due {
+                    Some(due) => {
+                        self.last_late += 1;
+                        self.late.insert((due, self.last_late), arrival.item);
+                    }
+                    None => self.take(links, arrival.item, now),
+                }
+            }
+        });
+        // Check the inbox even if delayed items filled the batch, because its notification is already
+        // consumed.
+        end.take(&mut self.arrived);
+        !self.arrived.is_empty() || self.late.keys().next().is_some_and(|(due, _)| *due <= instant)
+    }
+
+    fn handle_linked(&mut self, node: &NodeId) {
+        self.attempts.remove(node);
+        self.refused.remove(node);
+        self.awaited.handle_linked(node);
+    }
+
+    fn handle_refused(&mut self, _: RawId, node: Option<&NodeId>, _: &Refusal) -> bool {
+        let Some(node) = node else { return false };
+        self.awaited.handle_tried(node);
+        self.redial.remove(node);
+        self.refused.insert(node.clone());
+        self.awaited.is_known(node)
+    }
+
+    fn discover(&mut self, now: Time) {
+        self.redial.retain(|node, at| {
+            // The network itself reconnects a partitioned pair when the partition heals.
+            if *at <= now && !self.network.connect(&self.end, node) {
+                self.attempts.remove(node);
+            }
+            *at > now
+        });
+    }
+
+    fn poll_tried(&mut self, now: Time) -> bool {
+        self.awaited.poll(&self.end.driver, now)
+    }
+
+    fn unreachable(&self) -> Vec<String> {
+        self.awaited.names()
+    }
+
+    fn write(&mut self) {
+        for raw in std::mem::take(&mut self.blocked) {
+            self.write_one(raw);
+        }
+        while let Some(raw) = self.end.driver.links(Links::poll_dirty) {
+            self.write_one(raw);
+        }
+    }
+
+    fn poll_timeout(&self) -> Option<Time> {
+        let late = self.late.keys().next().map(|(at, _)| self.end.driver.time_of(*at));
+        [late, self.redial.values().min().copied(), self.awaited.poll_timeout()].into_iter().flatten().min()
+    }
+}
+
+impl MemoryIo {
+    /// `known` are the nodes for which the start waits.
+    pub(super) fn new(network: Arc<Shared>, end: Arc<NodeState>, known: BTreeSet<NodeId>) -> Self {
+        Self {
+            awaited: Awaited::new(known, end.driver.now(), network.config.suspect_after),
+            network,
+            end,
+            connections: BTreeMap::new(),
+            blocked: BTreeSet::new(),
+            arrived: VecDeque::new(),
+            late: BTreeMap::new(),
+            last_late: 0,
+            redial: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            refused: BTreeSet::new(),
+        }
+    }
+
+    fn take(&mut self, links: &mut Links, item: Item, now: Time) {
+        match item {
+            Item::Opened(connection) => {
+                let node = self.remote(&connection);
+                self.redial.remove(&node);
+                links.handle_opened_as(connection.raw, node, now);
+                self.connections.insert(connection.raw, connection);
+            }
+            Item::Packet(raw, packet) => {
+                if packet.lane().is_some()
+                    && let Some(connection) = self.connections.get(&raw)
+                {
+                    connection.release(1 - connection.side(&self.end.peer.node), &packet);
+                }
+                links.handle_packet(raw, packet, now);
+            }
+            Item::Closed(raw) => {
+                links.handle_closed(raw, now);
+                self.lost(raw);
+            }
+        }
+    }
+
+    fn remote(&self, connection: &Connection) -> NodeId {
+        connection.other(connection.side(&self.end.peer.node)).peer.node.clone()
+    }
+
+    /// Removes a closed connection and schedules a redial with backoff.
+    fn lost(&mut self, raw: RawId) {
+        self.blocked.remove(&raw);
+        let Some(connection) = self.connections.remove(&raw) else { return };
+        let node = self.remote(&connection);
+        if self.refused.contains(&node) {
+            return;
+        }
+        let attempts = self.attempts.entry(node.clone()).or_default();
+        self.redial.insert(node, self.end.driver.now() + backoff(*attempts));
+        *attempts = attempts.saturating_add(1);
+    }
+
+    fn write_one(&mut self, raw: RawId) {
+        let Some(connection) = self.connections.get(&raw).cloned() else { return };
+        let side = connection.side(&self.end.peer.node);
+        let mut items = Vec::new();
+        let closed = self.end.driver.links(|links| {
+            loop {
+                let has_capacity = connection.has_capacity(side);
+                match links.poll_output(raw, has_capacity) {
+                    Output::Packet(packet) => {
+                        if packet.lane().is_some() {
+                            connection.sent(side, &packet);
+                        }
+                        items.push(Item::Packet(raw, packet));
+                    }
+                    Output::Close => {
+                        items.push(Item::Closed(raw));
+                        return true;
+                    }
+                    Output::Idle => {
+                        if !has_capacity {
+                            self.blocked.insert(raw);
+                        }
+                        return false;
+                    }
+                }
+            }
+        });
+        self.network.carry(&connection, side, items);
+        if closed {
+            self.network.closed(&connection);
+            self.lost(raw);
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! The I/O of a NATS node: its subscriptions, its outbox, the state of its connection to NATS, and discovery.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use async_nats::connection::State;
+use async_nats::message::OutboundMessage;
+use async_nats::{Client, Message, Subject};
+use futures_sink::Sink;
+use tokio::time::Instant;
+
+use super::connection::RawConnection;
+use super::directory::Directory;
+use super::envelope::{Envelope, Key, PresenceKind};
+use super::stats::count;
+use super::subject::{InstanceId, Subjects};
+use super::subscriptions::Subscriptions;
+use super::{NatsLimits, Shared, within};
+use crate::transport::driver::{Event, Io};
+use crate::transport::link::{Packet, RawId, Refusal, Time};
+use crate::types::{NodeId, Peer};
+
+/// The interval for polling the client's connection state, in case the client reports no events.
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// An upper bound in bytes on the link layer's frame prefix and on its control packets.
+const PACKET_EXTRA: usize = 4096;
+
+pub(super) struct Connection {
+    pub(super) wire: RawConnection,
+    /// The peer's subjects, by lane.
+    pub(super) subjects: [Subject; 3],
+    /// The reply subject on which the server reports that the peer has no subscription.
+    pub(super) reply_to: Subject,
+}
+
+pub(super) struct NatsIo {
+    pub(super) end: Arc<Shared>,
+    pub(super) client: Client,
+    pub(super) subjects: Subjects,
+    pub(super) directory: Directory,
+    /// The prefix of the connections' reply subjects.
+    pub(super) reply_to: String,
+    pub(super) subscriptions: Subscriptions,
+    pub(super) arrived: VecDeque<Message>,
+    pub(super) limits: NatsLimits,
+    pub(super) longest_packet: usize,
+    /// False while the client is disconnected or the subscriptions receive nothing.
+    online: bool,
+    connects: u64,
+    pub(super) last_raw: u64,
+    pub(super) connections: BTreeMap<RawId, Connection>,
+    pub(super) keys: BTreeMap<Key, RawId>,
+    pub(super) instances: BTreeMap<InstanceId, RawId>,
+    /// The instances of connections closed during this pass, whose refusals may not have been handled yet.
+    pub(super) closed: BTreeMap<RawId, InstanceId>,
+    pub(super) recently_closed: BTreeMap<Key, (Subject, Time)>,
+    /// Reduced initial send windows, in bytes, for instances that dropped messages.
+    pub(super) slow: BTreeMap<InstanceId, u32>,
+    /// Connections that have output but no capacity.
+    pub(super) blocked: BTreeSet<RawId>,
+    /// Connections that have received data and may owe credit.
+    pub(super) touched: BTreeSet<RawId>,
+    /// Connections whose handshake is incomplete, by the time of their next probe.
+    pub(super) unlinked: BTreeSet<(Time, RawId)>,
+    pub(super) packets: Vec<Packet>,
+    pub(super) outbox: VecDeque<OutboundMessage>,
+    pub(super) outbox_bytes: usize,
+    greeted: bool,
+    /// True once the first round of discovery is complete.
+    tried: bool,
+    pub(super) leaving: bool,
+}
+
+impl Drop for NatsIo {
+    fn drop(&mut self) {
+        self.end.signals.counters.connected.store(false, Ordering::Relaxed);
+    }
+}
+
+impl Io for NatsIo {
+    fn read(&mut self) -> bool {
+        self.closed.clear();
+        let more = self.read_messages();
+        self.check_connection();
+        more
+    }
+
+    fn handle_linked(&mut self, node: &NodeId) {
+        self.directory.linked(node);
+    }
+
+    fn handle_refused(&mut self, raw: RawId, _: Option<&NodeId>, refusal: &Refusal) -> bool {
+        count(&self.end.signals.counters.refused, 1);
+        let open = self.connections.get(&raw).map(|connection| connection.wire.instance);
+        // After `Known`, the node returns with a higher incarnation.
+        if let Some(instance) = open.or_else(|| self.closed.get(&raw).copied())
+            && !matches!(refusal, Refusal::Known { .. })
+        {
+            self.directory.refused(instance);
+        }
+        // The names decide which end dials, and both have sought the other.
+        true
+    }
+
+    fn handle_reborn(&mut self, me: Peer) {
+        self.directory.reborn(me);
+    }
+
+    /// Sends the announcements, dials and probes that are due.
+    fn discover(&mut self, now: Time) {
+        if let Some(reason) = self.start_failure(now) {
+            self.end.driver.push(Event::StartFailed(reason));
+        }
+        if !self.online {
+            return;
+        }
+        if !std::mem::replace(&mut self.greeted, true) {
+            self.announce(PresenceKind::Hello);
+        }
+        while let Some((node, instance, dialer)) = self.directory.due(now) {
+            count(&self.end.signals.counters.dials, 1);
+            let from = self.directory.presence(PresenceKind::Beat, self.linked());
+            let (window, _) = self.window(instance);
+            let [to, ..] = self.subjects.lanes(&node, instance);
+            self.publish(to, Envelope::Open { from, dialer, window }.encode());
+        }
+        self.probe_unlinked(now);
+        if self.directory.beat(now) {
+            self.announce(PresenceKind::Beat);
+        }
+    }
+
+    fn poll_tried(&mut self, now: Time) -> bool {
+        self.tried |= self.directory.settled(now);
+        self.tried
+    }
+
+    fn unreachable(&self) -> Vec<String> {
+        self.directory.names()
+    }
+
+    fn write(&mut self) {
+        self.write_all();
+    }
+
+    fn poll_timeout(&self) -> Option<Time> {
+        self.directory.timeout().into_iter().chain([self.end.driver.now() + STATE_POLL_INTERVAL]).min()
+    }
+
+    /// Sends queued messages and receives new ones. Ready if either made progress.
+    fn poll_network(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let sent = self.push(context);
+        let received = self.arrived.is_empty() && self.subscriptions.receive(context, &mut self.arrived);
+        if sent || received { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn leave(&mut self) {
+        self.leaving = true;
+    }
+
+    /// Writes the queued frames for up to `shutdown_timeout`, then announces the departure.
+    async fn flush(&mut self) {
+        let until = Instant::now() + self.limits.shutdown_timeout;
+        loop {
+            let more = self.read();
+            self.write();
+            if !self.online || self.end.driver.is_halted() {
+                return;
+            }
+            if (self.connections.is_empty() && self.outbox.is_empty()) || Instant::now() >= until {
+                break;
+            }
+            if !more {
+                within(STATE_POLL_INTERVAL, std::future::poll_fn(|context| self.poll_network(context))).await;
+            }
+        }
+        self.announce(PresenceKind::Leaving);
+        let flushed = within(self.limits.shutdown_timeout, async {
+            std::future::poll_fn(|context| {
+                self.push(context);
+                if self.outbox.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+            // Unsubscribe before the flush, so that the name is free when shutdown returns.
+            self.subscriptions.unsubscribe().await;
+            self.client.flush().await.ok();
+        });
+        if flushed.await.is_none() {
+            tracing::warn!("timed out flushing the departure announcement to NATS");
+        }
+    }
+}
+
+impl NatsIo {
+    pub(super) fn new(
+        end: Arc<Shared>,
+        client: Client,
+        subjects: Subjects,
+        (directory, instance): (Directory, InstanceId),
+        subscriptions: Subscriptions,
+        (limits, max_frame): (&NatsLimits, usize),
+    ) -> Self {
+        let reply_to = subjects.reply_prefix(end.driver.node(), instance);
+        let connects = client.statistics().connects.load(Ordering::Relaxed);
+        end.signals.counters.connected.store(true, Ordering::Relaxed);
+        Self {
+            end,
+            client,
+            subjects,
+            directory,
+            reply_to,
+            subscriptions,
+            arrived: VecDeque::new(),
+            limits: limits.clone(),
+            longest_packet: max_frame.saturating_add(PACKET_EXTRA),
+            online: true,
+            connects,
+            last_raw: 0,
+            connections: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            instances: BTreeMap::new(),
+            closed: BTreeMap::new(),
+            recently_closed: BTreeMap::new(),
+            slow: BTreeMap::new(),
+            blocked: BTreeSet::new(),
+            touched: BTreeSet::new(),
+            unlinked: BTreeSet::new(),
+            packets: Vec::new(),
+            outbox: VecDeque::new(),
+            outbox_bytes: 0,
+            greeted: false,
+            leaving: false,
+            tried: false,
+        }
+    }
+
+    /// Returns the reason why start-up cannot complete, if any.
+    fn start_failure(&self, now: Time) -> Option<&'static str> {
+        if self.tried {
+            return None;
+        }
+        if self.subscriptions.is_closed() {
+            return Some("the NATS client was closed during start-up");
+        }
+        let stranded = self.directory.start_timed_out(now);
+        stranded.then_some("the connection to NATS was lost during start-up and was not restored in time")
+    }
+
+    /// Passes messages to the client until it is full, and returns whether the outbox shrank.
+    fn push(&mut self, context: &mut Context<'_>) -> bool {
+        let mut any = false;
+        while !self.outbox.is_empty() {
+            match Pin::new(&mut self.client).poll_ready(context) {
+                Poll::Pending => return any,
+                Poll::Ready(Err(_)) => {
+                    // The client is permanently closed.
+                    self.outbox.clear();
+                    self.outbox_bytes = 0;
+                    return true;
+                }
+                Poll::Ready(Ok(())) => {}
+            }
+            let Some(message) = self.outbox.pop_front() else { return any };
+            let len = message.payload.len();
+            self.outbox_bytes -= len;
+            any = true;
+            let counters = &self.end.signals.counters;
+            match Pin::new(&mut self.client).start_send(message) {
+                Ok(()) => {
+                    count(&counters.messages_out, 1);
+                    count(&counters.bytes_out, len);
+                }
+                // The server's payload limit has shrunk. The peer will detect the gap.
+                Err(_) => count(&counters.errors, 1),
+            }
+        }
+        any
+    }
+
+    /// Detects that the node can no longer receive, or can again.
+    fn check_connection(&mut self) {
+        let (now, counters) = (self.end.driver.now(), &self.end.signals.counters);
+        let connects = self.client.statistics().connects.load(Ordering::Relaxed);
+        // A reconnect between two checks counts as a disconnect until the next one.
+        let missed = std::mem::replace(&mut self.connects, connects) != connects && self.online;
+        let connected =
+            self.client.connection_state() == State::Connected && !missed && !self.subscriptions.is_closed();
+        if counters.connected.swap(connected, Ordering::Relaxed) && !connected {
+            count(&counters.disconnects, 1);
+        }
+        let denial = self.end.signals.denial.lock().take();
+        let probes = self.subscriptions.check(&self.client, connected, denial, now);
+        let outage = match self.subscriptions.outage() {
+            _ if self.subscriptions.is_closed() => Some("the NATS client was closed"),
+            _ if !connected => Some("the connection to NATS was lost"),
+            outage => outage,
+        };
+        match outage.map(str::to_owned) {
+            Some(reason) if self.online => self.go_offline(reason, now),
+            None if !self.online => self.go_online(now),
+            Some(_) | None => {}
+        }
+        for (subject, probe) in probes {
+            self.publish(subject, probe);
+        }
+    }
+
+    fn go_offline(&mut self, reason: String, now: Time) {
+        tracing::warn!(me = %self.end.driver.node(), reason, "this node cannot receive from NATS");
+        self.online = false;
+        self.end.driver.push(Event::Offline(Some(reason)));
+        // Messages in flight may have been lost, so close all raw connections.
+        for raw in self.connections.keys().copied().collect::<Vec<_>>() {
+            self.close(raw, false);
+        }
+        self.directory.handle_disconnect(now);
+        self.outbox.clear();
+        self.outbox_bytes = 0;
+    }
+
+    fn go_online(&mut self, now: Time) {
+        self.online = true;
+        self.end.driver.push(Event::Offline(None));
+        self.directory.handle_reconnect(now);
+        if self.greeted {
+            self.announce(PresenceKind::Back);
+        }
+    }
+
+    /// Publishes this node's presence or departure to all nodes.
+    fn announce(&mut self, kind: PresenceKind) {
+        let presence = self.directory.presence(kind, self.linked());
+        self.publish(self.subjects.presence(), Envelope::Presence(presence).encode());
+    }
+
+    pub(super) fn linked(&self) -> usize {
+        self.end.driver.links(|links| links.peers().count())
+    }
+}

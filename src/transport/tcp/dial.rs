@@ -1,0 +1,130 @@
+//! The tasks that dial an address or resolve a name. Each ends in bounded time and reports its result once.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::auth::{RefusalCause, Reject, Role};
+use super::discovery::{Outcome, Target};
+use super::listener::{self, authenticate, refused};
+use super::mesh::{Input, Mesh};
+use super::preamble::{self, Mode, Preamble, PreambleBody};
+use crate::transport::driver::{Event, TaskGuard};
+use crate::types::NodeId;
+
+/// Spawns the dial and lookup tasks of one incarnation.
+#[derive(Clone)]
+pub(super) struct Dialer {
+    pub(super) mesh: Arc<Mesh>,
+    pub(super) alive: TaskGuard,
+    pub(super) ours: Preamble,
+}
+
+impl Dialer {
+    pub(super) fn resolve(&self, name: String) {
+        let mesh = self.mesh.clone();
+        self.spawn(async move {
+            let limit = mesh.settings.limits.connect_timeout;
+            let answer = match tokio::time::timeout(limit, mesh.settings.resolver.resolve(&name)).await {
+                Ok(Ok(answer)) => answer,
+                Ok(Err(error)) => {
+                    if mesh.counters.should_log(&name, &error) {
+                        tracing::warn!(me = %mesh.settings.node, name, %error, "name lookup failed");
+                    }
+                    Vec::new()
+                }
+                Err(_) => Vec::new(),
+            };
+            Input::Resolved(name, answer)
+        });
+    }
+
+    pub(super) fn dial(&self, target: Target) {
+        let this = self.clone();
+        self.spawn(async move { Input::Dialled(target.address, this.attempt(&target).await) });
+    }
+
+    /// Runs `task` until the transport stops, and passes its result to discovery.
+    fn spawn(&self, task: impl Future<Output = Input> + Send + 'static) {
+        let (mesh, alive) = (self.mesh.clone(), self.alive.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = mesh.driver.stopping() => {}
+                result = task => mesh.push(result),
+            }
+            drop(alive);
+        });
+    }
+
+    async fn attempt(&self, target: &Target) -> Outcome {
+        let (mesh, address) = (&self.mesh, target.address);
+        mesh.counters.dialled();
+        let stream = match self.connect(address).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
+                mesh.counters.failed_dial();
+                return Outcome::Failed;
+            }
+        };
+        let reject = match authenticate(mesh, Role::Dialer, &self.ours, stream).await {
+            Ok(authenticated) => {
+                let node = authenticated.peer.node.clone();
+                listener::open(mesh, &self.alive, Role::Dialer, authenticated);
+                return Outcome::Answered(node);
+            }
+            Err(reject) => reject,
+        };
+        let peer = listener::name(target.node.as_ref(), address);
+        refused(mesh, &peer, &reject);
+        if reject == Reject::Itself {
+            return Outcome::Answered(mesh.settings.node.clone());
+        }
+        mesh.counters.failed_dial();
+        if listener::is_refusal(&reject) {
+            mesh.driver.push(Event::DialRefused { peer, reason: reject.to_string() });
+        } else if reject == Reject::Closed && self.lacks_tls(address).await {
+            let reason = "this node uses TLS, and the node at that address does not".to_owned();
+            mesh.driver.push(Event::DialRefused { peer, reason });
+        }
+        Outcome::Failed
+    }
+
+    async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        tokio::time::timeout(self.mesh.settings.limits.connect_timeout, TcpStream::connect(address)).await?
+    }
+
+    /// Returns whether this node is starting with TLS, and a node without TLS listens at `address`.
+    ///
+    /// Such a node closes a TLS connection without a word, as does a proxy that has no backend yet. Only the
+    /// first is a refusal, so this sends a plaintext preamble that reveals nothing and belongs to no scope.
+    async fn lacks_tls(&self, address: SocketAddr) -> bool {
+        let probe = async {
+            let node = NodeId::new("tls-probe").ok()?;
+            let preamble = Preamble { node, scope: String::new(), advertise: String::new(), instance: 0 };
+            let body = PreambleBody { preamble, nonce: [0; 32], mode: Mode { secret: false, tls: true } };
+            let mut stream = self.connect(address).await.ok()?;
+            stream.write_all(&preamble::encode_preamble(&body).ok()?).await.ok()?;
+            let mut bytes = bytes::BytesMut::new();
+            loop {
+                if let Some(message) = preamble::take(&mut bytes).ok()? {
+                    return Some(message);
+                }
+                stream.read_buf(&mut bytes).await.ok().filter(|read| *read > 0)?;
+            }
+        };
+        let mesh = &self.mesh;
+        mesh.settings.tls.is_some()
+            && mesh.discovering.load(Ordering::Relaxed)
+            // a node with TLS refuses the mode before it reads the scope
+            && matches!(
+                tokio::time::timeout(mesh.settings.limits.handshake_timeout, probe).await,
+                Ok(Some(preamble::HandshakeMessage::Refused { cause: RefusalCause::Scope, .. }))
+            )
+    }
+}

@@ -1,0 +1,74 @@
+//! Initial discovery: when every address counts as tried, and which addresses belong to other nodes.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use super::{Action, AddressBook, Entry, Time, earliest};
+use crate::transport::tick_timeout::TickTimeout;
+
+/// The longest backoff while a starting node retries its seeds.
+const RETRY_CAP: Duration = Duration::from_millis(200);
+/// Once a peer has listed its peers, the time that other addresses and lookups still get to answer.
+const REACHED_GRACE: Duration = Duration::from_millis(250);
+
+impl AddressBook {
+    /// Sets whether the node is still waiting for its seeds, and so retries them quickly.
+    pub(crate) fn set_retrying(&mut self, retrying: bool) {
+        self.retrying = retrying;
+    }
+
+    /// Returns whether the first round has finished and, if the first link came after it, that peer's peers
+    /// have been tried too.
+    pub(crate) fn has_tried_all(&self) -> bool {
+        self.settled && (!self.retrying || self.nodes.is_empty() || self.all_tried())
+    }
+
+    /// Returns the known addresses other than this node's own, and the names that did not resolve.
+    pub(crate) fn other_addresses(&self) -> Vec<String> {
+        let unresolved = self.sources.iter().filter(|source| source.addresses.is_empty() && !source.own);
+        let others = self.entries.keys().filter(|address| !self.is_own(**address));
+        others.map(SocketAddr::to_string).chain(unresolved.map(|source| source.name.clone())).collect()
+    }
+
+    /// `localhost` resolves to two addresses, and a node usually listens on only one of them.
+    fn is_own(&self, address: SocketAddr) -> bool {
+        let own = |address| address == self.advertise || self.entries.get(&address).is_some_and(|e| e.own);
+        let port = address.port();
+        let localhost: [SocketAddr; 2] =
+            [(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()];
+        own(address) || (localhost.contains(&address) && localhost.into_iter().any(own))
+    }
+
+    /// Returns the limit on the delay before a dial or lookup is repeated.
+    pub(super) fn max_delay(&self) -> Duration {
+        if self.retrying { RETRY_CAP.max(self.options.redial_base) } else { Duration::MAX }
+    }
+
+    /// Ends the first round if it is complete. Returns when that must be checked again.
+    pub(super) fn plan_startup(&mut self) -> Option<Time> {
+        if !self.settled {
+            let over = self.settle_timer.as_mut().is_some_and(|settle_timer| settle_timer.poll(self.now));
+            if over || self.all_tried() {
+                self.settled = true;
+                self.retrying &= self.is_alone();
+                self.actions.push_back(Action::Settled);
+            }
+        }
+        let tick = self.settle_timer.as_ref().and_then(TickTimeout::next_tick).filter(|_| !self.settled);
+        let grace = self.reached_at.map(|at| at + REACHED_GRACE).filter(|until| *until > self.now);
+        earliest(tick, grace.filter(|_| !self.settled || self.retrying))
+    }
+
+    fn all_tried(&self) -> bool {
+        // an address that drops packets must not hold up a node that has found the cluster without it
+        let reached = self.reached_at.is_some_and(|at| self.now >= at + REACHED_GRACE);
+        let tried = |entry: &Entry| {
+            entry.tried
+                || (reached && entry.reports == 0)
+                || entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node))
+        };
+        self.sources.iter().all(|source| source.tried || reached)
+            && self.entries.values().all(tried)
+            && self.nodes.values().all(|node| node.linked.is_some() && node.sent_peer_list)
+    }
+}

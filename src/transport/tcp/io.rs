@@ -1,0 +1,150 @@
+//! The TCP transport's part in the driver's task: it feeds the address book and carries out its actions.
+//!
+//! Dials and name lookups run in tasks of their own, and report back through the mesh's input queue.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::auth::RefusalCause;
+use super::dial::Dialer;
+use super::discovery::{Action, AddressBook, Outcome};
+use super::mesh::{Input, Mesh};
+use crate::transport::driver::{Io, is_dialled};
+use crate::transport::link::{RawId, Refusal, Time};
+use crate::types::{NodeId, Peer};
+
+/// After the node takes a higher incarnation, the start is delayed by up to this long so that it can link
+/// again.
+const RELINK_GRACE: Duration = Duration::from_millis(500);
+
+pub(super) struct TcpIo {
+    mesh: Arc<Mesh>,
+    dialer: Dialer,
+    book: AddressBook,
+    /// Inputs taken before the driver's events and handled after them, so that a message never precedes the
+    /// news of its link.
+    inputs: Vec<Input>,
+    /// While the node has not linked under its raised incarnation, the time until which the start waits.
+    relink_by: Option<Time>,
+    /// The connection on which each linked node was last sent the full peer list.
+    peer_list_sent: BTreeMap<NodeId, RawId>,
+}
+
+impl Io for TcpIo {
+    fn read(&mut self) -> bool {
+        self.inputs = std::mem::take(&mut *self.mesh.inputs.lock());
+        false
+    }
+
+    fn handle_linked(&mut self, node: &NodeId) {
+        self.check(node);
+    }
+
+    fn handle_unlinked(&mut self, node: &NodeId) {
+        self.check(node);
+    }
+
+    fn handle_refused(&mut self, raw: RawId, _: Option<&NodeId>, _: &Refusal) -> bool {
+        self.mesh.counters.refused(RefusalCause::Link);
+        is_dialled(raw)
+    }
+
+    fn handle_reborn(&mut self, me: Peer) {
+        let now = self.mesh.driver.now();
+        self.relink_by = Some(now + RELINK_GRACE);
+        self.book.handle_new_incarnation(me, now);
+    }
+
+    fn discover(&mut self, now: Time) {
+        for input in std::mem::take(&mut self.inputs) {
+            self.handle_input(input, now);
+        }
+        self.relink_by.take_if(|by| *by <= now);
+        self.book.handle_timeout(now);
+        while let Some(action) = self.book.poll_action() {
+            match action {
+                Action::Dial(target) => self.dialer.dial(target),
+                Action::Resolve(name) => self.dialer.resolve(name),
+                Action::Send(node, message) => self.mesh.tell(&node, message),
+                // `poll_tried` reads the state instead.
+                Action::Settled => {}
+            }
+        }
+        *self.mesh.counters.discovery.lock() = self.book.stats();
+        if self.book.poll_members_changed() {
+            *self.mesh.members.lock() = self.book.members().into();
+        }
+    }
+
+    fn poll_tried(&mut self, _: Time) -> bool {
+        self.relink_by.is_none() && self.book.has_tried_all()
+    }
+
+    fn unreachable(&self) -> Vec<String> {
+        self.book.other_addresses()
+    }
+
+    fn handle_settled(&mut self) {
+        self.book.set_retrying(false);
+        self.mesh.discovering.store(false, Ordering::Relaxed);
+    }
+
+    fn poll_timeout(&self) -> Option<Time> {
+        self.book.poll_timeout().into_iter().chain(self.relink_by).min()
+    }
+
+    /// Queues discovery's leave messages, before the connections close.
+    fn leave(&mut self) {
+        self.book.handle_leaving(self.mesh.driver.now());
+        while let Some(action) = self.book.poll_action() {
+            match action {
+                Action::Send(node, message) => self.mesh.tell(&node, message),
+                Action::Dial(_) | Action::Resolve(_) | Action::Settled => {}
+            }
+        }
+    }
+}
+
+impl TcpIo {
+    pub(super) fn new(dialer: Dialer, book: AddressBook) -> Self {
+        let mesh = dialer.mesh.clone();
+        Self { mesh, dialer, book, inputs: Vec::new(), relink_by: None, peer_list_sent: BTreeMap::new() }
+    }
+
+    fn handle_input(&mut self, input: Input, now: Time) {
+        match input {
+            Input::Closed(node) => self.check(&node),
+            Input::Message(node, message) => self.book.handle_message(&node, &message, now),
+            Input::Resolved(name, answer) => self.book.handle_resolved(&name, &answer, now),
+            Input::Dialled(address, outcome) => {
+                self.book.handle_dialled(address, outcome.clone(), now);
+                // the link may have come up or failed before discovery learned the dial's result
+                if let Outcome::Answered(node) = outcome {
+                    self.check(&node);
+                }
+            }
+        }
+    }
+
+    /// Tells discovery whether `node` is linked now.
+    fn check(&mut self, node: &NodeId) {
+        let now = self.mesh.driver.now();
+        if let Some(live) = self.mesh.connection(node) {
+            self.relink_by = None;
+            self.book.handle_linked(node, live.advertise, now);
+            let raw = live.handle.raw;
+            if self.peer_list_sent.insert(node.clone(), raw).is_some_and(|sent_on| sent_on != raw) {
+                // discovery messages on the previous connection may have been lost
+                self.book.handle_reconnected(node, now);
+            }
+            return;
+        }
+        // while a connection is opening or closing, another check follows when it links or closes
+        if !self.mesh.connections.lock().values().any(|connection| connection.node == *node) {
+            self.peer_list_sent.remove(node);
+            self.book.handle_unlinked(node, now);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! What a transport reports beyond its sessions: refusals, unreachable seeds, a lost name, an outage, and the
+//! orderly departure of a peer.
+
+#[cfg(feature = "nats")]
+mod nats;
+#[cfg(feature = "tcp")]
+mod tcp;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use muster_router::transport::endpoint::Endpoint;
+use muster_router::transport::link::LinkConfig;
+use muster_router::transport::memory::{Fault, Network};
+use muster_router::transport::{Frame, Inbound, Lane, Problem, Receiver, SendError, Terms};
+use muster_router::transport::{Transport, TransportError};
+use muster_router::{Config, Muster, NodeId, Peer, Reason};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::support::*;
+
+/// Records every report but suspicion, as text.
+#[derive(Default)]
+struct Reports(Mutex<Vec<String>>);
+
+impl Reports {
+    async fn start(transport: &impl Transport, terms: Terms) -> (Arc<Self>, Peer) {
+        let reports = Arc::new(Self::default());
+        let me = transport.start(inbound(&reports, terms)).await.unwrap();
+        (reports, me)
+    }
+
+    fn all(&self) -> Vec<String> {
+        self.0.lock().clone()
+    }
+
+    fn count(&self, prefix: &str) -> usize {
+        self.all().iter().filter(|report| report.starts_with(prefix)).count()
+    }
+
+    async fn until(&self, prefix: &str) {
+        eventually_with(|| format!("{prefix}: {:?}", self.all()), || self.count(prefix) > 0).await;
+    }
+
+    /// Returns the reports other than refused handshakes, whose number depends on timing.
+    fn story(&self) -> Vec<String> {
+        self.all().into_iter().filter(|report| report != "link refused").collect()
+    }
+}
+
+impl Receiver for Reports {
+    fn peer_up(&self, peer: Peer) {
+        self.0.lock().push(format!("up {}", peer.node));
+    }
+    fn peer_suspect(&self, _: &Peer) {}
+    fn peer_resumed(&self, _: &Peer) {}
+    fn peer_left(&self, peer: &Peer) {
+        self.0.lock().push(format!("left {}", peer.node));
+    }
+    fn peer_down(&self, peer: &Peer) {
+        self.0.lock().push(format!("down {}", peer.node));
+    }
+    fn problem(&self, problem: Option<Problem>) {
+        self.0.lock().push(problem.map_or("no problem".into(), |problem| format!("problem: {problem}")));
+    }
+    fn link_refused(&self) {
+        self.0.lock().push("link refused".into());
+    }
+    fn discovery_started(&self) {
+        self.0.lock().push("started".into());
+    }
+    fn discovery_settled(&self) {
+        self.0.lock().push("settled".into());
+    }
+    fn frame(&self, _: &Peer, _: Frame) {
+        self.0.lock().push("frame".into());
+    }
+}
+
+async fn scope(transport: impl Transport, config: Config) -> Muster {
+    Muster::builder("rooms").transport(transport).config(config).start().await.unwrap()
+}
+
+/// Returns the transport's problem, as the health check states it.
+fn problem(muster: &Muster) -> Option<Problem> {
+    muster.health().serving.reasons.into_iter().find_map(|reason| match reason {
+        Reason::Transport { problem } => Some(problem),
+        _ => None,
+    })
+}
+
+/// Asserts that a node with other `vnodes` learns of its refusal before discovery settles, that the running
+/// node has no problem, and that the first session ends the refusal. `later` must find `x`.
+async fn check_refusal<T: Transport>(a: &T, x: impl FnOnce() -> Arc<T>, later: impl FnOnce(&T) -> T) {
+    let other = || Terms { vnodes: 64, ..terms("s") };
+    let (at_a, _) = Reports::start(a, terms("s")).await;
+    let x = x();
+    let (at_x, _) = Reports::start(&x, other()).await;
+    let story = at_x.story();
+    assert!(story.len() == 3 && story[2] == "settled", "{story:?}");
+    assert!(story[1].contains("refused this node: a: `vnodes` mismatch"), "{story:?}");
+    at_a.until("link refused").await;
+    let y = later(&x);
+    let (at_y, _) = Reports::start(&y, other()).await;
+    at_x.until("no problem").await;
+    assert_eq!(at_x.story()[3..], ["up y", "no problem"]);
+    assert_eq!(at_y.count("problem"), 0, "one peer accepted y: {:?}", at_y.all());
+    assert_eq!(at_a.story(), ["started", "settled"]);
+}
+
+/// Asserts that a shutdown is reported as a departure, after the frames that were still queued.
+async fn check_departure<T: Transport>(a: &T, b: impl FnOnce() -> T) {
+    let (at_a, to) = Reports::start(a, terms("s")).await;
+    let b = b();
+    let (_at_b, _) = Reports::start(&b, terms("s")).await;
+    // The first frame shows that both ends have confirmed the session.
+    b.try_send(&to, Frame::new(Lane::Data, "head", "")).unwrap();
+    at_a.until("frame").await;
+    b.try_send(&to, Frame::new(Lane::Bulk, "head", vec![0; 300_000])).unwrap();
+    b.shutdown().await;
+    at_a.until("down b").await;
+    assert_eq!(at_a.all()[2..], ["up b", "frame", "frame", "left b", "down b"]);
+}
+
+// Catches: a misconfigured node that starts alone without a problem, or a running node that gets one.
+#[tokio::test(start_paused = true)]
+async fn a_refused_newcomer_has_a_problem_until_its_first_session() {
+    let network = Network::new();
+    check_refusal(&network.node("a"), || Arc::new(network.node("x")), |_| network.node("y")).await;
+}
+
+// Catches: a refused node that is `Ready` alone, so that a rollout goes on.
+#[tokio::test(start_paused = true)]
+async fn a_node_with_other_vnodes_is_not_ready_and_says_why() {
+    let network = Network::new();
+    let [a] = cluster(&network, ["a"]).await;
+    let x = scope(network.node("x"), Config::default().vnodes(64)).await;
+    let error = x.until_ready(Duration::from_secs(30)).await.unwrap_err().to_string();
+    assert!(error.contains("`vnodes` mismatch"), "{error}");
+    x.subscribe("room").await.expect("a refusal does not hold up joins");
+    assert!(a.health().serving.ok);
+}
+
+// Catches: a goodbye that is reported as a plain `peer_down`.
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_is_a_departure() {
+    let network = Network::new();
+    check_departure(&network.node("a"), || network.node("b")).await;
+}
+
+// Catches: taking every `Down` message for a departure, although frames were lost with the session.
+#[tokio::test(start_paused = true)]
+async fn a_session_that_loses_frames_is_no_departure() {
+    for times_out in [true, false] {
+        let network = Network::new();
+        let (a, b) = (network.node("a"), network.node("b"));
+        let (at_a, to) = Reports::start(&a, terms("s")).await;
+        let (at_b, _) = Reports::start(&b, terms("s")).await;
+        if times_out {
+            network.slow("a", true);
+        } else {
+            network.rule("b", "a", Fault::Lose { percent: 100 });
+        }
+        b.try_send(&to, Frame::new(Lane::Data, "head", "")).unwrap();
+        if times_out {
+            at_b.until("down a").await;
+        } else {
+            b.shutdown().await;
+        }
+        at_a.until("down b").await;
+        assert_eq!((at_a.count("frame"), at_a.count("left")), (0, 0), "{:?}", at_a.all());
+    }
+}
+
+// Catches: a lost final acknowledgement that is never repeated, which ends the session as stalled.
+#[tokio::test(start_paused = true)]
+async fn a_lost_final_acknowledgement_is_repeated() {
+    let network = Network::new();
+    let (a, b) = (network.node("a"), network.node("b"));
+    let (at_a, to) = Reports::start(&a, terms("s")).await;
+    let (at_b, _) = Reports::start(&b, terms("s")).await;
+    let rule = network.rule("a", "b", Fault::Lose { percent: 100 });
+    b.try_send(&to, Frame::new(Lane::Data, "head", "")).unwrap();
+    at_a.until("frame").await;
+    network.remove_rule(rule);
+    advance_time(Duration::from_secs(60)).await;
+    assert_eq!((at_b.count("down"), network.link_stats("b").unwrap().stalled), (0, 0));
+}
+
+/// A transport that knows of one other node and never reaches it.
+struct Stranded(Endpoint);
+
+#[async_trait]
+impl Transport for Stranded {
+    fn node(&self) -> &NodeId {
+        self.0.node()
+    }
+    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
+        let seed = node_id("seed");
+        self.0.start(inbound, |running| Ok(running.attempt(&seed).map(|_| seed))).await
+    }
+    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.0.send(to, frame).await
+    }
+    fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.0.try_send(to, frame)
+    }
+    fn max_frame(&self) -> usize {
+        self.0.max_frame()
+    }
+    async fn shutdown(&self) {
+        self.0.shutdown().await;
+    }
+}
+
+// Catches: settling after the first failed dial.
+#[tokio::test(start_paused = true)]
+async fn a_node_is_alone_only_after_singleton_timeout() {
+    let (began, timeout) = (Instant::now(), Duration::from_secs(8));
+    let transport = Stranded(Endpoint::new(node_id("a"), LinkConfig::default()));
+    let a = scope(transport, Config::default().singleton_timeout(timeout)).await;
+    assert_eq!(began.elapsed(), Duration::ZERO, "the start itself does not wait");
+    a.until_ready(WATCHDOG).await.unwrap();
+    assert_eq!(began.elapsed(), timeout);
+}

@@ -1,0 +1,135 @@
+//! Refusals and outages over NATS.
+
+use muster_router::transport::nats::{NatsBuilder, NatsLimits, NatsTransport};
+
+use super::*;
+use crate::nats_server::{NatsServer, is_installed};
+
+fn tolerant(node: &str, server: &NatsServer) -> NatsBuilder {
+    let limits = NatsLimits { claim_timeout: LONG_STALL, ..NatsLimits::default() };
+    let options = NatsTransport::connect_options().connection_timeout(WATCHDOG).ping_interval(WATCHDOG);
+    NatsTransport::builder(node).servers(server.url()).options(options).link(tolerant_links()).limits(limits)
+}
+
+// Catches: a refusal that is not reported; and one that is overlooked because the peer's `Close` came with it,
+// so that the start waits for all of `handshake_timeout`.
+#[tokio::test]
+async fn a_refused_newcomer_has_a_problem_until_its_first_session() {
+    if !is_installed("a refusal") {
+        return;
+    }
+    let (server, began) = (NatsServer::start(), Instant::now());
+    let node = |name| tolerant(name, &server).build().unwrap();
+    check_refusal(&node("a"), || Arc::new(node("x")), |_| node("y")).await;
+    assert!(began.elapsed() < WATCHDOG / 2, "{:?}", began.elapsed());
+}
+
+// Catches: a goodbye that is reported as a plain `peer_down`.
+#[tokio::test]
+async fn a_shutdown_is_a_departure() {
+    if !is_installed("a departure") {
+        return;
+    }
+    let server = NatsServer::start();
+    let node = |name| tolerant(name, &server).build().unwrap();
+    check_departure(&node("a"), || node("b")).await;
+}
+
+/// Revokes b's permission to subscribe until b has noticed, and broadcasts meanwhile.
+async fn check_revocation(supplies_client: bool) {
+    let config = |b_may: &str| {
+        let b = format!(r#"{{ user: b, password: pw, permissions: {{ subscribe: "{b_may}" }} }}"#);
+        format!("authorization {{ users = [ {{ user: a, password: pw }}, {b} ] }}")
+    };
+    let server = NatsServer::start_configured(&config("muster.>"));
+    let options = |user: &str| {
+        NatsTransport::connect_options()
+            .connection_timeout(WATCHDOG)
+            .user_and_password(user.into(), "pw".into())
+    };
+    let a = scope(tolerant("a", &server).options(options("a")).build().unwrap(), Config::default()).await;
+    // The watchdog runs at the pace of `ping_timeout`.
+    let link = LinkConfig { ping_timeout: Duration::from_secs(3), ..tolerant_links() };
+    let b = match supplies_client {
+        true => NatsTransport::builder("b").client(options("b").connect(server.url()).await.unwrap()),
+        false => tolerant("b", &server).options(options("b")),
+    };
+    let b = scope(b.link(link).build().unwrap(), Config::default()).await;
+    settle(&[a.clone(), b.clone()]).await;
+    let mut inbox = b.subscribe("room").await.unwrap();
+
+    server.reconfigure(&config("other.>"));
+    eventually("b is offline", || problem(&b).is_some()).await;
+    let Some(Problem::Offline { reason }) = problem(&b) else { panic!("{:?}", b.health()) };
+    let cause = if supplies_client { "are not received" } else { "Permissions Violation" };
+    assert!(reason.contains(cause) || !timing_checks(), "{reason}");
+    a.try_broadcast("room", "meanwhile").unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(!b.health().serving.ok && a.health().serving.ok);
+
+    server.reconfigure(&config("muster.>"));
+    eventually("b serves again", || b.health().serving.ok).await;
+    settle(&[a.clone(), b.clone()]).await;
+    a.broadcast("room", "afterwards").await.unwrap();
+    let first = next_text(&mut inbox).await;
+    // After a stall the session may have ended, and the first broadcast with it.
+    assert!(first == "meanwhile" || !timing_checks(), "{first}");
+    assert!(first == "afterwards" || next_text(&mut inbox).await == "afterwards");
+}
+
+// Catches: a node that stays deaf, and `Ready`, after the server has dropped its subscriptions.
+#[tokio::test]
+async fn revoked_subscriptions_are_renewed() {
+    if is_installed("a revoked permission") {
+        check_revocation(false).await;
+    }
+}
+
+// Catches: relying on the server's error, which a supplied client does not pass on.
+#[tokio::test]
+async fn revoked_subscriptions_of_a_supplied_client_are_renewed() {
+    if is_installed("a revoked permission") {
+        check_revocation(true).await;
+    }
+}
+
+// Catches: a client that gives up a frozen server only after the sessions have ended.
+#[tokio::test]
+async fn a_frozen_server_loses_no_broadcast() {
+    if !is_installed("a frozen server") {
+        return;
+    }
+    let clustered = ["--cluster_name", "test", "--cluster", "nats://127.0.0.1:-1"];
+    let first = NatsServer::start_with(&clustered);
+    let route = first.route();
+    let [second, third] =
+        [(); 2].map(|()| NatsServer::start_with(&[&clustered[..], &["--routes", &route]].concat()));
+    let node = |name, server: &NatsServer| {
+        let builder = NatsTransport::builder(name).servers(server.url());
+        // Twice the default tolerates a stall, and is still too short for a failover after 6 s of silence.
+        let link = LinkConfig { ping_timeout: Duration::from_secs(6), ..tolerant_links() };
+        if timing_checks() { builder } else { builder.link(link) }.build().unwrap()
+    };
+    let at_b = node("b", &second);
+    let (a, b) =
+        tokio::join!(scope(node("a", &third), Config::default()), scope(at_b.clone(), Config::default()));
+    settle(&[a.clone(), b.clone()]).await;
+    let mut inbox = b.subscribe("room").await.unwrap();
+
+    second.signal("STOP");
+    let (mut sent, began) = (0, Instant::now());
+    while at_b.stats().link.resumed == 0 {
+        assert!(
+            a.members().len() == 2 && began.elapsed() < WATCHDOG,
+            "the session ended: {:?}",
+            at_b.stats()
+        );
+        a.broadcast("room", sent.to_string()).await.unwrap();
+        sent += 1;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    for number in 0..sent {
+        assert_eq!(next_text(&mut inbox).await, number.to_string());
+    }
+    assert!(sent > 0 && at_b.stats().disconnects > 0, "{:?}", at_b.stats());
+}
