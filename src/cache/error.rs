@@ -48,6 +48,8 @@ pub enum Found {
     Records(Vec<Record>),
     /// The number of records removed.
     Removed(u64),
+    /// The number of records counted.
+    Counted(u64),
 }
 
 /// The error type of cache operations.
@@ -103,7 +105,7 @@ pub enum CacheError {
     /// A value is not a valid term, or a conversion to or from a term failed.
     #[error("{0}; nothing was changed")]
     Term(#[from] TermError),
-    /// A pattern is invalid, or does not have the number of fields that the records have.
+    /// A pattern is invalid, or does not have the number of fields that the `arity` option requires.
     #[error("invalid pattern: {0}")]
     Pattern(#[from] PatternError),
     /// A record lacks the key field or the partition field.
@@ -302,6 +304,19 @@ pub enum CacheError {
     #[error("{0}; nothing was changed")]
     #[serde(skip)]
     Config(#[from] ConfigError),
+    /// The call needs a feature that some nodes of the cache lack, because they run an older release. It can
+    /// succeed once the upgrade is complete.
+    #[error(
+        "{feature} needs a newer release on {}; nothing was changed",
+        nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
+    )]
+    #[serde(skip)]
+    NeedsUpgrade {
+        /// A description of the feature.
+        feature: String,
+        /// The nodes that lack it.
+        nodes: Vec<NodeId>,
+    },
 }
 
 /// Formats the failed partitions of a [`CacheError::Partial`] and the first of their errors.
@@ -362,6 +377,7 @@ impl CacheError {
                 refused.is_empty() && failed.iter().all(|(_, error)| error.is_retryable())
             }
             CacheError::Config(_)
+            | CacheError::NeedsUpgrade { .. }
             | CacheError::AlreadyOpen { .. }
             | CacheError::Closed { .. }
             | CacheError::Token { .. }
@@ -395,6 +411,7 @@ impl CacheError {
                 if nothing { Applied::No } else { Applied::Unknown }
             }
             CacheError::Config(_)
+            | CacheError::NeedsUpgrade { .. }
             | CacheError::AlreadyOpen { .. }
             | CacheError::Closed { .. }
             | CacheError::Token { .. }

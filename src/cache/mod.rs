@@ -39,7 +39,7 @@ pub mod term;
 pub mod version;
 
 pub use crate::cache::api::{
-    Cache, CacheNotReady, CallOptions, KeyValue, LocalScan, Partition, Session, SessionToken,
+    Cache, CacheNotReady, CacheStream, CallOptions, KeyValue, LocalScan, Partition, Session, SessionToken,
 };
 pub use crate::cache::driver::{CacheEvents, CacheStats};
 pub use config::{CacheConfig, ReadMode, Table, WriteMode};

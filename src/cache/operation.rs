@@ -19,6 +19,16 @@ use super::store::{Store, Write};
 use super::term::{Record, Term};
 use super::version::Version;
 
+mod atomic;
+mod command;
+mod page;
+pub(crate) mod scope;
+
+pub(crate) use atomic::{CompareAndSet, Increment, check_table};
+pub(crate) use command::{Command, ReadCommand, WriteCommand};
+pub(crate) use page::Page;
+pub(crate) use scope::Key;
+
 /// The approximate size limit of a log entry, in bytes. A larger delete is split into several entries.
 const ENTRY_BYTES: usize = 256 << 10;
 /// The estimated wire overhead of one result row (its length prefix), in bytes.
@@ -69,8 +79,7 @@ pub enum Outcome {
     Records(Vec<Record>),
     /// The values of the pattern's variables, ordered by variable number, one list per matching record.
     Bindings(Vec<Vec<Term>>),
-    /// A pattern was matched against an empty partition. Unlike an empty result, this does not confirm that
-    /// any record has the pattern's arity.
+    /// A pattern was matched against an empty partition.
     Nothing,
 }
 
@@ -117,7 +126,7 @@ impl WriteOp {
     /// owners, and not just by a primary that may have been superseded.
     ///
     /// # Errors
-    /// Returns [`CacheError::Pattern`] if the pattern's arity rules out every record.
+    /// Returns [`CacheError::Pattern`] if the pattern lacks the key field.
     pub(crate) fn plan(&self, store: &Store) -> Result<SmallVec<[Write; 1]>, CacheError> {
         let mut writes: SmallVec<[Write; 1]> = match self {
             WriteOp::Put(records) => records.iter().cloned().map(Write::Put).collect(),
@@ -153,11 +162,7 @@ impl WriteOp {
             }
             WriteOp::DeleteKeys(_) | WriteOp::DeleteMatch(_) | WriteOp::DeleteAll => 0,
         };
-        if given <= max {
-            return Ok(());
-        }
-        let (what, option) = ("the partition in bytes".into(), "max_partition_bytes".into());
-        Err(CacheError::TooLarge { what, given, max, option })
+        check_capacity(given, max)
     }
 
     /// Returns the outcome of the write, given the number of records that its log entries removed.
@@ -197,7 +202,7 @@ impl ReadOp {
     /// Executes the read against `store`.
     ///
     /// # Errors
-    /// Returns [`CacheError::Pattern`] if the pattern's arity rules out every record.
+    /// Returns [`CacheError::Pattern`] if the pattern lacks the key field.
     pub(crate) fn read(&self, store: &Store) -> Result<Outcome, CacheError> {
         Ok(match self {
             ReadOp::Get(key) => Outcome::Records(store.records_of(key)),
@@ -208,8 +213,27 @@ impl ReadOp {
     }
 }
 
-impl Operation {
-    /// Checks that the operation is valid for this cache and addresses `partition`.
+impl ReadOp {
+    /// Checks that the read is valid for this cache and addresses `partition`. See [`WriteOp::check`].
+    fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
+        match self {
+            ReadOp::Get(key) => check_key(key, config, partition),
+            ReadOp::Match(pattern) | ReadOp::MatchObject(pattern) => {
+                check_pattern(pattern, config, partition)
+            }
+        }
+    }
+
+    fn wire_len(&self) -> usize {
+        match self {
+            ReadOp::Get(key) => key.encoded_len(),
+            ReadOp::Match(pattern) | ReadOp::MatchObject(pattern) => pattern.wire_len(),
+        }
+    }
+}
+
+impl WriteOp {
+    /// Checks that the write is valid for this cache and addresses `partition`.
     ///
     /// Both the calling node and the executing node run this check, because input from the network is not
     /// trusted.
@@ -219,71 +243,86 @@ impl Operation {
     /// * [`CacheError::TooLarge`] for more than `max_batch_records` records or keys.
     /// * [`CacheError::WrongOwner`], without a hint, if a record, key or pattern belongs to another
     ///   partition.
-    pub(crate) fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
-        let belongs = |actual: PartitionId| {
-            let wrong_owner = CacheError::WrongOwner { partition: actual, primary: None, epoch: None };
-            if actual == partition { Ok(()) } else { Err(wrong_owner) }
-        };
-        let key_belongs = |key: &Term| match config.partition_of_key(key) {
-            Ok(actual) => belongs(actual),
-            // The cache is partitioned by another field, so the key cannot be checked.
-            Err(_) => Ok(()),
-        };
-        let pattern_fits = |pattern: &RecordPattern| {
-            config.check_pattern(pattern)?;
-            pattern.exact(config.partition_field).map_or(Ok(()), |term| belongs(config.partition_of(&term)))
-        };
+    fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
         match self {
-            Operation::Read(ReadOp::Get(key)) => {
-                key.check()?;
-                key_belongs(key)
-            }
-            Operation::Read(ReadOp::Match(pattern) | ReadOp::MatchObject(pattern))
-            | Operation::Write(WriteOp::DeleteMatch(pattern)) => pattern_fits(pattern),
-            Operation::Write(WriteOp::Put(records)) => {
+            WriteOp::Put(records) => {
                 check_batch_len(records.len(), config)?;
-                records.iter().try_for_each(|record| belongs(config.checked_partition(record)?))
-            }
-            Operation::Write(WriteOp::DeleteKeys(keys)) => {
-                check_batch_len(keys.len(), config)?;
-                keys.iter().try_for_each(|key| {
-                    key.check()?;
-                    key_belongs(key)
+                records.iter().try_for_each(|record| {
+                    if !scope::has_stored_form(config) {
+                        return belongs(config.checked_partition(record)?, partition);
+                    }
+                    record.check()?;
+                    belongs(config.checked_partition(&scope::user_form(record.clone(), config))?, partition)
                 })
             }
-            Operation::Write(WriteOp::DeleteAll) => Ok(()),
+            WriteOp::DeleteKeys(keys) => {
+                check_batch_len(keys.len(), config)?;
+                keys.iter().try_for_each(|key| check_key(key, config, partition))
+            }
+            WriteOp::DeleteMatch(pattern) => check_pattern(pattern, config, partition),
+            WriteOp::DeleteAll => Ok(()),
         }
     }
 
-    pub(crate) fn is_write(&self) -> bool {
-        match self {
-            Operation::Write(_) => true,
-            Operation::Read(_) => false,
-        }
-    }
-
-    /// Returns `true` if executing the operation twice in a row leaves the same records as executing it once.
+    /// Returns `true` if executing the write twice in a row leaves the same records as executing it once.
     /// The only exception is a put into a `DuplicateBag`.
-    pub(crate) fn is_idempotent(&self, config: &CacheConfig) -> bool {
-        use super::config::Table;
+    fn is_idempotent(&self, config: &CacheConfig) -> bool {
         match self {
-            Operation::Read(_) => true,
-            Operation::Write(WriteOp::Put(_)) => config.table != Table::DuplicateBag,
-            Operation::Write(WriteOp::DeleteKeys(_) | WriteOp::DeleteMatch(_) | WriteOp::DeleteAll) => true,
+            WriteOp::Put(_) => config.table != super::config::Table::DuplicateBag,
+            WriteOp::DeleteKeys(_) | WriteOp::DeleteMatch(_) | WriteOp::DeleteAll => true,
         }
     }
 
+    fn wire_len(&self) -> usize {
+        match self {
+            WriteOp::Put(records) => records.iter().map(Record::encoded_len).sum(),
+            WriteOp::DeleteKeys(keys) => keys.iter().map(Term::encoded_len).sum(),
+            WriteOp::DeleteMatch(pattern) => pattern.wire_len(),
+            WriteOp::DeleteAll => 8,
+        }
+    }
+}
+
+impl Operation {
     /// Returns the approximate size on the wire, in bytes.
     pub(crate) fn wire_len(&self) -> usize {
         match self {
-            Operation::Write(WriteOp::Put(records)) => records.iter().map(Record::encoded_len).sum(),
-            Operation::Write(WriteOp::DeleteKeys(keys)) => keys.iter().map(Term::encoded_len).sum(),
-            Operation::Read(ReadOp::Get(key)) => key.encoded_len(),
-            Operation::Read(ReadOp::Match(pattern) | ReadOp::MatchObject(pattern))
-            | Operation::Write(WriteOp::DeleteMatch(pattern)) => pattern.wire_len(),
-            Operation::Write(WriteOp::DeleteAll) => 8,
+            Operation::Read(read) => read.wire_len(),
+            Operation::Write(write) => write.wire_len(),
         }
     }
+}
+
+fn belongs(actual: PartitionId, addressed: PartitionId) -> Result<(), CacheError> {
+    match actual == addressed {
+        true => Ok(()),
+        false => Err(CacheError::WrongOwner { partition: actual, primary: None, epoch: None }),
+    }
+}
+
+fn check_key(key: &Term, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
+    key.check()?;
+    // If the cache is partitioned by another field, the key's partition cannot be checked.
+    config.partition_of_key(key).map_or(Ok(()), |actual| belongs(actual, partition))
+}
+
+fn check_pattern(
+    pattern: &RecordPattern,
+    config: &CacheConfig,
+    partition: PartitionId,
+) -> Result<(), CacheError> {
+    config.check_pattern(pattern)?;
+    pattern
+        .exact(config.partition_field)
+        .map_or(Ok(()), |term| belongs(config.partition_of(&term), partition))
+}
+
+fn check_capacity(given: u64, max: u64) -> Result<(), CacheError> {
+    if given <= max {
+        return Ok(());
+    }
+    let (what, option) = ("the partition in bytes".into(), "max_partition_bytes".into());
+    Err(CacheError::TooLarge { what, given, max, option })
 }
 
 impl Outcome {

@@ -63,7 +63,7 @@ fn a_delete_of_many_keys_is_split() {
 fn misrouted_and_invalid_operations_are_refused() {
     let config = CacheConfig::new("c").partition_field(1).arity(Some(2)).max_batch_records(2);
     let home = config.partition_of(&"p".into());
-    let check = |op: Operation| op.check(&config, home);
+    let check = |op: Operation| Command::from(op).check(&config, home);
     let put = |records: Vec<Record>| Operation::Write(WriteOp::Put(records));
     assert_eq!(check(put(vec![record!["k", "p"]])), Ok(()));
     let elsewhere = config.partition_of(&"q".into());
@@ -88,7 +88,7 @@ fn misrouted_and_invalid_operations_are_refused() {
 
 #[test]
 fn a_put_is_idempotent_except_in_a_duplicate_bag() {
-    let put = Operation::Write(WriteOp::Put(vec![record!["k", 1]]));
+    let put = Command::from(Operation::Write(WriteOp::Put(vec![record!["k", 1]])));
     for (table, harmless) in
         [(Table::Set, true), (Table::OrderedSet, true), (Table::Bag, true), (Table::DuplicateBag, false)]
     {

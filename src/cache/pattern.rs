@@ -118,13 +118,12 @@ macro_rules! pattern {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum PatternError {
-    /// The number of fields in the pattern differs from the cache's `arity`, or from that of every stored
-    /// record.
+    /// The number of fields in the pattern differs from the cache's `arity`.
     #[error("pattern has {given} fields, but the records have {}", join_arities(.held))]
     Arity {
         /// The number of fields in the pattern.
         given: usize,
-        /// The field counts that the records have, in ascending order. At most 8 are listed.
+        /// The field count that the records have.
         held: Vec<usize>,
     },
     /// The pattern lacks the key field or the partition field.
@@ -312,7 +311,8 @@ macro_rules! from_exact {
 }
 
 from_exact! {
-    Term, (), bool, i8, i16, i32, i64, u8, u16, u32, f32, f64, char, &str, String, Arc<str>, Bytes, &[u8]
+    Term, (), bool, i8, i16, i32, i64, u8, u16, u32, f32, f64, char, &str, String, &String, Arc<str>, Bytes,
+    &[u8]
 }
 
 impl<T: Into<Pattern>> From<Vec<T>> for Pattern {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::{Cache, CallOptions, Partition};
 use crate::cache::driver::{Answer, Begun};
+use crate::cache::operation::{Command, Key, ReadCommand};
 use crate::cache::{
     Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, ReadOp, Record,
     RecordPattern, Reply, Term, Version,
@@ -49,8 +50,8 @@ impl Cache {
     }
 
     /// Returns the options for one partition. A session's read must see the session's last writes to it.
-    fn options_for(&self, partition: PartitionId, operation: &Operation, options: &Options) -> Options {
-        let session = self.session.as_ref().filter(|_| matches!(operation, Operation::Read(_)));
+    fn options_for(&self, partition: PartitionId, operation: &Command, options: &Options) -> Options {
+        let session = self.session.as_ref().filter(|_| !operation.is_write());
         Options {
             at_least: session.map(|session| session.get(partition)).unwrap_or_default(),
             ..options.clone()
@@ -58,8 +59,9 @@ impl Cache {
     }
 
     /// Runs one operation on one partition.
-    pub(super) async fn call(&self, partition: PartitionId, operation: Operation) -> Answer {
-        if let Operation::Read(read) = &operation
+    pub(super) async fn call(&self, partition: PartitionId, operation: impl Into<Command>) -> Answer {
+        let operation = operation.into();
+        if let Command::Read(read) = &operation
             && let Some(answer) = self.try_read_local(partition, read)
         {
             return answer;
@@ -68,7 +70,7 @@ impl Cache {
     }
 
     /// Answers a read from the local replica if possible, without reading the clock or queueing.
-    fn try_read_local(&self, partition: PartitionId, read: &ReadOp) -> Option<Answer> {
+    fn try_read_local(&self, partition: PartitionId, read: &ReadCommand) -> Option<Answer> {
         // the slow path reports invalid options
         let (write_mode, read_mode, _) = self.options.resolve(self.config()).ok()?;
         if self.driver.is_stopped() {
@@ -82,12 +84,27 @@ impl Cache {
         Some(answer)
     }
 
+    /// Reads the records of a key for the application, and counts a hit or a miss.
+    pub(super) async fn get_in(&self, key: Key) -> Result<Vec<Record>, CacheError> {
+        let found = self.read_key(key).await?;
+        self.hosted.stats.looked_up(!found.is_empty());
+        Ok(found)
+    }
+
     /// Reads the records of a key: locally if the read mode allows, and otherwise from another owner.
-    pub(super) async fn get_in(&self, partition: PartitionId, key: Term) -> Result<Vec<Record>, CacheError> {
-        if let Some(found) = self.try_get_local(partition, &key) {
+    pub(super) async fn read_key(&self, key: Key) -> Result<Vec<Record>, CacheError> {
+        let partition = key.partition(self.config());
+        if key.scope.is_some() {
+            let mut found =
+                self.records(self.call(partition, ReadCommand::Get(Box::new(key.clone()))).await?)?;
+            // A node of release 0.1.0 selects by key alone.
+            found.retain(|record| key.is_in_scope(record, self.config()));
             return Ok(found);
         }
-        let reply = self.call_and_wait(partition, Operation::Read(ReadOp::Get(key))).await?;
+        if let Some(found) = self.try_get_local(partition, &key.key) {
+            return Ok(found);
+        }
+        let reply = self.call_and_wait(partition, Operation::Read(ReadOp::Get(key.key)).into()).await?;
         self.records(reply)
     }
 
@@ -107,7 +124,11 @@ impl Cache {
 
     /// Starts the operation immediately and returns a future for its response. This is not an `async fn`,
     /// whose future would store the operation and its options while it waits.
-    fn call_and_wait(&self, partition: PartitionId, operation: Operation) -> impl Future<Output = Answer> {
+    pub(super) fn call_and_wait(
+        &self,
+        partition: PartitionId,
+        operation: Command,
+    ) -> impl Future<Output = Answer> {
         let is_write = operation.is_write();
         let (asked, begun) = match self.check_open().and_then(|()| self.options()) {
             Ok(options) => {
@@ -126,7 +147,7 @@ impl Cache {
     }
 
     /// Runs operations on several partitions concurrently. Returns their responses in the same order.
-    pub(super) async fn call_all(&self, operations: Vec<(PartitionId, Operation)>) -> Vec<PartitionResponse> {
+    pub(super) async fn call_all(&self, operations: Vec<(PartitionId, Command)>) -> Vec<PartitionResponse> {
         match self.check_open().and_then(|()| self.options()) {
             Ok(options) => self.call_all_with(operations, options).await,
             Err(error) => {
@@ -142,7 +163,7 @@ impl Cache {
     /// retried as long as each round makes progress.
     pub(super) async fn call_all_with(
         &self,
-        operations: Vec<(PartitionId, Operation)>,
+        operations: Vec<(PartitionId, Command)>,
         options: Options,
     ) -> Vec<PartitionResponse> {
         let mut asked = operations.len();
@@ -169,7 +190,7 @@ impl Cache {
     /// Runs each operation once, without retries. Returns the responses in order.
     async fn call_each_once(
         &self,
-        operations: Vec<(PartitionId, Operation)>,
+        operations: Vec<(PartitionId, Command)>,
         options: &Options,
     ) -> Vec<PartitionResponse> {
         let mut responses = Vec::with_capacity(operations.len());
@@ -181,7 +202,7 @@ impl Cache {
             let window = operations.by_ref().take(window_len).map(|(partition, operation)| {
                 self.hosted.stats.began(&operation);
                 let options = self.options_for(partition, &operation, options);
-                let is_write = matches!(operation, Operation::Write(_));
+                let is_write = operation.is_write();
                 partitions.push((partition, is_write, options.at_least.clone()));
                 (partition, operation, options)
             });
@@ -206,10 +227,12 @@ impl Cache {
         let exact = pattern.exact(config.partition_field);
         let partitions = partition.select(config, exact.as_ref())?;
         if let [place] = partitions.as_slice() {
-            let reply = self.call(*place, operation(pattern)).await?;
-            return Ok(Merged { answers: vec![reply], ..Merged::default() });
+            return match self.call(*place, operation(pattern)).await {
+                Err(error) if means_no_match(&error) => Ok(Merged::default()),
+                reply => Ok(Merged { answers: vec![reply?], ..Merged::default() }),
+            };
         }
-        let operations = partitions.into_iter().map(|place| (place, operation(pattern.clone())));
+        let operations = partitions.into_iter().map(|place| (place, operation(pattern.clone()).into()));
         merge_responses(self.call_all(operations.collect()).await)
     }
 
@@ -233,18 +256,15 @@ impl Cache {
         Ok(pattern)
     }
 
-    /// Validates a key and maps `partition_term` to its partition. Returns `None` if no record can match,
-    /// because the key field is also the partition field and the two terms differ.
-    pub(super) fn locate_key(
-        &self,
-        key: Term,
-        partition_term: &Term,
-    ) -> Result<Option<(Term, PartitionId)>, CacheError> {
+    /// Validates a key and its partition value. Returns `None` if no record can match, because the key field is
+    /// also the partition field and the two terms differ.
+    pub(super) fn locate_key(&self, key: Term, partition_term: Term) -> Result<Option<Key>, CacheError> {
         key.check()?;
         partition_term.check()?;
-        let config = self.config();
-        let none = config.key_field == config.partition_field && key != *partition_term;
-        Ok((!none).then(|| (key, config.partition_of(partition_term))))
+        Ok(match self.config().key_field == self.config().partition_field {
+            true => (key == partition_term).then_some(Key { key, scope: None }),
+            false => Some(Key { key, scope: Some(partition_term) }),
+        })
     }
 
     pub(super) fn records(&self, reply: Reply) -> Result<Vec<Record>, CacheError> {
@@ -286,13 +306,11 @@ pub(super) struct Merged {
 /// Splits the responses into successes and failed partitions.
 ///
 /// An error that is not specific to a partition (such as `Stopped`) fails the whole operation, unless another
-/// partition may have changed data; then it is reported per partition. An arity mismatch is an error only if
-/// every partition responded and none has records of the pattern's arity.
+/// partition may have changed data; then it is reported per partition.
 pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merged, CacheError> {
     let (mut answers, mut missing, mut refused) = (Vec::new(), Vec::new(), Vec::new());
     let mut uncounted = false;
     let mut maybe_applied = false;
-    let mut arity: Option<(usize, Vec<usize>)> = None;
     let mut fatal = None;
     for (partition, answer) in responses {
         match answer {
@@ -301,13 +319,12 @@ pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merge
                 uncounted = true;
                 answers.push(Reply { outcome: Outcome::Removed(at_least), version });
             }
-            Err(CacheError::Pattern(PatternError::Arity { given, held })) => {
-                arity.get_or_insert((given, Vec::new())).1.extend(held);
-            }
+            Err(error) if means_no_match(&error) => {}
             Err(
                 error @ (CacheError::Stopped
                 | CacheError::ConfigMismatch { .. }
                 | CacheError::Config(_)
+                | CacheError::NeedsUpgrade { .. }
                 | CacheError::Pattern(_)
                 | CacheError::TooLarge { .. }),
             ) => {
@@ -326,26 +343,13 @@ pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merge
         Some(error) if !maybe_applied && !answers.iter().any(changed) => return Err(error),
         _ => missing.append(&mut refused),
     }
-    let fits = answers.iter().any(|reply| proves_arity(&reply.outcome));
-    match arity {
-        Some((given, mut held)) if !fits && missing.is_empty() => {
-            held.sort_unstable();
-            held.dedup();
-            held.truncate(8);
-            Err(PatternError::Arity { given, held }.into())
-        }
-        _ => Ok(Merged { answers, missing, uncounted }),
-    }
+    Ok(Merged { answers, missing, uncounted })
 }
 
-/// Whether the outcome shows that the partition has records of the pattern's arity. A delete that removed
-/// nothing does not show it.
-fn proves_arity(outcome: &Outcome) -> bool {
-    match outcome {
-        Outcome::Written(count) | Outcome::Removed(count) => *count > 0,
-        Outcome::Records(_) | Outcome::Bindings(_) => true,
-        Outcome::Nothing => false,
-    }
+/// Returns `true` for the response of release 0.1.0 to a pattern whose length no record of the partition has.
+/// A pattern that violates the `arity` option is never sent.
+fn means_no_match(error: &CacheError) -> bool {
+    matches!(error, CacheError::Pattern(PatternError::Arity { .. }))
 }
 
 #[cfg(test)]

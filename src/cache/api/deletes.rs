@@ -1,11 +1,17 @@
 //! The delete operations of [`Cache`]: by key, by pattern, and of all records.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::calls::{Merged, complete, merge_responses};
-use super::{Cache, Partition, key_and_partition};
-use crate::cache::{CacheError, Found, Operation, PartitionId, Record, RecordPattern, Term, WriteOp};
+use super::puts::into_chunks;
+use super::{Cache, CallOptions, Partition};
+use crate::cache::operation::{Command, Key, WriteCommand};
+use crate::cache::{
+    CacheError, Found, Operation, PartitionId, Pattern, ReadMode, Record, RecordPattern, Term, WriteOp,
+};
 
 impl Cache {
-    /// Deletes all records that have the same key as `record` in its partition, and returns their number.
+    /// Deletes all records that have the same key and partition value as `record`, and returns their number.
     ///
     /// Only the key field and the partition field of `record` are used. Deleting a missing key returns 0.
     ///
@@ -32,11 +38,10 @@ impl Cache {
     /// # }
     /// ```
     pub async fn delete(&self, record: &Record) -> Result<u64, CacheError> {
-        let (key, partition) = key_and_partition(self.config(), record)?;
-        self.delete_in(partition, key.clone()).await
+        self.delete_in(Key::of(record, self.config())?).await
     }
 
-    /// Deletes all records of `key` in the partition of `partition_term`, and returns their number.
+    /// Deletes all records of `key` whose partition field equals `partition_term`, and returns their number.
     ///
     /// # Errors
     /// Returns the same errors as [`Cache::delete`].
@@ -63,8 +68,8 @@ impl Cache {
         key: impl Into<Term>,
         partition_term: impl Into<Term>,
     ) -> Result<u64, CacheError> {
-        match self.locate_key(key.into(), &partition_term.into())? {
-            Some((key, partition)) => self.delete_in(partition, key).await,
+        match self.locate_key(key.into(), partition_term.into())? {
+            Some(key) => self.delete_in(key).await,
             None => Ok(0),
         }
     }
@@ -94,15 +99,114 @@ impl Cache {
     /// # }
     /// ```
     pub async fn delete_key(&self, key: impl Into<Term>) -> Result<u64, CacheError> {
-        let key = key.into();
-        key.check()?;
-        let partition = self.config().partition_of_key(&key)?;
-        self.delete_in(partition, key).await
+        self.delete_in(Key::alone(key.into(), self.config())?).await
     }
 
-    async fn delete_in(&self, partition: PartitionId, key: Term) -> Result<u64, CacheError> {
-        let reply = self.call(partition, Operation::Write(WriteOp::DeleteKeys(vec![key]))).await?;
-        self.removed(&reply)
+    async fn delete_in(&self, key: Key) -> Result<u64, CacheError> {
+        let scoped = key.scope.is_some().then(|| key.clone());
+        match (self.call(key.partition(self.config()), self.delete_command(vec![key])).await, scoped) {
+            (Err(CacheError::NeedsUpgrade { .. }), Some(key)) => Box::pin(self.delete_by_patterns(key)).await,
+            (reply, _) => self.removed(&reply?),
+        }
+    }
+
+    fn delete_command(&self, keys: Vec<Key>) -> Command {
+        match self.config().key_field == self.config().partition_field {
+            true => {
+                Operation::Write(WriteOp::DeleteKeys(keys.into_iter().map(|key| key.key).collect())).into()
+            }
+            false => WriteCommand::Delete(keys).into(),
+        }
+    }
+
+    /// Deletes by key and partition value among nodes of release 0.1.0, whose delete by key ignores the
+    /// partition value. A pattern can name both, but matches only records of one length.
+    async fn delete_by_patterns(&self, key: Key) -> Result<u64, CacheError> {
+        let config = self.config();
+        let found = self.with(CallOptions::new().read_mode(ReadMode::Primary)).read_key(key.clone()).await?;
+        let mut responses = Vec::new();
+        for arity in found.iter().map(Record::len).collect::<BTreeSet<_>>() {
+            let pattern = RecordPattern::new((0..arity).map(|index| match &key.scope {
+                Some(scope) if index == config.partition_field => Pattern::Exact(scope.clone()),
+                _ if index == config.key_field => Pattern::Exact(key.key.clone()),
+                _ => Pattern::Any,
+            }))?;
+            let partition = key.partition(config);
+            let delete = Operation::Write(WriteOp::DeleteMatch(pattern));
+            responses.push((partition, self.call(partition, delete).await));
+        }
+        let mut merged = merge_responses(responses)?;
+        match merged.missing.pop() {
+            Some((_, error)) if merged.answers.is_empty() && merged.missing.is_empty() => Err(error),
+            last => {
+                merged.missing.extend(last);
+                self.sum(merged)
+            }
+        }
+    }
+
+    /// Deletes all records of several keys, and returns their number. The key field must also be the partition
+    /// field.
+    ///
+    /// Partitions are written concurrently; the operation is not atomic.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Cache::delete_batch`], and [`CacheError::KeyIsNotPartition`] if the cache is
+    /// partitioned by another field.
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, all, some or none of
+    /// the keys may be deleted.
+    pub async fn delete_keys(
+        &self,
+        keys: impl IntoIterator<Item = impl Into<Term>>,
+    ) -> Result<u64, CacheError> {
+        let groups = self.group_keys(keys.into_iter().map(|key| Key::alone(key.into(), self.config())))?;
+        self.delete_groups(groups).await
+    }
+
+    /// Does what [`Cache::delete`] does for each of `records`, and returns the number of records deleted.
+    ///
+    /// Partitions are written concurrently; the operation is not atomic.
+    ///
+    /// # Errors
+    /// Nothing is sent if a key is invalid, or if there are more than `max_batch_records` keys. Later errors
+    /// are those of [`Cache::delete_all`]. If the cache is partitioned by another field than the key, the call
+    /// fails with [`CacheError::NeedsUpgrade`] while a node of release 0.1.0 has it open.
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, all, some or none of
+    /// the keys may be deleted.
+    pub async fn delete_batch(&self, records: impl IntoIterator<Item = Record>) -> Result<u64, CacheError> {
+        let groups = self.group_keys(records.into_iter().map(|record| Key::of(&record, self.config())))?;
+        self.delete_groups(groups).await
+    }
+
+    pub(super) fn group_keys(
+        &self,
+        keys: impl Iterator<Item = Result<Key, CacheError>>,
+    ) -> Result<BTreeMap<PartitionId, Vec<Key>>, CacheError> {
+        let mut groups: BTreeMap<PartitionId, Vec<Key>> = BTreeMap::new();
+        for (index, key) in keys.enumerate() {
+            if index == self.config().max_batch_records {
+                return Err(self.too_many("the number of keys"));
+            }
+            let key = key?;
+            groups.entry(key.partition(self.config())).or_default().push(key);
+        }
+        Ok(groups)
+    }
+
+    pub(super) async fn delete_groups(
+        &self,
+        groups: BTreeMap<PartitionId, Vec<Key>>,
+    ) -> Result<u64, CacheError> {
+        let mut commands = Vec::new();
+        for (partition, keys) in groups {
+            commands
+                .extend(into_chunks(keys, Key::wire_len).map(|keys| (partition, self.delete_command(keys))));
+        }
+        self.sum(merge_responses(self.call_all(commands).await)?)
     }
 
     /// Deletes the records that match `pattern`, and returns their number.
@@ -139,14 +243,7 @@ impl Cache {
     {
         let pattern = self.pattern(pattern)?;
         let delete = |pattern| Operation::Write(WriteOp::DeleteMatch(pattern));
-        match self.call_matching(partition.clone(), pattern.clone(), delete).await {
-            // nothing was deleted; a read distinguishes a wrong arity from a pattern that matches no record
-            Err(CacheError::Pattern(_)) => match self.match_objects(partition, pattern).await {
-                Err(error @ CacheError::Pattern(_)) => Err(error),
-                _ => Ok(0),
-            },
-            merged => self.sum(merged?),
-        }
+        self.sum(self.call_matching(partition, pattern, delete).await?)
     }
 
     /// Deletes all records, and returns their number.
@@ -177,7 +274,7 @@ impl Cache {
     /// ```
     pub async fn delete_all(&self) -> Result<u64, CacheError> {
         let partitions = Partition::All.select(self.config(), None)?;
-        let delete = |id| (id, Operation::Write(WriteOp::DeleteAll));
+        let delete = |id| (id, Operation::Write(WriteOp::DeleteAll).into());
         let responses = self.call_all(partitions.into_iter().map(delete).collect()).await;
         self.sum(merge_responses(responses)?)
     }

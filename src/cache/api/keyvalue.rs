@@ -220,7 +220,7 @@ where
             let key = self.key(key)?;
             key.check()?;
             let partition = self.cache.config().partition_of(&key);
-            operations.push((partition, Operation::Read(ReadOp::Get(key))));
+            operations.push((partition, Operation::Read(ReadOp::Get(key)).into()));
         }
         let mut found = Vec::with_capacity(operations.len());
         let mut missing = BTreeMap::new();

@@ -3,13 +3,17 @@
 //! The handle validates arguments, maps each operation to its partitions and passes it to the driver.
 //! Replication is implemented in [`crate::cache`].
 
+mod atomic;
 mod calls;
 mod deletes;
+mod format;
 mod keyvalue;
+mod load;
 mod options;
 mod puts;
 mod reads;
 mod session;
+mod stream;
 mod token;
 
 use std::fmt;
@@ -21,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cache::driver::{CacheEvents, CacheStats, Caches, Hosted, report};
 use crate::cache::node::{PartitionStatus, Readiness};
 use crate::cache::store::Loser;
-use crate::cache::{CacheConfig, CacheError, PartitionId, Record, Term};
+use crate::cache::{CacheConfig, CacheError, PartitionId, Term};
 use crate::driver::Driver;
 use crate::error::DrainTimeout;
 use crate::muster::{FOREVER, Muster};
@@ -32,6 +36,7 @@ pub use options::{CallOptions, Partition};
 pub use reads::LocalScan;
 pub use session::Session;
 use session::WriteVersions;
+pub use stream::CacheStream;
 pub use token::SessionToken;
 
 /// A handle to a partitioned, replicated in-memory cache.
@@ -457,17 +462,4 @@ impl Cache {
         let (what, option) = ("the partition".into(), "partitions".into());
         Err(CacheError::TooLarge { what, given, max: partitions - 1, option })
     }
-}
-
-/// Extracts and validates the key and the partition of a lookup record. Other fields are ignored.
-fn key_and_partition<'a>(
-    config: &CacheConfig,
-    record: &'a Record,
-) -> Result<(&'a Term, PartitionId), CacheError> {
-    let (key, partition) = config.key_and_partition(record)?;
-    key.check()?;
-    if let Some(term) = record.get(config.partition_field) {
-        term.check()?;
-    }
-    Ok((key, partition))
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::Cache;
 use crate::cache::driver::BATCH_BYTES;
+use crate::cache::operation::scope;
 use crate::cache::{CacheError, Operation, Options, Outcome, PartitionId, Record, WriteOp};
 
 impl Cache {
@@ -37,6 +38,8 @@ impl Cache {
     /// ```
     pub async fn put(&self, record: Record) -> Result<(), CacheError> {
         let partition = self.config().checked_partition(&record)?;
+        let record =
+            if self.uses_stored_form().await? { scope::store_form(record, self.config()) } else { record };
         self.call(partition, Operation::Write(WriteOp::Put(vec![record]))).await.map(drop)
     }
 
@@ -80,11 +83,15 @@ impl Cache {
             return Err(self.too_many("the number of records in the batch"));
         }
         let options = self.check_open().and_then(|()| self.options())?;
+        let convert = self.uses_stored_form().await?;
         let mut refused = Vec::new();
         let mut groups: BTreeMap<PartitionId, Vec<Record>> = BTreeMap::new();
         for (index, record) in (0..).zip(records) {
             match config.checked_partition(&record) {
-                Ok(partition) => groups.entry(partition).or_default().push(record),
+                Ok(partition) => {
+                    let record = if convert { scope::store_form(record, config) } else { record };
+                    groups.entry(partition).or_default().push(record);
+                }
                 Err(error) => refused.push((index, error)),
             }
         }
@@ -111,13 +118,15 @@ impl Cache {
         groups: BTreeMap<PartitionId, Vec<Record>>,
         options: Options,
     ) -> (u64, Vec<(PartitionId, CacheError)>) {
-        let mut chunks: Vec<_> =
-            groups.into_iter().map(|(partition, records)| (partition, into_chunks(records))).collect();
+        let mut chunks: Vec<_> = groups
+            .into_iter()
+            .map(|(partition, records)| (partition, into_chunks(records, Record::encoded_len)))
+            .collect();
         let (mut applied, mut failed) = (0, Vec::new());
         while !chunks.is_empty() {
             let next = chunks.iter_mut().filter_map(|(partition, chunks)| {
                 let records = chunks.next()?;
-                Some((*partition, Operation::Write(WriteOp::Put(records))))
+                Some((*partition, Operation::Write(WriteOp::Put(records)).into()))
             });
             for (partition, answer) in self.call_all_with(next.collect(), options.clone()).await {
                 match answer.map(|reply| reply.outcome) {
@@ -136,17 +145,17 @@ impl Cache {
     }
 }
 
-/// Splits records into chunks of at most [`BATCH_BYTES`], in order. A larger record gets a chunk of its own.
-fn into_chunks(records: Vec<Record>) -> std::vec::IntoIter<Vec<Record>> {
+/// Splits items into chunks of at most [`BATCH_BYTES`], in order. A larger item gets a chunk of its own.
+pub(super) fn into_chunks<T>(items: Vec<T>, len: fn(&T) -> usize) -> std::vec::IntoIter<Vec<T>> {
     let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for record in records {
-        let length = record.encoded_len();
+    for item in items {
+        let length = len(&item);
         if bytes + length > BATCH_BYTES && !chunk.is_empty() {
             chunks.push(std::mem::take(&mut chunk));
             bytes = 0;
         }
         bytes += length;
-        chunk.push(record);
+        chunk.push(item);
     }
     chunks.push(chunk);
     chunks.into_iter()

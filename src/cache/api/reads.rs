@@ -1,7 +1,8 @@
 //! The read operations of [`Cache`]: by key, by pattern, and scans of the local replicas.
 
-use super::calls::{Merged, complete};
-use super::{Cache, Partition, key_and_partition};
+use super::calls::{Merged, complete, merge_responses};
+use super::{Cache, Partition};
+use crate::cache::operation::{Key, ReadCommand, scope};
 use crate::cache::store::{Cursor, Entry};
 use crate::cache::{CacheError, Found, Operation, Outcome, ReadOp, Record, RecordPattern, Table, Term};
 
@@ -19,7 +20,7 @@ pub struct LocalScan<A> {
 }
 
 impl Cache {
-    /// Returns the records that have the same key as `record` in its partition.
+    /// Returns the records that have the same key and the same partition value as `record`.
     ///
     /// Only the key field and the partition field of `record` are used. A missing key gives an empty result.
     /// In a bag, a key's records are returned in value order, not in insertion order.
@@ -45,11 +46,10 @@ impl Cache {
     /// # }
     /// ```
     pub async fn get(&self, record: &Record) -> Result<Vec<Record>, CacheError> {
-        let (key, partition) = key_and_partition(self.config(), record)?;
-        self.get_in(partition, key.clone()).await
+        self.get_in(Key::of(record, self.config())?).await
     }
 
-    /// Returns the records of `key` in the partition of `partition_term`. In a bag, they are in value order.
+    /// Returns the records of `key` whose partition field equals `partition_term`, in value order in a bag.
     ///
     /// # Errors
     /// Returns the same errors as [`Cache::get`].
@@ -74,8 +74,8 @@ impl Cache {
         key: impl Into<Term>,
         partition_term: impl Into<Term>,
     ) -> Result<Vec<Record>, CacheError> {
-        match self.locate_key(key.into(), &partition_term.into())? {
-            Some((key, partition)) => self.get_in(partition, key).await,
+        match self.locate_key(key.into(), partition_term.into())? {
+            Some(key) => self.get_in(key).await,
             None => Ok(Vec::new()),
         }
     }
@@ -104,10 +104,7 @@ impl Cache {
     /// # }
     /// ```
     pub async fn get_key(&self, key: impl Into<Term>) -> Result<Vec<Record>, CacheError> {
-        let key = key.into();
-        key.check()?;
-        let partition = self.config().partition_of_key(&key)?;
-        self.get_in(partition, key).await
+        self.get_in(Key::alone(key.into(), self.config())?).await
     }
 
     /// Returns the bindings of the pattern's variables for each matching record, ordered by variable number.
@@ -117,7 +114,7 @@ impl Cache {
     /// is queried. Partitions are read independently, so the result is not a snapshot.
     ///
     /// # Errors
-    /// * [`CacheError::Pattern`] if the pattern is invalid, or if all stored records have a different arity.
+    /// * [`CacheError::Pattern`] if the pattern is invalid, or violates the cache's `arity`.
     /// * [`CacheError::Partial`] if the query spans several partitions and some of them fail.
     /// * Otherwise the same errors as [`Cache::get`].
     ///
@@ -227,6 +224,33 @@ impl Cache {
         complete(found, missing, Found::Records)
     }
 
+    /// Counts the records in the whole cluster. Partitions are read independently, so the count is not a
+    /// snapshot.
+    ///
+    /// # Errors
+    /// * [`CacheError::Partial`], with the count of the others, if some partitions fail.
+    /// * [`CacheError::NeedsUpgrade`] while a node of release 0.1.0 has the cache open.
+    /// * Otherwise the same errors as [`Cache::get`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    pub async fn count(&self) -> Result<u64, CacheError> {
+        self.count_matching(None).await
+    }
+
+    pub(super) async fn count_matching(&self, pattern: Option<RecordPattern>) -> Result<u64, CacheError> {
+        let partitions = Partition::All.select(self.config(), None)?.into_iter();
+        let counts = partitions.map(|id| (id, ReadCommand::Count(pattern.clone()).into()));
+        let Merged { answers, missing, .. } = merge_responses(self.call_all(counts.collect()).await)?;
+        let mut total = 0u64;
+        for reply in answers {
+            let Outcome::Bindings(rows) = reply.outcome else { return Err(self.unexpected_response()) };
+            let count = rows.first().and_then(|row| row.first()?.as_int());
+            total = total.saturating_add(count.ok_or_else(|| self.unexpected_response())?.unsigned_abs());
+        }
+        complete(total, missing, Found::Counted)
+    }
+
     /// Folds the records that this node stores, as primary or as replica, without contacting other nodes.
     ///
     /// Records are visited by partition and then by key. Concurrent writes may or may not be seen.
@@ -273,9 +297,9 @@ impl Cache {
                     break;
                 };
                 scan.complete &= active;
-                for entry in &chunk.entries {
+                for entry in chunk.entries {
                     if let Entry::Put { record, .. } = entry {
-                        scan.value = fold(scan.value, record);
+                        scan.value = fold(scan.value, &scope::user_form(record, self.config()));
                     }
                 }
                 cursor = chunk.next;

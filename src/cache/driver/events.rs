@@ -1,7 +1,11 @@
 //! What a cache tells those who watch it on this node.
 
-use std::sync::Arc;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
 
+use futures_core::Stream;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{Notify, broadcast, mpsc};
 
@@ -20,11 +24,43 @@ const CONFLICTS: usize = 1 << 16;
 /// A receiver for the events of a cache on this node, starting when the receiver is created.
 ///
 /// Up to 1024 events are buffered. If the reader falls further behind, the oldest events are dropped and
-/// counted in [`CacheEvents::missed`]. The events end when the cache closes.
-#[derive(Debug)]
+/// counted in [`CacheEvents::missed`]. The events end when the cache closes. The receiver is also a
+/// [`Stream`].
 pub struct CacheEvents {
     receiver: broadcast::Receiver<CacheEvent>,
     missed: u64,
+    waker: Arc<StreamWaker>,
+}
+
+/// The task that last polled a [`CacheEvents`] as a stream. A broadcast receiver cannot be polled by itself.
+type StreamWaker = Mutex<Option<Waker>>;
+
+impl fmt::Debug for CacheEvents {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CacheEvents")
+            .field("waiting", &self.receiver.len())
+            .field("missed", &self.missed)
+            .finish()
+    }
+}
+
+impl Stream for CacheEvents {
+    type Item = CacheEvent;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<CacheEvent>> {
+        // Register first, so that an event or the end that follows the check below wakes the task.
+        let waker = context.waker().clone();
+        let replaced = self.waker.lock().replace(waker);
+        drop(replaced);
+        loop {
+            match self.receiver.try_recv() {
+                Ok(event) => return Poll::Ready(Some(event)),
+                Err(TryRecvError::Lagged(missed)) => self.missed += missed,
+                Err(TryRecvError::Empty) => return Poll::Pending,
+                Err(TryRecvError::Closed) => return Poll::Ready(None),
+            }
+        }
+    }
 }
 
 impl CacheEvents {
@@ -75,6 +111,7 @@ pub(crate) struct CacheHub {
 struct Readers {
     events: Option<broadcast::Sender<CacheEvent>>,
     callbacks: Vec<mpsc::Sender<Conflict>>,
+    wakers: Vec<Weak<StreamWaker>>,
     closed: bool,
 }
 
@@ -87,7 +124,18 @@ impl CacheHub {
         } else {
             readers.events.get_or_insert_with(|| broadcast::channel(CAPACITY).0).subscribe()
         };
-        CacheEvents { receiver, missed: 0 }
+        let waker = Arc::new(Mutex::new(None));
+        readers.wakers.retain(|waker| waker.strong_count() > 0);
+        readers.wakers.push(Arc::downgrade(&waker));
+        CacheEvents { receiver, missed: 0, waker }
+    }
+
+    fn wake_streams(&self) {
+        let streams: Vec<_> = self.readers.lock().wakers.iter().filter_map(Weak::upgrade).collect();
+        for stream in streams {
+            let waker = stream.lock().take();
+            waker.into_iter().for_each(Waker::wake);
+        }
     }
 
     /// Conflicts from now on, for a callback; ends when the cache does.
@@ -121,6 +169,9 @@ impl CacheHub {
         if let Some(events) = events {
             // an error says that nobody reads now
             let _ = events.send(event);
+            // If the cache has closed meanwhile, this was the last sender, and the streams must see their end.
+            drop(events);
+            self.wake_streams();
         }
     }
 
@@ -131,6 +182,7 @@ impl CacheHub {
             (readers.events.take(), std::mem::take(&mut readers.callbacks))
         };
         drop(readers);
+        self.wake_streams();
         self.changed.notify_waiters();
     }
 }

@@ -14,6 +14,7 @@ mod health;
 mod outbound;
 mod shards;
 mod stats;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub(crate) use events::report;
 use outbound::Outbound;
 pub(crate) use shards::{Answer, Begun, Hosted};
 pub use stats::CacheStats;
+pub(crate) use turns::Turn;
 
 /// The caches of one scope on this node.
 #[derive(Default)]

@@ -13,12 +13,13 @@ use super::Late;
 use super::events::CacheHub;
 use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
+use super::turns::Turns;
 use crate::cache::node::codec::body::Body;
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Output, Shard};
+use crate::cache::operation::{Command, ReadCommand};
 use crate::cache::replica::{Budget, CacheEvent};
 use crate::cache::{
-    CacheConfig, CacheError, Operation, Options, PartitionId, PartitionStatus, ReadMode, ReadOp, Record,
-    Reply, Term, Version,
+    CacheConfig, CacheError, Options, PartitionId, PartitionStatus, ReadMode, Record, Reply, Term, Version,
 };
 use crate::driver::Driver;
 use crate::muster::FOREVER;
@@ -45,6 +46,12 @@ pub(crate) struct Hosted {
     pub(crate) config: Arc<CacheConfig>,
     pub(crate) stats: Stats,
     pub(crate) events: CacheHub,
+    /// The callers that wait to update a key.
+    pub(crate) updates: Turns,
+    /// The callers that wait to load a key.
+    pub(crate) loads: Turns,
+    /// True once every shard has switched to the new data format.
+    new_format: AtomicBool,
     shards: Vec<ShardCell>,
     tickets: AtomicU64,
     /// Operations without an answer.
@@ -238,6 +245,9 @@ impl Hosted {
             head: Bytes::copy_from_slice(&head),
             stats: Stats::default(),
             events: CacheHub::default(),
+            updates: Turns::default(),
+            loads: Turns::default(),
+            new_format: AtomicBool::new(false),
             shards: (0..SHARDS).map(cell).collect(),
             tickets: AtomicU64::new(1),
             pending: AtomicUsize::new(0),
@@ -370,6 +380,19 @@ impl Hosted {
         self.each(driver, |state| state.node.drain(driver.now()));
     }
 
+    /// Switches every shard to the new data format. Returns `false` if it is too early to tell whether that
+    /// is safe. See [`CacheNode::may_switch_format`].
+    pub(crate) fn try_switch_format(&self, driver: &Driver, feature: &str) -> Result<bool, CacheError> {
+        for cell in &self.shards {
+            if !cell.state.lock().node.may_switch_format(feature)? {
+                return Ok(false);
+            }
+        }
+        self.each(driver, |state| state.node.switch_format(driver.now()));
+        self.new_format.store(true, Ordering::Release);
+        Ok(true)
+    }
+
     pub(crate) fn accept_loss(&self, driver: &Driver, partition: PartitionId) -> Result<(), CacheError> {
         let mut after = After::default();
         let now = driver.now();
@@ -448,7 +471,7 @@ impl Hosted {
     pub(crate) fn try_read(
         &self,
         partition: PartitionId,
-        read: &ReadOp,
+        read: &ReadCommand,
         options: &Options,
     ) -> Option<Answer> {
         let (_, cell) = self.cell(partition);
@@ -456,7 +479,7 @@ impl Hosted {
         if state.closed {
             return Some(Err(CacheError::Stopped));
         }
-        let answer = state.node.try_read(partition, read, options)?;
+        let answer = state.node.try_command(partition, read, options)?;
         state.at_once += 1;
         Some(answer)
     }
@@ -490,7 +513,7 @@ impl Hosted {
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         partition: PartitionId,
-        operation: Operation,
+        operation: Command,
         options: Options,
     ) -> Begun {
         let mut after = After::default();
@@ -505,7 +528,7 @@ impl Hosted {
     pub(crate) fn begin_all(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        operations: impl IntoIterator<Item = (PartitionId, Operation, Options)>,
+        operations: impl IntoIterator<Item = (PartitionId, Command, Options)>,
     ) -> Vec<Begun> {
         let mut after = After::default();
         let begun = operations
@@ -523,7 +546,7 @@ impl Hosted {
         driver: &Arc<Driver>,
         after: &mut After,
         partition: PartitionId,
-        operation: Operation,
+        operation: Command,
         options: Options,
     ) -> Begun {
         if self.pending.load(Ordering::Relaxed) >= self.config.max_pending {
@@ -531,12 +554,12 @@ impl Hosted {
         }
         let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
         let (index, cell) = self.cell(partition);
-        let is_write = matches!(operation, Operation::Write(_));
+        let is_write = operation.is_write();
         let mut state = cell.state.lock();
         if state.closed {
             return Begun::Done(Box::new(Err(CacheError::Stopped)));
         }
-        state.node.operate(ticket, partition, operation, options, driver.now());
+        state.node.execute_command(ticket, partition, operation, options, driver.now());
         after.at_once.clear();
         state.collect(self, driver, index, after);
         self.arm(cell, &state);
@@ -589,6 +612,15 @@ impl Hosted {
     /// Whether it drains and keeps records that nobody will take: no other node that takes part stays.
     pub(crate) fn has_no_taker(&self) -> bool {
         !self.is_closed() && self.shards.iter().any(|cell| cell.state.lock().node.has_no_taker())
+    }
+
+    pub(crate) fn has_new_format(&self) -> bool {
+        self.new_format.load(Ordering::Acquire)
+    }
+
+    /// See [`CacheNode::is_mid_upgrade`]. All shards meet the same peers, so the first answers for them.
+    pub(crate) fn is_mid_upgrade(&self) -> bool {
+        !self.has_new_format() && self.look(PartitionId::new(0), CacheNode::is_mid_upgrade)
     }
 
     pub(crate) fn pending(&self) -> usize {

@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 
-use crate::cache::{Applied, CacheError, Operation};
+use crate::cache::operation::Command;
+use crate::cache::{Applied, CacheError};
 use crate::driver::stats::Count;
 
 macro_rules! counters {
@@ -37,6 +38,10 @@ counters! {
     reads,
     /// Writes started on this node. A batch counts once per partition.
     writes,
+    /// Lookups by key on this node that found a record.
+    hits,
+    /// Lookups by key on this node that found none.
+    misses,
     /// Operations that failed without being applied.
     failed,
     /// Operations that failed and may or may not have been applied.
@@ -59,11 +64,15 @@ counters! {
 }
 
 impl Stats {
-    pub(crate) fn began(&self, operation: &Operation) {
+    pub(crate) fn began(&self, operation: &Command) {
         match operation {
-            Operation::Read(_) => self.reads.add(1),
-            Operation::Write(_) => self.writes.add(1),
+            Command::Read(_) => self.reads.add(1),
+            Command::Write(_) => self.writes.add(1),
         }
+    }
+
+    pub(crate) fn looked_up(&self, found: bool) {
+        if found { self.hits.add(1) } else { self.misses.add(1) }
     }
 
     pub(crate) fn ended<T>(&self, result: &Result<T, CacheError>) {

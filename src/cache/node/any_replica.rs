@@ -10,7 +10,7 @@ use crate::cache::config::WriteMode;
 #[cfg(feature = "consensus")]
 use crate::cache::consensus::{Change, CopyMessage, StrongContext, StrongEffect, StrongReplica};
 use crate::cache::error::CacheError;
-use crate::cache::operation::{Reply, WriteOp};
+use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{
     self, CacheEvent, Config, Context, Coverage, OwnerState, ReplicaEffect, ReplicaMessage,
@@ -242,7 +242,7 @@ impl Replica {
     pub(super) fn write(
         &mut self,
         ticket: u64,
-        op: &WriteOp,
+        op: WriteCommand,
         mode: WriteMode,
         deadline: Duration,
         context: InputContext<'_>,

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cache::config::{ReadMode, WriteMode};
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::operation::{Operation, Options, Outcome, Reply, WriteOp};
+use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::Coverage;
 use crate::cache::version::Epoch;
@@ -24,10 +24,11 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 use super::any_replica::Replica;
-use super::message::{CacheMessage, ForwardOptions};
+use super::commands::ForwardCommand;
+use super::message::ForwardOptions;
 use super::pending::{InDoubtWrite, Pending, State};
 use super::quorum::{self, Verdict};
-use super::{CacheEffect, CacheNode, read_replica};
+use super::{CacheEffect, CacheNode};
 
 /// The base of the exponential backoff. A state change of the partition usually ends the wait earlier.
 const BASE_BACKOFF: Duration = Duration::from_millis(2);
@@ -62,7 +63,7 @@ impl CacheNode {
         &mut self,
         ticket: u64,
         partition: PartitionId,
-        operation: Operation,
+        operation: Command,
         options: Options,
         now: Duration,
     ) {
@@ -71,7 +72,11 @@ impl CacheNode {
             return;
         }
         let id = self.next_id();
-        self.pending.insert(id, Box::new(Pending::new(ticket, partition, operation, options)));
+        let mut pending = Box::new(Pending::new(ticket, partition, operation, options));
+        if !pending.is_write() && pending.options.read_mode == ReadMode::Local {
+            pending.own_write = self.own_writes.get(&partition).cloned();
+        }
+        self.pending.insert(id, pending);
         self.attempt(id, now);
         self.pending.wait(id);
     }
@@ -80,7 +85,7 @@ impl CacheNode {
     fn admit(
         &self,
         partition: PartitionId,
-        operation: &Operation,
+        operation: &Command,
         options: &Options,
         now: Duration,
     ) -> Result<(), CacheError> {
@@ -123,6 +128,7 @@ impl CacheNode {
     pub(super) fn finish(&mut self, id: u64, result: Result<Reply, CacheError>) {
         if let Some(pending) = self.pending.remove(id) {
             self.ready.remove(&id);
+            self.track_own_writes(&pending, &result);
             self.effects.push_back(CacheEffect::Done { ticket: pending.ticket, result });
         }
     }
@@ -224,16 +230,18 @@ impl CacheNode {
             self.finish_reconciled(id, Err(error));
             return;
         }
-        let strong = self.config.write_mode == WriteMode::Strong;
-        match &pending.operation {
-            Operation::Read(_) => match pending.options.read_mode {
-                // The primary of a `Strong` cache has every committed write, so no quorum is needed.
-                ReadMode::Quorum if strong => self.attempt_primary(id, now),
-                ReadMode::Quorum => self.attempt_quorum(id, now),
-                ReadMode::Local => self.attempt_local(id, now),
-                ReadMode::Primary => self.attempt_primary(id, now),
-            },
-            Operation::Write(_) => self.attempt_primary(id, now),
+        let (is_write, read_mode) = (pending.is_write(), pending.options.read_mode);
+        if let Some(Err(error)) = pending.operation.new_feature().map(|feature| self.is_upgraded(feature)) {
+            self.finish_reconciled(id, Err(error));
+            return;
+        }
+        match read_mode {
+            _ if is_write => self.attempt_primary(id, now),
+            // The primary of a `Strong` cache has every committed write, so no quorum is needed.
+            ReadMode::Quorum if self.is_strong() => self.attempt_primary(id, now),
+            ReadMode::Quorum => self.attempt_quorum(id, now),
+            ReadMode::Local => self.attempt_local(id, now),
+            ReadMode::Primary => self.attempt_primary(id, now),
         }
     }
 
@@ -355,11 +363,17 @@ impl CacheNode {
 
     /// Sends an operation to a peer. `again` marks it as a resend that the peer must deduplicate.
     pub(super) fn forward(&mut self, id: u64, to: Peer, opening: u32, again: bool, now: Duration) {
+        let Some(pending) = self.pending.get(id) else { return };
+        if !self.understands(&to, &pending.operation) {
+            let partition = pending.partition;
+            self.back_off(id, CacheError::NotActive { partition }, now);
+            return;
+        }
         let Some(pending) = self.pending.get_mut(id) else { return };
         let hint = pending.hint.take();
         pending.repeated |= pending.earlier_doubt || (pending.doubt.is_some() && !again);
         let partition = pending.partition;
-        let operation = pending.operation.clone();
+        let command = pending.operation.clone();
         pending.send_count = pending.send_count.saturating_add(1);
         let options = pending.forward_options(now, again);
         pending.remote_deadline = now.saturating_add(Duration::from_millis(options.patience_ms.into()));
@@ -367,10 +381,8 @@ impl CacheNode {
             Some((peer, epoch)) if peer == to => epoch,
             _ => self.known_epoch(partition, &to),
         };
-        let lane = lane_for(operation.wire_len());
         self.pending.enter(id, State::Sent { to: to.clone(), opening, epoch: epoch.clone() }, None);
-        let message = CacheMessage::Forward { request: id, partition, operation, options, epoch };
-        self.send(to, lane, message);
+        self.send_command(to, ForwardCommand { request: id, partition, command, options, epoch });
     }
 
     /// Returns the latest known epoch of the partition, if `peer` is its primary.
@@ -384,7 +396,7 @@ impl CacheNode {
         let Some(pending) = self.pending.get(id) else { return };
         let Some(index) = self.index_of(pending.partition) else { return };
         let Some(replica) = self.replicas.get(index) else { return };
-        if let Operation::Read(read) = &pending.operation {
+        if let Command::Read(read) = &pending.operation {
             if !self.may_read(replica, now) {
                 let partition = pending.partition;
                 self.back_off(id, CacheError::NotActive { partition }, now);
@@ -392,7 +404,10 @@ impl CacheNode {
             }
             match self.covers_now(replica, &pending.options.at_least, now) {
                 None | Some((Coverage::Yes, _)) => {
-                    let result = read_replica(replica, read);
+                    let mut result = self.read_replica(replica, read);
+                    if let Ok(reply) = &mut result {
+                        self.load_leases.apply(read, &mut reply.outcome, now);
+                    }
                     self.finish(id, result);
                 }
                 Some((Coverage::Lost, version)) => {
@@ -418,10 +433,10 @@ impl CacheNode {
     fn write_locally(&mut self, id: u64, index: usize, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         pending.repeated |= pending.is_in_doubt();
-        let Operation::Write(op) = pending.operation.clone() else { return };
+        let Command::Write(op) = pending.operation.clone() else { return };
         let (mode, deadline) = (pending.options.write_mode, pending.options.deadline);
         let begun =
-            self.with_replica(index, now, |replica, context| replica.write(id, &op, mode, deadline, context));
+            self.with_replica(index, now, |replica, context| replica.write(id, op, mode, deadline, context));
         let Some(begun) = begun else { return };
         match begun {
             Ok(Some(reply)) => self.finish_reconciled(id, Ok(reply)),
@@ -519,7 +534,10 @@ impl Pending {
     /// known only in a set, and only if it removed a record for every key.
     fn is_exact(&self, outcome: &Outcome, is_set: bool) -> bool {
         match (&self.operation, outcome) {
-            (Operation::Write(WriteOp::DeleteKeys(keys)), Outcome::Removed(removed)) => {
+            (Command::Write(WriteCommand::Basic(WriteOp::DeleteKeys(keys))), Outcome::Removed(removed)) => {
+                is_set && *removed == keys.len() as u64
+            }
+            (Command::Write(WriteCommand::Delete(keys)), Outcome::Removed(removed)) => {
                 is_set && *removed == keys.len() as u64
             }
             (_, Outcome::Removed(_)) => false,
@@ -550,6 +568,11 @@ impl CacheNode {
             Err(error) if error.applied() == Applied::No && !current => {}
             Err(error) if error.applied() == Applied::No => self.refused(request, error, now),
             Err(error) if self.may_repeat(request, &error, now) => self.repeat(request, error, now),
+            Ok(reply)
+                if pending.options.read_mode == ReadMode::Local && reply.version < pending.own_write =>
+            {
+                self.retry_at_primary(request, now);
+            }
             other => self.finish_reconciled(request, other),
         }
     }

@@ -46,7 +46,7 @@ use std::time::Duration;
 
 use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
-use super::operation::{Operation, Options, ReadOp, Reply};
+use super::operation::{Command, Operation, Options, ReadCommand, ReadOp, Reply, scope};
 use super::partition::PartitionId;
 use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, OwnerState, Rules};
 use super::store::Store;
@@ -60,7 +60,9 @@ use crate::wire::capabilities::Capabilities;
 mod any_replica;
 mod calls;
 pub mod codec;
+mod commands;
 mod effect;
+mod loads;
 pub mod message;
 mod peers;
 mod pending;
@@ -77,10 +79,12 @@ mod tests;
 
 pub use codec::CodecError;
 pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
+pub(crate) use loads::LOAD_LEASE;
 pub use message::{CacheMessage, ForwardOptions};
 pub(crate) use tagged::{Message, Output};
 
 use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};
+use commands::ForwardCommand;
 use peers::{Hello, PeerUpdate, Peers};
 use pending::PendingTable;
 use reply_cache::ReplyCache;
@@ -126,6 +130,9 @@ pub struct CacheNode {
     forwarded_writes: BTreeMap<u64, ForwardedWrite>,
     /// The deduplication state for forwarded writes, per origin.
     reply_caches: BTreeMap<Peer, ReplyCache>,
+    load_leases: loads::LoadLeases,
+    /// The latest write to each partition that was started on this node, which `Local` reads must reflect.
+    own_writes: BTreeMap<PartitionId, Version>,
     /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
     effects: tagged::Outputs,
@@ -174,6 +181,8 @@ impl CacheNode {
             ready: BTreeSet::new(),
             forwarded_writes: BTreeMap::new(),
             reply_caches: BTreeMap::new(),
+            load_leases: loads::LoadLeases::default(),
+            own_writes: BTreeMap::new(),
             last_id: opened << 4,
             effects: tagged::Outputs::default(),
             changed: false,
@@ -239,7 +248,6 @@ impl CacheNode {
     }
 
     /// Answers a read immediately, if the read mode and the session allow the local replica to do so.
-    /// Allocates only the result.
     ///
     /// Returns `None` if the read has to go through [`CacheNode::operate`].
     pub fn try_read(
@@ -248,8 +256,19 @@ impl CacheNode {
         read: &ReadOp,
         options: &Options,
     ) -> Option<Result<Reply, CacheError>> {
+        self.try_command(partition, &ReadCommand::Basic(read.clone()), options)
+    }
+
+    /// Like [`CacheNode::try_read`], for any read that needs neither a lease nor upgraded peers.
+    pub(crate) fn try_command(
+        &self,
+        partition: PartitionId,
+        read: &ReadCommand,
+        options: &Options,
+    ) -> Option<Result<Reply, CacheError>> {
+        let (ReadCommand::Basic(_) | ReadCommand::Get(_)) = read else { return None };
         let replica = self.readable(partition, options.read_mode, &options.at_least)?;
-        Some(read_replica(replica, read))
+        Some(self.read_replica(replica, read))
     }
 
     /// Like [`CacheNode::try_read`] for a lookup by key, the most common read. Returns only the records.
@@ -274,7 +293,10 @@ impl CacheNode {
         let may = match read_mode {
             // A `Strong` primary also needs unexpired leases, which cannot be checked without the time.
             ReadMode::Primary => replica.serving().is_some() && !replica.is_strong(),
-            ReadMode::Local => replica.serving().is_some() || replica.is_active(),
+            ReadMode::Local => {
+                replica.serving().is_some()
+                    || (replica.is_active() && replica.end() >= self.own_writes.get(&partition))
+            }
             ReadMode::Quorum => false,
         };
         let covered = matches!(self.covers(replica, at_least), None | Some((Coverage::Yes, _)));
@@ -352,12 +374,6 @@ impl CacheNode {
     }
 }
 
-/// Executes a read on a replica, and stamps the result with the replica's last write.
-fn read_replica(replica: &Replica, read: &ReadOp) -> Result<Reply, CacheError> {
-    let outcome = read.read(replica.store())?;
-    Ok(Reply { outcome, version: replica.end().cloned() })
-}
-
 // Inputs.
 impl CacheNode {
     /// Handles a change of the scope's committed view. `members` includes this node.
@@ -389,6 +405,7 @@ impl CacheNode {
         if self.closed || !self.peers.handle_capabilities(peer, capabilities) {
             return;
         }
+        self.release_learned(peer, now);
         self.members_changed(now);
         self.ready.extend(self.pending.waiting());
         self.changed = true;
@@ -414,9 +431,7 @@ impl CacheNode {
         }
         match message {
             CacheMessage::Hello { terms, shards, life: opening, draining, heard } => {
-                let hello = Hello { terms, shards, opening, draining, heard };
-                let outcome = self.peers.handle_hello(from, hello, &self.config);
-                self.apply_peer_update(from, outcome, now);
+                self.handle_hello(from, Hello { terms, shards, opening, draining, heard }, now);
             }
             CacheMessage::NotOpen | CacheMessage::Bye => {
                 let outcome = self.peers.handle_not_open(from);
@@ -445,7 +460,12 @@ impl CacheNode {
                 }
             }
             CacheMessage::Forward { request, partition, operation, options, epoch } => {
-                self.handle_forward(from, request, partition, operation, options, epoch, now);
+                let command = operation.into();
+                self.handle_forward(
+                    from,
+                    ForwardCommand { request, partition, command, options, epoch },
+                    now,
+                );
             }
             CacheMessage::Answer { request, attempt, result } => {
                 self.handle_answer(from, request, attempt, result, now);
@@ -664,7 +684,12 @@ impl CacheNode {
                 #[cfg(feature = "consensus")]
                 AnyEffect::Withdraw(change) => self.withdraw(&change),
                 AnyEffect::Written { ticket, result } => self.handle_written(ticket, result, now),
-                AnyEffect::Event(event) => self.effects.push_back(CacheEffect::Event(event)),
+                AnyEffect::Event(mut event) => {
+                    if let CacheEvent::Conflict { loser, .. } = &mut event {
+                        scope::restore_loser(loser, &self.config);
+                    }
+                    self.effects.push_back(CacheEffect::Event(event));
+                }
                 AnyEffect::Changed => {
                     self.changed = true;
                     self.ready.extend(self.pending.waiting_for(self.partition_at(index)));
@@ -721,7 +746,18 @@ impl CacheNode {
         options: Options,
         now: Duration,
     ) {
-        let mut options = options;
+        self.execute_command(ticket, partition, operation.into(), options, now);
+    }
+
+    /// Like [`CacheNode::operate`], for any command.
+    pub(crate) fn execute_command(
+        &mut self,
+        ticket: u64,
+        partition: PartitionId,
+        operation: Command,
+        mut options: Options,
+        now: Duration,
+    ) {
         if self.config.write_mode == WriteMode::Strong {
             options.write_mode = WriteMode::Strong;
         }

@@ -27,6 +27,8 @@ use crate::wire::capabilities::{Capabilities, Capability};
 
 use super::message::CacheMessage;
 
+mod format;
+
 /// How long to wait for a joining node whose link failed before it entered the view. This is also how long a
 /// link may stall before it becomes suspect.
 ///
@@ -74,6 +76,8 @@ struct PeerState {
     mismatch: Option<CacheError>,
     /// `None` until the peer has answered. They belong to its incarnation, so they outlast a link.
     capabilities: Option<Capabilities>,
+    /// A `Hello` that waits for the capabilities; see [`format`](mod@format).
+    deferred: Option<Hello>,
 }
 
 /// The participants that are not known to have a capability.
@@ -125,13 +129,28 @@ pub(super) struct Peers {
     known: BTreeMap<Peer, PeerState>,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
     lingering: BTreeMap<Peer, Duration>,
+    /// `true` once the shard may hold data that release 0.1.0 cannot read.
+    new_format: bool,
+    /// `true` once a node of release 0.1.0 has participated.
+    met_old_release: bool,
 }
 
 // Getters.
 impl Peers {
     pub(super) fn new(me: Peer, shards: u32, opening: u32) -> Self {
         let (view, known, lingering) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-        Self { me, opening, shards, draining: false, settled: false, view, known, lingering }
+        Self {
+            me,
+            opening,
+            shards,
+            draining: false,
+            settled: false,
+            view,
+            known,
+            lingering,
+            new_format: false,
+            met_old_release: false,
+        }
     }
 
     /// Returns `true` if the link is up and the handshake is complete.
@@ -322,6 +341,7 @@ impl Peers {
         let Some(known) = self.known.get_mut(peer) else { return false };
         let was_up = known.is_up();
         (known.link, known.has_our_hello, known.hello_acked) = (false, false, false);
+        known.deferred = None;
         self.prune_departed();
         was_up
     }
@@ -335,6 +355,7 @@ impl Peers {
     }
 
     fn hello(&self, terms: CacheTerms, heard: bool) -> CacheMessage {
+        let terms = self.marked(terms);
         CacheMessage::Hello { terms, shards: self.shards, life: self.opening, draining: self.draining, heard }
     }
 
@@ -377,7 +398,7 @@ impl Peers {
                 peer: from.clone(),
             });
         }
-        config.agrees_with(&hello.terms, from).err()
+        config.agrees_with(&hello.terms, from).err().or_else(|| self.format_mismatch(from, config))
     }
 
     /// Handles `NotOpen` or `Bye`.
@@ -385,6 +406,7 @@ impl Peers {
         let Some(known) = self.known.get_mut(from) else { return PeerUpdate::default() };
         let (down, changed) = (known.is_up(), known.announced != Announcement::NotOpen);
         known.announced = Announcement::NotOpen;
+        known.deferred = None;
         (known.has_our_hello, known.hello_acked) = (false, false);
         PeerUpdate { down, changed, ..PeerUpdate::default() }
     }
@@ -401,10 +423,14 @@ impl Peers {
 
 // Commands.
 impl Peers {
-    /// Marks this node as draining. Returns an updated `Hello` for each peer whose `Hello` we have
-    /// acknowledged.
+    /// Marks this node as draining. Returns the messages that announce it.
     pub(super) fn drain(&mut self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         self.draining = true;
+        self.greet_again(config)
+    }
+
+    /// Returns an updated `Hello` for each peer whose `Hello` we have acknowledged.
+    fn greet_again(&self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         let hello = self.hello(config.terms(), true);
         let greeted = self.known.iter().filter(|(_, known)| known.link && known.hello_acked);
         greeted.map(|(peer, _)| (peer.clone(), hello.clone())).collect()
@@ -417,6 +443,7 @@ impl Peers {
 }
 
 /// The fields of [`CacheMessage::Hello`], with `life` as `opening`.
+#[derive(Clone, Debug)]
 pub(super) struct Hello {
     pub(super) terms: CacheTerms,
     pub(super) shards: u32,

@@ -24,9 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::cache::error::CacheError;
-use crate::cache::operation::{Operation, Options};
+use crate::cache::operation::{Command, Options};
 use crate::cache::partition::PartitionId;
-use crate::cache::version::Epoch;
+use crate::cache::version::{Epoch, Version};
 use crate::types::Peer;
 
 use super::quorum::Quorum;
@@ -58,7 +58,7 @@ pub(super) struct InDoubtWrite {
 pub(super) struct Pending {
     pub(super) ticket: u64,
     pub(super) partition: PartitionId,
-    pub(super) operation: Operation,
+    pub(super) operation: Command,
     pub(super) options: Options,
     pub(super) state: State,
     /// The number of attempts, including those that sent nothing. It determines the backoff.
@@ -82,6 +82,8 @@ pub(super) struct Pending {
     pub(super) remote_deadline: Duration,
     /// The reason for the last backoff, reported if the deadline expires.
     pub(super) last_error: Option<CacheError>,
+    /// For a `Local` read, this node's last write to the partition when the read began.
+    pub(super) own_write: Option<Version>,
     /// The time of the operation's timer.
     wake: Duration,
     /// `true` while the operation is in [`PendingTable::waiting`].
@@ -89,7 +91,7 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn new(ticket: u64, partition: PartitionId, operation: Operation, options: Options) -> Self {
+    pub(super) fn new(ticket: u64, partition: PartitionId, operation: Command, options: Options) -> Self {
         let wake = options.deadline;
         Self {
             ticket,
@@ -107,6 +109,7 @@ impl Pending {
             earlier_doubt: false,
             repeated: false,
             last_error: None,
+            own_write: None,
             wake,
             listed: false,
         }

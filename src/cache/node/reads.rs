@@ -3,6 +3,9 @@
 //! Both modes fall back to the primary if the replica that was read lacks one of the session's writes. A
 //! quorum read also triggers read repair. The repair always goes through the primary's log; the reader never
 //! writes to a replica.
+//!
+//! A `Local` read also defers to the primary if the replica is behind this node's last write to the partition.
+//! Unlike with a session, the primary's answer is then final, even if that write was lost.
 
 use std::time::Duration;
 
@@ -10,30 +13,71 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cache::config::ReadMode;
 use crate::cache::error::CacheError;
-use crate::cache::operation::{Operation, Reply};
+use crate::cache::operation::{Command, ReadCommand, Reply};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation};
 use crate::transport::Lane;
 use crate::types::Peer;
 
+use super::CacheNode;
 use super::any_replica::Replica;
+use super::commands::ForwardCommand;
 use super::message::CacheMessage;
-use super::pending::State;
+use super::pending::{Pending, State};
 use super::quorum::{self, Quorum, Verdict};
-use super::{CacheNode, read_replica};
 
 impl CacheNode {
+    /// Executes a read on a replica, and stamps the result with the replica's last write.
+    pub(super) fn read_replica(&self, replica: &Replica, read: &ReadCommand) -> Result<Reply, CacheError> {
+        let outcome = read.read(replica.store(), &self.config)?;
+        Ok(Reply { outcome, version: replica.end().cloned() })
+    }
+
+    /// Records this node's last write to a partition. If the primary turns out to be behind that write, the
+    /// write was lost, and later reads need not wait for it.
+    pub(super) fn track_own_writes(&mut self, pending: &Pending, result: &Result<Reply, CacheError>) {
+        let (Ok(Reply { version, .. }) | Err(CacheError::Uncounted { version, .. })) = result else { return };
+        if !pending.is_write() && pending.own_write.is_none() {
+            return;
+        }
+        let last = self.own_writes.get(&pending.partition);
+        let replaces = match pending.is_write() {
+            true => version.as_ref() > last,
+            false => version.as_ref() < last && last == pending.own_write.as_ref(),
+        };
+        match version {
+            Some(version) if replaces => drop(self.own_writes.insert(pending.partition, version.clone())),
+            None if replaces => drop(self.own_writes.remove(&pending.partition)),
+            Some(_) | None => {}
+        }
+    }
+
+    /// Repeats a read at the primary, without a backoff.
+    pub(super) fn retry_at_primary(&mut self, id: u64, now: Duration) {
+        let Some(pending) = self.pending.get_mut(id) else { return };
+        pending.options.read_mode = ReadMode::Primary;
+        // The first attempt goes to the known primary; later ones rotate through the owners.
+        pending.attempts = 0;
+        let partition = pending.partition;
+        self.back_off(id, CacheError::NotActive { partition }, now);
+        self.ready.insert(id);
+    }
+
     /// Attempts a `Local` read: from the local replica, else from another owner, else from the primary.
     pub(super) fn attempt_local(&mut self, id: u64, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let Some(replica) = self.replica(pending.partition) else { return };
         let covered =
             matches!(self.covers(replica, &pending.options.at_least), None | Some((Coverage::Yes, _)));
-        if let Operation::Read(read) = &pending.operation
+        if replica.is_active() && replica.serving().is_none() && replica.end() < pending.own_write.as_ref() {
+            self.retry_at_primary(id, now);
+            return;
+        }
+        if let Command::Read(read) = &pending.operation
             && (replica.is_active() || replica.serving().is_some())
             && covered
         {
-            let result = read_replica(replica, read);
+            let result = self.read_replica(replica, read);
             self.finish(id, result);
             return;
         }
@@ -74,7 +118,9 @@ impl CacheNode {
         let wanted = self.index_of(pending.partition).and_then(|index| self.wanted.get(index));
         let ask: Vec<Peer> = match known {
             Some(_) => Vec::new(),
-            None => wanted.into_iter().flatten().filter(|peer| self.peers.is_up(peer)).cloned().collect(),
+            None => {
+                wanted.into_iter().flatten().filter(|peer| self.may_ask(peer, pending)).cloned().collect()
+            }
         };
         self.pending.enter(id, State::Quorum(Box::new(quorum)), None);
         self.ask_owners(id, ask, now);
@@ -99,7 +145,7 @@ impl CacheNode {
                 Verdict::Open { ask, got, need, waiting } => {
                     let ask: Vec<Peer> = ask
                         .into_iter()
-                        .filter(|owner| *owner == self.me || self.peers.is_up(owner))
+                        .filter(|owner| *owner == self.me || self.may_ask(owner, pending))
                         .collect();
                     if ask.is_empty() && !waiting {
                         self.back_off(id, CacheError::NoQuorum { got, need }, now);
@@ -114,6 +160,10 @@ impl CacheNode {
         }
     }
 
+    fn may_ask(&self, owner: &Peer, pending: &Pending) -> bool {
+        self.peers.is_up(owner) && self.understands(owner, &pending.operation)
+    }
+
     fn ask_owners(&mut self, id: u64, owners: Vec<Peer>, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
         let partition = pending.partition;
@@ -122,24 +172,25 @@ impl CacheNode {
         for owner in owners {
             self.pending.change_quorum(id, |quorum| quorum.ask(&owner));
             if owner == self.me {
-                let Operation::Read(read) = &operation else { continue };
+                let Command::Read(read) = &operation else { continue };
                 if let Some(response) = self.local_response(partition, read, &options.at_least) {
                     self.pending.change_quorum(id, |quorum| {
                         quorum.record_response(&owner, response);
                     });
                 }
             } else {
-                let (operation, options) = (operation.clone(), options.clone());
-                let message =
-                    CacheMessage::Forward { request: id, partition, operation, options, epoch: None };
-                self.send(owner, Lane::Control, message);
+                let (command, options) = (operation.clone(), options.clone());
+                self.send_command(
+                    owner,
+                    ForwardCommand { request: id, partition, command, options, epoch: None },
+                );
             }
         }
     }
 
     /// Finishes a quorum read, unless the result does not reflect the session's writes.
     fn decided(&mut self, id: u64, reply: Reply, covers: Option<bool>, now: Duration) {
-        let Some(pending) = self.pending.get_mut(id) else { return };
+        let Some(pending) = self.pending.get(id) else { return };
         let version = pending.options.at_least.last().cloned();
         match (version, covers) {
             (Some(version), Some(false)) => {
@@ -147,12 +198,7 @@ impl CacheNode {
                 self.finish(id, Err(CacheError::WriteLost { partition, version }));
             }
             // The session's `Async` write has not reached this majority yet. Retry at the primary.
-            (Some(_), None) => {
-                pending.options.read_mode = ReadMode::Primary;
-                let partition = pending.partition;
-                self.back_off(id, CacheError::NotActive { partition }, now);
-                self.ready.insert(id);
-            }
+            (Some(_), None) => self.retry_at_primary(id, now),
             (None, _) | (Some(_), Some(true)) => self.finish(id, Ok(reply)),
         }
     }

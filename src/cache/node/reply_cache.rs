@@ -16,6 +16,8 @@ use crate::cache::operation::Reply;
 
 /// The maximum number of results that a shard retains per origin.
 const MAX_RESULTS: usize = 1024;
+/// The size limit of a retained result, in bytes.
+const MAX_RESULT_BYTES: usize = 1024;
 
 /// The state of an incoming write.
 #[derive(Clone, Debug, PartialEq)]
@@ -118,7 +120,12 @@ impl ReplyCache {
             let (last, long) = self.evicted.unwrap_or_default();
             self.evicted = Some((last.max(oldest.request), long.max(oldest.until)));
         }
-        self.answered.push_back(Answered { request, until, result: result.clone() });
+        // Only a failed comparison has a large result, the record that it found. It changed nothing.
+        let result = match result {
+            Ok(reply) if reply.outcome.wire_len() > MAX_RESULT_BYTES => Err(CacheError::Busy),
+            result => result.clone(),
+        };
+        self.answered.push_back(Answered { request, until, result });
     }
 
     /// Drops the expired results at the front of the queue, and the watermark if it has expired.
@@ -170,6 +177,15 @@ mod tests {
         reply_cache.begin(2, 1, at(1000));
         reply_cache.end(2, &Err(CacheError::NotEnoughAcks { got: 1, need: 2 }), at(1));
         assert!(matches!(reply_cache.lookup(2, true, 1), Lookup::Answered(Err(_))));
+    }
+
+    // Catches: retaining a record of up to `max_record_len` for each failed comparison.
+    #[test]
+    fn a_large_result_is_neither_retained_nor_executed_again() {
+        let mut reply_cache = ReplyCache::default();
+        let outcome = Outcome::Records(vec![crate::record!["k", "x".repeat(MAX_RESULT_BYTES)]]);
+        reply_cache.store(1, at(1000), &Ok(Reply { outcome, version: None }), at(1));
+        assert_eq!(reply_cache.lookup(1, true, 2), Lookup::Answered(Err(CacheError::Busy)));
     }
 
     // Catches: answering the first send attempt instead of the latest.

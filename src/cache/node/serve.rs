@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use crate::cache::config::ReadMode;
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::operation::{Operation, ReadOp, Reply, WriteOp};
+use crate::cache::operation::{Command, ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation};
 use crate::cache::version::{Epoch, Version};
 use crate::types::Peer;
 
+use super::CacheNode;
 use super::calls::lane_for;
+use super::commands::ForwardCommand;
 use super::message::{CacheMessage, ForwardOptions};
 use super::quorum::ReadResponse;
 use super::reply_cache::Lookup;
-use super::{CacheNode, read_replica};
 
 /// The cap on the timeout that a peer can request. It equals the largest valid `operation_timeout`.
 const MAX_TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,17 +32,8 @@ pub(super) struct ForwardedWrite {
 }
 
 impl CacheNode {
-    #[allow(clippy::too_many_arguments, reason = "the fields of the message")]
-    pub(super) fn handle_forward(
-        &mut self,
-        from: &Peer,
-        request: u64,
-        partition: PartitionId,
-        operation: Operation,
-        options: ForwardOptions,
-        epoch: Option<Epoch>,
-        now: Duration,
-    ) {
+    pub(super) fn handle_forward(&mut self, from: &Peer, forward: ForwardCommand, now: Duration) {
+        let ForwardCommand { request, partition, command: operation, options, epoch } = forward;
         // Ignore a peer that has not opened the cache with matching options. The `Hello` exchange informs it
         // of a mismatch.
         if self.peers.opening_of(from).is_none() {
@@ -57,15 +49,18 @@ impl CacheNode {
         }
         match operation {
             // The primary of a `Strong` cache has every committed write, so it answers alone.
-            Operation::Read(read) if options.read_mode == ReadMode::Quorum && !self.is_strong() => {
+            Command::Read(read) if options.read_mode == ReadMode::Quorum && !self.is_strong() => {
                 self.answer_quorum_read(from, request, partition, &read, &options.at_least);
             }
-            Operation::Read(read) => {
-                let result = self.serve_read(partition, &read, &options, epoch.as_ref(), now);
+            Command::Read(read) => {
+                let mut result = self.serve_read(partition, &read, &options, epoch.as_ref(), now);
+                if let Ok(reply) = &mut result {
+                    self.load_leases.apply(&read, &mut reply.outcome, now);
+                }
                 self.answer(from, request, attempt, result);
             }
-            Operation::Write(op) => {
-                let result = self.serve_write(from, request, index, &op, &options, epoch.as_ref(), now);
+            Command::Write(op) => {
+                let result = self.serve_write(from, request, index, op, &options, epoch.as_ref(), now);
                 if let Some(result) = result {
                     self.answer(from, request, attempt, result);
                 }
@@ -109,7 +104,7 @@ impl CacheNode {
     fn serve_read(
         &self,
         partition: PartitionId,
-        read: &ReadOp,
+        read: &ReadCommand,
         options: &ForwardOptions,
         known: Option<&Epoch>,
         now: Duration,
@@ -124,7 +119,7 @@ impl CacheNode {
             }
         }
         match self.covers_now(replica, &options.at_least, now) {
-            None | Some((Coverage::Yes, _)) => read_replica(replica, read),
+            None | Some((Coverage::Yes, _)) => self.read_replica(replica, read),
             Some((Coverage::Lost, write)) if serving.is_ok() => {
                 Err(CacheError::WriteLost { partition, version: write.clone() })
             }
@@ -144,7 +139,7 @@ impl CacheNode {
         from: &Peer,
         request: u64,
         index: usize,
-        op: &WriteOp,
+        op: WriteCommand,
         options: &ForwardOptions,
         known: Option<&Epoch>,
         now: Duration,
@@ -220,7 +215,7 @@ impl CacheNode {
         to: &Peer,
         request: u64,
         partition: PartitionId,
-        read: &ReadOp,
+        read: &ReadCommand,
         at_least: &[Version],
     ) {
         let Some(response) = self.local_response(partition, read, at_least) else { return };
@@ -236,13 +231,13 @@ impl CacheNode {
     pub(super) fn local_response(
         &self,
         partition: PartitionId,
-        read: &ReadOp,
+        read: &ReadCommand,
         at_least: &[Version],
     ) -> Option<ReadResponse> {
         let replica = self.replica(partition)?;
         let known = replica.config();
         let result = match replica.is_active() {
-            true => read_replica(replica, read),
+            true => self.read_replica(replica, read),
             false => Err(CacheError::NotActive { partition }),
         };
         let covers = match self.covers(replica, at_least) {

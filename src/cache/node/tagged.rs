@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::codec::{self, CodecError};
+use super::commands::ForwardCommand;
 use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -20,6 +21,7 @@ use crate::types::Peer;
 pub(crate) enum Message {
     /// A message that release 0.1.0 knows.
     Base(CacheMessage),
+    Command(Box<ForwardCommand>),
 }
 
 impl From<CacheMessage> for Message {
@@ -33,18 +35,25 @@ impl Message {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         match self {
             Message::Base(message) => codec::encode(message, out),
+            Message::Command(forward) => codec::write_tagged(ForwardCommand::TAG, forward, out),
         }
     }
 
     /// Decodes the first message of `bytes`, and returns it with the remaining bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), CodecError> {
-        codec::read_base(bytes).map(|(message, rest)| (Message::Base(message), rest))
+        match bytes.split_first() {
+            Some((&ForwardCommand::TAG, rest)) => {
+                codec::read(rest).map(|(forward, rest)| (Message::Command(forward), rest))
+            }
+            _ => codec::read_base(bytes).map(|(message, rest)| (Message::Base(message), rest)),
+        }
     }
 
     /// See [`CacheMessage::payload_len`].
     pub(crate) fn payload_len(&self) -> usize {
         match self {
             Message::Base(message) => message.payload_len(),
+            Message::Command(forward) => forward.command.wire_len(),
         }
     }
 
@@ -52,14 +61,15 @@ impl Message {
     pub(crate) fn forwarded_request(&self) -> Option<u64> {
         match self {
             Message::Base(CacheMessage::Forward { request, .. }) => Some(*request),
+            Message::Command(forward) => Some(forward.request),
             _ => None,
         }
     }
 
     /// See [`CacheMessage::shed_read_result`].
     pub(crate) fn shed_read_result(&mut self) {
-        match self {
-            Message::Base(message) => message.shed_read_result(),
+        if let Message::Base(message) = self {
+            message.shed_read_result();
         }
     }
 }
@@ -96,6 +106,7 @@ impl CacheNode {
     pub(crate) fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
         match message {
             Message::Base(message) => self.handle_message(from, message, now),
+            Message::Command(forward) => self.handle_command(from, *forward, now),
         }
     }
 
@@ -115,6 +126,7 @@ impl CacheNode {
             Output::Send { to, lane, message: Message::Base(message) } => {
                 Some(CacheEffect::Send { to, lane, message })
             }
+            Output::Send { .. } => None,
             Output::Effect(effect) => Some(effect),
         })
     }

@@ -89,7 +89,7 @@ use std::time::Duration;
 
 use super::config::{CacheConfig, WriteMode};
 use super::error::CacheError;
-use super::operation::{Reply, WriteOp};
+use super::operation::{Reply, WriteCommand};
 use super::partition::PartitionId;
 use super::store::Store;
 use super::version::{Epoch, Version};
@@ -468,16 +468,16 @@ impl Replica {
     ///
     /// # Errors
     /// [`CacheError::NotActive`], [`CacheError::NoQuorum`], [`CacheError::TooLarge`], or an error of
-    /// [`WriteOp::plan`]. The write has not been applied.
+    /// [`WriteCommand::plan`]. The write has not been applied.
     pub(crate) fn write(
         &mut self,
         ticket: u64,
-        op: &WriteOp,
+        op: impl Into<WriteCommand>,
         mode: WriteMode,
         deadline: Duration,
         ctx: Context<'_>,
     ) -> Result<Option<Reply>, CacheError> {
-        self.execute_write(ticket, op, mode, deadline, ctx)
+        self.execute_write(ticket, &op.into(), mode, deadline, ctx)
     }
 
     /// Cancels the reply for `ticket`. The write stays applied and is still replicated.

@@ -24,7 +24,7 @@ use super::takeover::BACK_OFF;
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role, Rules};
 use crate::cache::config::WriteMode;
 use crate::cache::error::CacheError;
-use crate::cache::operation::{Outcome, Reply, WriteOp};
+use crate::cache::operation::{Outcome, Reply, WriteCommand};
 use crate::cache::store::{Step, Store, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
@@ -393,19 +393,19 @@ impl Replica {
     pub(super) fn execute_write(
         &mut self,
         ticket: u64,
-        op: &WriteOp,
+        op: &WriteCommand,
         mode: WriteMode,
         deadline: Duration,
         ctx: Context<'_>,
     ) -> Result<Option<Reply>, CacheError> {
         self.check_write(mode, ctx)?;
-        op.check_capacity(&self.store, ctx.config.max_partition_bytes)?;
-        let writes = op.plan(&self.store)?;
+        op.check_capacity(&self.store, ctx.config)?;
+        let plan = op.plan(&self.store, ctx.config, ctx.now)?;
         let mut removed = 0;
-        for write in writes {
+        for write in plan.writes {
             removed += self.append(write, ctx)?;
         }
-        let (outcome, version) = (op.outcome(removed), self.end().cloned());
+        let (outcome, version) = (plan.outcome.unwrap_or_else(|| op.outcome(removed)), self.end().cloned());
         let at_once = mode == WriteMode::Async || ctx.rules.breaks(Mutation::AckBeforeMajority);
         let reply = match (&mut self.role, version) {
             (Role::Leading(leading), Some(version)) if !at_once => {

@@ -8,6 +8,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::*;
 use crate::cache::operation::Reply;
+use crate::cache::operation::WriteOp;
 use crate::cache::store::Loser;
 use crate::cache::term::{Record, Term};
 use crate::record;

@@ -1,16 +1,16 @@
 //! A serde `Deserializer` that reads from a borrowed [`Term`]. Its recursion is bounded by
 //! [`MAX_VALUE_DEPTH`].
 
+use std::cell::Cell;
 use std::collections::btree_map;
 use std::fmt::Display;
 use std::slice;
 
-use serde::de::value::SeqDeserializer;
+use serde::de::value::{SeqAccessDeserializer, SeqDeserializer};
 use serde::de::{
     self, Deserialize, DeserializeSeed, EnumAccess, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
     Visitor,
 };
-use serde::forward_to_deserialize_any;
 
 use super::ser::{MAX_VALUE_DEPTH, is_wrapped_nil};
 use super::{MAX_TERM_DEPTH, Term, TermError, codec};
@@ -30,7 +30,30 @@ use super::{MAX_TERM_DEPTH, Term, TermError, codec};
 /// # Ok::<(), muster_router::cache::TermError>(())
 /// ```
 pub fn from_term<'de, T: Deserialize<'de>>(term: &'de Term) -> Result<T, TermError> {
-    T::deserialize(TermDeserializer { term, depth_left: MAX_VALUE_DEPTH })
+    T::deserialize(TermDeserializer { term, context: Context { depth_left: MAX_VALUE_DEPTH, reading: None } })
+}
+
+/// The options and the observations of one deserialization.
+#[derive(Debug, Default)]
+pub(in crate::cache) struct Reading {
+    /// Presents a tuple that starts with a string as an enum, to a type that does not say what it expects.
+    pub(in crate::cache) tuples_as_enums: bool,
+    /// Set if the type left it to the term to say what it holds, as untagged enums do. Only then can a term
+    /// be mistaken for another value.
+    pub(in crate::cache) guessed: Cell<bool>,
+    /// Set if the type discarded a part of the term.
+    pub(in crate::cache) ignored: Cell<bool>,
+}
+
+impl Reading {
+    /// Like [`from_term`].
+    pub(in crate::cache) fn read<'de, T: Deserialize<'de>>(
+        &'de self,
+        term: &'de Term,
+    ) -> Result<T, TermError> {
+        let context = Context { depth_left: MAX_VALUE_DEPTH, reading: Some(self) };
+        T::deserialize(TermDeserializer { term, context })
+    }
 }
 
 impl de::Error for TermError {
@@ -39,33 +62,37 @@ impl de::Error for TermError {
     }
 }
 
-/// A term and the remaining recursion budget. Options and newtypes recurse without descending into the term,
-/// so a recursive type could otherwise loop forever on a single term.
+#[derive(Clone, Copy)]
+struct Context<'de> {
+    /// The remaining recursion budget. Options and newtypes recurse without descending into the term, so a
+    /// recursive type could otherwise loop forever on a single term.
+    depth_left: usize,
+    reading: Option<&'de Reading>,
+}
+
 #[derive(Clone, Copy)]
 struct TermDeserializer<'de> {
     term: &'de Term,
-    depth_left: usize,
+    context: Context<'de>,
 }
 
 impl<'de> TermDeserializer<'de> {
-    fn deeper(self) -> Result<Self, TermError> {
-        let depth_left = self.depth_left.checked_sub(1).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
-        Ok(Self { depth_left, ..self })
+    fn deeper(mut self) -> Result<Self, TermError> {
+        let depth_left = self.context.depth_left.checked_sub(1);
+        self.context.depth_left = depth_left.ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
+        Ok(self)
     }
 
     fn items(self, items: &'de [Term]) -> Result<Items<'de>, TermError> {
-        Ok(Items { items: items.iter(), depth_left: self.deeper()?.depth_left })
+        Ok(Items { items: items.iter(), context: self.deeper()?.context })
     }
 
     fn mismatch<T>(self, expected: &str) -> Result<T, TermError> {
         Err(TermError::Custom(format!("expected {expected}, found {}", self.term.kind())))
     }
-}
 
-impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
-    type Error = TermError;
-
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
+    /// Passes the term to the method of `visitor` for its kind.
+    fn visit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
         match self.term {
             Term::Nil => visitor.visit_unit(),
             Term::Bool(value) => visitor.visit_bool(*value),
@@ -79,8 +106,7 @@ impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
                 items.end().map(|()| value)
             }
             Term::Map(map) => {
-                let mut pairs =
-                    Pairs { pairs: map.iter(), value: None, depth_left: self.deeper()?.depth_left };
+                let mut pairs = Pairs { pairs: map.iter(), value: None, context: self.deeper()?.context };
                 let value = visitor.visit_map(&mut pairs)?;
                 match pairs.pairs.len() {
                     0 => Ok(value),
@@ -89,11 +115,38 @@ impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
             }
         }
     }
+}
+
+/// Implements the methods for which the kind of the term selects the visitor's method.
+macro_rules! by_kind {
+    ($($method:ident($($hint:ty),*))*) => {
+        $(fn $method<V: Visitor<'de>>(self, $(_: $hint,)* visitor: V) -> Result<V::Value, TermError> {
+            self.visit(visitor)
+        })*
+    };
+}
+
+impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
+    type Error = TermError;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
+        let Some(reading) = self.context.reading else { return self.visit(visitor) };
+        reading.guessed.set(true);
+        match self.term {
+            Term::Tuple(items) if reading.tuples_as_enums => match items.as_slice() {
+                [Term::Str(name)] => visitor.visit_borrowed_str(name),
+                [name @ Term::Str(_), fields @ ..] => visitor
+                    .visit_map(VariantEntry { variant: Variant { name, fields, whole: self }, done: false }),
+                _ => self.visit(visitor),
+            },
+            _ => self.visit(visitor),
+        }
+    }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
         match self.term {
             Term::Bytes(bytes) => visitor.visit_seq(SeqDeserializer::new(bytes.iter().copied())),
-            _ => self.deserialize_any(visitor),
+            _ => self.visit(visitor),
         }
     }
 
@@ -133,19 +186,27 @@ impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
+        if let Some(reading) = self.context.reading {
+            reading.ignored.set(true);
+        }
         visitor.visit_unit()
     }
 
-    forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct
-        tuple tuple_struct map struct identifier
+    by_kind! {
+        deserialize_bool() deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64()
+        deserialize_i128() deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64()
+        deserialize_u128() deserialize_f32() deserialize_f64() deserialize_char() deserialize_str()
+        deserialize_string() deserialize_bytes() deserialize_byte_buf() deserialize_unit()
+        deserialize_unit_struct(&'static str) deserialize_tuple(usize)
+        deserialize_tuple_struct(&'static str, usize) deserialize_map()
+        deserialize_struct(&'static str, &'static [&'static str]) deserialize_identifier()
     }
 }
 
 /// Sequential access to the elements of a list or tuple.
 struct Items<'de> {
     items: slice::Iter<'de, Term>,
-    depth_left: usize,
+    context: Context<'de>,
 }
 
 impl Items<'_> {
@@ -161,8 +222,8 @@ impl<'de> SeqAccess<'de> for &mut Items<'de> {
     type Error = TermError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, TermError> {
-        let depth_left = self.depth_left;
-        self.items.next().map(|term| seed.deserialize(TermDeserializer { term, depth_left })).transpose()
+        let context = self.context;
+        self.items.next().map(|term| seed.deserialize(TermDeserializer { term, context })).transpose()
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -174,7 +235,7 @@ impl<'de> SeqAccess<'de> for &mut Items<'de> {
 struct Pairs<'de> {
     pairs: btree_map::Iter<'de, Term, Term>,
     value: Option<&'de Term>,
-    depth_left: usize,
+    context: Context<'de>,
 }
 
 impl<'de> MapAccess<'de> for &mut Pairs<'de> {
@@ -183,14 +244,14 @@ impl<'de> MapAccess<'de> for &mut Pairs<'de> {
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, TermError> {
         let Some((key, value)) = self.pairs.next() else { return Ok(None) };
         self.value = Some(value);
-        seed.deserialize(TermDeserializer { term: key, depth_left: self.depth_left }).map(Some)
+        seed.deserialize(TermDeserializer { term: key, context: self.context }).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, TermError> {
         let Some(term) = self.value.take() else {
             return Err(TermError::Custom("map value was requested before its key".into()));
         };
-        seed.deserialize(TermDeserializer { term, depth_left: self.depth_left })
+        seed.deserialize(TermDeserializer { term, context: self.context })
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -250,6 +311,31 @@ impl<'de> VariantAccess<'de> for Variant<'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, TermError> {
-        de::Deserializer::deserialize_any(self.single_field()?, visitor)
+        self.single_field()?.visit(visitor)
+    }
+}
+
+/// An enum value as a map from the variant name to the fields, which is how serde buffers one.
+struct VariantEntry<'de> {
+    variant: Variant<'de>,
+    done: bool,
+}
+
+impl<'de> MapAccess<'de> for VariantEntry<'de> {
+    type Error = TermError;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, TermError> {
+        if std::mem::replace(&mut self.done, true) {
+            return Ok(None);
+        }
+        seed.deserialize(TermDeserializer { term: self.variant.name, ..self.variant.whole.deeper()? })
+            .map(Some)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, TermError> {
+        match self.variant.fields {
+            [_] => seed.deserialize(self.variant.single_field()?),
+            fields => seed.deserialize(SeqAccessDeserializer::new(&mut self.variant.whole.items(fields)?)),
+        }
     }
 }

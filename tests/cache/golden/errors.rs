@@ -69,6 +69,7 @@ fn samples() -> Vec<CacheError> {
     ];
     all.extend(term_errors().map(Term));
     all.extend(pattern_errors().map(Pattern));
+    all.push(partial(Found::Counted(7)));
     all
 }
 

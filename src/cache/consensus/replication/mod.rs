@@ -43,7 +43,7 @@ use std::time::Duration;
 use super::lease::Leases;
 use super::{Change, Consensus, Decided};
 use crate::cache::error::CacheError;
-use crate::cache::operation::{Reply, WriteOp};
+use crate::cache::operation::Reply;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{CacheEvent, Config, Context, Coverage, Mutation, OwnerState, contains};
 use crate::cache::store::Store;

@@ -13,10 +13,10 @@
 use super::data::{OVERHEAD_BYTES, write_len};
 use super::{
     BTreeMap, BTreeSet, CopyMessage, Duration, Epoch, Peer, StrongContext, StrongEffect, StrongReplica,
-    VecDeque, Version, WriteOp,
+    VecDeque, Version,
 };
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::operation::Reply;
+use crate::cache::operation::{Outcome, Reply, WriteCommand};
 use crate::cache::replica::{CacheEvent, Mutation, Slot, entry_len};
 use crate::cache::store::{Cursor, Write};
 use crate::transport::Lane;
@@ -35,7 +35,7 @@ const MAX_PENDING_BYTES: usize = 16 << 20;
 #[derive(Debug)]
 struct QueuedWrite {
     ticket: Option<u64>,
-    op: WriteOp,
+    op: WriteCommand,
     deadline: Duration,
     bytes: usize,
 }
@@ -74,12 +74,14 @@ impl Queue {
 struct UncommittedWrite {
     /// `None` once the caller has gone or has been answered with a timeout.
     ticket: Option<u64>,
-    op: WriteOp,
+    op: WriteCommand,
     deadline: Duration,
     /// The sequence number of its last log entry.
     last: u64,
     /// The number of records that its applied entries have removed.
     removed: u64,
+    /// The result, if the plan has determined it.
+    outcome: Option<Outcome>,
 }
 
 #[derive(Debug)]
@@ -159,14 +161,8 @@ impl PrimaryState {
 }
 
 /// Estimates the size of a queued operation, in bytes.
-fn op_len(op: &WriteOp) -> usize {
-    let each = |len: usize| OVERHEAD_BYTES + len;
-    match op {
-        WriteOp::Put(records) => records.iter().map(|record| each(record.encoded_len())).sum(),
-        WriteOp::DeleteKeys(keys) => OVERHEAD_BYTES + keys.iter().map(|key| key.encoded_len()).sum::<usize>(),
-        WriteOp::DeleteMatch(pattern) => each(pattern.wire_len()),
-        WriteOp::DeleteAll => OVERHEAD_BYTES,
-    }
+fn op_len(op: &WriteCommand) -> usize {
+    OVERHEAD_BYTES * op.added().len().max(1) + op.wire_len()
 }
 
 // Starting and ending leadership.
@@ -446,7 +442,10 @@ impl StrongReplica {
                 let Some(done) = lead.running.pop_front() else { continue };
                 let result = match got < need {
                     true => Err(CacheError::NotEnoughAcks { got, need }),
-                    false => Ok(Reply { outcome: done.op.outcome(done.removed), version: Some(version) }),
+                    false => {
+                        let outcome = done.outcome.unwrap_or_else(|| done.op.outcome(done.removed));
+                        Ok(Reply { outcome, version: Some(version) })
+                    }
                 };
                 self.effects.extend(done.ticket.map(|ticket| StrongEffect::Written { ticket, result }));
             }
@@ -531,11 +530,11 @@ impl StrongReplica {
     pub(crate) fn write(
         &mut self,
         ticket: u64,
-        op: &WriteOp,
+        op: impl Into<WriteCommand>,
         deadline: Duration,
         ctx: StrongContext<'_>,
     ) -> Result<(), CacheError> {
-        let partition = self.id;
+        let (partition, op) = (self.id, op.into());
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &self.data) else {
             return Err(CacheError::NotActive { partition });
         };
@@ -546,10 +545,10 @@ impl StrongReplica {
         if got < need {
             return Err(CacheError::NoQuorum { got, need });
         }
-        let (pending_bytes, bytes) = (data.tail_bytes() + lead.queue.bytes, op_len(op));
+        let (pending_bytes, bytes) = (data.tail_bytes() + lead.queue.bytes, op_len(&op));
         let max = ctx.base.config.max_partition_bytes;
-        op.check_capacity(&data.store, max)?;
-        if let WriteOp::Put(records) = op {
+        op.check_capacity(&data.store, ctx.base.config)?;
+        if let records @ [_, ..] = op.added() {
             let given = data.store.bytes_after_put(records, max);
             if pending_bytes > 0 && given.saturating_add(pending_bytes as u64) > max {
                 return Err(CacheError::Busy);
@@ -558,7 +557,7 @@ impl StrongReplica {
         if lead.queue.writes.len() >= MAX_QUEUED_WRITES || pending_bytes >= MAX_PENDING_BYTES {
             return Err(CacheError::Busy);
         }
-        lead.queue.push(QueuedWrite { ticket: Some(ticket), op: op.clone(), deadline, bytes });
+        lead.queue.push(QueuedWrite { ticket: Some(ticket), op, deadline, bytes });
         self.advance(ctx);
         Ok(())
     }
@@ -573,9 +572,8 @@ impl StrongReplica {
                 lead.streams.values().filter(|stream| !matches!(stream.phase, Phase::AwaitingPosition));
             let behind = slowest.map(|stream| data.end().saturating_sub(stream.logged)).max().unwrap_or(0);
             let has_capacity = data.tail_bytes() < WINDOW_BYTES && behind < MAX_QUEUED_WRITES as u64;
-            // A pattern is matched against the applied data, so all earlier writes must commit first.
-            let alone =
-                matches!(lead.queue.writes.front(), Some(QueuedWrite { op: WriteOp::DeleteMatch(_), .. }));
+            // A pattern or a condition is evaluated on the applied data, so all earlier writes must commit first.
+            let alone = lead.queue.writes.front().is_some_and(|next| next.op.reads_store());
             if lead.draining_log || lead.hand_over_proposed || !has_capacity || (alone && data.tail_len() > 0)
             {
                 return;
@@ -585,10 +583,10 @@ impl StrongReplica {
             let (got, need) = (config.owners.len(), ctx.base.config.min_copies);
             let plan = match got < need {
                 true => Err(CacheError::NoQuorum { got, need }),
-                false => op.plan(&data.store),
+                false => op.plan(&data.store, ctx.base.config, ctx.base.now),
             };
-            let writes = match plan {
-                Ok(writes) => writes,
+            let (writes, outcome) = match plan {
+                Ok(plan) => (plan.writes, plan.outcome),
                 Err(error) => {
                     let written = ticket.map(|ticket| StrongEffect::Written { ticket, result: Err(error) });
                     self.effects.extend(written);
@@ -600,7 +598,14 @@ impl StrongReplica {
                 let version = Version::new(config.epoch.clone(), data.end() + 1);
                 data.log(version, Arc::new(write));
             }
-            lead.running.push_back(UncommittedWrite { ticket, op, deadline, last: data.end(), removed: 0 });
+            lead.running.push_back(UncommittedWrite {
+                ticket,
+                op,
+                deadline,
+                last: data.end(),
+                removed: 0,
+                outcome,
+            });
             // A sole owner needs no acknowledgement.
             if config.owners.len() == 1 && lead.proposed_owners.is_empty() {
                 self.commit(ctx);

@@ -5,6 +5,7 @@ use super::*;
 use crate::cache::config::{CacheConfig, WriteMode};
 use crate::cache::consensus::{ConsensusEffect, Member, Proposal};
 use crate::cache::error::Applied;
+use crate::cache::operation::WriteOp;
 use crate::cache::replica::{Budget, Members, Rules};
 use crate::cache::store::{SnapshotHeader, Write};
 use crate::cache::version::MAX_LINEAGE;

@@ -1,0 +1,82 @@
+//! The forwarding of commands that release 0.1.0 does not know, and their gating on the peers' capabilities.
+//!
+//! # Invariants
+//! * A new command is sent only to a peer that has announced [`Capability::CacheCommands`]. It waits for a
+//!   peer that has not answered yet.
+//! * It fails while any participant lacks the capability, so that its success does not depend on the key.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cache::error::CacheError;
+use crate::cache::operation::Command;
+use crate::cache::partition::PartitionId;
+use crate::cache::version::Epoch;
+use crate::types::Peer;
+use crate::wire::capabilities::Capability;
+
+use super::CacheNode;
+use super::calls::lane_for;
+use super::message::{CacheMessage, ForwardOptions};
+use super::tagged::Message;
+
+/// Like [`CacheMessage::Forward`], for any command. The responses are the same.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ForwardCommand {
+    pub(crate) request: u64,
+    pub(crate) partition: PartitionId,
+    pub(crate) command: Command,
+    pub(crate) options: ForwardOptions,
+    pub(crate) epoch: Option<Epoch>,
+}
+
+impl ForwardCommand {
+    /// The first byte of the message.
+    pub(super) const TAG: u8 = 96;
+}
+
+impl CacheNode {
+    /// Returns `Ok(true)` if every participant has been upgraded, and `Ok(false)` while that is unknown.
+    ///
+    /// # Errors
+    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant runs release 0.1.0.
+    pub(crate) fn is_upgraded(&self, feature: &str) -> Result<bool, CacheError> {
+        let support = self.support(Capability::CacheCommands);
+        if support.lacking.is_empty() {
+            return Ok(support.unknown.is_empty());
+        }
+        let nodes = support.lacking.into_iter().map(|peer| peer.node).collect();
+        Err(CacheError::NeedsUpgrade { feature: feature.into(), nodes })
+    }
+
+    /// Returns `true` if `peer` is known to understand `command`, or the operation that stands in for it.
+    pub(super) fn understands(&self, peer: &Peer, command: &Command) -> bool {
+        command.is_basic()
+            || (self.peers.has(peer, Capability::CacheCommands))
+                .is_some_and(|upgraded| upgraded || command.new_feature().is_none())
+    }
+
+    /// Sends a command to a peer that [understands](Self::understands) it.
+    pub(super) fn send_command(&mut self, to: Peer, forward: ForwardCommand) {
+        let lane = lane_for(forward.command.wire_len());
+        if !forward.command.is_basic() && self.peers.has(&to, Capability::CacheCommands) == Some(true) {
+            return self.send(to, lane, Message::Command(Box::new(forward)));
+        }
+        let ForwardCommand { request, partition, command, options, epoch } = forward;
+        if let Ok(operation) = command.into_operation() {
+            self.send(to, lane, CacheMessage::Forward { request, partition, operation, options, epoch });
+        }
+    }
+
+    pub(super) fn handle_command(&mut self, from: &Peer, forward: ForwardCommand, now: Duration) {
+        if !self.closed && *from != self.me {
+            self.handle_forward(from, forward, now);
+            self.settle(now);
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "commands_tests.rs"]
+mod tests;

@@ -1,0 +1,134 @@
+//! The switch to the data format that release 0.1.0 cannot read, and the exclusion of such nodes after it.
+//!
+//! A shard in the new format adds a marker to the options in its `Hello`. An upgraded node removes the marker
+//! and switches too. A node of release 0.1.0 sees an option that it does not have, and reports a mismatch.
+//!
+//! # Invariants
+//! * The switch is permanent, and spreads to every node that agrees on the other options.
+//! * After it, a peer that is known to be old does not participate, and a `Hello` without the marker waits
+//!   until its sender's capabilities are known.
+
+use std::time::Duration;
+
+use super::{Announcement, Hello, PeerUpdate, Peers};
+use crate::cache::config::{CacheConfig, CacheTerms};
+use crate::cache::error::CacheError;
+use crate::cache::node::CacheNode;
+use crate::transport::Lane;
+use crate::types::Peer;
+use crate::wire::capabilities::Capability;
+
+/// The name and the value of the marker. Release 0.1.0 shows both in its error.
+const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
+
+/// Edits the list of options, which is what `CacheTerms` serializes as.
+fn edit(terms: CacheTerms, change: impl FnOnce(&mut Vec<(String, String)>)) -> CacheTerms {
+    let edited = crate::cache::to_term(&terms).and_then(|term| {
+        let mut list = crate::cache::from_term(&term)?;
+        change(&mut list);
+        crate::cache::from_term(&crate::cache::to_term(&list)?)
+    });
+    edited.unwrap_or(terms)
+}
+
+impl Peers {
+    /// Adds the marker to this node's options if the shard is in the new format.
+    pub(super) fn marked(&self, terms: CacheTerms) -> CacheTerms {
+        edit(terms, |terms| terms.extend(self.new_format.then(|| (MARKER.0.into(), MARKER.1.into()))))
+    }
+
+    /// Returns the error for a peer that cannot read this shard's data.
+    pub(super) fn format_mismatch(&self, peer: &Peer, config: &CacheConfig) -> Option<CacheError> {
+        (self.new_format && self.has(peer, Capability::CacheCommands) == Some(false)).then(|| {
+            CacheError::ConfigMismatch {
+                name: config.name.clone(),
+                option: MARKER.0.into(),
+                here: MARKER.1.into(),
+                there: "1".into(),
+                peer: peer.clone(),
+            }
+        })
+    }
+
+    /// Notes an old peer that has the cache open, and excludes it if the shard is in the new format.
+    fn check_release(&mut self, peer: &Peer, config: &CacheConfig) -> Option<PeerUpdate> {
+        let opening = self.opening_of(peer)?;
+        self.met_old_release |= self.has(peer, Capability::CacheCommands) == Some(false);
+        let mismatch = Some(self.format_mismatch(peer, config)?);
+        let known = self.known.get_mut(peer)?;
+        let down = known.is_up();
+        known.announced = Announcement::Differs { opening };
+        known.mismatch.clone_from(&mismatch);
+        Some(PeerUpdate { down, changed: true, mismatch, ..PeerUpdate::default() })
+    }
+}
+
+impl CacheNode {
+    /// Returns `true` if the shard is in the old format and has been shared with a node of release 0.1.0.
+    pub(crate) fn is_mid_upgrade(&self) -> bool {
+        self.peers.met_old_release && !self.peers.new_format
+    }
+
+    /// Returns `Ok(true)` if the format can be switched, and `Ok(false)` while there may be participants that
+    /// this node does not know.
+    ///
+    /// # Errors
+    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant is old, and
+    /// [`CacheError::ConfigMismatch`] if this node does not share the cluster's options.
+    pub(crate) fn may_switch_format(&self, feature: &str) -> Result<bool, CacheError> {
+        if let Some(error) = &self.outvoted {
+            return Err(error.clone());
+        }
+        let is_majority = self.members.live.len() * 2 > self.config.expected_nodes.unwrap_or(0);
+        Ok(self.peers.new_format || (self.is_upgraded(feature)? && self.members.complete && is_majority))
+    }
+
+    /// Switches to the new format, tells the peers, and excludes the old ones.
+    pub(crate) fn switch_format(&mut self, now: Duration) {
+        if self.closed || std::mem::replace(&mut self.peers.new_format, true) {
+            return;
+        }
+        for (peer, hello) in self.peers.greet_again(&self.config) {
+            self.send(peer, Lane::Control, hello);
+        }
+        for peer in self.peers.known.keys().cloned().collect::<Vec<_>>() {
+            self.check_release(&peer, now);
+        }
+        self.changed = true;
+        self.settle(now);
+    }
+
+    pub(in crate::cache::node) fn handle_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
+        let mut marked = false;
+        hello.terms = edit(hello.terms, |terms| {
+            marked = terms.pop_if(|(name, value)| (name.as_str(), value.as_str()) == MARKER).is_some();
+        });
+        if marked && self.peers.disagreement(from, &hello, &self.config).is_none() {
+            self.switch_format(now);
+        }
+        let defer = self.peers.new_format && !marked;
+        let Some(known) = self.peers.known.get_mut(from) else { return };
+        if defer && known.capabilities.is_none() {
+            known.deferred = Some(hello);
+            return;
+        }
+        known.deferred = None;
+        let update = self.peers.handle_hello(from, hello, &self.config);
+        self.apply_peer_update(from, update, now);
+        self.check_release(from, now);
+    }
+
+    /// Handles the `Hello` that waited for a peer's capabilities, and excludes the peer if it is too old.
+    pub(in crate::cache::node) fn release_learned(&mut self, peer: &Peer, now: Duration) {
+        match self.peers.known.get_mut(peer).and_then(|known| known.deferred.take()) {
+            Some(hello) => self.handle_hello(peer, hello, now),
+            None => self.check_release(peer, now),
+        }
+    }
+
+    fn check_release(&mut self, peer: &Peer, now: Duration) {
+        if let Some(update) = self.peers.check_release(peer, &self.config) {
+            self.apply_peer_update(peer, update, now);
+        }
+    }
+}

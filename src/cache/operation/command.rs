@@ -1,0 +1,286 @@
+//! [`Command`], which extends the public and exhaustive [`Operation`] with the operations of later releases.
+//!
+//! # Invariants
+//! * A `Basic` command travels as the `Forward` message of release 0.1.0. Any other travels in a message of
+//!   its own, only to peers that know it. Variants are encoded by position, so new ones go last.
+//! * Only the primary evaluates a command. It logs plain [`Write`]s, which hold no condition.
+//! * Results are expressed as [`Outcome`]s, so the responses keep their encoding. A write that changed data
+//!   responds with `Written` or `Removed`, because a congested link replaces other outcomes with `Busy`.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use smallvec::{SmallVec, smallvec};
+
+use super::atomic::{CompareAndSet, Increment};
+use super::page::Page;
+use super::scope::{self, Key};
+use super::{Operation, Outcome, ReadOp, WriteOp, check_batch_len, check_capacity};
+use crate::cache::config::CacheConfig;
+use crate::cache::error::CacheError;
+use crate::cache::partition::PartitionId;
+use crate::cache::pattern::RecordPattern;
+use crate::cache::store::{Store, Write};
+use crate::cache::term::{Record, Term};
+
+/// The estimated wire size of a command's numbers and tags, in bytes.
+const FIXED_LEN: usize = 64;
+
+/// A read or a write that addresses one partition.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Read(ReadCommand),
+    Write(WriteCommand),
+}
+
+/// A command that leaves the partition's records unchanged.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum ReadCommand {
+    Basic(ReadOp),
+    /// Returns the `Records` of a key and a partition value.
+    Get(Box<Key>),
+    /// Returns the number of matching records, or of all, as the only binding.
+    Count(Option<RecordPattern>),
+    Page(Box<Page>),
+    /// Returns the `Records` of a key. If there are none, the primary tries to give `holder` the lease to
+    /// load the key, or to renew it, and responds with `Written` if it did.
+    Acquire {
+        key: Box<Key>,
+        holder: u64,
+    },
+    /// Ends the lease of `holder`.
+    Release {
+        key: Box<Key>,
+        holder: u64,
+    },
+}
+
+/// A command that only the primary can execute.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum WriteCommand {
+    Basic(WriteOp),
+    /// Removes the records of these keys and partition values.
+    Delete(Vec<Key>),
+    CompareAndSet(Box<CompareAndSet>),
+    Increment(Box<Increment>),
+}
+
+/// The effect of a write on the current contents of a partition.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Plan {
+    /// The log entries. There is at least one, so that the owners confirm even a write that changes nothing.
+    pub(crate) writes: SmallVec<[Write; 1]>,
+    /// The result, or `None` for that of [`WriteCommand::outcome`].
+    pub(crate) outcome: Option<Outcome>,
+}
+
+impl Plan {
+    pub(super) fn new(writes: SmallVec<[Write; 1]>, outcome: Option<Outcome>) -> Self {
+        Self { writes: if writes.is_empty() { smallvec![Write::Nothing] } else { writes }, outcome }
+    }
+}
+
+impl From<Operation> for Command {
+    fn from(operation: Operation) -> Self {
+        match operation {
+            Operation::Read(read) => Command::Read(ReadCommand::Basic(read)),
+            Operation::Write(write) => Command::Write(WriteCommand::Basic(write)),
+        }
+    }
+}
+
+impl From<ReadCommand> for Command {
+    fn from(read: ReadCommand) -> Self {
+        Command::Read(read)
+    }
+}
+
+impl From<WriteCommand> for Command {
+    fn from(write: WriteCommand) -> Self {
+        Command::Write(write)
+    }
+}
+
+impl From<&WriteOp> for WriteCommand {
+    fn from(write: &WriteOp) -> Self {
+        WriteCommand::Basic(write.clone())
+    }
+}
+
+impl Command {
+    /// Checks that the command is valid for this cache and addresses `partition`. See [`WriteOp::check`].
+    pub(crate) fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
+        match self {
+            Command::Read(ReadCommand::Basic(read)) => read.check(config, partition),
+            Command::Read(
+                ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
+            ) => key.check(config, partition),
+            Command::Read(ReadCommand::Count(None)) => Ok(()),
+            Command::Read(ReadCommand::Count(Some(pattern))) => Ok(config.check_pattern(pattern)?),
+            Command::Read(ReadCommand::Page(page)) => Ok(config.check_pattern(&page.pattern)?),
+            Command::Write(WriteCommand::Basic(write)) => write.check(config, partition),
+            Command::Write(WriteCommand::Delete(keys)) => {
+                check_batch_len(keys.len(), config)?;
+                keys.iter().try_for_each(|key| key.check(config, partition))
+            }
+            Command::Write(WriteCommand::CompareAndSet(swap)) => swap.check(config, partition),
+            Command::Write(WriteCommand::Increment(increment)) => increment.check(config, partition),
+        }
+    }
+
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self, Command::Write(_))
+    }
+
+    /// Returns `true` if the command may be executed again after an attempt whose outcome is unknown.
+    pub(crate) fn is_idempotent(&self, config: &CacheConfig) -> bool {
+        match self {
+            Command::Read(_) | Command::Write(WriteCommand::Delete(_)) => true,
+            Command::Write(WriteCommand::Basic(write)) => write.is_idempotent(config),
+            // A repeated comparison would fail against its own result, and report that nothing changed.
+            Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => false,
+        }
+    }
+
+    /// Returns the approximate size on the wire, in bytes.
+    pub(crate) fn wire_len(&self) -> usize {
+        match self {
+            Command::Read(ReadCommand::Basic(read)) => read.wire_len(),
+            Command::Read(
+                ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
+            ) => key.wire_len(),
+            Command::Read(ReadCommand::Count(pattern)) => pattern.as_ref().map_or(0, RecordPattern::wire_len),
+            Command::Read(ReadCommand::Page(page)) => page.wire_len(),
+            Command::Write(write) => write.wire_len(),
+        }
+    }
+
+    /// Names the feature for an error, if the command works only once all nodes have been upgraded.
+    pub(crate) fn new_feature(&self) -> Option<&'static str> {
+        match self {
+            Command::Read(ReadCommand::Basic(_) | ReadCommand::Get(_))
+            | Command::Write(WriteCommand::Basic(_)) => None,
+            Command::Read(ReadCommand::Count(_)) => Some("counting"),
+            Command::Read(ReadCommand::Page(_)) => Some("streaming"),
+            Command::Read(ReadCommand::Acquire { .. } | ReadCommand::Release { .. }) => Some("get_or_load"),
+            Command::Write(WriteCommand::Delete(_)) => Some("a delete by key and partition value"),
+            Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => {
+                Some("an atomic operation")
+            }
+        }
+    }
+
+    /// Returns `true` if the command is an operation of release 0.1.0.
+    pub(crate) fn is_basic(&self) -> bool {
+        matches!(self, Command::Read(ReadCommand::Basic(_)) | Command::Write(WriteCommand::Basic(_)))
+    }
+
+    /// Converts a command without a [`new_feature`](Self::new_feature) into the operation that release 0.1.0
+    /// executes in its place, and returns any other unchanged. A `Get` then also finds the records of other
+    /// partition values, which its caller discards.
+    pub(crate) fn into_operation(self) -> Result<Operation, Self> {
+        match self {
+            Command::Read(ReadCommand::Basic(read)) => Ok(Operation::Read(read)),
+            Command::Read(ReadCommand::Get(key)) => Ok(Operation::Read(ReadOp::Get(key.key))),
+            Command::Write(WriteCommand::Basic(write)) => Ok(Operation::Write(write)),
+            other => Err(other),
+        }
+    }
+}
+
+impl ReadCommand {
+    /// Executes the read against `store`.
+    pub(crate) fn read(&self, store: &Store, config: &CacheConfig) -> Result<Outcome, CacheError> {
+        Ok(match self {
+            ReadCommand::Basic(read) => return scope::read(read, store, config),
+            ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } => {
+                let found = key.find(store, config).into_iter();
+                Outcome::Records(found.map(|record| scope::user_form(record, config)).collect())
+            }
+            ReadCommand::Count(pattern) => {
+                let count = match pattern {
+                    Some(pattern) => scope::matches(pattern, store, config)?.len() as u64,
+                    None => store.len(),
+                };
+                Outcome::Bindings(vec![vec![Term::Int(i64::try_from(count).unwrap_or(i64::MAX))]])
+            }
+            ReadCommand::Page(page) => return page.read(store, config),
+            ReadCommand::Release { .. } => Outcome::Nothing,
+        })
+    }
+}
+
+impl WriteCommand {
+    /// Translates the command into log entries, based on the current contents of `store`.
+    pub(crate) fn plan(
+        &self,
+        store: &Store,
+        config: &CacheConfig,
+        now: Duration,
+    ) -> Result<Plan, CacheError> {
+        match self {
+            WriteCommand::Basic(write) => Ok(Plan::new(scope::plan(write, store, config)?, None)),
+            WriteCommand::Delete(keys) => Ok(Plan::new(scope::plan_delete(keys, store, config), None)),
+            WriteCommand::CompareAndSet(swap) => Ok(swap.plan(store, config, now)),
+            WriteCommand::Increment(increment) => increment.plan(store, config, now),
+        }
+    }
+
+    /// Returns `true` if the plan is correct only if `store` reflects every earlier write.
+    #[cfg(feature = "consensus")]
+    pub(crate) fn reads_store(&self) -> bool {
+        match self {
+            WriteCommand::Basic(write) => matches!(write, WriteOp::DeleteMatch(_)),
+            WriteCommand::Delete(_) | WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_) => true,
+        }
+    }
+
+    /// Returns the records that the command may add to the partition.
+    pub(crate) fn added(&self) -> &[Record] {
+        match self {
+            WriteCommand::Basic(WriteOp::Put(records)) => records,
+            WriteCommand::Basic(_) | WriteCommand::Delete(_) => &[],
+            WriteCommand::CompareAndSet(swap) => swap.new.as_slice(),
+            WriteCommand::Increment(increment) => std::slice::from_ref(&increment.initial),
+        }
+    }
+
+    /// Rejects a write that would grow the partition beyond `max_partition_bytes`. See
+    /// [`WriteOp::check_capacity`].
+    pub(crate) fn check_capacity(&self, store: &Store, config: &CacheConfig) -> Result<(), CacheError> {
+        let max = config.max_partition_bytes;
+        match self {
+            WriteCommand::Basic(write) => write.check_capacity(store, max),
+            WriteCommand::Delete(keys) if keys.iter().all(|key| key.find(store, config).is_empty()) => {
+                WriteOp::DeleteKeys(keys.iter().map(|key| key.stored(config)).collect())
+                    .check_capacity(store, max)
+            }
+            _ if self.added().is_empty() => Ok(()),
+            _ => {
+                let added = self.added().iter().map(|record| scope::store_form(record.clone(), config));
+                check_capacity(store.bytes_after_put(&added.collect::<Vec<_>>(), max), max)
+            }
+        }
+    }
+
+    /// Returns the outcome of a write whose plan has none, given the number of records that it removed.
+    pub(crate) fn outcome(&self, removed: u64) -> Outcome {
+        match self {
+            WriteCommand::Basic(write) => write.outcome(removed),
+            _ => Outcome::Removed(removed),
+        }
+    }
+
+    /// Returns the approximate size on the wire, in bytes.
+    pub(crate) fn wire_len(&self) -> usize {
+        match self {
+            WriteCommand::Basic(write) => write.wire_len(),
+            WriteCommand::Delete(keys) => keys.iter().map(Key::wire_len).sum(),
+            WriteCommand::CompareAndSet(swap) => {
+                let records = swap.expected.iter().chain(&swap.new);
+                FIXED_LEN + swap.key.wire_len() + records.map(Record::encoded_len).sum::<usize>()
+            }
+            WriteCommand::Increment(increment) => FIXED_LEN + increment.initial.encoded_len(),
+        }
+    }
+}
