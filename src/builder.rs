@@ -155,5 +155,10 @@ fn extensions() -> Vec<Box<dyn Extension>> {
     vec![
         #[cfg(feature = "cache")]
         Box::<crate::cache::driver::Caches>::default(),
+        Box::new(crate::telemetry::report::Reporter),
+        #[cfg(feature = "metrics")]
+        Box::<crate::telemetry::metrics::Exporter>::default(),
+        #[cfg(feature = "dashboard")]
+        Box::<crate::dashboard::log::EventLog>::default(),
     ]
 }

@@ -71,6 +71,8 @@
 //! | `gossip` | SWIM failure detection for the TCP mesh |
 //! | `nats` | a transport over an existing NATS cluster |
 //! | `consensus` | the cache's `Strong` write mode; needs `protoc` 3.x where the `raft` crate bundles none |
+//! | `metrics` | metrics through the `metrics` facade |
+//! | `dashboard` | a status page, as an axum router |
 //! | `conformance` | the conformance suite for transports |
 //! | `testing` | that suite, the simulators and the fuzz targets |
 
@@ -81,6 +83,8 @@ mod builder;
 #[cfg(feature = "cache")]
 pub mod cache;
 mod config;
+#[cfg(feature = "dashboard")]
+pub mod dashboard;
 mod driver;
 mod error;
 pub mod guide;

@@ -26,6 +26,9 @@ pub(crate) struct HandOver {
 
 /// A layer that shares the scope's transport and view.
 pub(crate) trait Extension: Any + Send + Sync {
+    /// The scope has started. No session has been reported yet.
+    fn start(&self, _driver: &Arc<Driver>) {}
+
     /// A session has begun. No frame of it has been delivered yet.
     fn peer_up(&self, _driver: &Arc<Driver>, _session: &Arc<Session>) {}
 

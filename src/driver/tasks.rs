@@ -26,6 +26,7 @@ impl Driver {
         self.spawn_lasting("held", held);
         self.spawn_lasting("crowd", super::crowd::give);
         self.spawn_lasting("callers", super::callers::begin);
+        self.extensions().for_each(|extension| extension.start(self));
         self.runtime.spawn(keep(End(self.clone()), port));
     }
 

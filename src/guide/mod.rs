@@ -7,6 +7,7 @@
 #![cfg_attr(feature = "nats", doc = "* [`nats`]: running over an existing NATS cluster.")]
 //! * [`own_transport`]: running over another network.
 //! * [`regions`]: broadcasting across several clusters.
+//! * [`operations`]: probes, rollouts, sizing, metrics and Kubernetes.
 //! * [`upgrade`]: compatibility between releases, and rolling upgrades.
 //! * [`growth`]: formulas for messages, bytes and memory by cluster size.
 //! * [`performance`]: measurements, with their commands and hardware.
@@ -37,6 +38,10 @@ pub mod growth {
 #[cfg(feature = "nats")]
 pub mod nats {
     #![doc = include_str!("nats.md")]
+}
+
+pub mod operations {
+    #![doc = include_str!("operations.md")]
 }
 
 pub mod own_transport {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::driver::Driver;
 use crate::driver::readiness::Reason;
 use crate::muster::Muster;
 use crate::node::Status;
@@ -67,38 +68,37 @@ impl Muster {
     /// # }
     /// ```
     pub fn health(&self) -> Health {
-        let driver = self.driver();
-        if driver.is_stopped() {
-            let stopped = Check::new(vec![Reason::Stopped]);
-            return Health {
-                live: stopped.clone(),
-                serving: stopped,
-                safe_to_restart: Check::new(Vec::new()),
-            };
+        health(self.driver())
+    }
+}
+
+pub(crate) fn health(driver: &Driver) -> Health {
+    if driver.is_stopped() {
+        let stopped = Check::new(vec![Reason::Stopped]);
+        return Health { live: stopped.clone(), serving: stopped, safe_to_restart: Check::new(Vec::new()) };
+    }
+    let published = driver.node.published();
+    let mut serving = driver.obstacles();
+    driver.extensions().for_each(|extension| extension.check_serving(driver, &mut serving));
+    let mut restart = serving.clone();
+    if published.draining {
+        serving.push(Reason::Draining);
+        if !driver.node.drain_waiting_for().is_empty() {
+            restart.push(Reason::Draining);
         }
-        let published = driver.node.published();
-        let mut serving = driver.obstacles();
-        driver.extensions().for_each(|extension| extension.check_serving(driver, &mut serving));
-        let mut restart = serving.clone();
-        if published.draining {
-            serving.push(Reason::Draining);
-            if !driver.node.drain_waiting_for().is_empty() {
-                restart.push(Reason::Draining);
-            }
-        } else {
-            if restart.is_empty() && published.status != Status::Ready {
-                restart.push(Reason::ViewChange);
-            }
-            let peers = driver.suspects();
-            if !peers.is_empty() {
-                restart.push(Reason::Suspect { peers });
-            }
+    } else {
+        if restart.is_empty() && published.status != Status::Ready {
+            restart.push(Reason::ViewChange);
         }
-        driver.extensions().for_each(|extension| extension.check_restart(driver, &mut restart));
-        Health {
-            live: Check::new(Vec::new()),
-            serving: Check::new(serving),
-            safe_to_restart: Check::new(restart),
+        let peers = driver.suspects();
+        if !peers.is_empty() {
+            restart.push(Reason::Suspect { peers });
         }
+    }
+    driver.extensions().for_each(|extension| extension.check_restart(driver, &mut restart));
+    Health {
+        live: Check::new(Vec::new()),
+        serving: Check::new(serving),
+        safe_to_restart: Check::new(restart),
     }
 }

@@ -2,6 +2,9 @@
 
 pub(crate) mod explain;
 mod health;
+#[cfg(feature = "metrics")]
+pub(crate) mod metrics;
+pub(crate) mod report;
 mod summary;
 
 pub use explain::Explanation;

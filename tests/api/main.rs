@@ -4,12 +4,15 @@
 
 mod bad_input;
 mod compatibility;
+mod explain;
 mod handle;
 mod hazard_index;
 mod health;
 mod hops;
 mod large_group;
 mod lifecycle;
+#[cfg(feature = "prometheus")]
+mod metrics;
 mod options;
 mod ring;
 mod sessions;

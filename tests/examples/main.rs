@@ -1,7 +1,10 @@
 //! Runs the checks of the chat and regions examples, and tests the chat page in a browser.
 
+mod browser;
 mod chat_check;
 mod chat_page;
+#[cfg(feature = "dashboard")]
+mod dashboard;
 mod regions;
 
 // The chat's modules refer to each other from the crate root, as in its own `main.rs`.

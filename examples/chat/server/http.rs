@@ -33,8 +33,10 @@ pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>
         .route("/", get(async || page("text/html; charset=utf-8", PAGE)))
         .route("/chat.css", get(async || page("text/css; charset=utf-8", STYLE)))
         .route("/chat.js", get(async || page("text/javascript; charset=utf-8", SCRIPT)))
-        .route("/ws", get(websocket))
-        .with_state((node, cluster));
+        .route("/ws", get(websocket));
+    #[cfg(feature = "dashboard")]
+    let app = app.nest("/muster", muster_router::dashboard::router(&node.muster));
+    let app = app.with_state((node, cluster));
     let ended = async move {
         // An error means that the node was dropped, which also stops the server.
         let _end = phase.wait_for(|phase| matches!(phase, Phase::Closed | Phase::Crashed)).await;

@@ -1,0 +1,75 @@
+//! The caches' part of the status page.
+
+use serde::Serialize;
+
+use crate::cache::PartitionStatus;
+use crate::cache::driver::{Caches, Hosted};
+use crate::driver::Driver;
+use crate::types::Peer;
+
+/// The number of caches on the page.
+const MAX_CACHES: usize = 16;
+/// The number of partitions drawn per cache. Those that need attention are drawn in any case, up to this number.
+const MAX_PARTITIONS: usize = 512;
+
+#[derive(Serialize)]
+pub(super) struct CacheRow {
+    name: String,
+    partitions: u32,
+    complete: u32,
+    /// The records in this node's replicas.
+    records: u64,
+    bytes: u64,
+    /// Each partition's number, state and owners.
+    cells: Vec<(u32, State, String)>,
+}
+
+/// In order of decreasing urgency.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum State {
+    Unavailable,
+    Degraded,
+    Moving,
+    Complete,
+}
+
+pub(super) fn rows(driver: &Driver) -> Vec<CacheRow> {
+    let (published, caches) = (driver.node.published(), driver.extension::<Caches>().map(Caches::all));
+    let is_up = |peer: &Peer| *peer == published.me || published.connection(peer).is_some_and(|c| !c.suspect);
+    caches.iter().flatten().take(MAX_CACHES).map(|cache| row(cache, &is_up)).collect()
+}
+
+fn row(cache: &Hosted, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
+    let all = cache.status();
+    let mut shown: Vec<(State, &PartitionStatus)> =
+        all.iter().map(|status| (state(status, is_up), status)).collect();
+    let complete = shown.iter().filter(|(state, _)| *state >= State::Moving).count();
+    shown.sort_by_key(|(state, _)| *state);
+    shown.truncate(MAX_PARTITIONS);
+    shown.sort_by_key(|(_, status)| status.partition);
+    let cell = |(state, status): (State, &PartitionStatus)| {
+        let owners: Vec<&str> = status.owners.iter().map(|peer| peer.node.as_str()).collect();
+        (status.partition.get(), state, owners.join(", "))
+    };
+    CacheRow {
+        name: cache.name.to_string(),
+        partitions: cache.config.partitions,
+        complete: u32::try_from(complete).unwrap_or(u32::MAX),
+        records: all.iter().map(|status| status.records).sum(),
+        bytes: all.iter().map(|status| status.bytes).sum(),
+        cells: shown.into_iter().map(cell).collect(),
+    }
+}
+
+fn state(status: &PartitionStatus, is_up: &impl Fn(&Peer) -> bool) -> State {
+    if !status.primary.as_ref().is_some_and(is_up) {
+        State::Unavailable
+    } else if status.owners.iter().filter(|owner| is_up(owner)).count() < status.wanted.len() {
+        State::Degraded
+    } else if status.wanted.iter().any(|peer| !status.owners.contains(peer)) {
+        State::Moving
+    } else {
+        State::Complete
+    }
+}

@@ -1,0 +1,109 @@
+//! A read-only status page for a cluster, as an [axum] router.
+//!
+//! The page shows each node's health and what it waits for, its share of the ring, its rates and drops, the
+//! partitions of each cache, the routing of a group, and recent events. It needs no build step and loads nothing
+//! from other hosts.
+//!
+//! **The page has no authentication**, and shows the names of nodes and caches. Mount it behind your own.
+//!
+//! # Examples
+//! ```
+//! # use muster_router::{Muster, transport::memory::Network};
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+//! let app: axum::Router = axum::Router::new().nest("/muster", muster_router::dashboard::router(&muster));
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Cost
+//! An open page refreshes once a second. A refresh sends one small request to each peer, and all open pages on a
+//! node share it. Its cost grows with the nodes and the cache partitions, never with the groups.
+
+#[cfg(feature = "cache")]
+mod caches;
+pub(crate) mod log;
+mod snapshot;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::driver::Driver;
+use crate::muster::Muster;
+use crate::telemetry::explain::explain;
+use crate::types::Group;
+
+/// The age up to which a snapshot is reused.
+const SNAPSHOT_TTL: Duration = Duration::from_millis(500);
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain; charset=utf-8";
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
+
+/// Returns a router that serves the status page of `muster`'s cluster at `/`.
+///
+/// The page loads its assets and data from its own path with a query, so it works under any prefix. The router
+/// does not keep the scope running; once the scope has stopped, requests for data fail with status 503.
+pub fn router<S: Clone + Send + Sync + 'static>(muster: &Muster) -> Router<S> {
+    let page = Arc::new(Page { driver: Arc::downgrade(muster.driver()), latest: Default::default() });
+    Router::new().route("/", get(move |uri: Uri| page.respond(uri)))
+}
+
+struct Page {
+    driver: Weak<Driver>,
+    /// The latest snapshot as JSON. Locked during a refresh, so that concurrent requests share one.
+    latest: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
+}
+
+impl Page {
+    async fn respond(self: Arc<Self>, uri: Uri) -> Response {
+        let query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+        let Some((name, value)) = query.into_owned().find(|(name, _)| name.starts_with("muster-")) else {
+            return response(StatusCode::OK, "text/html; charset=utf-8", include_str!("page.html"));
+        };
+        let driver = self.driver.upgrade().filter(|driver| !driver.is_stopped());
+        match (name.as_str(), driver) {
+            ("muster-style", _) => {
+                response(StatusCode::OK, "text/css; charset=utf-8", include_str!("page.css"))
+            }
+            ("muster-script", _) => {
+                response(StatusCode::OK, "text/javascript; charset=utf-8", include_str!("page.js"))
+            }
+            ("muster-status", Some(driver)) => response(StatusCode::OK, JSON, self.snapshot(&driver).await),
+            ("muster-group", Some(driver)) => match explain(&driver, Group::from(value)).await {
+                Ok(explanation) => response(StatusCode::OK, TEXT, explanation.to_string()),
+                Err(error) => response(StatusCode::BAD_REQUEST, TEXT, error.to_string()),
+            },
+            (_, Some(_)) => response(StatusCode::NOT_FOUND, TEXT, "unknown query parameter"),
+            (_, None) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, "the scope has stopped"),
+        }
+    }
+
+    async fn snapshot(&self, driver: &Arc<Driver>) -> Bytes {
+        let mut latest = self.latest.lock().await;
+        if let Some((_, json)) = latest.as_ref().filter(|(taken, _)| taken.elapsed() < SNAPSHOT_TTL) {
+            return json.clone();
+        }
+        let json = Bytes::from(serde_json::to_vec(&snapshot::take(driver).await).unwrap_or_default());
+        *latest = Some((Instant::now(), json.clone()));
+        json
+    }
+}
+
+fn response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    (status, headers, body.into()).into_response()
+}

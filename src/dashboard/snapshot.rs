@@ -1,0 +1,90 @@
+//! Collects the data that the status page shows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use super::log::EventLog;
+use crate::driver::Driver;
+use crate::driver::calls::CallError;
+use crate::telemetry::report::Report;
+use crate::types::{NodeId, Peer};
+use crate::wire::calls::{Declined, Service};
+
+/// How long a refresh waits for a peer's report. A frozen node must not freeze the page.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
+
+#[derive(Serialize)]
+pub(super) struct Snapshot {
+    scope: String,
+    node: NodeId,
+    /// The time since the scope started, against which the page computes rates and the age of events.
+    now_ms: u128,
+    nodes: Vec<NodeRow>,
+    #[cfg(feature = "cache")]
+    caches: Vec<super::caches::CacheRow>,
+    events: Vec<(u128, String)>,
+}
+
+#[derive(Serialize)]
+struct NodeRow {
+    name: NodeId,
+    /// The fraction of the groups that the node routes.
+    share: f64,
+    #[serde(flatten)]
+    state: NodeState,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+enum NodeState {
+    Reported(Report),
+    /// The node is connected but did not answer in time.
+    Silent,
+    /// The node runs a release that gives no report.
+    Older,
+    Stopped,
+    Lost,
+}
+
+pub(super) async fn take(driver: &Arc<Driver>) -> Snapshot {
+    let (published, log) = (driver.node.published(), driver.extension::<EventLog>());
+    let mut states = BTreeMap::new();
+    for gone in log.map(|log| log.departed(driver.now())).unwrap_or_default() {
+        states.insert(gone.node, if gone.orderly { NodeState::Stopped } else { NodeState::Lost });
+    }
+    states.insert(published.me.node.clone(), NodeState::Reported(Report::of(driver)));
+    let now_ms = driver.now().as_millis();
+    let mut calls = JoinSet::new();
+    for connected in published.connected.iter() {
+        calls.spawn(ask(driver.clone(), connected.peer.clone()));
+    }
+    while let Some(answer) = calls.join_next().await {
+        states.extend(answer.ok());
+    }
+    let row = |(name, state)| NodeRow { share: published.ring.share(&name), name, state };
+    let events = log.map(EventLog::events).unwrap_or_default();
+    Snapshot {
+        scope: driver.scope.clone(),
+        node: published.me.node.clone(),
+        now_ms,
+        nodes: states.into_iter().map(row).collect(),
+        #[cfg(feature = "cache")]
+        caches: super::caches::rows(driver),
+        events: events.into_iter().map(|(at, text)| (at.as_millis(), text)).collect(),
+    }
+}
+
+async fn ask(driver: Arc<Driver>, peer: Peer) -> (NodeId, NodeState) {
+    let call = driver.call(&peer, Service::Status, Bytes::new(), REPORT_TIMEOUT);
+    let state = match tokio::time::timeout(REPORT_TIMEOUT, call).await {
+        Ok(Ok(body)) => postcard::from_bytes(&body).map_or(NodeState::Silent, NodeState::Reported),
+        Ok(Err(CallError::Declined(Declined::Unknown))) => NodeState::Older,
+        Ok(Err(_)) | Err(_) => NodeState::Silent,
+    };
+    (peer.node, state)
+}

@@ -1,0 +1,142 @@
+//! The name, labels and source of every counter and gauge.
+
+use metrics::Label;
+
+use crate::driver::Driver;
+use crate::node::Status;
+use crate::telemetry::health::health;
+
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    Counter,
+    Gauge,
+}
+
+/// The current value of one series.
+pub(super) struct Sample {
+    pub(super) name: &'static str,
+    pub(super) help: &'static str,
+    pub(super) kind: Kind,
+    pub(super) labels: Vec<Label>,
+    pub(super) value: u64,
+}
+
+/// Collects samples, and adds `labels` to each.
+#[derive(Default)]
+struct Table {
+    samples: Vec<Sample>,
+    labels: Vec<Label>,
+}
+
+impl Table {
+    fn one(&mut self, name: &'static str, help: &'static str, value: u64) {
+        let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
+        self.samples.push(Sample { name, help, kind, labels: self.labels.clone(), value });
+    }
+
+    fn by(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        label: &'static str,
+        values: &[(&'static str, u64)],
+    ) {
+        for &(text, value) in values {
+            self.labels.push(Label::from_static_parts(label, text));
+            self.one(name, help, value);
+            self.labels.pop();
+        }
+    }
+}
+
+pub(super) fn sample(driver: &Driver, view_changes: u64) -> Vec<Sample> {
+    let mut table = Table::default();
+    cluster(&mut table, driver, view_changes);
+    traffic(&mut table, driver);
+    #[cfg(feature = "cache")]
+    for cache in driver.extension::<crate::cache::driver::Caches>().iter().flat_map(|caches| caches.all()) {
+        table.labels = vec![Label::new("cache", cache.name.clone())];
+        self::cache(&mut table, driver, &cache);
+    }
+    table.samples
+}
+
+fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
+    let (published, health, counts) = (driver.node.published(), health(driver), driver.node.counts());
+    let status = Some(driver.status_of(&published)).filter(|_| health.live.ok);
+    let is = |wanted| u64::from(status == Some(wanted));
+    let statuses = [
+        ("ready", is(Status::Ready)),
+        ("converging", is(Status::Converging)),
+        ("rebalancing", is(Status::Rebalancing)),
+    ];
+    table.by("muster_status", "1 for the node's current status.", "status", &statuses);
+    let checks = [
+        ("live", health.live.ok.into()),
+        ("serving", health.serving.ok.into()),
+        ("safe_to_restart", health.safe_to_restart.ok.into()),
+    ];
+    table.by("muster_health", "1 if the health check passes.", "check", &checks);
+    table.one("muster_nodes", "Nodes in this node's view.", published.view.len() as u64);
+    table.one("muster_suspect_nodes", "Peers whose link makes no progress.", driver.suspects().len() as u64);
+    table.one("muster_view_changes_total", "Completed view changes.", view_changes);
+    table.one("muster_groups", "Groups with a member on this node.", counts.groups as u64);
+    table.one("muster_members", "Memberships on this node.", counts.members as u64);
+    table.one("muster_routing_rows", "Rows in this node's routing table.", counts.rows as u64);
+}
+
+fn traffic(table: &mut Table, driver: &Driver) {
+    let (counters, (open, relayed)) = (driver.stats.read(), driver.node.in_flight());
+    table.one("muster_broadcasts_started_total", "Broadcasts started on this node.", counters.broadcasts);
+    let decisions = [("targeted", counters.targeted), ("flooded", counters.flooded)];
+    table.by(
+        "muster_broadcasts_total",
+        "This node's broadcasts, by routing decision.",
+        "decision",
+        &decisions,
+    );
+    table.one("muster_broadcasts_busy_total", "Broadcasts that met a full queue.", counters.busy);
+    table.one("muster_deliveries_total", "Messages accepted by local members.", counters.delivered);
+    table.one("muster_slow_deliveries_total", "Subscriber calls above 10 ms.", counters.slow_deliveries);
+    let drops = [
+        ("member_full", counters.dropped),
+        ("undecodable", counters.broadcasts_undecodable),
+        ("frame_too_large", counters.frames_too_large),
+    ];
+    table.by("muster_drops_total", "Messages and frames dropped on this node.", "cause", &drops);
+    let queues =
+        [("delivery", driver.backlog() as u64), ("unacknowledged", open as u64), ("relayed", relayed as u64)];
+    table.by("muster_queue_depth", "Broadcasts in each queue.", "queue", &queues);
+    let bytes = [("received", counters.bytes_in), ("sent", counters.bytes_out)];
+    table.by("muster_link_bytes_total", "Bytes in frames, without transport overhead.", "direction", &bytes);
+    table.one("muster_link_refusals_total", "Handshakes refused by either end.", counters.links_refused);
+    table.one("muster_panics_total", "Panics caught in subscribers, transport and tasks.", counters.panics);
+}
+
+#[cfg(feature = "cache")]
+fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hosted) {
+    let (stats, readiness, partitions) = (cache.read_stats(), cache.readiness(driver), cache.status());
+    let operations = [("read", stats.reads), ("write", stats.writes)];
+    table.by("muster_cache_operations_total", "Operations started on this node.", "kind", &operations);
+    let errors = [("no", stats.failed), ("unknown", stats.unknown)];
+    table.by(
+        "muster_cache_errors_total",
+        "Failed operations, by whether they took effect.",
+        "applied",
+        &errors,
+    );
+    table.one("muster_cache_conflicts_total", "Writes discarded by a merge.", stats.conflicts);
+    table.one(
+        "muster_cache_records",
+        "Records in this node's replicas.",
+        partitions.iter().map(|p| p.records).sum(),
+    );
+    let lag = partitions.iter().filter_map(|partition| partition.lag).sum();
+    table.one("muster_cache_replication_lag_writes", "Writes that some replica has not acknowledged.", lag);
+    let states = [
+        ("complete", readiness.complete.into()),
+        ("degraded", readiness.served.saturating_sub(readiness.complete).into()),
+        ("unavailable", readiness.partitions.saturating_sub(readiness.served).into()),
+    ];
+    table.by("muster_cache_partitions", "Partitions, by state.", "state", &states);
+}
