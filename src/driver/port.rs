@@ -19,6 +19,8 @@ enum Input {
     Left(Peer),
     Down(Peer),
     Problem(Option<Problem>),
+    Refused,
+    Discovering,
     Settled,
     Frame(Peer, Frame),
     /// The number of the peer's broadcast frames that did not fit the buffer.
@@ -124,6 +126,8 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Left(peer) => driver.peer_left(&peer),
         Input::Problem(problem) => driver.transport_problem(problem),
         Input::Down(peer) => driver.peer_down(&peer),
+        Input::Refused => driver.stats.links_refused.add(1),
+        Input::Discovering => driver.gate.expect_discovery(),
         Input::Settled => driver.discovery_settled(),
         Input::Frame(peer, frame) => driver.frame(&peer, frame),
         Input::Missed(peer, count) => driver.missed_data(&peer, count),
@@ -153,6 +157,14 @@ impl Receiver for Port {
 
     fn problem(&self, problem: Option<Problem>) {
         self.take(Input::Problem(problem));
+    }
+
+    fn link_refused(&self) {
+        self.take(Input::Refused);
+    }
+
+    fn discovery_started(&self) {
+        self.take(Input::Discovering);
     }
 
     fn discovery_settled(&self) {

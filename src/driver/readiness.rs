@@ -93,6 +93,15 @@ struct GateState {
     problem: Option<Problem>,
     /// True once the node has been ready. From then on the size of the cluster no longer matters.
     started: bool,
+    /// True if the transport has promised to report the end of discovery. The node is not ready before then: two
+    /// nodes that start together could otherwise agree on a view before either has met the running cluster.
+    expects_discovery: bool,
+}
+
+impl Gate {
+    pub(super) fn expect_discovery(&self) {
+        self.0.lock().expects_discovery = true;
+    }
 }
 
 impl Driver {
@@ -102,7 +111,9 @@ impl Driver {
             return published.status;
         }
         let mut gate = self.gate.0.lock();
-        let ready = gate.problem.is_none() && (gate.started || published.view.len() >= self.config.min_nodes);
+        let discovered = published.settled || !gate.expects_discovery;
+        let joined = gate.started || (discovered && published.view.len() >= self.config.min_nodes);
+        let ready = joined && gate.problem.is_none();
         gate.started |= ready;
         if ready { Status::Ready } else { Status::Converging }
     }
