@@ -124,6 +124,7 @@ impl Driver {
             Ok(wire::Incoming::Control(message)) => {
                 self.node.handle_message(peer, message, &mut Out(self), now);
             }
+            Ok(wire::Incoming::Selective(acks)) => self.node.handle_selective(peer, acks, &mut Out(self)),
             Ok(wire::Incoming::Call(message)) => self.call_message(peer, message, frame.body),
             Ok(wire::Incoming::Cache(head)) => cache_frames.push((head, frame.body)),
             Err(error) => self.ignore(peer, error),

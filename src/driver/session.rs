@@ -172,14 +172,14 @@ async fn send_messages(driver: Arc<Driver>, session: Arc<Session>, lane: Lane) {
             if *ended {
                 return;
             }
-            driver.node.poll_transmit_on(&session.peer, lane, driver.now())
+            driver.node.poll_outbound(&session.peer, lane, driver.now())
         };
         let Some(outgoing) = outgoing else {
             state.wake.notified().await;
             continue;
         };
-        if let Some(head) = wire::encode_control(&outgoing.message) {
-            if !session.send(&driver, Frame::new(outgoing.lane, head, Bytes::new())).await {
+        if let Some(head) = wire::encode_outbound(&outgoing) {
+            if !session.send(&driver, Frame::new(lane, head, Bytes::new())).await {
                 return;
             }
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 
 use super::message::Delivered;
+use crate::node::relay::Drops;
 
 /// A monotonic counter.
 #[derive(Debug, Default)]
@@ -84,6 +85,25 @@ counters! {
     /// Broadcast frames from peers that could not be decoded; local members may have missed their messages.
     /// They also count as `frames_ignored`.
     broadcasts_undecodable,
+    /// `AtMostOnce` broadcasts that this node dropped as origin or router, because a link was full, suspect or
+    /// down. Each counts once per destination node.
+    at_most_once_dropped,
+    /// Acknowledged broadcasts of this node that a destination node never confirmed, because its link went down
+    /// or did not exist. Each counts once per node; a flood counts nodes without members too.
+    unconfirmed,
+    /// Broadcasts that this node had queued as router and discarded because the link to their origin went down.
+    /// An origin that is still running sends them to the holders itself.
+    forwards_dropped,
+}
+
+impl Counters {
+    /// Adds the counts that the relay keeps.
+    pub(crate) fn with_drops(mut self, drops: Drops) -> Self {
+        self.at_most_once_dropped += drops.at_most_once;
+        self.unconfirmed += drops.given_up;
+        self.forwards_dropped += drops.orphaned;
+        self
+    }
 }
 
 impl Stats {

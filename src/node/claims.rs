@@ -55,7 +55,7 @@ use crate::sync::Counter;
 use crate::types::{Group, Peer};
 
 use super::effect::{JoinRefused, NodeEvent, Ticket};
-use super::hashing::{SeededState, reserve_one};
+use super::hashing::{SeededState, reserve_one, shrink_queue, shrink_table};
 use super::members::{LocalMembers, Members};
 use super::outbox::groups_per_message;
 use super::published::Published;
@@ -182,6 +182,8 @@ pub(crate) struct ClaimShard<M> {
     deadlines: VecDeque<(Time, Group)>,
     /// Total number of members in all entries.
     members: usize,
+    /// Number of entries with at least one member.
+    occupied: usize,
 }
 
 impl<M: PartialEq> PartialEq for ClaimShard<M> {
@@ -231,6 +233,7 @@ impl<M: Clone> ClaimShard<M> {
             batches: BTreeMap::new(),
             deadlines: VecDeque::new(),
             members: 0,
+            occupied: 0,
         }
     }
 
@@ -251,8 +254,7 @@ impl<M: Clone> ClaimShard<M> {
 
     /// Returns `(groups with members, entries, members)`.
     pub(crate) fn counts(&self) -> (usize, usize, usize) {
-        let held = self.entries.values().filter(|e| !e.members.is_empty()).count();
-        (held, self.entries.len(), self.members)
+        (self.occupied, self.entries.len(), self.members)
     }
 
     /// Total length of all collections, for leak checks.
@@ -290,6 +292,10 @@ impl<M: Clone> ClaimShard<M> {
 
     /// Checks the shard's invariants.
     pub(crate) fn check(&self, published: &Published) -> Result<(), String> {
+        let occupied = self.entries.values().filter(|entry| !entry.members.is_empty()).count();
+        if occupied != self.occupied {
+            return Err(format!("{occupied} groups have members, but the cached count is {}", self.occupied));
+        }
         for (group, entry) in &self.entries {
             let held = matches!(entry.state, State::Held);
             if held == entry.members.is_empty() {
@@ -344,6 +350,7 @@ impl<M: Clone> ClaimShard<M> {
             if own || ctx.settings.rules.breaks(Mutation::AnswerBeforeAck) {
                 entry.members.insert(number, handle);
                 self.members += 1;
+                self.occupied += 1;
                 output.events.push(NodeEvent::Occupied(group.clone()));
                 if !own {
                     output.claims.push((router.clone(), group.clone(), ctx.versions.next()));
@@ -375,6 +382,7 @@ impl<M: Clone> ClaimShard<M> {
                 entry.state = State::Held;
                 entry.members.insert(number, handle);
                 self.members += 1;
+                self.occupied += 1;
                 output.events.push(NodeEvent::Occupied(group));
                 Admission::Joined
             }
@@ -385,6 +393,7 @@ impl<M: Clone> ClaimShard<M> {
                     entry.state = State::Held;
                     entry.members.insert(number, handle);
                     self.members += 1;
+                    self.occupied += 1;
                     output.events.push(NodeEvent::Occupied(group));
                     return Admission::Joined;
                 }
@@ -418,6 +427,7 @@ impl<M: Clone> ClaimShard<M> {
         let handle = entry.members.remove(number)?;
         self.members -= 1;
         if entry.members.is_empty() {
+            self.occupied -= 1;
             output.events.push(NodeEvent::Vacant(key.clone()));
             let group = key.clone();
             if *ctx.published.router(group.as_bytes()) == ctx.published.me {
@@ -465,6 +475,7 @@ impl<M: Clone> ClaimShard<M> {
                 self.remove_at(index);
             } else if mutated && matches!(entry.state, State::Held) {
                 self.members -= entry.members.len();
+                self.occupied -= 1;
                 self.remove_at(index);
             }
         }
@@ -512,7 +523,8 @@ impl<M: Clone> ClaimShard<M> {
         Gathered { groups: std::mem::take(&mut self.gathered), done }
     }
 
-    /// Fails expired claims, ends expired cooldowns and requeues unacknowledged retraction batches.
+    /// Fails expired claims, ends expired cooldowns and requeues unacknowledged retraction batches. Frees the memory
+    /// of groups that are gone.
     pub(crate) fn handle_timeout(&mut self, ctx: &Context<'_>, output: &mut ShardOutput) {
         while self.deadlines.front().is_some_and(|(at, _)| *at <= ctx.now) {
             let Some((_, group)) = self.deadlines.pop_front() else { break };
@@ -534,6 +546,10 @@ impl<M: Clone> ClaimShard<M> {
                 self.requeue_retractions(batch);
             }
         }
+        // Shrinking keeps the order of the entries, so it is safe during a gather or a scan.
+        shrink_table(&mut self.entries);
+        shrink_queue(&mut self.cooling);
+        shrink_queue(&mut self.deadlines);
     }
 
     /// Sends the queued retractions to their current routers. Those for a disconnected router stay queued.
@@ -655,6 +671,7 @@ impl<M: Clone> ClaimShard<M> {
         }
         if !entry.members.is_empty() {
             entry.state = State::Held;
+            self.occupied += 1;
             output.events.push(NodeEvent::Occupied(group.clone()));
         } else if *ctx.published.router(group.as_bytes()) == ctx.published.me {
             self.remove_at(index);

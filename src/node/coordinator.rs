@@ -215,14 +215,21 @@ impl Coordinator {
         }
     }
 
-    /// Returns the peers that have not yet agreed to a view in which this node drains, or have not
-    /// acknowledged their transfer.
+    /// Returns the peers that hold up the drain. Empty once all peers have agreed to a view in which this node
+    /// drains, and have acknowledged their transfers.
+    ///
+    /// A silent peer stalls the view change on every node. The nodes that only wait for it are not listed.
     pub(super) fn drain_waiting_for(&self) -> Vec<NodeId> {
-        let done = |record: &&PeerRecord| {
-            self.is_stable() && record.agreement.is_with(self.hash) && !record.has_transfer()
-        };
-        let flagged = self.view.standing(&self.me) == Some(Standing::Draining);
-        self.peers.values().filter(|r| !(flagged && done(r))).map(|r| r.peer.node.clone()).collect()
+        if let Some(round) = self.round.as_ref().filter(|_| self.draining) {
+            return round.awaiting.iter().map(|peer| peer.node.clone()).collect();
+        }
+        let committed = self.is_stable() && self.view.standing(&self.me) == Some(Standing::Draining);
+        let owes = |record: &PeerRecord| !committed || record.has_transfer();
+        let unfinished = |record: &PeerRecord| owes(record) || !record.agreement.is_with(self.hash);
+        let stalled = self.peers.values().any(unfinished) && self.peers.values().any(|record| record.suspect);
+        let blocks =
+            |record: &&PeerRecord| if stalled { record.suspect || owes(record) } else { unfinished(record) };
+        self.peers.values().filter(blocks).map(|record| record.peer.node.clone()).collect()
     }
 
     /// Checks the coordinator's invariants.

@@ -1,9 +1,10 @@
-//! Seeded hashing for the node's in-memory tables and shard selection.
+//! Seeded hashing for the node's in-memory tables and shard selection, and the tables' growth policy.
 //!
 //! The hash depends only on the seed and the key, so a simulation with a fixed seed is reproducible. The
 //! driver picks a random seed, which makes it hard for clients to choose colliding group names (hash
 //! flooding). These hashes never leave the node.
 
+use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hash, Hasher};
 
 use indexmap::IndexMap;
@@ -41,5 +42,21 @@ impl Hasher for SeededHasher {
 pub(crate) fn reserve_one<K: Hash + Eq, V>(table: &mut IndexMap<K, V, SeededState>) {
     if table.len() == table.capacity() {
         table.reserve_exact((table.len() / 8).max(4));
+    }
+}
+
+/// Frees the memory of a table that is at most a quarter full. The cost is amortised over the removals.
+pub(crate) fn shrink_table<K: Hash + Eq, V>(table: &mut IndexMap<K, V, SeededState>) {
+    const KEPT: usize = 16;
+    if table.capacity() > 4 * table.len().max(KEPT) {
+        table.shrink_to(table.len() + table.len() / 8);
+    }
+}
+
+/// Like [`shrink_table`], for a queue.
+pub(crate) fn shrink_queue<T>(queue: &mut VecDeque<T>) {
+    const KEPT: usize = 32;
+    if queue.capacity() > 4 * queue.len().max(KEPT) {
+        queue.shrink_to(2 * queue.len());
     }
 }

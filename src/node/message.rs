@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::places::Places;
 use crate::types::{BroadcastId, Group, MemberId, Peer};
 use crate::view::{View, ViewHash};
 
@@ -154,6 +155,36 @@ pub struct Progress {
     pub hop: u64,
     /// The sender's results, as router, for broadcasts that the receiver originated.
     pub routed: Vec<Routed>,
+}
+
+/// A [`Progress`] with selective acknowledgements, for frames and routing results that a slow group holds up.
+///
+/// It travels on the control lane, and only to peers with the `selective-acks` capability.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SelectiveProgress {
+    pub(crate) progress: Progress,
+    /// Frames above the cumulative acknowledgement, each with its broadcasts that are still undelivered.
+    pub(crate) frames: Vec<(u64, Places)>,
+    pub(crate) interim: Vec<Interim>,
+}
+
+impl SelectiveProgress {
+    /// The kind on the wire, after those of [`Message`].
+    pub(crate) const KIND: u8 = 16;
+}
+
+/// A router's interim result for a batch that it has forwarded by its table. A [`Routed`] always follows.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Interim {
+    /// The sequence number of the first broadcast in the batch.
+    pub(crate) seq: u64,
+    /// The holder counts, as in [`RoutedOutcome::Targeted`].
+    pub(crate) nodes: u32,
+    pub(crate) turns: Vec<u32>,
+    /// The broadcasts that some holder has not acknowledged yet.
+    pub(crate) pending: Places,
+    /// The holders with a backlog at the router, each with its share of `pending`.
+    pub(crate) slow: Vec<(Peer, Places)>,
 }
 
 /// A router's response to one [`DataMessage::Route`].

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 use crate::types::Group;
 
 use super::Time;
-use super::hashing::{SeededState, reserve_one};
+use super::hashing::{SeededState, reserve_one, shrink_table};
 use super::rules::{Mutation, Rules};
 
 /// One register. The slot identifies the source's incarnation, so the version is a bare sequence number.
@@ -204,8 +204,8 @@ impl OccupancyShard {
                 self.rows.swap_remove_index(at);
             }
         }
-        if at == 0 && self.rows.capacity() > 1024 && self.rows.len() < self.rows.capacity() / 4 {
-            self.rows.shrink_to(self.rows.len() * 2);
+        if at == 0 {
+            shrink_table(&mut self.rows);
         }
         at
     }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::types::{Group, Peer};
 
 use super::Time;
+use super::hashing::shrink_queue;
 use super::message::Message;
 
 /// Maximum number of claims in one message. Long group names lower it.
@@ -154,6 +155,9 @@ impl Outbox {
         }
         // Only free the window slot: the claim shard reissues an expired batch under a new version.
         self.retracts_in_flight.retain(|_, (_, sent)| sent.saturating_add(timeout) > now || now <= *sent);
+        shrink_queue(&mut self.claims);
+        shrink_queue(&mut self.retracts);
+        shrink_queue(&mut self.not_held);
     }
 }
 

@@ -83,11 +83,37 @@ pub enum Mutation {
     /// A router does not verify the origin's holder set for a hot group.
     HotNotChecked,
     /// An origin that starts sending directly to a holder does not first send it the earlier broadcasts that
-    /// are still with the router.
+    /// the router has not verified yet.
     HotOvertakes,
     /// A router does not recheck the published state after reading its table. This needs a thread
     /// interleaving, so only the loom test detects it.
     NoSecondLook,
+    /// A broadcast that takes a new path does not wait for its group's earlier broadcasts.
+    PathChangeOvertakes,
+    /// A router whose queue to a holder is full leaves the broadcast to the origin, and forwards later ones.
+    FullQueueSkipsHolder,
+    /// A selective acknowledgement of a part of a frame counts for the whole frame.
+    PartialAckCompletes,
+    /// A peer that vanishes raises no gap.
+    LossNotTold,
+    /// An origin keeps no record for a disconnected peer, and so reports only possible gaps.
+    RecordNotKept,
+    /// A peer that shuts down in order is treated as vanished.
+    FarewellIgnored,
+    /// A record is discarded when it is sent instead of when it is confirmed.
+    RecordSentOnce,
+    /// A duplicate is acknowledged while its first copy is still queued.
+    DuplicateAckedEarly,
+    /// A queued frame is acknowledged on arrival.
+    FrameAckedEarly,
+    /// A delivery that was interrupted starts again at its first member.
+    TurnRestartsDelivery,
+    /// A frame is delivered at once although earlier broadcasts to its group are queued.
+    FanOutOvertakes,
+    /// A refused broadcast goes to the back of its group's queue.
+    AdmissionOvertakes,
+    /// Refused broadcasts are not retried when capacity is freed.
+    AdmissionNotRetried,
 }
 
 impl Mutation {

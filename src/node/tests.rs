@@ -4,8 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::message::Cast;
+use super::message::{DataMessage, Message};
+use super::relay::{Begun, NewCast, Wire};
 use super::*;
 use crate::config::Config;
+use crate::types::Group;
 use crate::types::Incarnation;
 
 /// Data-lane frames in flight, as `(from, to, header, body)`. While `busy` is set, every send is refused.

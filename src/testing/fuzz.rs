@@ -39,6 +39,7 @@ pub fn wire(input: &[u8]) -> bool {
     let Ok(decoded) = decode(Bytes::copy_from_slice(head)) else { return false };
     let again = match &decoded {
         Incoming::Control(message) => frames::encode_control(message),
+        Incoming::Selective(it) => frames::encode_outbound(&crate::node::Outbound::Selective(it.clone())),
         Incoming::Data(message) => frames::encode_data(message),
         Incoming::Call(message) => frames::encode_call(message),
         Incoming::Cache(head) => frames::encode_cache(head),
@@ -378,6 +379,7 @@ impl NodeHarness {
                             Incoming::Control(message) => {
                                 node.handle_message(&peer, message, &mut self.wire, now)
                             }
+                            Incoming::Selective(it) => node.handle_selective(&peer, it, &mut self.wire),
                             Incoming::Data(message) => self.data(&peer, message),
                             // The driver handles calls and caches, not the node.
                             Incoming::Call(_) | Incoming::Cache(_) => {}

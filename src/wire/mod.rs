@@ -28,7 +28,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::calls::CallMessage;
-use crate::node::message::{Cast, DataMessage, Message};
+use crate::node::Outbound;
+use crate::node::message::{Cast, DataMessage, Message, SelectiveProgress};
 use crate::transport::{Frame, Lane};
 
 /// The major protocol version. Nodes with different major versions refuse to link.
@@ -40,7 +41,7 @@ const FAMILY_CONTROL: u8 = 0;
 const FAMILY_DATA: u8 = 1;
 const FAMILY_CALL: u8 = 2;
 const FAMILY_CACHE: u8 = 3;
-const CONTROL_KINDS: u8 = 16;
+const CONTROL_KINDS: u8 = 17;
 const DATA_KINDS: u8 = 2;
 const CALL_KINDS: u8 = 4;
 const CACHE_KINDS: u8 = 2;
@@ -51,6 +52,8 @@ const PREFIX: usize = 3;
 pub(crate) enum Incoming {
     /// A routing protocol message, sent on the control or bulk lane.
     Control(Message),
+    /// Selective acknowledgements, sent on the control lane.
+    Selective(SelectiveProgress),
     /// A broadcast, sent on the data lane. The frame's body is the payload.
     Data(DataMessage),
     /// Part of a call, sent on the control or bulk lane. The frame's body is the request or response.
@@ -100,6 +103,16 @@ pub(crate) enum WireError {
 /// This and the other encoders return `None` if serialization fails, which no existing message causes.
 pub(crate) fn encode_control(message: &Message) -> Option<Bytes> {
     encode(FAMILY_CONTROL, |head| postcard::to_extend(message, head).ok())
+}
+
+/// Encodes the head of a routing protocol frame of any release.
+pub(crate) fn encode_outbound(message: &Outbound) -> Option<Bytes> {
+    match message {
+        Outbound::Message(message) => encode_control(message),
+        Outbound::Selective(progress) => encode(FAMILY_CONTROL, |head| {
+            postcard::to_extend(&(SelectiveProgress::KIND, progress), head).ok()
+        }),
+    }
 }
 
 /// Encodes the head of a broadcast frame.
@@ -200,6 +213,9 @@ pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
         }
         FAMILY_CALL => fields(message).map(Incoming::Call),
         FAMILY_CACHE => fields(message).map(Incoming::Cache),
+        _ if kind == SelectiveProgress::KIND => {
+            fields(message).map(|(_, it): (u8, _)| Incoming::Selective(it))
+        }
         _ => fields(message).map(Incoming::Control),
     }
 }
@@ -217,8 +233,9 @@ fn fields<T: DeserializeOwned>(message: &[u8]) -> Result<T, WireError> {
 mod tests {
     use super::*;
     use crate::node::message::{
-        Bucket, DataKind, MOST_IN_RUN, PeersMark, Progress, Routed, RoutedOutcome, Turn,
+        Bucket, DataKind, Interim, MOST_IN_RUN, PeersMark, Progress, Routed, RoutedOutcome, Turn,
     };
+    use crate::node::relay::Places;
     use crate::types::{BroadcastId, Group, Incarnation, MemberId, NodeId, Peer};
     use crate::view::{Standing, View, ViewHash};
     use crate::wire::calls::Declined;
@@ -312,6 +329,16 @@ mod tests {
         ]
     }
 
+    fn selective() -> SelectiveProgress {
+        let slow = vec![(peer("c", 4), Places::one(64))];
+        let interim = Interim { seq: 5, nodes: 2, turns: vec![3], pending: Places::range(0..3), slow };
+        SelectiveProgress {
+            progress: Progress { hop: 7, routed: Vec::new() },
+            frames: vec![(9, Places::NONE), (10, Places::one(1))],
+            interim: vec![interim],
+        }
+    }
+
     fn cache_heads() -> Vec<CacheHead> {
         vec![CacheHead::Messages { cache: "c".into() }, CacheHead::NotOpen { cache: "c".into() }]
     }
@@ -321,7 +348,7 @@ mod tests {
     }
 
     /// The released wire format. Changing an entry breaks compatibility between releases.
-    const GOLDEN: [&str; 26] = [
+    const GOLDEN: [&str; 27] = [
         "01000000ac02",
         "01000001ad02",
         "0100000207888e98a8c0e0808101",
@@ -348,6 +375,7 @@ mod tests {
         "010002030201",
         "010003000163",
         "010003010163",
+        "0100001007000209000000000a020000000105020103070000000101630400010000",
     ];
 
     fn frames() -> Vec<Frame> {
@@ -363,7 +391,9 @@ mod tests {
         let caches = cache_heads()
             .into_iter()
             .map(|m| Frame::new(Lane::Bulk, encode_cache(&m).unwrap(), Bytes::new()));
-        control.chain(data).chain(calls).chain(caches).collect()
+        let selective = encode_outbound(&Outbound::Selective(selective())).unwrap();
+        let added = [Frame::new(Lane::Control, selective, Bytes::new())];
+        control.chain(data).chain(calls).chain(caches).chain(added).collect()
     }
 
     #[test]
@@ -394,6 +424,7 @@ mod tests {
         for head in cache_heads() {
             assert_eq!(decoded.next(), Some(Incoming::Cache(head)));
         }
+        assert_eq!(decoded.next(), Some(Incoming::Selective(selective())));
     }
 
     #[test]
@@ -417,7 +448,7 @@ mod tests {
         assert_eq!(with(Lane::Control, &[2, 0, 0, 4]), Err(WireError::OtherMajor(2)));
         assert_eq!(with(Lane::Control, &[1, 1, 0, 4]), Err(WireError::NewerMinor(1)));
         let unknown = |family, kind| Err(WireError::UnknownKind { family, kind });
-        assert_eq!(with(Lane::Control, &[1, 0, 0, 16]), unknown(0, 16));
+        assert_eq!(with(Lane::Control, &[1, 0, 0, 17]), unknown(0, 17));
         assert_eq!(with(Lane::Data, &[1, 0, 1, 2]), unknown(1, 2));
         assert_eq!(with(Lane::Control, &[1, 0, 2, 4]), unknown(2, 4));
         assert_eq!(with(Lane::Control, &[1, 0, 3, 2]), unknown(3, 2));
@@ -475,13 +506,13 @@ mod tests {
                     if let Some(place) = head.get_mut(at) { *place = byte; }
                 }
                 if let Some(family) = head.get_mut(2) { *family %= 4; }
-                if let Some(kind) = head.get_mut(3) { *kind %= 17; }
+                if let Some(kind) = head.get_mut(3) { *kind %= 18; }
             }
             let _ = decode(&Frame::new(Lane::ALL[lane], head, Bytes::new()));
         }
 
         #[test]
-        fn hazard_22_a_flipped_bit_never_panics(which in 0usize..25, at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn hazard_22_a_flipped_bit_never_panics(which in 0usize..27, at in any::<prop::sample::Index>(), bit in 0u8..8) {
             let frame = frames().swap_remove(which);
             let mut head = frame.head.to_vec();
             let at = at.index(head.len());

@@ -1327,8 +1327,8 @@ fn found_1_one_slow_broadcast_bounds_how_far_the_numbers_run_ahead() {
     join_and_wait(&mut c, 1, slow);
     c.cast(0, slow, CastKind::All).unwrap().expect("the send window has capacity");
     // These complete immediately, because the origin routes the group and it has no holders.
-    let settled = (0..20).take_while(|_| c.cast(0, own, CastKind::All).unwrap().is_some()).count();
-    assert_eq!(settled, 3, "the range must be limited to half the window");
+    let settled = (0..300).take_while(|_| c.cast(0, own, CastKind::All).unwrap().is_some()).count();
+    assert_eq!(settled, 32 * 8 - 1, "the range must be limited to 32 windows");
     assert_eq!(c.cast(0, slow, CastKind::All).unwrap(), None, "the send window must be full");
     run_then_broadcast(&mut c, 0, slow);
     assert_converges(&mut c);

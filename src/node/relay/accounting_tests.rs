@@ -1,12 +1,21 @@
 //! Tests of the relay's accounting with silent, failing or faulty peers: node counts in receipts, and memory
 //! bounds.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
 use super::*;
 use crate::config::Config;
+use crate::node::Ticket;
+use crate::node::message::{Cast, DataMessage, Progress};
 use crate::node::message::{Routed, RoutedOutcome};
 use crate::node::published::Status;
+use crate::node::published::{Flood, Published};
 use crate::ring::{Ring, RingConfig};
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;
+use crate::view::ViewHash;
 
 /// Accepts and records every frame.
 struct RecordingWire(Vec<(Peer, DataMessage)>);

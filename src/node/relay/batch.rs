@@ -20,8 +20,10 @@ use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
 use crate::types::{BroadcastId, Peer};
 
-use super::origin::{FirstHop, FrameKind, OpenBatch, RouteRequest};
-use super::{Audience, NewCast, Relay, Wire, World};
+use super::open::OpenBatch;
+use super::origin::{FrameKind, Plan, RouteRequest};
+use super::streams::Path;
+use super::{Audience, NewCast, Reach, Relay, Wire, World};
 
 /// Maximum bytes of payloads and group names in a batch. With the header, this stays below the frame size
 /// that every transport must accept.
@@ -36,12 +38,12 @@ const MAX_HELD_BATCHES: usize = 32;
 /// True if the batch is unsealed and has capacity for this broadcast.
 fn fits(batch: &OpenBatch, cast: &NewCast) -> bool {
     let more = cast.group.as_bytes().len() + cast.body.len();
-    batch.unsealed_size().is_some_and(|(count, bytes)| count < MOST_IN_RUN && bytes + more <= MAX_BATCH_BYTES)
+    !batch.is_sealed() && batch.count() < MOST_IN_RUN && batch.load().bytes + more <= MAX_BATCH_BYTES
 }
 
 /// True if a broadcast is eligible for batching: small, acknowledged, for the whole group, and without
 /// headers or an excluded member.
-fn is_batchable(cast: &NewCast) -> bool {
+pub(super) fn is_batchable(cast: &NewCast) -> bool {
     !cast.at_most_once
         && cast.audience == Audience::Group
         && cast.except.is_none()
@@ -51,18 +53,16 @@ fn is_batchable(cast: &NewCast) -> bool {
 
 impl Relay {
     /// True if this broadcast may be held or appended to a held batch.
-    pub(super) fn may_batch(&self, cast: &NewCast, first_hop: &FirstHop) -> bool {
-        let by = match first_hop {
-            FirstHop::Router(router, _, _) => Some(router),
-            FirstHop::Targets(targets, _) => targets.first(),
-            FirstHop::Flood => return false,
-        };
-        let few = |by| self.link(by).is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES);
-        self.open_count >= self.run_from && is_batchable(cast) && by.is_none_or(few)
+    pub(super) fn may_batch(&self, cast: &NewCast, plan: &Plan) -> bool {
+        let first_link = plan.frames.first().and_then(|(peer, _)| self.link(peer));
+        plan.reach == Reach::Targeted
+            && self.open_load.count >= self.run_from
+            && is_batchable(cast)
+            && first_link.is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES)
     }
 
     /// Fast path: appends to the newest batch if that is held for a router and ends with the same group.
-    /// Skips the ring lookup.
+    /// Skips the ring lookup. The group has no deferred batch then, because that would be newer.
     pub(super) fn append_to_newest(&mut self, cast: &NewCast, world: &impl World) -> Option<BroadcastId> {
         if !self.held || !is_batchable(cast) {
             return None;
@@ -72,38 +72,49 @@ impl Relay {
             return None;
         }
         // An unchanged view implies the same router, which looks up the holders only when the batch arrives.
-        let last = self.link(last.receivers.router()?)?.unsent.back();
-        let Some((_, FrameKind::Route(request))) = last.filter(|(seq, _)| *seq == first) else { return None };
+        let link = self.link(&last.receivers.router()?.peer)?;
+        let (_, FrameKind::Route(request)) = link.unsent.back().filter(|(seq, _)| *seq == first)? else {
+            return None;
+        };
+        let path = match request.sent_to {
+            Some(_) => Path::Verified(link.session, request.hash),
+            None => Path::Forwarded(link.session),
+        };
         let same = world.with_published(|now| now.status == Status::Ready && now.hash == request.hash);
-        same.then(|| self.append(first, cast)).flatten()
+        same.then(|| self.append(first, cast, Some(path))).flatten()
     }
 
-    /// Appends to a held batch whose path equals `first_hop`, the path just computed for this broadcast. Any
-    /// other batch could miss a member that has joined since it was started.
-    pub(super) fn append_to_held(&mut self, cast: &NewCast, first_hop: &FirstHop) -> Option<BroadcastId> {
-        let first = match first_hop {
+    /// Appends to a held batch that follows `plan`, which was just computed for this broadcast. Any other batch
+    /// could miss a member that has joined since it was started.
+    pub(super) fn append_to_held(&mut self, cast: &NewCast, plan: &Plan) -> Option<BroadcastId> {
+        let first = match plan.router() {
             // A hot group has its own batch, because other batches go to other holders.
-            FirstHop::Router(_, RouteRequest { sent_to: Some(_), .. }, _) => {
-                self.hot.get(&cast.group)?.batch?
+            Some((_, RouteRequest { sent_to: Some(_), .. })) => self.hot.get(&cast.group)?.batch?,
+            Some((router, request)) => self.last_held(router, FrameKind::Route(request))?,
+            None => {
+                let mut held = plan.frames.iter().map(|(peer, kind)| self.last_held(peer, *kind));
+                let first = held.next()??;
+                let same = held.all(|other| other == Some(first)) && self.open.get(first)?.follows(plan);
+                same.then_some(first)?
             }
-            FirstHop::Router(router, request, _) => self.last_held(router, FrameKind::Route(*request))?,
-            FirstHop::Targets(targets, nodes) => {
-                let kind = FrameKind::Deliver { targeted: true };
-                let first = self.last_held(targets.first()?, kind)?;
-                let batch = self.open.get(first)?;
-                let same = batch.nodes == *nodes && batch.receivers.waiting().count() == targets.len();
-                if !same || targets.iter().any(|peer| self.last_held(peer, kind) != Some(first)) {
-                    return None;
-                }
-                first
-            }
-            FirstHop::Flood => return None,
         };
         let batch = self.open.get(first)?;
         if !fits(batch, cast) || (self.single_group_batches && *batch.last_group() != cast.group) {
             return None;
         }
-        self.append(first, cast)
+        self.append(first, cast, plan.path)
+    }
+
+    /// Appends to deferred batch `first` if it follows `plan`.
+    pub(super) fn append_to_deferred(
+        &mut self,
+        first: u64,
+        cast: &NewCast,
+        plan: &Plan,
+    ) -> Option<BroadcastId> {
+        let batch = self.open.get(first)?;
+        let may = is_batchable(cast) && fits(batch, cast) && batch.follows(plan);
+        may.then(|| self.append(first, cast, None)).flatten()
     }
 
     /// Returns the last batch held for `peer` with the same kind of frame, if its parameters equal `kind`.
@@ -115,34 +126,42 @@ impl Relay {
         (*there == kind).then_some(*first)
     }
 
-    fn append(&mut self, first: u64, cast: &NewCast) -> Option<BroadcastId> {
-        let seq = self.next_seq;
+    fn append(&mut self, first: u64, cast: &NewCast, path: Option<Path>) -> Option<BroadcastId> {
+        let id = self.next_id();
         let batch = self.open.get_mut(first)?;
-        let before = batch.size();
-        batch.append(seq, cast);
-        self.open_bytes += batch.size() - before;
-        self.open_count += 1;
+        let load = batch.append(id.seq, cast)?;
+        for receiver in batch.receivers.iter().filter(|receiver| receiver.charged) {
+            if let Some(link) = self.links.get_mut(&receiver.peer) {
+                link.charged += load;
+            }
+        }
+        if batch.deferred {
+            self.deferred_load += load;
+        }
+        self.open_load += load;
+        self.streams.add(&cast.group, cast.body.len(), path);
         self.next_seq += 1;
-        Some(BroadcastId::new(self.me.clone(), seq))
+        Some(id)
     }
 
-    /// Opens a batch with one broadcast and queues it, unsent, for the peers in `to`.
-    pub(super) fn hold(&mut self, mut open: OpenBatch, to: impl IntoIterator<Item = (Peer, FrameKind)>) {
-        let seq = open.cast.id.seq;
+    /// Opens a batch with one broadcast and queues its frames, unsent.
+    pub(super) fn hold(&mut self, cast: NewCast, plan: &Plan) -> BroadcastId {
+        let id = self.next_id();
+        let mut open = OpenBatch::new(cast, id.clone(), plan);
         open.start_batch();
-        for (peer, kind) in to {
-            let Some(link) = self.links.get_mut(&peer) else { continue };
+        for (peer, kind) in &plan.frames {
+            let Some(link) = self.links.get_mut(peer) else { continue };
             // A link that is waiting for capacity stays in that state, and the batch queues behind its
             // frames.
             link.held |= link.unsent.is_empty();
-            link.unsent.push_back((seq, kind));
-            open.receivers.insert(peer, matches!(kind, FrameKind::Route(_)));
+            link.unsent.push_back((id.seq, *kind));
             self.release_due |= !self.held;
             self.held = true;
         }
-        self.next_seq += 1;
-        self.insert_open(open);
-        self.check_completion(seq);
+        self.insert_open(open, plan.path);
+        self.note_hot_batch(id.seq);
+        self.check_completion(id.seq);
+        id
     }
 
     /// Sends the batches that are held for more broadcasts.
@@ -153,389 +172,5 @@ impl Relay {
         let holding: Vec<Peer> =
             self.links.iter().filter(|link| link.held).map(|link| link.peer.clone()).collect();
         holding.iter().for_each(|peer| self.handle_room(peer, wire));
-    }
-}
-
-/// Tests of batching and hot groups on a single relay with scripted peers.
-#[cfg(test)]
-mod tests {
-    use std::cell::RefCell;
-    use std::sync::Arc;
-
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::config::Config;
-    use crate::node::message::{Cast, DataMessage, Progress, Routed, RoutedOutcome};
-    use crate::node::published::{Flood, Published};
-    use crate::node::relay::{Begun, Sent};
-    use crate::node::{Settings, Ticket, Time};
-    use crate::ring::{Ring, RingConfig};
-    use crate::types::{Group, Incarnation, NodeId};
-    use crate::view::{View, ViewHash};
-
-    #[derive(Default)]
-    struct RecordingWire(Vec<(Peer, DataMessage, Bytes)>);
-
-    impl Wire for RecordingWire {
-        fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
-            self.0.push((to.clone(), message.cloned(), body.clone()));
-            Sent::Accepted
-        }
-    }
-
-    impl RecordingWire {
-        /// Takes the frames sent since the last call, as `(recipient, sequence numbers, body)`.
-        fn take_sent(&mut self) -> Vec<(String, Vec<u64>, Bytes)> {
-            let all = std::mem::take(&mut self.0).into_iter();
-            all.map(|(to, message, body)| {
-                let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = message;
-                (to.node.to_string(), cast.items().map(|(seq, _)| seq).collect(), body)
-            })
-            .collect()
-        }
-    }
-
-    struct FixedWorld {
-        router: Peer,
-        hash: u64,
-        holders: RefCell<Vec<Peer>>,
-    }
-
-    impl World for FixedWorld {
-        fn published(&self) -> Arc<Published> {
-            Arc::new(Published {
-                me: peer("a"),
-                status: Status::Ready,
-                view: View::alone(peer("a")),
-                hash: ViewHash::from_raw(self.hash),
-                ring: Ring::of([self.router.node.clone()], RingConfig::default()),
-                routers: Arc::new([self.router.clone()]),
-                connected: Arc::new([]),
-                slots: Arc::new([]),
-                settled: true,
-                draining: false,
-                superseded: false,
-            })
-        }
-        fn target_peers(&self, _: &[u8], _: ViewHash) -> Result<Vec<Peer>, Flood> {
-            Ok(self.holders.borrow().clone())
-        }
-    }
-
-    /// A table in which each letter of a group's name is one of its holders.
-    struct ByName;
-
-    impl World for ByName {
-        fn published(&self) -> Arc<Published> {
-            routed_by("a").published()
-        }
-        fn target_peers(&self, group: &[u8], _: ViewHash) -> Result<Vec<Peer>, Flood> {
-            Ok(group.chunks(1).map(|letter| peer(std::str::from_utf8(letter).unwrap())).collect())
-        }
-    }
-
-    fn peer(name: &str) -> Peer {
-        Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
-    }
-
-    fn routed_by(router: &str) -> FixedWorld {
-        FixedWorld { router: peer(router), hash: 7, holders: RefCell::new(vec![peer("b")]) }
-    }
-
-    /// A relay with peers b and c that starts batching as soon as one broadcast is open.
-    fn relay(out: &mut RecordingWire) -> Relay {
-        let settings = Settings { run_from: 1, ..Settings::from(&Config::default()) };
-        let mut relay = Relay::new(peer("a"), &settings);
-        relay.handle_peer_up(&peer("b"), out);
-        relay.handle_peer_up(&peer("c"), out);
-        relay
-    }
-
-    fn cast(
-        relay: &mut Relay,
-        group: &str,
-        payload: &'static str,
-        world: &FixedWorld,
-        out: &mut RecordingWire,
-    ) {
-        let ticket = Some(Ticket(relay.next_seq));
-        let cast = NewCast {
-            group: Group::from(group),
-            body: payload.into(),
-            except: None,
-            headers: Vec::new(),
-            at_most_once: false,
-            audience: Audience::Group,
-            ticket,
-        };
-        assert!(matches!(relay.broadcast(cast, world, out), Begun::Sent { deliver_here: true, .. }));
-        relay.check_invariants().unwrap();
-    }
-
-    fn sent(to: &str, numbers: &[u64], payloads: &'static str) -> (String, Vec<u64>, Bytes) {
-        (to.into(), numbers.to_vec(), payloads.into())
-    }
-
-    #[test]
-    fn held_broadcasts_form_one_batch_with_separate_receipts() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-        let mut relay = relay(&mut out);
-        cast(&mut relay, "g", "first", &world, &mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[1], "first")], "an idle relay must send at once");
-        assert_eq!(relay.poll_effect(), None);
-        for payload in ["two", "", "four"] {
-            cast(&mut relay, "g", payload, &world, &mut out);
-        }
-        assert_eq!(out.take_sent(), []);
-        assert_eq!(relay.poll_effect(), Some(super::super::Effect::Release));
-        assert_eq!((relay.poll_effect(), relay.open()), (None, 4));
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[2, 3, 4], "twofour")]);
-        relay.abandon(3);
-        let routed = |seq| Routed {
-            seq,
-            outcome: RoutedOutcome::Targeted { nodes: 2, turns: Vec::new(), failed: Vec::new() },
-        };
-        relay.handle_progress(&peer("b"), Progress { hop: 2, routed: vec![routed(1), routed(2)] }, &mut out);
-        let receipts: Vec<(u64, u64)> =
-            std::iter::from_fn(|| relay.poll_settled()).map(|it| (it.ticket.0, it.id.seq)).collect();
-        assert_eq!(receipts, [(1, 1), (2, 2), (4, 4)], "the third receipt was abandoned");
-        assert_eq!((relay.open(), relay.open_bytes), (0, 0));
-    }
-
-    #[test]
-    fn broadcasts_with_different_routes_are_not_batched() {
-        let (mut out, mut world) = (RecordingWire::default(), routed_by("b"));
-        let mut relay = relay(&mut out);
-        (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
-        // After a view change, the new routers may know members that the old ones do not.
-        world.hash = 8;
-        cast(&mut relay, "g", "y", &world, &mut out);
-        // A different group with the same router can share the batch.
-        cast(&mut relay, "h", "z", &world, &mut out);
-        world.router = peer("c");
-        cast(&mut relay, "i", "!", &world, &mut out);
-        relay.release(&mut out);
-        let all =
-            [sent("b", &[1], "x"), sent("b", &[2, 3], "xx"), sent("b", &[4, 5], "yz"), sent("c", &[6], "!")];
-        assert_eq!(out.take_sent(), all);
-    }
-
-    // Guards against an overloaded holder that keeps receiving whole mixed batches, including groups that it
-    // does not hold.
-    #[test]
-    fn groups_are_batched_separately_for_a_while_after_a_failed_forward() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-        let mut relay = relay(&mut out);
-        ["g", "g", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
-        let outcome = RoutedOutcome::Targeted { nodes: 2, turns: vec![1], failed: vec![peer("c")] };
-        let progress = Progress { hop: 2, routed: vec![Routed { seq: 2, outcome }] };
-        relay.handle_progress(&peer("b"), progress, &mut out);
-        assert_eq!(out.take_sent(), [sent("c", &[2, 3], "xx")], "a failed holder gets the whole batch");
-        ["g", "h", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[4], "x"), sent("b", &[5, 6], "xx")]);
-        relay.handle_timeout(&mut out, Time::ZERO);
-        ["g", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[7, 8], "xx")]);
-    }
-
-    #[test]
-    fn a_hot_group_is_sent_directly_and_the_router_verifies_the_holders() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-        let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
-        let mut relay = Relay::new(peer("a"), &settings);
-        ["b", "c", "d"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
-        let answer = |relay: &mut Relay, out: &mut RecordingWire, seq, holders: &[&str]| {
-            let holders = holders.iter().map(|name| peer(name)).collect();
-            let routed = vec![Routed { seq, outcome: RoutedOutcome::Holders { nodes: 2, holders } }];
-            relay.handle_progress(&peer("b"), Progress { hop: 0, routed }, out);
-            relay.check_invariants().unwrap();
-        };
-        let cast = |relay: &mut Relay, out: &mut RecordingWire| cast(relay, "g", "x", &world, out);
-        (0..3).for_each(|_| cast(&mut relay, &mut out));
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[1], "x"), sent("b", &[2, 3], "xx")]);
-        // Two consecutive broadcasts made the group hot. The router now returns the holders instead of
-        // forwarding.
-        (0..2).for_each(|_| cast(&mut relay, &mut out));
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[4, 5], "xx")]);
-        answer(&mut relay, &mut out, 4, &["c"]);
-        // The router may still be forwarding the earlier batches to c, so they are sent first.
-        assert_eq!(
-            out.take_sent(),
-            [sent("c", &[1], "x"), sent("c", &[2, 3], "xx"), sent("c", &[4, 5], "xx")]
-        );
-        cast(&mut relay, &mut out);
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[6], "x"), sent("c", &[6], "x")]);
-        answer(&mut relay, &mut out, 6, &["c", "d"]);
-        assert_eq!(out.take_sent().last(), Some(&sent("d", &[6], "x")));
-        relay.handle_peer_suspect(&peer("c"), &mut out);
-        cast(&mut relay, &mut out);
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[7], "x")], "a suspect holder is left to the router");
-    }
-
-    #[test]
-    fn a_broadcast_does_not_join_a_batch_lost_with_a_holders_link() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-        let settings = Settings { run_from: 0, hot_from: 0, ..Settings::from(&Config::default()) };
-        let mut relay = Relay::new(peer("a"), &settings);
-        ["b", "c"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
-        cast(&mut relay, "g", "1", &world, &mut out);
-        relay.release(&mut out);
-        let outcome = RoutedOutcome::Holders { nodes: 2, holders: vec![peer("c")] };
-        let progress = Progress { hop: 0, routed: vec![Routed { seq: 1, outcome }] };
-        relay.handle_progress(&peer("b"), progress, &mut out);
-        out.take_sent();
-        cast(&mut relay, "g", "2", &world, &mut out);
-        relay.handle_peer_down(&peer("c"), &mut out);
-        relay.handle_peer_up(&peer("c"), &mut out);
-        cast(&mut relay, "g", "3", &world, &mut out);
-        relay.release(&mut out);
-        assert_eq!(out.take_sent(), [sent("b", &[2], "2"), sent("b", &[3], "3"), sent("c", &[3], "3")]);
-    }
-
-    // Guards against reordering the other groups in a mixed batch that is sent directly because of a hot
-    // group.
-    #[test]
-    fn direct_sends_of_a_hot_group_do_not_overtake_routed_ones() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-        let settings = Settings { run_from: 1, hot_from: 2, ..Settings::from(&Config::default()) };
-        let mut relay = Relay::new(peer("a"), &settings);
-        ["b", "c"].iter().for_each(|name| relay.handle_peer_up(&peer(name), &mut out));
-        for group in ["i", "h", "h", "g", "g"] {
-            cast(&mut relay, group, "x", &world, &mut out);
-            if group == "i" {
-                cast(&mut relay, "h", "x", &world, &mut out);
-                relay.release(&mut out);
-            }
-        }
-        relay.release(&mut out);
-        cast(&mut relay, "g", "x", &world, &mut out);
-        relay.release(&mut out);
-        out.take_sent();
-        let outcome = RoutedOutcome::Holders { nodes: 2, holders: vec![peer("c")] };
-        let progress = Progress { hop: 0, routed: vec![Routed { seq: 7, outcome }] };
-        relay.handle_progress(&peer("b"), progress, &mut out);
-        // Broadcast 2, to h, may still be on its way through the router, and must precede 3 and 4.
-        assert_eq!(
-            out.take_sent(),
-            [sent("c", &[2], "x"), sent("c", &[3, 4, 5, 6], "xxxx"), sent("c", &[7], "x")]
-        );
-    }
-
-    fn batch(origin: &str, items: &[(u64, &str, u32)]) -> Cast {
-        let mut batch = Cast {
-            hop: 1,
-            id: BroadcastId::new(peer(origin), 1),
-            floor: 1,
-            group: Group::from("g"),
-            except: None,
-            at_most_once: false,
-            headers: Vec::new(),
-            lengths: Vec::new(),
-            turns: Vec::new(),
-        };
-        items.iter().for_each(|(seq, group, length)| batch.push(*seq, &Group::from(*group), *length));
-        batch
-    }
-
-    /// The router splits the batch, so each holder receives only its own groups.
-    #[test]
-    fn the_router_splits_a_batch_by_holder() {
-        let mut out = RecordingWire::default();
-        let mut relay = relay(&mut out);
-        relay.handle_peer_up(&peer("d"), &mut out);
-        let batch = batch("d", &[(5, "b", 1), (6, "b", 1), (8, "bc", 1), (9, "c", 1), (11, "b", 1)]);
-        let message = DataMessage::Route { cast: batch, hash: ViewHash::from_raw(7), sent_to: None };
-        let delivery = relay.handle_data(&peer("d"), message, "12345".into(), &ByName, &mut out, Time::ZERO);
-        assert_eq!(out.take_sent(), [sent("b", &[5, 6, 8, 11], "1235"), sent("c", &[8, 9], "34")]);
-        let delivery = delivery.expect("not a duplicate");
-        let groups: Vec<_> =
-            delivery.cast.items().map(|(seq, group)| (seq, group.as_bytes().len())).collect();
-        assert_eq!(groups, [(5, 1), (6, 1), (8, 2), (9, 1), (11, 1)]);
-        let done = || Progress { hop: 1, routed: Vec::new() };
-        relay.handle_progress(&peer("b"), done(), &mut out);
-        assert_eq!(relay.poll_progress(&peer("d")), None, "c has not acknowledged yet");
-        relay.handle_progress(&peer("c"), done(), &mut out);
-        let outcome = RoutedOutcome::Targeted { nodes: 1, turns: vec![2, 1, 1], failed: Vec::new() };
-        let answer = relay.poll_progress(&peer("d")).map(|progress| progress.routed);
-        assert_eq!(answer, Some(vec![Routed { seq: 5, outcome }]));
-    }
-
-    #[test]
-    fn each_receipt_counts_the_holders_of_its_group() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-        let mut relay = relay(&mut out);
-        ["g", "g", "g", "h", "i"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
-        relay.release(&mut out);
-        let routed = |seq, turns| Routed {
-            seq,
-            outcome: RoutedOutcome::Targeted { nodes: 2, turns, failed: Vec::new() },
-        };
-        let progress = Progress { hop: 2, routed: vec![routed(1, vec![]), routed(2, vec![1, 3])] };
-        relay.handle_progress(&peer("b"), progress, &mut out);
-        let nodes: Vec<usize> = std::iter::from_fn(|| relay.poll_settled()).map(|it| it.nodes).collect();
-        assert_eq!(nodes, [2, 2, 2, 1, 3]);
-    }
-
-    #[test]
-    fn a_new_holder_receives_broadcasts_that_begin_after_its_claim() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("a"));
-        let mut relay = relay(&mut out);
-        (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
-        world.holders.borrow_mut().push(peer("c"));
-        (0..2).for_each(|_| cast(&mut relay, "g", "y", &world, &mut out));
-        relay.release(&mut out);
-        let all = [
-            sent("b", &[1], "x"),
-            sent("b", &[2, 3], "xx"),
-            sent("b", &[4, 5], "yy"),
-            sent("c", &[4, 5], "yy"),
-        ];
-        assert_eq!(out.take_sent(), all);
-    }
-
-    #[test]
-    fn a_router_that_dies_or_falls_silent_before_it_was_asked() {
-        for dies in [true, false] {
-            let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-            let mut relay = relay(&mut out);
-            (0..3).for_each(|_| cast(&mut relay, "g", "x", &world, &mut out));
-            out.take_sent();
-            match dies {
-                true => relay.handle_peer_down(&peer("b"), &mut out),
-                false => relay.handle_peer_suspect(&peer("b"), &mut out),
-            }
-            relay.check_invariants().unwrap();
-            assert_eq!(out.take_sent(), [sent("c", &[1], "x"), sent("c", &[2, 3], "xx")], "immediate flood");
-            relay.release(&mut out);
-            // The route request is kept for a suspect router, and dropped for a dead one.
-            assert_eq!(out.take_sent().len(), usize::from(!dies));
-        }
-    }
-
-    #[test]
-    fn duplicates_within_a_batch_are_not_delivered() {
-        let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-        let mut relay = relay(&mut out);
-        let mut whole = batch("c", &[(5, "g", 1), (6, "g", 0), (7, "g", 2)]);
-        let (part, body) = whole.only(&"abc".into(), |place| place == 1).expect("one");
-        let mut take = |from: &str, cast: &Cast, body: &Bytes| {
-            let message = DataMessage::Deliver { cast: cast.clone(), targeted: true };
-            let it = relay.handle_data(&peer(from), message, body.clone(), &world, &mut out, Time::ZERO)?;
-            Some(it.cast.payloads(&it.body).map(|(seq, _, payload)| (seq, payload)).collect::<Vec<_>>())
-        };
-        assert_eq!(take("b", &part, &body), Some(vec![(6, "".into())]));
-        assert_eq!(take("c", &whole, &"abc".into()), Some(vec![(5, "a".into()), (7, "bc".into())]));
-        whole.hop = 2;
-        assert_eq!(take("c", &whole, &"abc".into()), None);
     }
 }

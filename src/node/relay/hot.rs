@@ -12,10 +12,10 @@
 //!
 //! # Ordering
 //!
-//! A direct frame could overtake earlier broadcasts that the router is still forwarding. So when the origin
-//! learns of a new holder, it first sends it all broadcasts to the group that the router has not responded
-//! to, oldest first. Each path is FIFO and the holder drops duplicates, so it delivers in order. Those
-//! batches may contain other groups, whose earlier batches are included for the same reason.
+//! Direct sends are a path of their own, so the `streams` module orders them against broadcasts that the router
+//! forwards. Within the path, every batch that the router has not verified yet has been sent to every cached
+//! holder: when the origin learns of a new holder, it first sends it those batches, oldest first. Any other peer
+//! gets a batch when the router's response arrives, and responses arrive in order.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +24,10 @@ use crate::node::rules::Mutation;
 use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
-use super::origin::{FirstHop, RouteRequest};
-use super::{NewCast, Relay, Wire};
+use super::open::OpenBatch;
+use super::origin::{FrameKind, Plan, RouteRequest};
+use super::streams::Path;
+use super::{Relay, Wire};
 
 /// Maximum number of hot groups per origin. Further groups use their routers as usual.
 const MAX_HOT_GROUPS: usize = 64;
@@ -58,41 +60,30 @@ impl HotGroup {
 impl Relay {
     /// Adds the cached holders to a path through the router if the group is hot, or becomes hot with this
     /// broadcast.
-    pub(super) fn add_hot_holders(&mut self, cast: &NewCast, first_hop: FirstHop) -> FirstHop {
-        let FirstHop::Router(router, request, no_holders) = first_hop else { return first_hop };
-        // An at-most-once broadcast is not retained, so the origin could not make up for a stale list.
-        if cast.at_most_once {
-            return FirstHop::Router(router, request, no_holders);
-        }
+    pub(super) fn add_hot_holders(&mut self, group: &Group, plan: &mut Plan) {
+        let (Some((router, request)), Some(Path::Forwarded(session))) = (plan.router(), plan.path) else {
+            return;
+        };
         let seq = self.next_seq;
-        let known = self.hot.get(&cast.group);
-        if known.is_some_and(|hot| hot.router != router || hot.hash != request.hash) {
-            self.hot.remove(&cast.group);
+        if self.hot.get(group).is_some_and(|hot| hot.router != *router || hot.hash != request.hash) {
+            self.hot.remove(group);
         }
-        if !self.hot.contains_key(&cast.group) && self.hot.len() < MAX_HOT_GROUPS && self.is_hot(&cast.group)
-        {
-            let (router, hash) = (router.clone(), request.hash);
-            let hot = HotGroup::new(router, hash, seq);
-            self.hot.insert(cast.group.clone(), hot);
+        if !self.hot.contains_key(group) && self.hot.len() < MAX_HOT_GROUPS && self.is_hot(group) {
+            self.hot.insert(group.clone(), HotGroup::new(router.clone(), request.hash, seq));
         }
-        let links = &self.links;
-        let serves = |peer: &Peer| links.get(peer).is_some_and(|link| !link.suspect && !link.is_full());
-        match self.hot.get_mut(&cast.group) {
-            // Send directly only if every holder's link is usable. Otherwise the router may have better
-            // links.
-            Some(hot) if hot.holders.iter().all(serves) => {
-                hot.last = seq;
-                FirstHop::Router(
-                    router,
-                    RouteRequest { sent_to: Some(hot.mark), ..request },
-                    hot.holders.clone(),
-                )
-            }
-            hot => {
-                hot.into_iter().for_each(|hot| hot.batch = None);
-                FirstHop::Router(router, request, no_holders)
-            }
+        let Some(hot) = self.hot.get_mut(group) else { return };
+        // Send directly only if every holder's link is usable. Otherwise the router may have better links.
+        if !hot.holders.iter().all(|peer| self.links.get(peer).is_some_and(|link| !link.suspect)) {
+            hot.batch = None;
+            return;
         }
+        hot.last = seq;
+        plan.path = Some(Path::Verified(session, request.hash));
+        if let Some((_, kind)) = plan.frames.first_mut() {
+            *kind = FrameKind::Route(RouteRequest { sent_to: Some(hot.mark), ..request });
+        }
+        let kind = FrameKind::Deliver { targeted: false };
+        plan.frames.extend(hot.holders.iter().map(|peer| (peer.clone(), kind)));
     }
 
     /// True if the newest open batch ends with at least `hot_from` broadcasts to `group`.
@@ -126,34 +117,33 @@ impl Relay {
         if self.rules.breaks(Mutation::HotOvertakes) {
             return;
         }
-        let earlier = self.unanswered_batches(seq, &group);
-        for peer in holders.iter().filter(|peer| !before.contains(peer)) {
-            earlier.iter().rev().for_each(|seq| self.send_or_queue(*seq, peer.clone(), false, wire));
-        }
-    }
-
-    /// Returns, newest first, batch `seq` and the batches without a router response that contain `group`.
-    /// Transitively includes earlier batches that share another group with those.
-    fn unanswered_batches(&self, seq: u64, group: &Group) -> Vec<u64> {
-        let (mut groups, mut earlier) = (BTreeSet::from([group]), Vec::new());
-        for (of, open) in self.open.iter().rev() {
-            let asked = of == seq || open.receivers.router().is_some();
-            if asked && open.cast.items().any(|(_, group)| groups.contains(group)) {
-                groups.extend(open.cast.items().map(|(_, group)| group));
-                earlier.push(of);
+        let unverified = |open: &OpenBatch| {
+            let same_path = |request: RouteRequest| request.sent_to.is_some() && request.hash == hot.hash;
+            let kind = open.receivers.router().filter(|it| it.peer == hot.router).map(|it| it.kind);
+            open.cast.group == group && matches!(kind, Some(FrameKind::Route(request)) if same_path(request))
+        };
+        let batches = self.open.iter().filter(|(of, open)| *of == seq || unverified(open));
+        let batches: Vec<u64> = batches.map(|(of, _)| of).collect();
+        let new: Vec<&Peer> =
+            holders.iter().filter(|it| !before.contains(it) && self.link(it).is_some()).collect();
+        for of in batches {
+            new.iter().for_each(|peer| self.send_or_queue(of, peer, wire));
+            // The caller has more receivers to add to batch `seq`.
+            if of != seq {
+                self.check_completion(of);
             }
         }
-        earlier
     }
 
-    /// Evicts hot groups that were idle for a whole timer tick, and those whose router is disconnected. An
-    /// idle group must also have no open broadcast, which the next one could overtake through the router.
+    /// Evicts hot groups that were idle for a whole timer tick and have no open broadcast, and those whose router
+    /// is disconnected.
     pub(super) fn evict_hot_groups(&mut self) {
-        let idle_below =
-            self.low_watermark().min(std::mem::replace(&mut self.seq_at_last_tick, self.next_seq));
+        let idle_below = std::mem::replace(&mut self.seq_at_last_tick, self.next_seq);
         // A broadcast refused as busy set `last` to a number that has not been assigned yet.
-        let (links, last_assigned) = (&self.links, self.next_seq - 1);
-        self.hot
-            .retain(|_, hot| hot.last.min(last_assigned) >= idle_below && links.get(&hot.router).is_some());
+        let (links, streams, last_assigned) = (&self.links, &self.streams, self.next_seq - 1);
+        self.hot.retain(|group, hot| {
+            let active = hot.last.min(last_assigned) >= idle_below || streams.contains(group);
+            active && links.get(&hot.router).is_some()
+        });
     }
 }

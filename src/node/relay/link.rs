@@ -1,91 +1,133 @@
-//! The data-lane state of one connection: frame numbering and cumulative acknowledgement in both directions.
+//! The data-lane state of one connection: frame numbers and acknowledgements in both directions, and the frames
+//! that wait for send capacity.
 //!
 //! Frames are numbered from 1. The transport delivers them in order, so the numbers serve acknowledgement and
 //! error detection only, not retransmission.
 //!
-//! Invariants: `confirmed <= sent` for outgoing frames, and `acknowledged <= handled <= received` for
-//! incoming ones.
+//! Invariant: `confirmed <= sent`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
+use crate::node::hashing::shrink_queue;
 use crate::node::message::Routed;
 use crate::types::Peer;
 
+use super::budget::Load;
 use super::origin::FrameKind;
-use super::router::RelayedBatch;
+use super::receiver::Inbox;
+use super::router::{Forward, RelayedBatch};
 use super::seq_map::SeqMap;
 
-/// The broadcast to update when a frame is acknowledged.
+/// What an at-most-once frame costs its receiver besides its content, in bytes.
+const FRAME_OVERHEAD: usize = 256;
+/// At-most-once frames are accounted for in spans of about this many bytes, not one by one.
+const SPAN_BYTES: usize = 64 << 10;
+
+/// The batch to update when a frame is acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum FrameOwner {
     /// The open batch of this node with that number.
     Own(u64),
     /// The batch of that origin and number, which this node forwarded as router.
     Relayed(Peer, u64),
-    /// An at-most-once frame, which only consumes a frame number.
-    Untracked,
-}
-
-/// How an incoming frame number compares with the expected one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Arrival {
-    Next,
-    Repeated,
-    /// Earlier frames are missing, in violation of the transport contract.
-    Gap,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Link {
     pub(super) peer: Peer,
+    /// Distinguishes this link from all others that the relay has had.
+    pub(super) session: u64,
+    /// The number of the first own broadcast that began while this link was up.
+    pub(super) since: u64,
     pub(super) suspect: bool,
     /// The number of the last frame that the transport accepted.
     sent: u64,
-    /// The highest frame number that the peer has acknowledged.
+    /// The highest cumulative acknowledgement from the peer.
     confirmed: u64,
-    /// The unacknowledged tracked frames, by ascending frame number.
-    in_flight: VecDeque<(u64, FrameOwner)>,
+    /// The unacknowledged frames other than at-most-once ones, by frame number.
+    in_flight: SeqMap<FrameOwner>,
+    /// The unacknowledged at-most-once frames, as the last frame number and the bytes of each span.
+    at_most_once: VecDeque<(u64, usize)>,
+    at_most_once_bytes: usize,
     /// This node's batches that wait for send capacity or are held for batching, in send order.
     pub(super) unsent: VecDeque<(u64, FrameKind)>,
     /// True if `unsent` is waiting for a release rather than for send capacity.
     pub(super) held: bool,
-    /// The number of the last frame received.
-    received: u64,
-    /// The number of the last frame delivered to the local members.
-    handled: u64,
-    /// The last value of `handled` that was sent to the peer.
-    acknowledged: u64,
+    /// Other origins' batches that wait for send capacity, in send order.
+    pub(super) forwards: VecDeque<Forward>,
+    /// This node's open batches that count against the peer's budget.
+    pub(super) charged: Load,
+    /// The relayed batches that wait for the peer as a holder.
+    pub(super) forwarded: Load,
+    pub(super) inbox: Inbox,
     /// Routing results that have not been sent to the peer yet.
     pub(super) answers: VecDeque<Routed>,
     /// The peer's batches that this node is relaying, by their first number.
     pub(super) relayed: SeqMap<RelayedBatch>,
+    /// The sum of `relayed`.
+    pub(super) relayed_load: Load,
+    /// The batches in `relayed` for which an interim result is due.
+    pub(super) interim_due: BTreeSet<u64>,
 }
 
 impl Link {
-    pub(super) fn new(peer: Peer) -> Self {
+    pub(super) fn new(peer: Peer, session: u64, since: u64) -> Self {
         Self {
             peer,
+            session,
+            since,
             suspect: false,
             sent: 0,
             confirmed: 0,
-            in_flight: VecDeque::new(),
+            in_flight: SeqMap::new(),
+            at_most_once: VecDeque::new(),
+            at_most_once_bytes: 0,
             unsent: VecDeque::new(),
             held: false,
-            received: 0,
-            handled: 0,
-            acknowledged: 0,
+            forwards: VecDeque::new(),
+            charged: Load::default(),
+            forwarded: Load::default(),
+            inbox: Inbox::new(),
             answers: VecDeque::new(),
             relayed: SeqMap::new(),
+            relayed_load: Load::default(),
+            interim_due: BTreeSet::new(),
         }
     }
 
-    /// True if frames are queued because the transport had no capacity.
+    /// True if this node's frames are queued because the transport had no capacity.
     pub(super) fn is_full(&self) -> bool {
         !self.unsent.is_empty() && !self.held
     }
 
+    /// True if any frame is queued because the transport had no capacity.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.is_full() || !self.forwards.is_empty()
+    }
+
+    /// True if fewer than `window` bytes of at-most-once frames are unacknowledged.
+    pub(super) fn takes_at_most_once(&self, window: usize) -> bool {
+        // The lower limit keeps a tiny budget from being used up by the overhead of a few frames.
+        self.at_most_once_bytes < window.max(16 * SPAN_BYTES)
+    }
+
     pub(super) fn in_flight(&self) -> usize {
         self.in_flight.len()
+    }
+
+    /// The number of entries in the link's queues.
+    pub(super) fn footprint(&self) -> usize {
+        let outgoing = self.in_flight() + self.at_most_once.len() + self.unsent.len() + self.forwards.len();
+        outgoing + self.inbox.len() + self.answers.len() + self.relayed.len() + self.interim_due.len()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.in_flight.shrink();
+        self.relayed.shrink();
+        self.inbox.shrink();
+        shrink_queue(&mut self.unsent);
+        shrink_queue(&mut self.forwards);
+        shrink_queue(&mut self.answers);
     }
 
     pub(super) fn next_hop(&self) -> u64 {
@@ -95,60 +137,40 @@ impl Link {
     /// Records that the transport accepted frame [`Link::next_hop`].
     pub(super) fn sent(&mut self, owner: FrameOwner) {
         self.sent += 1;
-        // Tracking at-most-once frames would use unbounded memory if the peer never acknowledged.
-        if owner != FrameOwner::Untracked {
-            self.in_flight.push_back((self.sent, owner));
+        self.in_flight.insert(self.sent, owner);
+    }
+
+    /// Like [`Link::sent`], for an at-most-once frame with `bytes` of content.
+    pub(super) fn sent_at_most_once(&mut self, bytes: usize) {
+        self.sent += 1;
+        let bytes = bytes + FRAME_OVERHEAD;
+        self.at_most_once_bytes += bytes;
+        match self.at_most_once.back_mut() {
+            Some(span) if span.1 < SPAN_BYTES => *span = (self.sent, span.1 + bytes),
+            _ => self.at_most_once.push_back((self.sent, bytes)),
         }
     }
 
-    pub(super) fn confirmed(&self) -> u64 {
-        self.confirmed
-    }
-
-    /// Applies a cumulative acknowledgement and returns the owners of the newly acknowledged frames. Returns
-    /// `None` if frame `hop` was never sent.
-    pub(super) fn progress(&mut self, hop: u64) -> Option<Vec<FrameOwner>> {
+    /// Records a cumulative acknowledgement. Returns whether it is new, or `None` if frame `hop` was never sent.
+    pub(super) fn confirm(&mut self, hop: u64) -> Option<bool> {
         if hop > self.sent {
             return None;
         }
+        let spans = self.at_most_once.partition_point(|(last, _)| *last <= hop);
+        self.at_most_once_bytes -= self.at_most_once.drain(..spans).map(|(_, bytes)| bytes).sum::<usize>();
+        let new = hop > self.confirmed;
         self.confirmed = self.confirmed.max(hop);
-        let done = self.in_flight.partition_point(|(number, _)| *number <= hop);
-        Some(self.in_flight.drain(..done).map(|(_, owner)| owner).collect())
+        Some(new)
     }
 
-    pub(super) fn arrive(&mut self, hop: u64) -> Arrival {
-        if hop <= self.received {
-            return Arrival::Repeated;
-        }
-        if hop > self.received + 1 {
-            return Arrival::Gap;
-        }
-        self.received = hop;
-        Arrival::Next
+    /// Takes the owner of the oldest frame that the cumulative acknowledgement covers.
+    pub(super) fn pop_confirmed(&mut self) -> Option<FrameOwner> {
+        let first = self.in_flight.first().filter(|first| *first <= self.confirmed)?;
+        self.in_flight.remove(first)
     }
 
-    /// Consumes and returns the next frame number, for a frame that could not be decoded.
-    pub(super) fn skip(&mut self) -> u64 {
-        self.received += 1;
-        self.received
-    }
-
-    /// Marks the frames up to `hop` as delivered. Returns `true` if that advances the acknowledgement.
-    pub(super) fn handled(&mut self, hop: u64) -> bool {
-        if hop > self.received || hop <= self.handled {
-            return false;
-        }
-        self.handled = hop;
-        true
-    }
-
-    pub(super) fn owes_progress(&self) -> bool {
-        self.handled > self.acknowledged || !self.answers.is_empty()
-    }
-
-    /// Returns the cumulative acknowledgement and marks it as sent.
-    pub(super) fn acknowledge(&mut self) -> u64 {
-        self.acknowledged = self.handled;
-        self.handled
+    /// Returns the owner of frame `hop`, and forgets the frame if it is `complete`.
+    pub(super) fn owner(&mut self, hop: u64, complete: bool) -> Option<FrameOwner> {
+        if complete { self.in_flight.remove(hop) } else { self.in_flight.get(hop).cloned() }
     }
 }

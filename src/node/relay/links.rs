@@ -39,10 +39,8 @@ impl Links {
         }
     }
 
-    pub(super) fn remove(&mut self, peer: &Peer) {
-        if let Some(index) = self.index(peer) {
-            self.0.remove(index);
-        }
+    pub(super) fn remove(&mut self, peer: &Peer) -> Option<Link> {
+        self.index(peer).map(|index| self.0.remove(index))
     }
 
     pub(super) fn iter(&self) -> std::slice::Iter<'_, Link> {
@@ -79,9 +77,9 @@ mod tests {
         };
         let mut links = Links::default();
         for number in (0..30).rev() {
-            links.insert(Link::new(peer(number, 1)));
+            links.insert(Link::new(peer(number, 1), 0, 0));
         }
-        links.insert(Link::new(peer(7, 2)));
+        links.insert(Link::new(peer(7, 2), 0, 0));
         assert!(links.iter().map(|link| &link.peer).is_sorted());
         for number in 0..30 {
             let incarnation = if number == 7 { 2 } else { 1 };

@@ -7,14 +7,19 @@
 //!   the router has responded or been given up, and every peer that the origin sent it to has acknowledged it
 //!   or gone down.
 //! * The **router** forwards the broadcast to the other holders. It responds once they have all acknowledged
-//!   it or failed, and lists the failed ones. It retains no payload and never retries: the origin sends to
-//!   those holders directly.
+//!   it or failed, and lists the failed ones. It never retries: the origin sends to those holders directly.
 //! * A **receiver** drops duplicates by broadcast id, and acknowledges a frame after delivering it to its
 //!   members.
 //!
-//! Frames are numbered per link and acknowledged cumulatively. The relay never retransmits on a link: the
-//! transport either delivers in order or reports the peer as down. Frames are passed to [`Wire::try_send`]
-//! while the relay is borrowed mutably, so their numbers match their order on the wire.
+//! Frames are numbered per link, and acknowledged cumulatively or selectively. The relay never retransmits on a
+//! link: the transport either delivers in order or reports the peer as down. Frames are passed to
+//! [`Wire::try_send`] while the relay is borrowed mutably, so their numbers match their order on the wire.
+//!
+//! # Isolation and order
+//!
+//! A slow group or node must not delay another. The broadcasts of a batch are therefore acknowledged and settled
+//! separately (`receiver`, `completion`), and admission has a budget per destination (`budget`). A group's
+//! broadcasts stay in order when their path changes (`streams`).
 //!
 //! # Flooding
 //!
@@ -30,7 +35,7 @@
 //! # Deduplication
 //!
 //! A receiver keeps a sliding window of the sequence numbers seen from each origin. Every frame carries the
-//! origin's *low watermark* ([`Cast::floor`]), its lowest open number. The receiver treats all lower numbers
+//! origin's *low watermark* (`Cast::floor`), its lowest open number. The receiver treats all lower numbers
 //! as duplicates and forgets them. The origin refuses new broadcasts when it gets too far ahead of its
 //! watermark, which bounds the window.
 //!
@@ -44,170 +49,63 @@
 //!
 //! # Invariants
 //!
-//! * An open broadcast waits for at least one peer, and only for connected peers.
+//! * An open broadcast waits only for connected peers, and for at least one unless it is deferred.
 //! * A relayed broadcast waits for at least one peer, and only for connected peers that are not suspect.
 //! * The low watermark never exceeds the number of an open broadcast.
 
 #[cfg(test)]
 mod accounting_tests;
+mod acks;
 mod batch;
+#[cfg(test)]
+mod batch_tests;
+mod budget;
+mod completion;
 mod hot;
+mod invariants;
 mod link;
 mod links;
+mod open;
 mod origin;
 mod peers;
+mod receiver;
 mod router;
 mod seq_map;
 #[cfg(test)]
 mod storm;
+mod streams;
 #[cfg(test)]
 mod tests;
+mod types;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
-use bytes::Bytes;
-use smallvec::SmallVec;
+use crate::types::{Group, Peer};
 
-use crate::types::{BroadcastId, Group, MemberId, Peer};
-use crate::view::ViewHash;
-
-use super::Time;
-use super::effect::{Effect, Ticket};
-use super::message::{Cast, DataMessage, Progress, Routed};
-use super::published::{Flood, Published};
+use super::effect::Effect;
+use super::hashing::shrink_queue;
+use super::message::Cast;
 use super::rules::{Mutation, Rules};
 use super::settings::Settings;
+use super::{Action, Time};
 
+use budget::{Budget, Load};
 use hot::HotGroup;
-use link::{Arrival, Link};
+use link::Link;
 use links::Links;
-use origin::{OpenBatch, RouteRequest};
+use open::OpenBatch;
 use seq_map::SeqMap;
-use window::{SeqStatus, Window};
+use streams::Streams;
+use window::Window;
 
-/// Maximum number of routing results in one `Progress` message.
-const MAX_PROGRESS_RESULTS: usize = 256;
-/// Maximum number of peers listed in those results, unless the first result alone has more.
-const MAX_PROGRESS_PEERS: usize = 4096;
-/// Maximum number of deduplication windows. The least recently used one is evicted, after which duplicates of
-/// that origin's open broadcasts go undetected.
-const MAX_WINDOWS: usize = 65_536;
-
-/// The relay's read-only access to the rest of the node.
-pub trait World {
-    /// Returns the current published state.
-    fn published(&self) -> Arc<Published>;
-    /// Calls `look` with the current published state. Implementations can override this to avoid cloning the
-    /// `Arc`.
-    fn with_published<R>(&self, look: impl FnOnce(&Published) -> R) -> R {
-        look(&self.published())
-    }
-    /// Returns the holders of `group`, for an origin whose view hash is `sender`.
-    ///
-    /// # Errors
-    /// [`Flood`] if this node cannot guarantee that the list is complete.
-    fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood>;
-}
-
-/// The result of [`Wire::try_send`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sent {
-    /// The transport has queued the frame.
-    Accepted,
-    /// The send queue is full; the frame was not queued.
-    Busy,
-    /// The peer is not connected; the frame was not queued.
-    NoLink,
-}
-
-/// The sink for data-lane frames. Implementations must not call back into the relay or the node.
-pub trait Wire {
-    /// Queues one frame for `to` without blocking.
-    fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent;
-}
-
-/// The recipients of a broadcast.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Audience {
-    /// The group's members on all nodes.
-    Group,
-    /// The group's members on one node. The broadcast bypasses the router.
-    Node(Peer),
-}
-
-/// A request to start a broadcast.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewCast {
-    /// The destination group.
-    pub group: Group,
-    /// The payload, opaque to the relay.
-    pub body: Bytes,
-    /// A member to exclude from delivery.
-    pub except: Option<MemberId>,
-    /// Application-defined headers, as name and value.
-    pub headers: Vec<(String, Bytes)>,
-    /// True to send once, without retries or a receipt.
-    pub at_most_once: bool,
-    /// The nodes whose members receive the broadcast.
-    pub audience: Audience,
-    /// Identifies the receipt. `None` if the caller wants no receipt.
-    pub ticket: Option<Ticket>,
-}
-
-/// The immediate result of [`Relay::broadcast`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Begun {
-    /// Too many broadcasts are open, or the queue to the router is full. The request is returned unsent.
-    Busy(Box<NewCast>),
-    /// The peer in [`Audience::Node`] is not connected. The request is returned unsent.
-    NoLink(Box<NewCast>),
-    /// The broadcast was accepted. Its receipt, if any, comes from [`Relay::poll_settled`].
-    Sent {
-        /// The id assigned to the broadcast.
-        id: BroadcastId,
-        /// True if the caller must now deliver the broadcast to this node's members.
-        deliver_here: bool,
-    },
-}
-
-/// How the recipients of a broadcast were chosen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reach {
-    /// From a routing table, or named by the caller.
-    Targeted,
-    /// The origin or the router sent to all its connected peers.
-    Flooded,
-}
-
-/// The receipt of a broadcast: every recipient that is neither suspect nor down has acknowledged it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Settled {
-    /// The ticket from [`NewCast::ticket`].
-    pub ticket: Ticket,
-    /// The id that was assigned to the broadcast.
-    pub id: BroadcastId,
-    /// Whether the broadcast was targeted or flooded.
-    pub reach: Reach,
-    /// If targeted, the number of nodes that hold the group (1 for [`Audience::Node`]). If flooded, the
-    /// number of nodes known to have received the broadcast, including the origin.
-    pub nodes: usize,
-}
-
-/// A received broadcast or batch, to be delivered to the local members.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalDelivery {
-    /// The metadata of the broadcast or batch.
-    pub cast: Cast,
-    /// The payload, or the concatenated payloads of a batch.
-    pub body: Bytes,
-    /// True if the sender chose this node from its routing table, and should be notified if the group is not
-    /// held here.
-    pub targeted: bool,
-    /// The frame number to pass to [`Relay::delivered`].
-    pub hop: u64,
-}
+pub use super::places::Places;
+#[allow(unused_imports, reason = "for the admission queue")]
+pub(crate) use budget::Blocker;
+pub(crate) use types::{Attempt, Confirmed, Drops, Skipped};
+pub use types::{
+    Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
+};
 
 /// The data-lane state of one node, in its roles as origin, router and receiver.
 ///
@@ -216,18 +114,16 @@ pub struct LocalDelivery {
 pub struct Relay {
     me: Peer,
     rules: Rules,
-    /// See [`Settings::dedupe_window`].
-    window: u64,
-    /// The limit for `open_bytes`.
-    max_bytes: usize,
+    budget: Budget,
     window_ttl: Time,
     next_seq: u64,
     /// This node's open batches, by the number of their first broadcast.
     open: SeqMap<OpenBatch>,
-    /// Number of broadcasts in `open`, counting each one of a batch.
-    open_count: usize,
-    /// Bytes retained in `open`.
-    open_bytes: usize,
+    /// The sum of `open`.
+    open_load: Load,
+    /// The sum of the deferred batches in `open`.
+    deferred_load: Load,
+    streams: Streams,
     run_from: usize,
     /// True if a batch has been held since the last [`Relay::release`].
     held: bool,
@@ -243,17 +139,21 @@ pub struct Relay {
     /// The value of `next_seq` at the previous timer tick.
     seq_at_last_tick: u64,
     links: Links,
+    /// The number of links that this relay has had.
+    sessions: u64,
     /// The deduplication window of each origin.
     windows: BTreeMap<Peer, Window>,
     /// Number of frames between [`Relay::receive`] and [`Relay::dedupe`]. Any of them may be a duplicate, so
     /// no window expires while this is non-zero.
     awaiting_dedupe: usize,
-    settled: VecDeque<Settled>,
-    /// Peers for which a `Progress` message is pending.
+    settled: VecDeque<Confirmed>,
+    /// Peers for which an acknowledgement is pending.
     wake: BTreeSet<Peer>,
     /// True if an [`Effect::Room`] is due.
     capacity_freed: bool,
-    violations: u64,
+    drops: Drops,
+    /// The numbers of targeted and of flooded broadcasts that have settled.
+    reach_counts: (u64, u64),
 }
 
 // Getters.
@@ -263,13 +163,13 @@ impl Relay {
         Self {
             me,
             rules: settings.rules,
-            window: settings.dedupe_window.max(2),
-            max_bytes: settings.max_unacknowledged,
+            budget: Budget::new(settings),
             window_ttl: settings.tombstone_ttl,
             next_seq: 1,
             open: SeqMap::new(),
-            open_count: 0,
-            open_bytes: 0,
+            open_load: Load::default(),
+            deferred_load: Load::default(),
+            streams: Streams::new(settings.hash_seed),
             run_from: settings.run_from,
             held: false,
             release_due: false,
@@ -278,18 +178,20 @@ impl Relay {
             hot_from: settings.hot_from,
             seq_at_last_tick: 1,
             links: Links::default(),
+            sessions: 0,
             windows: BTreeMap::new(),
             awaiting_dedupe: 0,
             settled: VecDeque::new(),
             wake: BTreeSet::new(),
             capacity_freed: false,
-            violations: 0,
+            drops: Drops::default(),
+            reach_counts: (0, 0),
         }
     }
 
     /// Returns the number of this node's open broadcasts.
     pub fn open(&self) -> usize {
-        self.open_count
+        self.open_load.count
     }
 
     /// Returns the number of frames that this node has forwarded as router and not yet responded to.
@@ -300,52 +202,42 @@ impl Relay {
     /// Returns the number of protocol violations by peers: gaps in frame numbers, acknowledgements of unsent
     /// frames, sequence numbers outside the window, and route requests that did not come from the origin.
     pub fn violations(&self) -> u64 {
-        self.violations
+        self.drops.violations
+    }
+
+    pub(super) fn drops(&self) -> Drops {
+        self.drops
+    }
+
+    pub(super) fn reach_counts(&self) -> (u64, u64) {
+        self.reach_counts
+    }
+
+    pub(super) fn next_seq(&self) -> u64 {
+        self.next_seq
+    }
+
+    pub(super) fn open_before(&self, seq: u64) -> usize {
+        let batches = self.open.iter().take_while(|(first, _)| *first < seq);
+        let below = |open: &OpenBatch| {
+            let items = open.cast.items().enumerate();
+            items.filter(|(place, (number, _))| *number < seq && open.unfinished.contains(*place)).count()
+        };
+        batches.map(|(_, open)| below(open)).sum()
+    }
+
+    pub(super) fn unconfirmed_by<'a>(&'a self, peer: &'a Peer) -> impl Iterator<Item = &'a Cast> {
+        self.open.iter().filter(|(_, open)| open.is_unconfirmed_by(peer)).map(|(_, open)| &open.cast)
     }
 
     /// Returns the total number of entries in all queues, maps and windows. Tests use it to detect leaks.
     pub fn footprint(&self) -> usize {
-        self.open_count
-            + self.serving()
+        self.open()
+            + self.streams.len()
             + self.windows.values().map(Window::len).sum::<usize>()
-            + self.links.iter().map(|l| l.in_flight() + l.unsent.len() + l.answers.len()).sum::<usize>()
+            + self.links.iter().map(Link::footprint).sum::<usize>()
             + self.settled.len()
             + self.hot.values().map(|hot| 1 + hot.holders.len()).sum::<usize>()
-    }
-
-    /// Checks the relay's invariants and cached counters.
-    ///
-    /// # Errors
-    /// A description of the first violation.
-    pub fn check_invariants(&self) -> Result<(), String> {
-        let bytes: usize = self.open.iter().map(|(_, open)| open.size()).sum();
-        if bytes != self.open_bytes {
-            return Err(format!("{bytes} bytes are open, but the cached count is {}", self.open_bytes));
-        }
-        let count: u64 = self.open.iter().map(|(_, open)| open.count()).sum();
-        if count != self.open_count as u64 {
-            return Err(format!("{count} broadcasts are open, but the cached count is {}", self.open_count));
-        }
-        if !self.held && self.links.iter().any(|link| link.held) {
-            return Err("a link holds a batch, but no release is pending".to_owned());
-        }
-        for (seq, open) in self.open.iter() {
-            if let Some(gone) = open.waits_for().find(|p| self.link(p).is_none()) {
-                return Err(format!("broadcast {seq} waits for {gone}, which is not connected"));
-            }
-            if open.is_done() {
-                return Err(format!("broadcast {seq} is complete but still open"));
-            }
-        }
-        for (origin, seq, serving) in self.relayed_batches() {
-            if let Some(gone) = serving.pending.iter().find(|p| self.link(p).is_none_or(|l| l.suspect)) {
-                return Err(format!("{origin}:{seq} waits for {gone}, which is suspect or down"));
-            }
-            if serving.pending.is_empty() {
-                return Err(format!("{origin}:{seq} has no pending target but no response"));
-            }
-        }
-        Ok(())
     }
 
     fn link(&self, peer: &Peer) -> Option<&Link> {
@@ -354,10 +246,6 @@ impl Relay {
 
     fn link_mut(&mut self, peer: &Peer) -> Option<&mut Link> {
         self.links.get_mut(peer)
-    }
-
-    fn peers(&self) -> Vec<Peer> {
-        self.links.iter().map(|link| link.peer.clone()).collect()
     }
 
     /// The low watermark: all of this node's broadcasts below this number are closed.
@@ -376,7 +264,8 @@ impl Relay {
         if let Some(earlier) = self.links.by_node(&peer.node).map(|link| link.peer.clone()) {
             self.handle_peer_down(&earlier, wire);
         }
-        self.links.insert(Link::new(peer.clone()));
+        self.sessions += 1;
+        self.links.insert(Link::new(peer.clone(), self.sessions, self.next_seq));
     }
 
     /// Marks a link as suspect. Broadcasts that wait for the peer as router are flooded. Receipts and routing
@@ -385,15 +274,15 @@ impl Relay {
         let Some(link) = self.link_mut(peer) else { return };
         link.suspect = true;
         self.fail_relay_target(peer);
-        self.flood_for_lost_router(peer, wire);
-        self.check_all_completions();
+        self.give_up_router(peer, wire);
+        self.start_deferred(wire);
     }
 
     /// Floods the broadcasts that wait for `router`, which could not decode a frame. For those broadcasts this is
     /// the same as a suspicion that ends at once.
     pub(super) fn handle_flood_request(&mut self, router: &Peer, wire: &mut impl Wire) {
-        self.flood_for_lost_router(router, wire);
-        self.check_all_completions();
+        self.give_up_router(router, wire);
+        self.start_deferred(wire);
     }
 
     /// Clears the suspect flag of a link that lost no frames, and retries its queue.
@@ -406,153 +295,52 @@ impl Relay {
     /// Removes a link and its queue. Broadcasts that wait for the peer as router are flooded, and all others
     /// stop waiting for it.
     pub fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
-        if self.link(peer).is_none() {
-            return;
-        }
-        self.links.remove(peer);
+        let Some(link) = self.links.remove(peer) else { return };
         self.wake.remove(peer);
+        self.forget_origin(&link);
         self.fail_relay_target(peer);
-        self.flood_for_lost_router(peer, wire);
-        self.forget_target(peer);
-        self.check_all_completions();
+        self.forget_target(peer, link.since, wire);
+        self.give_up_router(peer, wire);
+        self.start_deferred(wire);
         self.capacity_freed = true;
     }
 
-    /// Handles a data-lane frame: forwards it if it is a route request, and returns the broadcasts that are
-    /// new to this node.
-    ///
-    /// If this returns `Some`, deliver to the local members and then call [`Relay::delivered`].
-    /// Acknowledgements are cumulative and a duplicate is acknowledged at once, so finish each delivery
-    /// before passing in the next frame from that peer.
-    pub fn handle_data(
-        &mut self,
-        from: &Peer,
-        message: DataMessage,
-        body: Bytes,
-        world: &impl World,
-        wire: &mut impl Wire,
-        now: Time,
-    ) -> Option<LocalDelivery> {
-        let received = self.receive(from, message, body, world, wire)?;
-        let hop = received.hop;
-        let delivery = self.dedupe(received, now);
-        if delivery.is_none() {
-            self.delivered(from, hop);
-        }
-        delivery
-    }
-
-    /// The first phase of [`Relay::handle_data`]: checks the frame number and forwards a route request. The
-    /// result may still be a duplicate, and must be passed to [`Relay::dedupe`].
-    pub(super) fn receive(
-        &mut self,
-        from: &Peer,
-        message: DataMessage,
-        body: Bytes,
-        world: &impl World,
-        wire: &mut impl Wire,
-    ) -> Option<LocalDelivery> {
-        let hop = match &message {
-            DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. } => cast.hop,
-        };
-        match self.link_mut(from)?.arrive(hop) {
-            Arrival::Next => {}
-            Arrival::Repeated => return None,
-            Arrival::Gap => {
-                // The frame is never acknowledged, so its sender cannot mistake it for delivered.
-                self.violations += 1;
-                return None;
-            }
-        }
-        let (cast, targeted) = match message {
-            DataMessage::Deliver { cast, targeted } => (cast, targeted),
-            DataMessage::Route { mut cast, hash, sent_to } => {
-                self.route(from, &mut cast, RouteRequest { hash, sent_to }, &body, world, wire);
-                (cast, false)
-            }
-        };
-        self.awaiting_dedupe += 1;
-        Some(LocalDelivery { cast, body, targeted, hop })
-    }
-
-    /// The second phase of [`Relay::handle_data`]: removes the broadcasts that were delivered before.
-    ///
-    /// It may run arbitrarily late, even after the link has closed, but must see the frames of all peers in
-    /// the order of their arrival. Otherwise a later frame could raise the low watermark past a broadcast
-    /// that is still queued.
-    pub(super) fn dedupe(&mut self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
-        self.awaiting_dedupe = self.awaiting_dedupe.saturating_sub(1);
-        let (cast, body) = self.drop_duplicates(received.cast, received.body, now)?;
-        Some(LocalDelivery { cast, body, ..received })
-    }
-
-    /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames
-    /// are accepted.
-    pub fn skip(&mut self, from: &Peer) {
-        if let Some(hop) = self.receive_unreadable(from) {
-            self.delivered(from, hop);
-        }
-    }
-
-    /// Like [`Relay::skip`], but returns the frame number instead of acknowledging it. The acknowledgement is
-    /// cumulative, so it has to wait for earlier frames that are still queued.
-    pub(super) fn receive_unreadable(&mut self, from: &Peer) -> Option<u64> {
-        self.link_mut(from).map(Link::skip)
-    }
-
-    /// Records that all frames from `from` up to and including `hop` were delivered, and schedules the
-    /// acknowledgement.
-    pub fn delivered(&mut self, from: &Peer, hop: u64) {
-        if self.link_mut(from).is_some_and(|link| link.handled(hop)) {
-            self.wake(from);
-        }
-    }
-
-    /// Handles a peer's cumulative acknowledgement and its routing results.
-    pub fn handle_progress(&mut self, from: &Peer, progress: Progress, wire: &mut impl Wire) {
-        let Some(link) = self.link_mut(from) else { return };
-        let moved = progress.hop > link.confirmed();
-        // Reject an acknowledgement of frames that were never sent: it could close broadcasts that the peer
-        // has not received.
-        let Some(done) = link.progress(progress.hop) else {
-            self.violations += 1;
-            return;
-        };
-        for owner in done {
-            self.handle_frame_ack(from, owner);
-        }
-        for answer in progress.routed {
-            self.handle_routed(from, answer, wire);
-        }
-        if moved {
-            if self.link(from).is_some_and(Link::is_full) {
-                self.handle_room(from, wire);
-            }
-            self.capacity_freed = true;
-        }
-    }
-
-    /// Sends the frames queued or held for `peer`, in order, until the transport reports that it is full.
+    /// Sends the frames queued or held for `peer`, in order, until the transport reports that it is full. Own and
+    /// relayed frames take turns.
     pub fn handle_room(&mut self, peer: &Peer, wire: &mut impl Wire) {
-        if let Some(link) = self.link_mut(peer) {
-            link.held = false;
+        let Some(link) = self.link_mut(peer) else { return };
+        let was_full = link.is_full();
+        link.held = false;
+        // With capacity for only one frame at a time, the same queue must not always be first.
+        if link.next_hop().is_multiple_of(2) {
+            self.send_queued_forward(peer, wire);
         }
-        while let Some((seq, kind)) = self.link_mut(peer).and_then(|link| link.unsent.pop_front()) {
-            match self.send_own(seq, peer, kind, wire) {
-                Sent::Accepted => {}
-                Sent::NoLink => self.not_sent(seq, kind, wire),
-                Sent::Busy => {
-                    if let Some(link) = self.link_mut(peer) {
-                        link.unsent.push_front((seq, kind));
-                    }
-                    break;
-                }
+        loop {
+            let own = self.send_queued(peer, wire);
+            if !self.send_queued_forward(peer, wire) && !own {
+                break;
             }
         }
+        self.capacity_freed |= was_full && self.link(peer).is_some_and(|link| !link.is_full());
+        self.start_deferred(wire);
     }
 
-    /// Runs the timers: expires idle hot groups and the windows of disconnected origins, and retries queued
-    /// frames.
+    /// Tries to send this node's oldest queued frame for `peer`. Returns `false` if there is none or no capacity.
+    fn send_queued(&mut self, peer: &Peer, wire: &mut impl Wire) -> bool {
+        let Some((seq, kind)) = self.link_mut(peer).and_then(|link| link.unsent.pop_front()) else {
+            return false;
+        };
+        let sent = self.send_own(seq, peer, kind, wire);
+        match (sent, self.link_mut(peer)) {
+            (Sent::Busy, Some(link)) => link.unsent.push_front((seq, kind)),
+            (Sent::NoLink, _) => self.check_completion(seq),
+            (Sent::Accepted | Sent::Busy, _) => {}
+        }
+        sent != Sent::Busy
+    }
+
+    /// Runs the timers: expires idle hot groups and the windows of disconnected origins, retries queued frames,
+    /// and frees the memory of past bursts.
     pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
         self.single_group_batches = false;
         self.evict_hot_groups();
@@ -562,59 +350,20 @@ impl Relay {
                 links.get(origin).is_some() || window.last_used.saturating_add(ttl) > now
             });
         }
-        let waiting: Vec<Peer> =
-            self.links.iter().filter(|l| !l.unsent.is_empty()).map(|l| l.peer.clone()).collect();
+        let waiting = self.links.iter().filter(|link| !link.unsent.is_empty() || !link.forwards.is_empty());
+        let waiting: Vec<Peer> = waiting.map(|link| link.peer.clone()).collect();
         waiting.iter().for_each(|peer| self.handle_room(peer, wire));
+        self.open.shrink();
+        self.streams.shrink();
+        shrink_queue(&mut self.settled);
+        self.links.iter_mut().for_each(Link::shrink);
+        self.windows.values_mut().for_each(Window::shrink);
     }
 
     fn wake(&mut self, peer: &Peer) {
         if !self.wake.contains(peer) {
             self.wake.insert(peer.clone());
         }
-    }
-
-    /// Records the broadcasts of a frame in their origin's window and returns those not seen before.
-    fn drop_duplicates(&mut self, cast: Cast, body: Bytes, now: Time) -> Option<(Cast, Bytes)> {
-        // The origin has already delivered to its own members.
-        if cast.id.origin == self.me {
-            return None;
-        }
-        // An at-most-once broadcast takes a single path and is never resent, so it has no duplicates.
-        if cast.at_most_once || self.rules.breaks(Mutation::NoDedupe) {
-            return Some((cast, body));
-        }
-        let window = match self.windows.get_mut(&cast.id.origin) {
-            Some(window) => window,
-            None => self.new_window(&cast.id.origin, now),
-        };
-        let mut out_of_range = 0;
-        let mut note = |seq| match window.note(seq, cast.floor, crate::config::MAX_DEDUPE_WINDOW, now) {
-            SeqStatus::New => true,
-            SeqStatus::Duplicate => false,
-            SeqStatus::OutOfRange => {
-                out_of_range += 1;
-                false
-            }
-        };
-        let new: SmallVec<[bool; 64]> = cast.items().map(|(seq, _)| note(seq)).collect();
-        self.violations += out_of_range;
-        if new.iter().all(|new| *new) {
-            return Some((cast, body));
-        }
-        // A plain duplicate yields `None`. Rarely a batch is partly new: the router forwarded a part of it,
-        // and the origin then sent all of it.
-        cast.only(&body, |place| new.get(place).is_some_and(|new| *new))
-    }
-}
-
-impl Relay {
-    fn new_window(&mut self, origin: &Peer, now: Time) -> &mut Window {
-        if self.windows.len() >= MAX_WINDOWS {
-            let oldest =
-                self.windows.iter().min_by_key(|(_, window)| window.last_used).map(|(o, _)| o.clone());
-            oldest.and_then(|origin| self.windows.remove(&origin));
-        }
-        self.windows.entry(origin.clone()).or_insert_with(|| Window::new(now))
     }
 }
 
@@ -623,28 +372,6 @@ impl Relay {
     /// Returns the next peer for which [`Relay::poll_progress`] should be called.
     pub fn poll_wake(&mut self) -> Option<Peer> {
         self.wake.pop_first()
-    }
-
-    /// Returns the pending acknowledgement and routing results for `to`. Call it until it returns `None`.
-    pub fn poll_progress(&mut self, to: &Peer) -> Option<Progress> {
-        let link = self.link_mut(to).filter(|link| link.owes_progress())?;
-        let mut names = 0;
-        let fit = |answer: &&Routed| {
-            names += answer.named();
-            names <= MAX_PROGRESS_PEERS
-        };
-        // Always include the first result, to make progress. Even a list of the whole cluster fits into one
-        // message.
-        let count = link
-            .answers
-            .iter()
-            .take(MAX_PROGRESS_RESULTS)
-            .take_while(fit)
-            .count()
-            .max(1)
-            .min(link.answers.len());
-        let routed = link.answers.drain(..count).collect();
-        Some(Progress { hop: link.acknowledge(), routed })
     }
 
     /// Number of pending effects.
@@ -657,22 +384,27 @@ impl Relay {
 
     /// Returns the next effect: transmit requests first, then the release request, receipts and the capacity
     /// notification.
-    pub(super) fn poll_effect(&mut self) -> Option<Effect> {
+    pub(super) fn poll_action(&mut self) -> Option<Action> {
         if let Some(peer) = self.poll_wake() {
-            return Some(Effect::Transmit(peer));
+            return Some(Action::Effect(Effect::Transmit(peer)));
         }
         if std::mem::take(&mut self.release_due) {
-            return Some(Effect::Release);
+            return Some(Action::Effect(Effect::Release));
         }
-        match self.poll_settled() {
-            Some(settled) => Some(Effect::Settled(settled)),
-            None => self.poll_room().then_some(Effect::Room),
+        match self.settled.pop_front() {
+            Some(receipt) => Some(Action::Receipt(receipt)),
+            None => self.poll_room().then_some(Action::Effect(Effect::Room)),
         }
+    }
+
+    /// Like [`Relay::poll_action`], without the skipped nodes of a receipt.
+    pub(super) fn poll_effect(&mut self) -> Option<Effect> {
+        self.poll_action().map(Effect::from)
     }
 
     /// Returns the next receipt.
     pub fn poll_settled(&mut self) -> Option<Settled> {
-        self.settled.pop_front()
+        self.settled.pop_front().map(|receipt| receipt.settled)
     }
 
     /// Returns `true` if capacity may have been freed since the last call, so that broadcasts refused with

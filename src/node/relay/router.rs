@@ -1,41 +1,104 @@
 //! The router's role: forwards a broadcast to the holders of its group and reports the result to the origin.
 //!
-//! The router makes one attempt per target and retains no payload. A target that is suspect, disconnected or
-//! without send capacity is left to the origin, so one slow holder cannot make the router buffer.
+//! A target that is suspect or disconnected is left to the origin. A frame for a target without send capacity is
+//! queued instead, because the origin's copy could arrive after frames that the router forwards later. The
+//! origin's budgets bound that queue, and the router enforces the same limit itself.
 //!
-//! Invariant: the router responds only after every target has acknowledged or been given up, and the response
-//! lets the origin identify those given up. A targeted response lists the failures. After a flood, it lists
-//! the successes instead, because the origin may have peers that the router does not know.
+//! An origin with the capability also gets *interim results*: when some groups of a batch are complete before the
+//! others, and when a holder is slow. For a hot group the router only verifies the origin's holder list; see the
+//! `hot` module.
 //!
-//! For a hot group the router only verifies the origin's holder list; see the `hot` module.
+//! # Invariants
+//!
+//! * The router responds only after every target has acknowledged or been given up, and the response lets the
+//!   origin identify those given up. A targeted response lists the failures. After a flood, it lists the
+//!   successes instead, because the origin may have peers that the router does not know.
+//! * A queued frame belongs to a relayed batch that still waits for that target.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
-use crate::node::message::{Cast, DataMessage, PeersMark, Routed, RoutedOutcome};
+use crate::node::message::{Cast, DataMessage, Interim, PeersMark, Routed, RoutedOutcome};
 use crate::node::published::Flood;
 use crate::node::rules::Mutation;
 use crate::types::Peer;
 use crate::view::ViewHash;
 
-use super::link::FrameOwner;
+use super::budget::Load;
+use super::link::{FrameOwner, Link};
+use super::open::content_bytes;
 use super::origin::RouteRequest;
-use super::peers::Peers;
-use super::{Relay, Sent, Wire, World};
+use super::{Places, Relay, Sent, Wire, World};
 
 /// Another node's batch that this node has forwarded and not yet responded to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RelayedBatch {
-    /// Targets that have not acknowledged yet.
-    pub(super) pending: Peers,
+    /// Targets that have not acknowledged everything yet, sorted by peer.
+    pub(super) targets: SmallVec<[Target; 2]>,
     /// Targets that have acknowledged. Recorded for floods only.
     reached: Vec<Peer>,
     /// Targets that the origin must send to itself.
     failed: Vec<Peer>,
+    /// The broadcasts that those targets lack.
+    failed_places: Places,
     /// The holder counts for the response: of the first group, and of each turn if the holders differ. `None`
     /// for a flood.
     holders: Option<(u32, Vec<u32>)>,
+    pub(super) load: Load,
+    /// True if the batch has several segments, whose groups may complete at different times.
+    mixed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Target {
+    pub(super) peer: Peer,
+    /// The broadcasts in the target's frame.
+    sent: Places,
+    /// The subset of `sent` that it has not acknowledged.
+    pending: Places,
+    /// True if the target had a backlog when the batch arrived.
+    slow: bool,
+}
+
+/// A frame that waits for send capacity.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Forward {
+    cast: Cast,
+    body: Bytes,
+    targeted: bool,
+    /// The first number of the original batch, of which `cast` may be a part.
+    batch_seq: u64,
+}
+
+impl RelayedBatch {
+    fn pending(&self) -> Places {
+        self.targets.iter().fold(self.failed_places, |all, target| all | target.pending)
+    }
+
+    /// Returns the interim result. A flood has none, because the origin may have further recipients.
+    pub(super) fn interim(&self, seq: u64) -> Option<Interim> {
+        let (nodes, turns) = self.holders.clone()?;
+        let slow = self.targets.iter().filter(|target| target.slow);
+        let slow = slow.map(|target| (target.peer.clone(), target.pending)).collect();
+        Some(Interim { seq, nodes, turns, pending: self.pending(), slow })
+    }
+
+    fn index(&self, peer: &Peer) -> Option<usize> {
+        let near = self.targets.iter().take(2).position(|target| target.peer.ptr_eq(peer));
+        near.or_else(|| self.targets.binary_search_by(|target| target.peer.cmp(peer)).ok())
+    }
+
+    fn into_outcome(mut self, me: &Peer) -> RoutedOutcome {
+        match self.holders {
+            Some((nodes, turns)) => RoutedOutcome::Targeted { nodes, turns, failed: self.failed },
+            None => {
+                self.reached.insert(0, me.clone());
+                RoutedOutcome::Flooded { covered: self.reached }
+            }
+        }
+    }
 }
 
 /// The result of the table lookup for a batch.
@@ -47,14 +110,16 @@ struct Decision {
     holders: Option<(u32, Vec<u32>)>,
 }
 
-impl Decision {
-    /// Extracts the broadcasts whose group `target` holds.
-    fn part(&self, cast: &Cast, body: &Bytes, target: &Peer) -> Option<(Cast, Bytes)> {
-        cast.only(body, |place| {
-            let turns = cast.turns.partition_point(|turn| turn.place as usize <= place);
-            self.per_segment.get(turns).is_some_and(|targets| targets.contains(target))
-        })
+/// Returns the broadcasts whose group `target` holds, given [`Decision::per_segment`].
+fn places_for(target: &Peer, cast: &Cast, per_segment: &[Vec<Peer>]) -> Places {
+    let count = cast.lengths.len().max(1);
+    if per_segment.is_empty() {
+        return Places::range(0..count);
     }
+    let turns = cast.turns.iter().map(|turn| turn.place as usize);
+    let segments = std::iter::once(0).chain(turns.clone()).zip(turns.chain([count]));
+    let held = segments.zip(per_segment).filter(|(_, holders)| holders.contains(target));
+    held.flat_map(|((start, end), _)| start..end).collect()
 }
 
 fn count(peers: &[Peer]) -> u32 {
@@ -87,6 +152,13 @@ fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, F
     Ok(Decision { targets, per_segment, holders })
 }
 
+/// Tries to send `cast` as the next frame on `link`.
+fn send(link: &mut Link, cast: &mut Cast, body: &Bytes, targeted: bool, wire: &mut impl Wire) -> Sent {
+    cast.hop = link.next_hop();
+    wire.try_send(&link.peer, DataMessage::Deliver { cast: &*cast, targeted }, body)
+}
+
+// Route requests.
 impl Relay {
     /// Handles a route request: forwards the batch to the holders, or to all peers if the table cannot be
     /// trusted.
@@ -101,144 +173,240 @@ impl Relay {
     ) {
         // Only the origin may request routing, because the response goes back on the same link.
         if cast.id.origin != *origin {
-            self.violations += 1;
+            self.drops.violations += 1;
             return;
         }
-        let (window, seq) = (self.window, cast.id.seq);
-        let Some(link) = self.link(origin) else { return };
-        if link.relayed.contains(seq) {
+        let seq = cast.id.seq;
+        if self.link(origin).is_none_or(|link| link.relayed.contains(seq)) {
             return;
         }
-        // Bound the state per origin. Above the limit, all targets are left to the origin.
-        let over_limit = link.relayed.len() as u64 >= window;
-        let mut decision = decide(cast, request.hash, world).unwrap_or_else(|_| Decision {
-            targets: self.peers(),
-            per_segment: Vec::new(),
-            holders: None,
+        let decision = decide(cast, request.hash, world).ok();
+        if let Some(mark) = request.sent_to {
+            let outcome = self.verify(origin, mark, decision);
+            return self.reply(origin, Routed { seq, outcome });
+        }
+        let mut decision = decision.unwrap_or_else(|| {
+            let targets = self.links.iter().map(|link| link.peer.clone()).collect();
+            Decision { targets, per_segment: Vec::new(), holders: None }
         });
-        let (targets, holders) = (std::mem::take(&mut decision.targets), decision.holders.take());
-        let targeted = holders.is_some();
-        if let (Some(mark), Some((nodes, _)), true) =
-            (request.sent_to, &holders, decision.per_segment.is_empty())
-        {
-            return self.confirm(origin, seq, mark, *nodes, targets);
-        }
-        let mut relayed =
-            RelayedBatch { pending: Peers::default(), reached: Vec::new(), failed: Vec::new(), holders };
         // The origin delivers to its own members, and ours are served from the route request itself.
-        for peer in targets {
-            if peer == *origin || peer == self.me {
-                continue;
-            }
-            let part = if decision.per_segment.is_empty() { None } else { decision.part(cast, body, &peer) };
-            let sent = !over_limit
-                && match part {
-                    None => self.forward(cast, seq, &peer, targeted, body, wire),
-                    Some((mut part, body)) => self.forward(&mut part, seq, &peer, targeted, &body, wire),
-                };
-            if !sent {
-                relayed.failed.push(peer);
-            } else {
-                relayed.pending.insert(peer);
-            }
-        }
+        decision.targets.retain(|peer| peer != origin && *peer != self.me);
+        let relayed = self.forward(cast, body, decision, wire);
         if cast.at_most_once {
             return;
         }
-        if relayed.pending.is_empty() {
-            self.answer(origin, seq, relayed);
-        } else if let Some(link) = self.link_mut(origin) {
+        if relayed.targets.is_empty() {
+            let outcome = relayed.into_outcome(&self.me);
+            return self.reply(origin, Routed { seq, outcome });
+        }
+        let has_news = relayed.targets.iter().any(|target| target.slow)
+            || (relayed.mixed && relayed.pending().len() < relayed.load.count);
+        if let Some(link) = self.link_mut(origin) {
+            link.relayed_load += relayed.load;
             link.relayed.insert(seq, relayed);
+        }
+        if has_news {
+            self.report_interim(origin, seq);
         }
     }
 
-    /// Responds to a hot group's route request: confirms the origin's checksum, or returns the actual
-    /// holders.
-    fn confirm(&mut self, origin: &Peer, seq: u64, mark: PeersMark, nodes: u32, mut holders: Vec<Peer>) {
+    /// Answers a hot group's route request: confirms the origin's checksum, or returns the actual holders.
+    ///
+    /// Without a usable table, the origin has to flood. Frames from this node could overtake its direct ones.
+    fn verify(&self, origin: &Peer, mark: PeersMark, decision: Option<Decision>) -> RoutedOutcome {
+        let Some(Decision { targets: mut holders, holders: Some((nodes, _)), .. }) = decision else {
+            return RoutedOutcome::Flooded { covered: vec![self.me.clone()] };
+        };
         holders.retain(|peer| peer != origin && *peer != self.me);
-        let all = holders.iter().collect::<PeersMark>() == mark || self.rules.breaks(Mutation::HotNotChecked);
-        let outcome = match all {
+        match holders.iter().collect::<PeersMark>() == mark || self.rules.breaks(Mutation::HotNotChecked) {
             true => RoutedOutcome::Targeted { nodes, turns: Vec::new(), failed: Vec::new() },
             false => RoutedOutcome::Holders { nodes, holders },
-        };
-        self.reply(origin, Routed { seq, outcome });
+        }
     }
 
-    /// Forwards a frame to one target. Returns `false` if the link is missing, suspect or full. `batch_seq`
-    /// is the first number of the original batch, of which `cast` may be a part.
+    /// Sends or queues each target's part of a batch.
     fn forward(
         &mut self,
         cast: &mut Cast,
-        batch_seq: u64,
-        to: &Peer,
-        targeted: bool,
         body: &Bytes,
+        decision: Decision,
         wire: &mut impl Wire,
-    ) -> bool {
-        let link = self.links.get_mut(to).filter(|link| !link.suspect && !link.is_full());
-        let Some(link) = link else { return false };
-        cast.hop = link.next_hop();
-        let owner = match cast.at_most_once {
-            true => FrameOwner::Untracked,
-            false => FrameOwner::Relayed(cast.id.origin.clone(), batch_seq),
+    ) -> RelayedBatch {
+        let Decision { mut targets, per_segment, holders } = decision;
+        let (batch_seq, targeted) = (cast.id.seq, holders.is_some());
+        let load = Load { bytes: content_bytes(&cast.headers, body), count: cast.lengths.len().max(1) };
+        // Above an origin's own limits, leave the targets to it rather than keep more state or payloads.
+        let used = self.link(&cast.id.origin).map_or(Load::default(), |link| link.relayed_load);
+        let limit = self.budget.total(true);
+        let may_queue = used.bytes < limit.bytes && !self.rules.breaks(Mutation::FullQueueSkipsHolder);
+        let mut relayed = RelayedBatch {
+            targets: SmallVec::new(),
+            reached: Vec::new(),
+            failed: Vec::new(),
+            failed_places: Places::NONE,
+            holders,
+            load,
+            mixed: !cast.turns.is_empty(),
         };
-        let message = DataMessage::Deliver { cast: &*cast, targeted };
-        let accepted = wire.try_send(to, message, body) == Sent::Accepted;
-        if accepted {
-            link.sent(owner);
+        targets.sort_unstable();
+        for peer in targets {
+            let places = places_for(&peer, cast, &per_segment);
+            let mut part =
+                (places.len() < load.count).then(|| cast.only(body, |at| places.contains(at))).flatten();
+            let (cast, body) = part.as_mut().map_or((&mut *cast, body), |(cast, body)| (cast, &*body));
+            let link = self.links.get_mut(&peer).filter(|link| !link.suspect);
+            if cast.at_most_once {
+                let window = self.budget.at_most_once_bytes();
+                if let Some(link) =
+                    link.filter(|link| !link.is_backlogged() && link.takes_at_most_once(window))
+                    && send(link, cast, body, targeted, wire) == Sent::Accepted
+                {
+                    link.sent_at_most_once(cast.group.as_bytes().len() + load.bytes);
+                } else {
+                    self.drops.at_most_once += places.len() as u64;
+                }
+            } else if let Some(link) = link.filter(|_| used.count < limit.count)
+                && link.forward(cast, body, targeted, batch_seq, may_queue, wire)
+            {
+                link.forwarded += load;
+                let slow = self.budget.is_slow(link.forwarded);
+                relayed.targets.push(Target { peer, sent: places, pending: places, slow });
+            } else {
+                relayed.failed.push(peer);
+                relayed.failed_places = relayed.failed_places | places;
+            }
         }
-        accepted
+        relayed
     }
 
-    /// Handles a target's acknowledgement, and responds to the origin after the last one.
-    pub(super) fn handle_target_ack(&mut self, origin: &Peer, seq: u64, by: &Peer) {
-        let Some(link) = self.link_mut(origin) else { return };
-        let Some(relayed) = link.relayed.get_mut(seq) else { return };
-        if relayed.pending.remove(by) && relayed.holders.is_none() {
-            relayed.reached.push(by.clone());
+    /// Tries to send the oldest queued frame for `peer`. Returns `false` if there is none or no capacity.
+    pub(super) fn send_queued_forward(&mut self, peer: &Peer, wire: &mut impl Wire) -> bool {
+        let Some(link) = self.link_mut(peer) else { return false };
+        let Some(mut frame) = link.forwards.pop_front() else { return false };
+        // After `NoLink` the transport reports the peer as down, which fails its queued frames.
+        if send(link, &mut frame.cast, &frame.body, frame.targeted, wire) != Sent::Accepted {
+            frame.cast.hop = 0;
+            link.forwards.push_front(frame);
+            return false;
         }
-        if relayed.pending.is_empty()
-            && let Some(relayed) = link.relayed.remove(seq)
-        {
-            self.answer(origin, seq, relayed);
+        link.sent(FrameOwner::Relayed(frame.cast.id.origin, frame.batch_seq));
+        true
+    }
+}
+
+impl Link {
+    /// Sends a relayed frame, or queues it if `may_queue`. Returns `false` if it did neither.
+    fn forward(
+        &mut self,
+        cast: &mut Cast,
+        body: &Bytes,
+        targeted: bool,
+        batch_seq: u64,
+        may_queue: bool,
+        wire: &mut impl Wire,
+    ) -> bool {
+        match if self.is_backlogged() { Sent::Busy } else { send(self, cast, body, targeted, wire) } {
+            Sent::Accepted => self.sent(FrameOwner::Relayed(cast.id.origin.clone(), batch_seq)),
+            Sent::Busy if may_queue => {
+                let cast = Cast { hop: 0, ..cast.clone() };
+                // A copy, because a slice would keep the transport's whole read buffer alive.
+                self.forwards.push_back(Forward {
+                    cast,
+                    body: Bytes::copy_from_slice(body),
+                    targeted,
+                    batch_seq,
+                });
+            }
+            Sent::Busy | Sent::NoLink => return false,
+        }
+        true
+    }
+}
+
+// Results.
+impl Relay {
+    /// Handles a target's acknowledgement of its frame, except for the broadcasts at `pending` in it.
+    pub(super) fn handle_target_ack(&mut self, origin: &Peer, seq: u64, by: &Peer, pending: Places) {
+        let Some(relayed) = self.link_mut(origin).and_then(|link| link.relayed.get_mut(seq)) else { return };
+        let Some(index) = relayed.index(by) else { return };
+        let before = relayed.mixed.then(|| relayed.pending());
+        let Some(target) = relayed.targets.get_mut(index) else { return };
+        target.pending = target.pending & target.sent.select(pending);
+        let (done, slow) = (target.pending.is_empty(), target.slow);
+        let has_news = (done && slow) || before.is_some_and(|before| before != relayed.pending());
+        if done {
+            let target = relayed.targets.remove(index);
+            relayed.reached.extend(relayed.holders.is_none().then_some(target.peer));
+            if self.remove_target(origin, seq, by) {
+                return;
+            }
+        }
+        if has_news {
+            self.report_interim(origin, seq);
         }
     }
 
     /// Marks a suspect or disconnected peer as failed in every relayed batch that waits for it.
     pub(super) fn fail_relay_target(&mut self, peer: &Peer) {
-        let mut finished = Vec::new();
+        if let Some(link) = self.link_mut(peer) {
+            link.forwards.clear();
+        }
+        let mut affected = Vec::new();
         for link in self.links.iter_mut() {
-            let mut done = Vec::new();
             for (seq, relayed) in link.relayed.iter_mut() {
-                if relayed.pending.remove(peer) {
-                    relayed.failed.push(peer.clone());
-                    if relayed.pending.is_empty() {
-                        done.push(seq);
-                    }
+                let Some(index) = relayed.index(peer) else { continue };
+                let target = relayed.targets.remove(index);
+                relayed.failed_places = relayed.failed_places | target.pending;
+                relayed.failed.push(target.peer);
+                affected.push((link.peer.clone(), seq));
+            }
+        }
+        for (origin, seq) in affected {
+            self.remove_target(&origin, seq, peer);
+        }
+    }
+
+    /// Discards the batches of an origin whose link has closed. If it is alive, it floods them.
+    pub(super) fn forget_origin(&mut self, closed: &Link) {
+        for (_, relayed) in closed.relayed.iter() {
+            for target in &relayed.targets {
+                if let Some(link) = self.links.get_mut(&target.peer) {
+                    link.forwarded -= relayed.load;
                 }
             }
-            finished.extend(done.into_iter().filter_map(|seq| {
-                let relayed = link.relayed.remove(seq)?;
-                Some((link.peer.clone(), seq, relayed))
-            }));
         }
-        finished.into_iter().for_each(|(origin, seq, relayed)| self.answer(&origin, seq, relayed));
+        for link in self.links.iter_mut() {
+            link.forwards.retain(|frame| {
+                let orphaned = frame.cast.id.origin == closed.peer;
+                self.drops.orphaned += if orphaned { frame.cast.lengths.len().max(1) as u64 } else { 0 };
+                !orphaned
+            });
+        }
     }
 
-    /// Iterates over all relayed batches as `(origin, first number, state)`.
-    pub(super) fn relayed_batches(&self) -> impl Iterator<Item = (&Peer, u64, &RelayedBatch)> {
-        self.links.iter().flat_map(|link| link.relayed.iter().map(|(seq, it)| (&link.peer, seq, it)))
-    }
-
-    fn answer(&mut self, origin: &Peer, seq: u64, mut relayed: RelayedBatch) {
-        let outcome = match relayed.holders {
-            Some((nodes, turns)) => RoutedOutcome::Targeted { nodes, turns, failed: relayed.failed },
-            None => {
-                relayed.reached.insert(0, self.me.clone());
-                RoutedOutcome::Flooded { covered: relayed.reached }
-            }
+    /// Accounts for a target that a batch no longer waits for. Responds and returns `true` if it was the last.
+    fn remove_target(&mut self, origin: &Peer, seq: u64, target: &Peer) -> bool {
+        let Some(link) = self.links.get_mut(origin) else { return false };
+        let Some((load, last)) = link.relayed.get(seq).map(|it| (it.load, it.targets.is_empty())) else {
+            return false;
         };
-        self.reply(origin, Routed { seq, outcome });
+        if last && let Some(relayed) = link.relayed.remove(seq) {
+            link.relayed_load -= load;
+            link.interim_due.remove(&seq);
+            let outcome = relayed.into_outcome(&self.me);
+            self.reply(origin, Routed { seq, outcome });
+        }
+        if let Some(link) = self.link_mut(target) {
+            link.forwarded -= load;
+        }
+        last
+    }
+
+    fn report_interim(&mut self, origin: &Peer, seq: u64) {
+        if let Some(link) = self.link_mut(origin).filter(|link| link.inbox.selective) {
+            link.interim_due.insert(seq);
+            self.wake(origin);
+        }
     }
 
     fn reply(&mut self, origin: &Peer, answer: Routed) {

@@ -9,6 +9,8 @@
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
+use crate::node::hashing::shrink_queue;
+
 #[derive(Clone, Debug)]
 pub(super) struct SeqMap<T> {
     entries: VecDeque<(u64, Option<T>)>,
@@ -28,8 +30,8 @@ impl<T> SeqMap<T> {
         self.count
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.count == 0
+    pub(super) fn shrink(&mut self) {
+        shrink_queue(&mut self.entries);
     }
 
     /// Returns the lowest key.
@@ -186,7 +188,7 @@ mod tests {
                 prop_assert_eq!(seq_map.get_mut(next), truth.get_mut(&next));
                 prop_assert_eq!(seq_map.contains(next), truth.contains_key(&next));
                 prop_assert!(seq_map.iter().eq(truth.iter().map(|(number, value)| (*number, value))));
-                prop_assert_eq!((seq_map.len(), seq_map.is_empty()), (truth.len(), truth.is_empty()));
+                prop_assert_eq!(seq_map.len(), truth.len());
                 prop_assert!(seq_map.entries.len() <= 2 * seq_map.len() + GAP_SLACK);
                 let there = |end: Option<&(u64, Option<u64>)>| end.is_none_or(|(_, entry)| entry.is_some());
                 prop_assert!(there(seq_map.entries.front()) && there(seq_map.entries.back()));

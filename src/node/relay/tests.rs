@@ -1,9 +1,17 @@
 //! Tests of the relay's receiving side with inputs that correct nodes do not produce, and of deferred
 //! deduplication. `node/tests.rs`, `storm.rs` and the simulator cover normal operation.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+
 use super::*;
 use crate::config::Config;
+use crate::node::message::{Cast, DataMessage, Progress};
+use crate::node::published::{Flood, Published};
+use crate::types::BroadcastId;
 use crate::types::{Incarnation, NodeId};
+use crate::view::ViewHash;
 
 /// A wire without links.
 struct NoLinks;
@@ -105,6 +113,7 @@ fn a_duplicate_is_dropped_however_late_it_arrives() {
     let late = 2 * settings.tombstone_ttl;
     relay.handle_timeout(&mut NoLinks, late);
     assert_eq!(relay.dedupe(second, late), None);
+    relay.delivered(&b, 2);
     relay.handle_timeout(&mut NoLinks, 2 * late);
     assert_eq!(relay.footprint(), 0, "the window must expire afterwards");
 }

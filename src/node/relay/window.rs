@@ -9,6 +9,7 @@
 use std::collections::VecDeque;
 
 use crate::node::Time;
+use crate::node::hashing::shrink_queue;
 
 /// The classification of a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +41,10 @@ impl Window {
 
     pub(super) fn len(&self) -> usize {
         self.seen.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        shrink_queue(&mut self.seen);
     }
 
     /// Adopts `low_watermark` if it is higher than the current one, then classifies and records `seq`. `size`

@@ -1,0 +1,152 @@
+//! The node's interface to the [relay](super::relay): starting, receiving and acknowledging broadcasts.
+
+use bytes::Bytes;
+
+use super::message::{Cast, DataMessage, SelectiveProgress};
+use super::relay::{Attempt, Begun, Drops, FrameId, LocalDelivery, NewCast, Places, Received, Wire};
+use super::{Node, Time};
+use crate::types::Peer;
+
+// Sending.
+impl<M: Clone> Node<M> {
+    /// Starts a broadcast; see [`Relay::broadcast`](super::relay::Relay::broadcast).
+    pub fn broadcast(&self, cast: NewCast, wire: &mut impl Wire) -> Begun {
+        self.try_broadcast(cast, wire).begun
+    }
+
+    /// Like [`Node::broadcast`], but also returns the cause of a refusal and whether effects are pending.
+    pub(crate) fn try_broadcast(&self, cast: NewCast, wire: &mut impl Wire) -> Attempt {
+        self.relay.with(|relay| relay.try_broadcast(cast, self, wire))
+    }
+
+    /// Like [`Node::broadcast`], but also returns whether the relay has pending effects.
+    pub(crate) fn broadcast_with_effects(&self, cast: NewCast, wire: &mut impl Wire) -> (Begun, bool) {
+        let attempt = self.try_broadcast(cast, wire);
+        (attempt.begun, attempt.effects)
+    }
+
+    /// Sends the broadcasts that were held for batching. Call it in response to [`Effect::Release`](super::Effect).
+    pub fn release(&self, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.release(wire));
+    }
+
+    /// Discards the receipt of this node's broadcast `seq`. The broadcast itself still completes.
+    pub fn abandon(&self, seq: u64) {
+        self.relay.with(|relay| relay.abandon(seq));
+    }
+
+    /// Floods the broadcasts that wait for `router`, which could not decode a frame.
+    pub(crate) fn handle_flood_request(&self, router: &Peer, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.handle_flood_request(router, wire));
+    }
+
+    /// Retries the frames queued for `peer` after the transport has regained send capacity.
+    pub fn handle_room(&self, peer: &Peer, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.handle_room(peer, wire));
+    }
+
+    /// Handles a peer's selective acknowledgements.
+    pub fn handle_selective(&self, from: &Peer, progress: SelectiveProgress, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.handle_selective(from, progress, wire));
+    }
+
+    /// Returns how many of this node's acknowledged broadcasts have settled as targeted and as flooded.
+    pub(crate) fn reach_counts(&self) -> (u64, u64) {
+        self.relay.with(|relay| relay.reach_counts())
+    }
+
+    /// Returns the sequence number of this node's next broadcast.
+    pub(crate) fn next_seq(&self) -> u64 {
+        self.relay.with(|relay| relay.next_seq())
+    }
+
+    /// Returns the number of this node's broadcasts below `seq` that still wait for a peer.
+    pub(crate) fn open_before(&self, seq: u64) -> usize {
+        self.relay.with(|relay| relay.open_before(seq))
+    }
+
+    /// Visits this node's open batches that `peer` may lack. `visit` must not call the node.
+    pub(crate) fn for_each_unconfirmed(&self, peer: &Peer, visit: impl FnMut(&Cast)) {
+        self.relay.with(|relay| relay.unconfirmed_by(peer).for_each(visit));
+    }
+
+    /// Returns the relay's drop counters.
+    pub(crate) fn drops(&self) -> Drops {
+        self.relay.with(|relay| relay.drops())
+    }
+}
+
+// Receiving.
+impl<M: Clone> Node<M> {
+    /// Records that `peer` understands [`SelectiveProgress`], for the rest of its session. The driver must
+    /// then poll with [`Node::poll_outbound`].
+    pub fn enable_selective_acks(&self, peer: &Peer) {
+        self.relay.with(|relay| relay.enable_selective_acks(peer));
+    }
+
+    /// Handles a data-lane frame: forwards it if it is a route request, and marks its duplicates.
+    ///
+    /// Deliver each group's broadcasts in the order of these calls, and report them to [`Node::complete`].
+    pub fn receive_frame(
+        &self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        wire: &mut impl Wire,
+        now: Time,
+    ) -> Option<Received> {
+        self.relay.with(|relay| relay.receive_frame(from, message, body, self, wire, now))
+    }
+
+    /// Records that the local members have the broadcasts at `places` of a frame. Frames and places may
+    /// complete in any order. No-op if the frame's session has ended.
+    pub fn complete(&self, frame: &FrameId, places: Places) {
+        self.relay.with(|relay| relay.complete(frame, places));
+    }
+
+    /// Handles a data-lane frame and returns the broadcasts in it that are new to this node.
+    ///
+    /// Deliver them to the local members, then call [`Node::delivered`].
+    pub fn handle_data_frame(
+        &self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        wire: &mut impl Wire,
+        now: Time,
+    ) -> Option<LocalDelivery> {
+        self.relay.with(|relay| relay.handle_data(from, message, body, self, wire, now))
+    }
+
+    /// The first phase of [`Node::handle_data_frame`], for a driver that queues deliveries; see
+    /// `Relay::receive`.
+    pub(crate) fn receive_data_frame(
+        &self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        wire: &mut impl Wire,
+    ) -> Option<LocalDelivery> {
+        self.relay.with(|relay| relay.receive(from, message, body, self, wire))
+    }
+
+    /// The second phase of [`Node::handle_data_frame`]; see `Relay::dedupe`.
+    pub(crate) fn dedupe(&self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
+        self.relay.with(|relay| relay.dedupe(received, now))
+    }
+
+    /// See `Relay::receive_unreadable`.
+    pub(crate) fn receive_unreadable(&self, from: &Peer) -> Option<u64> {
+        self.relay.with(|relay| relay.receive_unreadable(from))
+    }
+
+    /// Acknowledges and drops a data-lane frame that could not be decoded, such as one of a newer kind.
+    pub fn skip_data_frame(&self, from: &Peer) {
+        self.relay.with(|relay| relay.skip(from));
+    }
+
+    /// Records that the frames from `from` up to and including `hop` were delivered to the local members.
+    pub fn delivered(&self, from: &Peer, hop: u64) {
+        self.relay.with(|relay| relay.delivered(from, hop));
+    }
+}

@@ -1,0 +1,112 @@
+//! The node's outputs: effects for the driver, and control messages for peers.
+
+use smallvec::SmallVec;
+
+use super::effect::Effects;
+use super::message::{Message, SelectiveProgress};
+use super::relay::{Confirmed, Relay};
+use super::{Effect, Node, NodeEvent, Outgoing, Time};
+use crate::types::{Lane, Peer};
+
+/// An [`Effect`], or a receipt with more detail than [`Effect::Settled`] has.
+#[derive(Debug)]
+pub(crate) enum Action {
+    Effect(Effect),
+    Receipt(Confirmed),
+}
+
+impl From<Action> for Effect {
+    fn from(action: Action) -> Self {
+        match action {
+            Action::Effect(effect) => effect,
+            Action::Receipt(receipt) => Effect::Settled(receipt.settled),
+        }
+    }
+}
+
+/// A control-lane or bulk-lane message, including the kinds added after release 0.1.0.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Outbound {
+    /// A message that every release understands.
+    Message(Message),
+    /// Selective acknowledgements. Only for a peer passed to [`Node::enable_selective_acks`].
+    Selective(SelectiveProgress),
+}
+
+impl<M: Clone> Node<M> {
+    /// Returns the next pending effect. After every input or command, call this until it returns `None`.
+    pub fn poll_effect(&self) -> Option<Effect> {
+        self.effects.with(Effects::poll).or_else(|| self.relay.with(Relay::poll_effect))
+    }
+
+    /// Appends all pending effects except events to `into`, taking each lock once. Returns `true` if events
+    /// are pending.
+    pub(crate) fn poll_actions<T: From<Action>>(&self, into: &mut Vec<T>) -> bool {
+        let events = self.effects.with(|effects| {
+            into.extend(std::iter::from_fn(|| effects.poll_action()).map(|it| Action::Effect(it).into()));
+            effects.has_events()
+        });
+        self.relay.with(|relay| {
+            into.reserve(relay.effects());
+            into.extend(std::iter::from_fn(|| relay.poll_action()).map(T::from));
+        });
+        events
+    }
+
+    /// Takes the pending events, and the number dropped on overflow since the last call.
+    ///
+    /// Separate from [`Node::poll_actions`] because events are the only effects whose order must be preserved
+    /// across threads.
+    pub(crate) fn poll_events(&self) -> (u64, SmallVec<[NodeEvent; 2]>) {
+        self.effects.with(|effects| {
+            (std::mem::take(&mut effects.events_lost), std::iter::from_fn(|| effects.poll_event()).collect())
+        })
+    }
+
+    /// Returns the next control-lane or bulk-lane message for `to`.
+    ///
+    /// The node treats a returned message as sent. The caller must pass it to the transport or report the
+    /// peer as down.
+    pub fn poll_transmit(&self, to: &Peer, now: Time) -> Option<Outgoing> {
+        Lane::ALL.into_iter().find_map(|lane| self.poll_transmit_on(to, lane, now))
+    }
+
+    /// Like [`Node::poll_transmit`], restricted to one lane. Always `None` for the data lane, which uses
+    /// [`Wire`](super::relay::Wire).
+    pub fn poll_transmit_on(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outgoing> {
+        let progress = |relay: &mut Relay| relay.poll_progress(to).map(Message::Progress);
+        self.poll_lane(to, lane, now, progress, |message| message).map(|message| Outgoing { lane, message })
+    }
+
+    /// Like [`Node::poll_transmit_on`], but also returns selective acknowledgements.
+    pub fn poll_outbound(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outbound> {
+        self.poll_lane(to, lane, now, |relay| relay.poll_acks(to), Outbound::Message)
+    }
+
+    /// Polls the coordinator, the relay and the outbox, in that order of priority.
+    fn poll_lane<T>(
+        &self,
+        to: &Peer,
+        lane: Lane,
+        now: Time,
+        poll_relay: impl FnOnce(&mut Relay) -> Option<T>,
+        wrap: impl FnOnce(Message) -> T,
+    ) -> Option<T> {
+        if let Some(outgoing) = self.coordinator.with(|c| c.poll_transmit(to, lane, now)) {
+            return Some(wrap(outgoing.message));
+        }
+        if lane != Lane::Control {
+            return None;
+        }
+        if let Some(acks) = self.relay.with(poll_relay) {
+            return Some(acks);
+        }
+        let message = self.outboxes.with(|all| {
+            all.get_mut(&to.node)
+                .filter(|outbox| outbox.peer == *to)
+                .and_then(|outbox| outbox.poll(now, self.settings.chunk_bytes))
+        });
+        message.map(wrap)
+    }
+}

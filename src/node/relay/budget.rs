@@ -1,0 +1,176 @@
+//! Admission budgets: how much an origin may have in flight, per destination.
+//!
+//! An open batch is charged in full to every peer that it waits for. While it waits for a router, it is
+//! charged to the router, or to the slow holders that the router has named in an interim result. A new
+//! broadcast is admitted if it fits into the budget of each peer on its path and of each slow holder of its
+//! group. A slow node therefore blocks only the groups that involve it.
+//!
+//! A *light* group, one with little in flight, may exceed a budget by half. A group that saturates a node thus
+//! leaves capacity for the node's quiet groups.
+//!
+//! # Invariants
+//!
+//! * The open batches never exceed [`TOTAL_BUDGETS`] budgets and their reserve, apart from one oversized
+//!   broadcast. Routers and holders queue only broadcasts that are open at their origin, so this bounds them
+//!   too.
+//! * A destination with nothing in flight admits any broadcast.
+
+use std::ops::{Add, AddAssign, SubAssign};
+
+use super::Relay;
+use super::origin::Plan;
+use crate::config::MAX_DEDUPE_WINDOW;
+use crate::node::settings::Settings;
+use crate::types::{Group, Peer};
+
+/// The limit for all destinations together, in budgets.
+const TOTAL_BUDGETS: usize = 4;
+/// A group is light while it has at most this fraction of a budget in flight.
+const LIGHT_DIVISOR: usize = 64;
+/// A router calls a holder slow once this fraction of a budget is unacknowledged there.
+const SLOW_DIVISOR: usize = 16;
+/// Caps that threshold, so that origins with a smaller budget than the router's also learn of the holder in
+/// time.
+const MAX_SLOW_BYTES: usize = 1 << 20;
+/// How far the sequence numbers may run ahead of the low watermark, in multiples of `dedupe_window`.
+const DISTANCE_FACTOR: u64 = 32;
+
+/// An amount of broadcasts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Load {
+    pub(super) bytes: usize,
+    pub(super) count: usize,
+}
+
+impl Load {
+    pub(super) fn one(bytes: usize) -> Self {
+        Self { bytes, count: 1 }
+    }
+
+    fn map(self, scale: impl Fn(usize) -> usize) -> Self {
+        Self { bytes: scale(self.bytes), count: scale(self.count) }
+    }
+
+    fn within(self, limit: Self) -> bool {
+        self.bytes <= limit.bytes && self.count <= limit.count
+    }
+
+    fn admits(self, extra: Self, limit: Self) -> bool {
+        self.count == 0 || (self + extra).within(limit)
+    }
+}
+
+impl Add for Load {
+    type Output = Self;
+    fn add(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, count: self.count + other.count }
+    }
+}
+
+impl AddAssign for Load {
+    fn add_assign(&mut self, other: Self) {
+        *self = *self + other;
+    }
+}
+
+impl SubAssign for Load {
+    fn sub_assign(&mut self, other: Self) {
+        self.bytes -= other.bytes;
+        self.count -= other.count;
+    }
+}
+
+/// The limits that follow from [`Settings::max_unacknowledged`] and [`Settings::dedupe_window`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Budget {
+    per_peer: Load,
+    /// The maximum distance of a sequence number from the low watermark, which bounds the receivers' windows.
+    max_distance: u64,
+}
+
+impl Budget {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let window = settings.dedupe_window.max(2);
+        let count = usize::try_from(window / 2).unwrap_or(usize::MAX);
+        Self {
+            per_peer: Load { bytes: settings.max_unacknowledged, count },
+            max_distance: window.saturating_mul(DISTANCE_FACTOR).min(MAX_DEDUPE_WINDOW / 2),
+        }
+    }
+
+    fn per_peer(self, light: bool) -> Load {
+        self.per_peer.map(|limit| if light { limit.saturating_add(limit / 2) } else { limit })
+    }
+
+    pub(super) fn total(self, light: bool) -> Load {
+        self.per_peer(light).map(|limit| limit.saturating_mul(TOTAL_BUDGETS))
+    }
+
+    /// The limit on unacknowledged at-most-once frames per link, in bytes.
+    pub(super) fn at_most_once_bytes(self) -> usize {
+        self.per_peer.bytes
+    }
+
+    /// True if a holder with `forwarded` unacknowledged is slow.
+    pub(super) fn is_slow(self, forwarded: Load) -> bool {
+        let limit = self.per_peer.map(|limit| limit / SLOW_DIVISOR);
+        !forwarded.within(Load { bytes: limit.bytes.min(MAX_SLOW_BYTES), ..limit })
+    }
+}
+
+/// The limit that made the relay refuse a broadcast. Broadcasts with equal blockers wait for the same capacity.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Blocker {
+    /// The budget of one destination.
+    Peer { peer: Peer, light: bool },
+    /// The budget of the broadcasts that wait for a change of path.
+    Deferred { light: bool },
+    /// The limit for all destinations together.
+    Total { light: bool },
+    /// The distance from the low watermark.
+    Window,
+    /// The transport's queue to the router.
+    Queue(Peer),
+    /// The at-most-once window of the link to the router.
+    AtMostOnce(Peer),
+}
+
+impl Blocker {
+    /// Returns the peer that lacks capacity, if the limit belongs to one.
+    #[allow(dead_code, reason = "for diagnostics")]
+    pub(crate) fn peer(&self) -> Option<&Peer> {
+        match self {
+            Self::Peer { peer, .. } | Self::Queue(peer) | Self::AtMostOnce(peer) => Some(peer),
+            Self::Deferred { .. } | Self::Total { .. } | Self::Window => None,
+        }
+    }
+}
+
+impl Relay {
+    /// True if `extra` fits whatever its destinations are. This is the usual case, and needs no lookup.
+    pub(super) fn has_spare_capacity(&self, extra: Load) -> bool {
+        self.open_load.admits(extra, self.budget.per_peer) && !self.window_is_full()
+    }
+
+    fn window_is_full(&self) -> bool {
+        self.next_seq - self.low_watermark() >= self.budget.max_distance
+    }
+
+    /// Returns the limit that a broadcast of size `extra` would exceed, if any.
+    pub(super) fn blocker(&self, group: &Group, extra: Load, plan: &Plan, deferred: bool) -> Option<Blocker> {
+        let (in_flight, slow) = self.streams.pressure(group);
+        let light = (in_flight + extra).within(self.budget.per_peer.map(|limit| limit / LIGHT_DIVISOR));
+        let limit = self.budget.per_peer(light);
+        let mut peers = slow.iter().chain(plan.frames.iter().map(|(peer, _)| peer));
+        let full = |peer: &&Peer| self.link(peer).is_some_and(|link| !link.charged.admits(extra, limit));
+        if let Some(peer) = peers.find(full) {
+            Some(Blocker::Peer { peer: peer.clone(), light })
+        } else if deferred && !self.deferred_load.admits(extra, limit) {
+            Some(Blocker::Deferred { light })
+        } else if !self.open_load.admits(extra, self.budget.total(light)) {
+            Some(Blocker::Total { light })
+        } else {
+            self.window_is_full().then_some(Blocker::Window)
+        }
+    }
+}

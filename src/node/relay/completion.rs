@@ -1,0 +1,297 @@
+//! The origin's handling of acknowledgements, routing results and failures: recovery, receipts and closing.
+//!
+//! [`Relay::check_completion`] derives the receipts and the budget charges from a batch's state, so every change
+//! to an open batch must be followed by a call to it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use crate::node::message::{Interim, Routed, RoutedOutcome};
+use crate::node::rules::Mutation;
+use crate::types::{BroadcastId, Peer};
+
+use super::budget::Load;
+use super::links::Links;
+use super::open::OpenBatch;
+use super::streams::Streams;
+use super::{Confirmed, Places, Reach, Relay, Settled, Skipped, Wire};
+
+impl OpenBatch {
+    /// Returns the broadcasts that wait for a peer that is not suspect, and those that wait for any peer.
+    pub(super) fn outstanding(&self, links: &Links) -> (Places, Places) {
+        let at_router = match self.receivers.router() {
+            Some(_) => self.delays.as_ref().and_then(|delays| delays.interim).unwrap_or(Places::ALL),
+            None => Places::NONE,
+        };
+        let (mut awaited, mut pending) = (at_router, at_router);
+        for receiver in self.receivers.iter() {
+            let expected = receiver.expected();
+            pending = pending | expected;
+            if !(expected - awaited).is_empty() && !links.get(&receiver.peer).is_some_and(|link| link.suspect)
+            {
+                awaited = awaited | expected;
+            }
+        }
+        (awaited, pending)
+    }
+
+    /// Charges the batch to exactly the receivers that it waits for. Returns `true` if that freed capacity.
+    fn update_charges(&mut self, links: &mut Links) -> bool {
+        let (load, unfinished, mut freed) = (self.load(), self.unfinished, false);
+        let blames_holders = self.delays.as_ref().is_some_and(|delays| !delays.slow.is_empty());
+        for receiver in self.receivers.iter_mut() {
+            let waits = !(receiver.expected() & unfinished).is_empty()
+                || (receiver.response_pending && !blames_holders);
+            if std::mem::replace(&mut receiver.charged, waits) != waits
+                && let Some(link) = links.get_mut(&receiver.peer)
+            {
+                if waits {
+                    link.charged += load;
+                } else {
+                    link.charged -= load;
+                    freed = true;
+                }
+            }
+        }
+        freed
+    }
+
+    /// Forgets the router's interim result, with the charges to its slow holders.
+    fn clear_interim(&mut self, links: &mut Links) {
+        let load = self.load();
+        let Some(delays) = &mut self.delays else { return };
+        delays.interim = None;
+        for peer in delays.slow.drain(..) {
+            if let Some(link) = links.get_mut(&peer) {
+                link.charged -= load;
+            }
+        }
+    }
+
+    /// Stops waiting for the response of `router`. Returns `false` if it was not pending.
+    fn clear_router(&mut self, router: &Peer, links: &mut Links) -> bool {
+        let receiver = self.receivers.get_mut(router);
+        let pending = receiver.is_some_and(|receiver| std::mem::take(&mut receiver.response_pending));
+        if pending {
+            self.seal();
+            self.clear_interim(links);
+        }
+        pending
+    }
+
+    /// Makes the groups at `places` subject to the budget of `holder`.
+    fn blame(&self, holder: &Peer, places: Places, streams: &mut Streams) {
+        let mut last = None;
+        for (_, (_, group)) in self.cast.items().enumerate().filter(|(place, _)| places.contains(*place)) {
+            if last.replace(group) != Some(group) {
+                streams.add_slow_holder(group, holder);
+            }
+        }
+    }
+
+    /// True if an acknowledgement from `peer` is expected, or the router may yet name it as a holder.
+    pub(super) fn is_unconfirmed_by(&self, peer: &Peer) -> bool {
+        match self.receivers.get(peer) {
+            Some(receiver) => !receiver.expected().is_empty(),
+            None => self.receivers.router().is_some(),
+        }
+    }
+
+    fn unreachable(&self) -> &[Peer] {
+        self.delays.as_ref().map_or(&[], |delays| &delays.unreachable)
+    }
+
+    /// The node count for the receipt of the broadcast at index `place`.
+    fn nodes_at(&self, place: usize) -> usize {
+        if self.reach == Reach::Flooded {
+            return self.nodes + self.receivers.iter().filter(|it| !it.pending.contains(place)).count();
+        }
+        let turns = self.cast.turns.partition_point(|turn| turn.place as usize <= place);
+        let turn = turns.checked_sub(1).and_then(|turn| self.turns.get(turn));
+        turn.map_or(self.nodes, |nodes| *nodes as usize)
+    }
+
+    /// The intended recipients that have not acknowledged the broadcast at index `place`.
+    fn skipped_at(&self, place: usize) -> Skipped {
+        let silent = self.receivers.iter().filter(|it| it.pending.contains(place)).map(|it| &it.peer);
+        let unreachable = self.unreachable().iter().filter(|peer| self.receivers.get(peer).is_none());
+        let peers: BTreeSet<&Peer> = silent.chain(unreachable).collect();
+        Skipped((!peers.is_empty()).then(|| peers.into_iter().cloned().collect::<Arc<[Peer]>>()))
+    }
+
+    fn issue_receipts(&self, settled: Places, into: &mut VecDeque<Confirmed>) {
+        let complete = self.unreachable().is_empty()
+            && self.receivers.iter().all(|it| (it.pending & settled).is_empty());
+        for (place, ((seq, _), ticket)) in self.cast.items().zip(&self.tickets).enumerate() {
+            let Some(ticket) = ticket.filter(|_| settled.contains(place)) else { continue };
+            let id = BroadcastId::new(self.cast.id.origin.clone(), seq);
+            into.push_back(Confirmed {
+                settled: Settled { ticket, id, reach: self.reach, nodes: self.nodes_at(place) },
+                skipped: if complete { Skipped::default() } else { self.skipped_at(place) },
+            });
+        }
+    }
+
+    /// Removes newly settled and finished broadcasts from their groups, with one lookup per segment.
+    fn leave_streams(&self, settled: Places, finished: Places, streams: &mut Streams) {
+        let turns = self.cast.turns.iter().map(|turn| (turn.place as usize, &turn.group));
+        let ends = turns.clone().map(|(start, _)| start).chain([self.count()]);
+        for ((start, group), end) in std::iter::once((0, &self.cast.group)).chain(turns).zip(ends) {
+            let (mut count, mut load) = (0, Load::default());
+            for place in start..end {
+                count += usize::from(self.ordered && settled.contains(place));
+                if finished.contains(place) {
+                    load += Load::one(self.bytes_at(place));
+                }
+            }
+            if count + load.count > 0 {
+                streams.remove(group, count, load);
+            }
+        }
+    }
+
+    /// The number of deliveries of the `finished` broadcasts that were given up.
+    fn given_up(&self, finished: Places) -> usize {
+        let lost = self.receivers.iter().filter(|it| it.lost).map(|it| (it.pending & finished).len());
+        lost.sum::<usize>() + self.unreachable().len() * finished.len()
+    }
+}
+
+impl Relay {
+    /// Handles a router's response, and sends directly to the peers that the router did not cover.
+    pub(super) fn handle_routed(&mut self, from: &Peer, answer: Routed, wire: &mut impl Wire) {
+        let Routed { seq, outcome } = answer;
+        let Some(open) = self.open.get_mut(seq).filter(|open| !open.deferred) else { return };
+        if !open.clear_router(from, &mut self.links) {
+            return; // the router was given up and the batch flooded
+        }
+        let remaining = match outcome {
+            RoutedOutcome::Targeted { nodes, turns, failed } => {
+                (open.nodes, open.turns) = (nodes as usize, turns);
+                // The failed holders get the whole batch from us, although they may hold only one of its
+                // groups. Stop mixing groups for a while.
+                self.single_group_batches |= !failed.is_empty() && !open.cast.turns.is_empty();
+                for holder in failed.iter().filter(|peer| self.links.get(peer).is_some()) {
+                    open.blame(holder, open.unfinished, &mut self.streams);
+                }
+                failed
+            }
+            RoutedOutcome::Holders { nodes, holders } => {
+                open.nodes = nodes as usize;
+                self.update_holders(seq, &holders, wire);
+                holders
+            }
+            RoutedOutcome::Flooded { covered } => {
+                // Our own receivers, including the router, are counted when they acknowledge.
+                let others = covered.iter().filter(|peer| open.receivers.get(peer).is_none()).count();
+                (open.reach, open.nodes) = (Reach::Flooded, 1 + others);
+                let covered: BTreeSet<Peer> = covered.into_iter().collect();
+                self.flood_targets(seq).into_iter().filter(|peer| !covered.contains(peer)).collect()
+            }
+        };
+        if !self.rules.breaks(Mutation::FailedNotResent) {
+            remaining.iter().for_each(|peer| self.send_or_queue(seq, peer, wire));
+        }
+        self.check_completion(seq);
+    }
+
+    /// Handles a router's interim result: settles the broadcasts that all holders have, and moves the charge for
+    /// the batch from the router to the slow holders.
+    pub(super) fn handle_interim(&mut self, from: &Peer, interim: Interim) {
+        let Some(open) = self.open.get_mut(interim.seq).filter(|open| !open.deferred) else { return };
+        if open.receivers.router().is_none_or(|router| router.peer != *from) {
+            return;
+        }
+        open.seal();
+        open.clear_interim(&mut self.links);
+        (open.nodes, open.turns) = (interim.nodes as usize, interim.turns);
+        open.delays_mut().interim = Some(interim.pending);
+        for (holder, places) in interim.slow {
+            let Some(link) = self.links.get_mut(&holder) else { continue };
+            link.charged += open.load();
+            open.blame(&link.peer, places, &mut self.streams);
+            open.delays_mut().slow.push(link.peer.clone());
+        }
+        self.check_completion(interim.seq);
+    }
+
+    /// Returns the peers that were connected when a broadcast of batch `seq` began.
+    ///
+    /// A peer that connected later has no claim to the batch, and may already have later broadcasts of the group
+    /// from the router.
+    fn flood_targets(&self, seq: u64) -> Vec<Peer> {
+        let Some(open) = self.open.get(seq) else { return Vec::new() };
+        let last = open.cast.items().last().map_or(seq, |(last, _)| last);
+        let connected = self.links.iter().filter(|link| link.since <= last).map(|link| &link.peer);
+        connected.chain(open.delays.iter().flat_map(|delays| &delays.departed)).cloned().collect()
+    }
+
+    /// Floods batch `seq` if it waits for a response from `router`.
+    ///
+    /// The router itself is not sent a second frame. If it is only suspect, the route request is still queued
+    /// for it and the batch stays open until it is acknowledged.
+    fn flood_without_router(&mut self, seq: u64, router: &Peer, wire: &mut impl Wire) {
+        let Some(open) = self.open.get_mut(seq) else { return };
+        if open.clear_router(router, &mut self.links) && !self.rules.breaks(Mutation::NoFloodOnDeadRouter) {
+            (open.reach, open.nodes) = (Reach::Flooded, 1);
+            self.flood_targets(seq).iter().for_each(|peer| self.send_or_queue(seq, peer, wire));
+        }
+    }
+
+    /// Floods every batch that waits for a response from `router`, and checks all batches for completion.
+    pub(super) fn give_up_router(&mut self, router: &Peer, wire: &mut impl Wire) {
+        let all: Vec<u64> = self.open.iter().map(|(seq, _)| seq).collect();
+        for seq in all {
+            self.flood_without_router(seq, router, wire);
+            self.check_completion(seq);
+        }
+    }
+
+    /// Stops waiting for a disconnected peer in all open batches. `since` is that of its link.
+    pub(super) fn forget_target(&mut self, peer: &Peer, since: u64, wire: &mut impl Wire) {
+        self.streams.forget_holder(peer);
+        for (seq, open) in self.open.iter_mut() {
+            if open.is_unconfirmed_by(peer) {
+                wire.broadcast_abandoned(peer, &open.cast);
+            }
+            let routing = open.receivers.router().is_some();
+            if open.receivers.lose(peer) || routing {
+                // The peer may reconnect. A broadcast appended after that would never be sent to it.
+                open.seal();
+            }
+            if routing {
+                let meant = since <= open.cast.items().last().map_or(seq, |(last, _)| last);
+                let delays = open.delays_mut();
+                delays.slow.retain(|holder| holder != peer);
+                if meant && !delays.departed.contains(peer) {
+                    delays.departed.push(peer.clone());
+                }
+            }
+        }
+    }
+
+    /// Brings batch `seq` up to date: issues the receipts that are due, adjusts its charges, and closes it if it
+    /// waits for no peer.
+    pub(super) fn check_completion(&mut self, seq: u64) {
+        let Some(open) = self.open.get_mut(seq).filter(|open| !open.deferred) else { return };
+        let (awaited, pending) = open.outstanding(&self.links);
+        let (settled, finished) = (open.unsettled - awaited, open.unfinished - pending);
+        if !(settled | finished).is_empty() {
+            open.seal();
+            (open.unsettled, open.unfinished) = (open.unsettled - settled, open.unfinished - finished);
+            open.issue_receipts(settled, &mut self.settled);
+            match open.reach {
+                Reach::Targeted => self.reach_counts.0 += settled.len() as u64,
+                Reach::Flooded => self.reach_counts.1 += settled.len() as u64,
+            }
+            open.leave_streams(settled, finished, &mut self.streams);
+            self.drops.given_up += open.given_up(finished) as u64;
+        }
+        self.capacity_freed |= open.update_charges(&mut self.links);
+        if open.unfinished.is_empty() && open.receivers.router().is_none() {
+            self.open_load -= open.load();
+            self.open.discard(seq);
+            self.capacity_freed = true;
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Checks the relay's invariants, and recomputes its cached sums.
+
+use std::collections::BTreeMap;
+
+use super::Relay;
+use super::budget::Load;
+use crate::types::Peer;
+
+fn expect_load(what: impl FnOnce() -> String, actual: Load, cached: Load) -> Result<(), String> {
+    if actual == cached { Ok(()) } else { Err(format!("{} is {actual:?}, but {cached:?} is cached", what())) }
+}
+
+impl Relay {
+    /// Checks the relay's invariants and cached counters.
+    ///
+    /// # Errors
+    /// A description of the first violation.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        if !self.held && self.links.iter().any(|link| link.held) {
+            return Err("a link holds a batch, but no release is pending".to_owned());
+        }
+        self.check_origin()?;
+        self.check_router()
+    }
+
+    fn check_origin(&self) -> Result<(), String> {
+        let (mut all, mut deferred, mut unsettled, mut unfinished) = (Load::default(), Load::default(), 0, 0);
+        let mut charged: BTreeMap<&Peer, Load> = BTreeMap::new();
+        for (seq, open) in self.open.iter() {
+            let load = open.load();
+            all += load;
+            unfinished += open.unfinished.len();
+            let mut awaited = open.receivers.waiting().chain(open.receivers.router());
+            if let Some(gone) = awaited.find(|it| self.link(&it.peer).is_none()) {
+                return Err(format!("broadcast {seq} waits for {}, which is not connected", gone.peer));
+            }
+            if open.deferred {
+                deferred += load;
+                continue;
+            }
+            unsettled += if open.ordered { open.unsettled.len() } else { 0 };
+            if open.receivers.router().is_none()
+                && (open.outstanding(&self.links).1 & open.unfinished).is_empty()
+            {
+                return Err(format!("broadcast {seq} is complete but still open"));
+            }
+            let receivers = open.receivers.iter().filter(|it| it.charged).map(|it| &it.peer);
+            for peer in receivers.chain(open.delays.iter().flat_map(|delays| &delays.slow)) {
+                *charged.entry(peer).or_default() += load;
+            }
+        }
+        expect_load(|| "the open load".to_owned(), all, self.open_load)?;
+        expect_load(|| "the deferred load".to_owned(), deferred, self.deferred_load)?;
+        for link in self.links.iter() {
+            let actual = charged.remove(&link.peer).unwrap_or_default();
+            expect_load(|| format!("the charge to {}", link.peer), actual, link.charged)?;
+        }
+        match charged.pop_first() {
+            Some((gone, _)) => Err(format!("{gone} is charged but not connected")),
+            None => self.streams.check(unsettled, unfinished),
+        }
+    }
+
+    fn check_router(&self) -> Result<(), String> {
+        let mut forwarded: BTreeMap<&Peer, Load> = BTreeMap::new();
+        for link in self.links.iter() {
+            let (origin, mut all) = (&link.peer, Load::default());
+            for (seq, relayed) in link.relayed.iter() {
+                all += relayed.load;
+                if relayed.targets.is_empty() {
+                    return Err(format!("{origin}:{seq} has no pending target but no response"));
+                }
+                for peer in relayed.targets.iter().map(|target| &target.peer) {
+                    if self.link(peer).is_none_or(|link| link.suspect) {
+                        return Err(format!("{origin}:{seq} waits for {peer}, which is suspect or down"));
+                    }
+                    *forwarded.entry(peer).or_default() += relayed.load;
+                }
+            }
+            expect_load(|| format!("the load relayed for {origin}"), all, link.relayed_load)?;
+        }
+        self.links.iter().try_for_each(|link| {
+            let actual = forwarded.get(&link.peer).copied().unwrap_or_default();
+            expect_load(|| format!("the load forwarded to {}", link.peer), actual, link.forwarded)
+        })
+    }
+}

@@ -1,0 +1,278 @@
+//! The receiver's role: checks frame numbers, detects duplicates, and acknowledges what has been delivered.
+//!
+//! The broadcasts of a link may be delivered in any order. The cumulative acknowledgement stops at the first frame
+//! with an undelivered broadcast. A peer with the capability also gets selective acknowledgements for the frames
+//! from there on, so its receipts do not depend on another group's backlog.
+//!
+//! Invariant: a broadcast is acknowledged only after the driver has reported it as complete.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::config::MAX_DEDUPE_WINDOW;
+use crate::node::Time;
+use crate::node::message::{Cast, DataMessage};
+use crate::node::rules::Mutation;
+use crate::types::Peer;
+
+use super::origin::RouteRequest;
+use super::seq_map::SeqMap;
+use super::window::{SeqStatus, Window};
+use super::{FrameId, LocalDelivery, Places, Received, Relay, Wire, World};
+
+/// Maximum number of deduplication windows. The least recently used one is evicted, after which duplicates of
+/// that origin's open broadcasts go undetected.
+const MAX_WINDOWS: usize = 65_536;
+/// Maximum number of frames in one selective acknowledgement.
+const MAX_SELECTIVE_FRAMES: usize = 512;
+
+/// The incoming frames of one link.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Inbox {
+    /// The number of the last frame received.
+    received: u64,
+    /// The last cumulative acknowledgement sent.
+    acknowledged: u64,
+    /// The undelivered broadcasts, by frame number.
+    incomplete: SeqMap<Places>,
+    /// True if the peer understands selective acknowledgements and interim results.
+    pub(super) selective: bool,
+    /// The frames that have progressed since their last selective acknowledgement.
+    unreported: BTreeSet<u64>,
+}
+
+impl Inbox {
+    pub(super) fn new() -> Self {
+        let (incomplete, unreported) = (SeqMap::new(), BTreeSet::new());
+        Self { received: 0, acknowledged: 0, incomplete, selective: false, unreported }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.incomplete.len() + self.unreported.len()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.incomplete.shrink();
+    }
+
+    /// All frames up to this number are delivered.
+    fn delivered(&self) -> u64 {
+        self.incomplete.first().map_or(self.received, |first| first - 1)
+    }
+
+    /// Records the next frame, with `count` broadcasts, and returns its number.
+    fn push(&mut self, count: usize) -> u64 {
+        self.received += 1;
+        self.incomplete.insert(self.received, Places::range(0..count));
+        self.received
+    }
+
+    /// Marks broadcasts of frame `hop` as delivered. Returns `true` if an acknowledgement is now due.
+    fn complete(&mut self, hop: u64, places: Places) -> bool {
+        let Some(pending) = self.incomplete.get_mut(hop) else { return false };
+        *pending = *pending - places;
+        if pending.is_empty() {
+            self.incomplete.discard(hop);
+        }
+        let cumulative = hop <= self.delivered();
+        if !cumulative && self.selective {
+            self.unreported.insert(hop);
+        }
+        cumulative || self.selective
+    }
+
+    pub(super) fn owes_cumulative(&self) -> bool {
+        self.delivered() > self.acknowledged
+    }
+
+    /// Returns the cumulative acknowledgement and marks it as sent.
+    pub(super) fn take_cumulative(&mut self) -> u64 {
+        self.acknowledged = self.delivered();
+        self.acknowledged
+    }
+
+    /// Takes the selective acknowledgements that the cumulative one does not cover.
+    pub(super) fn take_selective(&mut self) -> Vec<(u64, Places)> {
+        let delivered = self.delivered();
+        let hops = std::iter::from_fn(|| self.unreported.pop_first()).filter(|hop| *hop > delivered);
+        let pending = |hop| (hop, self.incomplete.get(hop).copied().unwrap_or_default());
+        hops.take(MAX_SELECTIVE_FRAMES).map(pending).collect()
+    }
+}
+
+impl Relay {
+    /// Handles a data-lane frame: forwards it if it is a route request, and returns the broadcasts that are
+    /// new to this node.
+    ///
+    /// If this returns `Some`, deliver to the local members and then call [`Relay::delivered`]. A duplicate is
+    /// acknowledged at once, so finish each delivery before passing in the next frame.
+    pub fn handle_data(
+        &mut self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        world: &impl World,
+        wire: &mut impl Wire,
+        now: Time,
+    ) -> Option<LocalDelivery> {
+        let Received { frame, cast, body, targeted, duplicates } =
+            self.receive_frame(from, message, body, world, wire, now)?;
+        let Some((cast, body)) = without(cast, body, duplicates) else {
+            self.complete(&frame, Places::ALL);
+            return None;
+        };
+        Some(LocalDelivery { cast, body, targeted, hop: frame.hop })
+    }
+
+    /// See [`Node::receive_frame`](crate::node::Node::receive_frame).
+    pub(in crate::node) fn receive_frame(
+        &mut self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        world: &impl World,
+        wire: &mut impl Wire,
+        now: Time,
+    ) -> Option<Received> {
+        let (frame, cast, targeted) = self.accept(from, message, &body, world, wire)?;
+        let duplicates = self.find_duplicates(&cast, now);
+        Some(Received { frame, cast, body, targeted, duplicates })
+    }
+
+    /// The first phase of [`Relay::handle_data`]. The result must be passed to [`Relay::dedupe`].
+    pub(in crate::node) fn receive(
+        &mut self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        world: &impl World,
+        wire: &mut impl Wire,
+    ) -> Option<LocalDelivery> {
+        let (frame, cast, targeted) = self.accept(from, message, &body, world, wire)?;
+        self.awaiting_dedupe += 1;
+        Some(LocalDelivery { cast, body, targeted, hop: frame.hop })
+    }
+
+    /// The second phase of [`Relay::handle_data`]. It must see the frames of all peers in order of arrival.
+    pub(in crate::node) fn dedupe(&mut self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
+        self.awaiting_dedupe = self.awaiting_dedupe.saturating_sub(1);
+        let duplicates = self.find_duplicates(&received.cast, now);
+        let (cast, body) = without(received.cast, received.body, duplicates)?;
+        Some(LocalDelivery { cast, body, ..received })
+    }
+
+    /// Like [`Relay::skip`], but returns the frame number instead of acknowledging it.
+    pub(in crate::node) fn receive_unreadable(&mut self, from: &Peer) -> Option<u64> {
+        self.link_mut(from).map(|link| link.inbox.push(1))
+    }
+
+    /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames
+    /// are accepted.
+    pub fn skip(&mut self, from: &Peer) {
+        let Some(link) = self.link_mut(from) else { return };
+        let hop = link.inbox.push(1);
+        if link.inbox.complete(hop, Places::ALL) {
+            self.wake(from);
+        }
+    }
+
+    /// Records that all frames from `from` up to and including `hop` were delivered, and schedules the
+    /// acknowledgement.
+    pub fn delivered(&mut self, from: &Peer, hop: u64) {
+        let Some(link) = self.link_mut(from).filter(|link| hop <= link.inbox.received) else { return };
+        while let Some(first) = link.inbox.incomplete.first().filter(|first| *first <= hop) {
+            link.inbox.incomplete.discard(first);
+        }
+        if link.inbox.owes_cumulative() {
+            self.wake(from);
+        }
+    }
+
+    /// See [`Node::complete`](crate::node::Node::complete).
+    pub(in crate::node) fn complete(&mut self, frame: &FrameId, places: Places) {
+        let link = self.link_mut(&frame.peer).filter(|link| link.session == frame.session);
+        if link.is_some_and(|link| link.inbox.complete(frame.hop, places)) {
+            self.wake(&frame.peer);
+        }
+    }
+
+    /// Starts sending selective acknowledgements to `peer`, including those for frames that came earlier.
+    pub(in crate::node) fn enable_selective_acks(&mut self, peer: &Peer) {
+        let Some(link) = self.link_mut(peer) else { return };
+        link.inbox.selective = true;
+        link.inbox.unreported = (link.inbox.delivered() + 1..=link.inbox.received).collect();
+        link.interim_due = link.relayed.iter().map(|(seq, _)| seq).collect();
+        if !link.inbox.unreported.is_empty() || !link.interim_due.is_empty() {
+            self.wake(peer);
+        }
+    }
+
+    /// Checks the frame number, and forwards a route request.
+    fn accept(
+        &mut self,
+        from: &Peer,
+        message: DataMessage,
+        body: &Bytes,
+        world: &impl World,
+        wire: &mut impl Wire,
+    ) -> Option<(FrameId, Cast, bool)> {
+        let (mut cast, targeted, request) = match message {
+            DataMessage::Deliver { cast, targeted } => (cast, targeted, None),
+            DataMessage::Route { cast, hash, sent_to } => (cast, false, Some(RouteRequest { hash, sent_to })),
+        };
+        let link = self.links.get_mut(from)?;
+        if cast.hop != link.inbox.received + 1 {
+            // A frame behind a gap is never acknowledged, so its sender cannot mistake it for delivered.
+            self.drops.violations += u64::from(cast.hop > link.inbox.received);
+            return None;
+        }
+        let hop = link.inbox.push(cast.lengths.len().max(1));
+        let frame = FrameId { peer: link.peer.clone(), session: link.session, hop };
+        if let Some(request) = request {
+            self.route(&frame.peer, &mut cast, request, body, world, wire);
+        }
+        Some((frame, cast, targeted))
+    }
+
+    /// Records the broadcasts of a frame in their origin's window and returns those seen before.
+    fn find_duplicates(&mut self, cast: &Cast, now: Time) -> Places {
+        // The origin has already delivered to its own members.
+        if cast.id.origin == self.me {
+            return Places::range(0..cast.lengths.len().max(1));
+        }
+        // An at-most-once broadcast takes a single path and is never resent, so it has no duplicates.
+        if cast.at_most_once || self.rules.breaks(Mutation::NoDedupe) {
+            return Places::NONE;
+        }
+        let window = match self.windows.get_mut(&cast.id.origin) {
+            Some(window) => window,
+            None => self.new_window(&cast.id.origin, now),
+        };
+        let (mut duplicates, mut out_of_range) = (Places::NONE, 0);
+        for (place, (seq, _)) in cast.items().enumerate() {
+            let status = window.note(seq, cast.floor, MAX_DEDUPE_WINDOW, now);
+            out_of_range += u64::from(status == SeqStatus::OutOfRange);
+            if status != SeqStatus::New {
+                duplicates.insert(place);
+            }
+        }
+        self.drops.violations += out_of_range;
+        duplicates
+    }
+
+    fn new_window(&mut self, origin: &Peer, now: Time) -> &mut Window {
+        if self.windows.len() >= MAX_WINDOWS {
+            let oldest =
+                self.windows.iter().min_by_key(|(_, window)| window.last_used).map(|(o, _)| o.clone());
+            oldest.and_then(|origin| self.windows.remove(&origin));
+        }
+        self.windows.entry(origin.clone()).or_insert_with(|| Window::new(now))
+    }
+}
+
+/// Removes `duplicates` from a frame. Returns `None` if nothing is left.
+fn without(cast: Cast, body: Bytes, duplicates: Places) -> Option<(Cast, Bytes)> {
+    // Rarely a batch is partly new: the router forwarded a part of it, and the origin then sent all of it.
+    if duplicates.is_empty() { Some((cast, body)) } else { cast.only(&body, |at| !duplicates.contains(at)) }
+}
