@@ -256,7 +256,7 @@ impl<I: Io> Task<I> {
             Event::DialRefused { peer, reason } => self.startup.handle_refused(peer, reason),
             Event::Reborn => {
                 let me = driver.me();
-                tracing::info!(%me, "a peer knew an equal or later incarnation; continuing with a higher one");
+                tracing::info!(%me, "a peer knew this incarnation; continuing with a higher one");
                 self.io.handle_reborn(me);
             }
             Event::Superseded(live) => self.lose_name(driver, live),
@@ -304,7 +304,7 @@ impl<I: Io> Task<I> {
                 if tried { expired || unreachable.is_empty() } else { expired && !driver.is_starting() };
             if settles && !unreachable.is_empty() {
                 let seeds = unreachable.join(", ");
-                tracing::warn!(me = %driver.node, seeds, "no seed answered; starting alone and still dialling");
+                tracing::warn!(me = %driver.node, seeds, "no seed answered; starting alone");
             }
         }
         if settles {

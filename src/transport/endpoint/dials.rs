@@ -9,8 +9,10 @@ use crate::transport::driver::backoff;
 use crate::transport::link::Time;
 use crate::types::NodeId;
 
-/// The wait after a refusal, which only a change of configuration or membership can cure.
-const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
+/// The wait after a refusal, which only a change of configuration or membership can cure. It is shorter
+/// than the default wait of a starting node, so that a restarted peer is dialled before it believes that it
+/// is alone.
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
 /// The limit on tracked names. When it is reached, all backoffs are forgotten, so some nodes are redialled
 /// early.
 const MAX_NAMES: usize = 16_384;

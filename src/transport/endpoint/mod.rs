@@ -237,7 +237,7 @@ impl Running {
     ///
     /// Returns `None` for the local node, while `node` has a connection or an attempt in progress, and during
     /// a backoff. The first retry is immediate. Later ones wait from 10 ms, doubling up to 1 s, with jitter.
-    /// After a refusal the wait is 10 s.
+    /// After a refusal the wait is 2 s.
     pub fn attempt(&self, node: &NodeId) -> Option<Attempt> {
         self.0.attempt(node).then(|| Attempt { shared: self.0.clone(), node: node.clone() })
     }

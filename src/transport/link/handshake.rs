@@ -60,7 +60,7 @@ impl Links {
         let authenticated = self.raws.get(&raw).and_then(|state| state.authenticated.as_ref());
         if let Some(expected) = authenticated.filter(|authenticated| **authenticated != peer.node) {
             if self.warnings.first_occurrence(Some(expected), "impostor") {
-                tracing::warn!(me = %self.me, %expected, node = %peer.node, "peer claimed an unexpected name");
+                tracing::warn!(me = %self.me, %expected, node = %peer.node, "peer claimed another name");
             }
             self.stats.impostors += 1;
             self.abort_raw(raw);

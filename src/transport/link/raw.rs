@@ -7,7 +7,7 @@ use super::session::Session;
 use super::{Effect, Links, Packet, RawId, Time, Timer, packet};
 use crate::types::{NodeId, Peer};
 
-/// The handshake phase of a connection. The module documentation shows the transitions.
+/// The handshake phase of a connection. The parent module shows the transitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Waiting for the peer's `Hello`.

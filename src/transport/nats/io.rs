@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use super::connection::RawConnection;
 use super::directory::Directory;
 use super::envelope::{Envelope, Key, PresenceKind};
-use super::stats::count;
 use super::subject::{InstanceId, Subjects};
 use super::subscriptions::Subscriptions;
 use super::{NatsLimits, Shared, within};
@@ -77,7 +76,7 @@ pub(super) struct NatsIo {
 
 impl Drop for NatsIo {
     fn drop(&mut self) {
-        self.end.signals.counters.connected.store(false, Ordering::Relaxed);
+        self.end.stats().connected = false;
     }
 }
 
@@ -94,7 +93,7 @@ impl Io for NatsIo {
     }
 
     fn handle_refused(&mut self, raw: RawId, _: Option<&NodeId>, refusal: &Refusal) -> bool {
-        count(&self.end.signals.counters.refused, 1);
+        self.end.stats().refused += 1;
         let open = self.connections.get(&raw).map(|connection| connection.wire.instance);
         // After `Known`, the node returns with a higher incarnation.
         if let Some(instance) = open.or_else(|| self.closed.get(&raw).copied())
@@ -122,7 +121,7 @@ impl Io for NatsIo {
             self.announce(PresenceKind::Hello);
         }
         while let Some((node, instance, dialer)) = self.directory.due(now) {
-            count(&self.end.signals.counters.dials, 1);
+            self.end.stats().dials += 1;
             let from = self.directory.presence(PresenceKind::Beat, self.linked());
             let (window, _) = self.window(instance);
             let [to, ..] = self.subjects.lanes(&node, instance);
@@ -206,7 +205,7 @@ impl NatsIo {
     ) -> Self {
         let reply_to = subjects.reply_prefix(end.driver.node(), instance);
         let connects = client.statistics().connects.load(Ordering::Relaxed);
-        end.signals.counters.connected.store(true, Ordering::Relaxed);
+        end.stats().connected = true;
         Self {
             end,
             client,
@@ -268,14 +267,13 @@ impl NatsIo {
             let len = message.payload.len();
             self.outbox_bytes -= len;
             any = true;
-            let counters = &self.end.signals.counters;
             match Pin::new(&mut self.client).start_send(message) {
                 Ok(()) => {
-                    count(&counters.messages_out, 1);
-                    count(&counters.bytes_out, len);
+                    self.end.stats().messages_out += 1;
+                    self.end.stats().bytes_out += len as u64;
                 }
                 // The server's payload limit has shrunk. The peer will detect the gap.
-                Err(_) => count(&counters.errors, 1),
+                Err(_) => self.end.stats().errors += 1,
             }
         }
         any
@@ -283,14 +281,15 @@ impl NatsIo {
 
     /// Detects that the node can no longer receive, or can again.
     fn check_connection(&mut self) {
-        let (now, counters) = (self.end.driver.now(), &self.end.signals.counters);
+        let now = self.end.driver.now();
         let connects = self.client.statistics().connects.load(Ordering::Relaxed);
         // A reconnect between two checks counts as a disconnect until the next one.
         let missed = std::mem::replace(&mut self.connects, connects) != connects && self.online;
         let connected =
             self.client.connection_state() == State::Connected && !missed && !self.subscriptions.is_closed();
-        if counters.connected.swap(connected, Ordering::Relaxed) && !connected {
-            count(&counters.disconnects, 1);
+        let was_connected = std::mem::replace(&mut self.end.stats().connected, connected);
+        if was_connected && !connected {
+            self.end.stats().disconnects += 1;
         }
         let denial = self.end.signals.denial.lock().take();
         let probes = self.subscriptions.check(&self.client, connected, denial, now);

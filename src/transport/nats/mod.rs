@@ -74,7 +74,7 @@ pub use stats::NatsStats;
 
 use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, next_incarnation};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
-use crate::sync::Mutex;
+use crate::sync::{Mutex, MutexGuard};
 use crate::types::{NodeId, Peer};
 use builder::Settings;
 use stats::Signals;
@@ -102,6 +102,12 @@ struct Inner {
 struct Shared {
     driver: LinkDriver,
     signals: Arc<Signals>,
+}
+
+impl Shared {
+    fn stats(&self) -> MutexGuard<'_, NatsStats> {
+        self.signals.stats.lock()
+    }
 }
 
 impl AsRef<LinkDriver> for Shared {
@@ -145,8 +151,9 @@ impl NatsTransport {
 
     /// Returns the counters of the current incarnation, or of the last one if the transport has stopped.
     pub fn stats(&self) -> NatsStats {
-        let stats = |end: Arc<Shared>| end.driver.links(|links| end.signals.counters.stats(links));
-        self.0.slot.latest().map(stats).unwrap_or_default()
+        let Some(end) = self.0.slot.latest() else { return NatsStats::default() };
+        let (link, peers) = end.driver.links(|links| (links.stats(), links.peers().count()));
+        NatsStats { link, peers, ..*end.stats() }
     }
 
     /// Stops immediately without notifying the peers, as `kill -9` would. Intended for tests.

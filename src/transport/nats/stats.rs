@@ -1,7 +1,6 @@
 //! The counters of a NATS transport, and the NATS client's event callback, which updates some of them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use async_nats::{Event, ServerError};
 use tokio::sync::Notify;
@@ -9,7 +8,7 @@ use tokio::sync::Notify;
 use super::builder::OnEvent;
 use crate::panics::{Panicked, catch};
 use crate::sync::Mutex;
-use crate::transport::link::{LinkStats, Links};
+use crate::transport::link::LinkStats;
 
 /// Counters and gauges for one incarnation of a [`NatsTransport`](super::NatsTransport).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,35 +52,13 @@ pub struct NatsStats {
     pub link: LinkStats,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Counters {
-    pub(super) connected: AtomicBool,
-    pub(super) messages_in: AtomicU64,
-    pub(super) messages_out: AtomicU64,
-    pub(super) packets_out: AtomicU64,
-    pub(super) bytes_in: AtomicU64,
-    pub(super) bytes_out: AtomicU64,
-    pub(super) malformed: AtomicU64,
-    pub(super) gaps: AtomicU64,
-    pub(super) opened: AtomicU64,
-    pub(super) dials: AtomicU64,
-    pub(super) refused: AtomicU64,
-    pub(super) too_many: AtomicU64,
-    pub(super) slow_consumers: AtomicU64,
-    pub(super) errors: AtomicU64,
-    pub(super) disconnects: AtomicU64,
-}
-
-pub(super) fn count(counter: &AtomicU64, by: usize) {
-    counter.fetch_add(by as u64, Ordering::Relaxed);
-}
-
 /// The state that the NATS client's event callback updates.
 #[derive(Default)]
 pub(super) struct Signals {
     /// Wakes the driver's task.
     pub(super) wake: Arc<Notify>,
-    pub(super) counters: Counters,
+    /// Every field but `peers` and `link`.
+    pub(super) stats: Mutex<NatsStats>,
     pub(super) on_event: Option<OnEvent>,
     /// The text of the first permissions violation that has not been taken yet.
     pub(super) denial: Mutex<Option<String>>,
@@ -94,9 +71,9 @@ const WARNINGS: u64 = 16;
 impl Signals {
     pub(super) fn handle_event(&self, event: &Event) {
         match event {
-            Event::SlowConsumer(_) => count(&self.counters.slow_consumers, 1),
+            Event::SlowConsumer(_) => self.stats.lock().slow_consumers += 1,
             Event::ServerError(error) => self.handle_server_error(error),
-            Event::ClientError(_) => count(&self.counters.errors, 1),
+            Event::ClientError(_) => self.stats.lock().errors += 1,
             Event::Connected
             | Event::Disconnected
             | Event::LameDuckMode
@@ -114,7 +91,8 @@ impl Signals {
     }
 
     fn handle_server_error(&self, error: &ServerError) {
-        if self.counters.errors.fetch_add(1, Ordering::Relaxed) < WARNINGS {
+        self.stats.lock().errors += 1;
+        if self.stats.lock().errors <= WARNINGS {
             tracing::warn!(%error, "NATS server error; only the first {WARNINGS} errors are logged");
         }
         if let ServerError::Other(text) = error
@@ -136,31 +114,6 @@ impl Signals {
     }
 }
 
-impl Counters {
-    pub(super) fn stats(&self, links: &Links) -> NatsStats {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        NatsStats {
-            connected: self.connected.load(Ordering::Relaxed),
-            peers: links.peers().count(),
-            messages_in: of(&self.messages_in),
-            messages_out: of(&self.messages_out),
-            packets_out: of(&self.packets_out),
-            bytes_in: of(&self.bytes_in),
-            bytes_out: of(&self.bytes_out),
-            malformed: of(&self.malformed),
-            gaps: of(&self.gaps),
-            opened: of(&self.opened),
-            dials: of(&self.dials),
-            refused: of(&self.refused),
-            too_many: of(&self.too_many),
-            slow_consumers: of(&self.slow_consumers),
-            errors: of(&self.errors),
-            disconnects: of(&self.disconnects),
-            link: links.stats(),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +124,6 @@ mod tests {
         let on_event: OnEvent = Arc::new(|_| panic!("in a callback"));
         let signals = Signals { on_event: Some(on_event), ..Signals::default() };
         signals.handle_event(&Event::SlowConsumer(1));
-        assert_eq!(signals.counters.slow_consumers.load(Ordering::Relaxed), 1);
+        assert_eq!(signals.stats.lock().slow_consumers, 1);
     }
 }

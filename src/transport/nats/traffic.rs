@@ -5,8 +5,6 @@
 //! on a single one: `Open` is retried, `Close` is repeated while data keeps arriving, and an empty data
 //! message probes a connection that makes no progress.
 
-use std::sync::atomic::Ordering;
-
 use async_nats::message::OutboundMessage;
 use async_nats::{Message, StatusCode, Subject};
 use bytes::Bytes;
@@ -14,7 +12,6 @@ use bytes::Bytes;
 use super::connection::{BreakReason, MIN_MESSAGE, PROBE, RawConnection};
 use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, PresenceKind};
 use super::io::{Connection, NatsIo};
-use super::stats::count;
 use super::subject::{InstanceId, connection_of_reply};
 use crate::transport::Lane;
 use crate::transport::driver::Event;
@@ -61,13 +58,13 @@ impl NatsIo {
             }
             return;
         }
-        let counters = &self.end.signals.counters;
-        count(&counters.messages_in, 1);
-        count(&counters.bytes_in, message.payload.len());
+        self.end.stats().messages_in += 1;
+        self.end.stats().bytes_in += message.payload.len() as u64;
         let envelope = match Envelope::decode(message.payload.clone()) {
             Ok(envelope) => envelope,
             Err(error) => {
-                if counters.malformed.fetch_add(1, Ordering::Relaxed) == 0 {
+                self.end.stats().malformed += 1;
+                if self.end.stats().malformed == 1 {
                     tracing::warn!(
                         subject = %message.subject, %error,
                         "dropped an undecodable NATS message; repeats are only counted"
@@ -103,7 +100,7 @@ impl NatsIo {
         }
         let actions = self.directory.handle_presence(presence, self.end.driver.now());
         if actions.too_many {
-            count(&self.end.signals.counters.too_many, 1);
+            self.end.stats().too_many += 1;
         }
         if actions.reopened {
             self.close_old(presence.instance, presence.epoch);
@@ -166,7 +163,7 @@ impl NatsIo {
         // Bound the connections separately from the directory. A sender could otherwise open one for each of
         // many invented instances, and free their directory entries with `Leaving`.
         if self.connections.len() >= self.limits.peers {
-            count(&self.end.signals.counters.too_many, 1);
+            self.end.stats().too_many += 1;
             return;
         }
         let key = Key { dialer, acceptor: self.directory.random() };
@@ -197,10 +194,9 @@ impl NatsIo {
             self.end.driver.feed(|links, now| packets.for_each(|p| links.handle_packet(raw, p, now)));
         }
         if let Err(broken) = received {
-            let counters = &self.end.signals.counters;
             match broken {
-                BreakReason::Gap => count(&counters.gaps, 1),
-                BreakReason::Malformed => count(&counters.malformed, 1),
+                BreakReason::Gap => self.end.stats().gaps += 1,
+                BreakReason::Malformed => self.end.stats().malformed += 1,
             }
             self.close(raw, true);
         }
@@ -214,7 +210,7 @@ impl NatsIo {
     }
 
     fn open(&mut self, key: Key, to: (NodeId, InstanceId), epoch: u64, window: u32) {
-        count(&self.end.signals.counters.opened, 1);
+        self.end.stats().opened += 1;
         self.last_raw += 1;
         let raw = RawId(self.last_raw);
         let subjects = self.subjects.lanes(&to.0, to.1);
@@ -363,7 +359,7 @@ impl NatsIo {
             let Some(connection) = self.connections.get_mut(&raw) else { return };
             let (filled, packets) =
                 self.end.driver.links(|links| fill(links, &mut connection.wire, message, self.leaving));
-            count(&self.end.signals.counters.packets_out, packets);
+            self.end.stats().packets_out += packets as u64;
             let closed = matches!(filled, FillOutcome::Closed);
             let mut messages: Vec<(Lane, Bytes)> = Vec::new();
             while let Some(next) = connection.wire.next_message(message, closed) {

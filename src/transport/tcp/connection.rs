@@ -123,7 +123,7 @@ impl Reader {
         loop {
             // decode before the first read too: the handshake may have read past its last message
             if let Err(error) = self.decode(&mut read) {
-                self.mesh.counters.malformed();
+                self.mesh.counters.lock().malformed += 1;
                 self.log(&error);
                 return;
             }
@@ -161,7 +161,7 @@ impl Reader {
                 Record::Packet(packet) => read.packets.push(packet),
                 Record::Message(message) => read.messages.push(message),
                 Record::Unknown => {
-                    self.mesh.counters.unknown_record();
+                    self.mesh.counters.lock().unknown_records += 1;
                     self.log(&"a record of an unknown kind");
                 }
             }

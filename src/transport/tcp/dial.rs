@@ -63,12 +63,12 @@ impl Dialer {
 
     async fn attempt(&self, target: &Target) -> Outcome {
         let (mesh, address) = (&self.mesh, target.address);
-        mesh.counters.dialled();
+        mesh.counters.lock().dialled += 1;
         let stream = match self.connect(address).await {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
-                mesh.counters.failed_dial();
+                mesh.counters.lock().failed_dials += 1;
                 return Outcome::Failed;
             }
         };
@@ -85,7 +85,7 @@ impl Dialer {
         if reject == Reject::Itself {
             return Outcome::Answered(mesh.settings.node.clone());
         }
-        mesh.counters.failed_dial();
+        mesh.counters.lock().failed_dials += 1;
         if listener::is_refusal(&reject) {
             mesh.driver.push(Event::DialRefused { peer, reason: reject.to_string() });
         } else if reject == Reject::Closed && self.lacks_tls(address).await {

@@ -72,7 +72,7 @@ impl Io for TcpIo {
                 Action::Settled => {}
             }
         }
-        *self.mesh.counters.discovery.lock() = self.book.stats();
+        self.mesh.counters.lock().discovery = self.book.stats();
         if self.book.poll_members_changed() {
             *self.mesh.members.lock() = self.book.members().into();
         }

@@ -113,7 +113,7 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
                 continue;
             }
         };
-        mesh.counters.accepted();
+        mesh.counters.lock().accepted += 1;
         let Some(permit) = limiter.try_acquire(from.ip()) else {
             mesh.counters.refused(RefusalCause::TooMany);
             continue;

@@ -71,7 +71,7 @@ impl Mesh {
         {
             let mut inputs = self.inputs.lock();
             if matches!(input, Input::Message(..)) && inputs.len() >= MAX_INPUTS {
-                self.counters.dropped_message();
+                self.counters.lock().dropped_messages += 1;
                 return;
             }
             inputs.push(input);
@@ -103,7 +103,7 @@ impl Mesh {
     /// Queues a discovery message for `node`. The message is lost if there is no connection.
     pub(super) fn tell(&self, node: &NodeId, message: Bytes) {
         if self.connection(node).is_some_and(|connection| !connection.queue_message(message)) {
-            self.counters.dropped_message();
+            self.counters.lock().dropped_messages += 1;
         }
     }
 }

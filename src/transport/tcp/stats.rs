@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::auth::RefusalCause;
 use super::discovery::DiscoveryStats;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, MutexGuard};
 use crate::transport::link::LinkStats;
 use crate::types::NodeId;
 
@@ -68,19 +68,13 @@ impl TcpStats {
 /// The live, thread-safe counters behind [`TcpStats`].
 #[derive(Debug, Default)]
 pub(super) struct Counters {
-    accepted: AtomicU64,
-    dialled: AtomicU64,
-    failed_dials: AtomicU64,
-    malformed: AtomicU64,
-    unknown_records: AtomicU64,
-    dropped_messages: AtomicU64,
+    /// All counters but the following four, which every read and write updates.
+    rare: Mutex<TcpStats>,
     bytes_in: AtomicU64,
     bytes_out: AtomicU64,
     reads: AtomicU64,
     writes: AtomicU64,
-    refused: [AtomicU64; RefusalCause::ALL.len()],
     logged: Mutex<BTreeSet<(String, String)>>,
-    pub(super) discovery: Mutex<DiscoveryStats>,
 }
 
 fn add(counter: &AtomicU64, more: u64) {
@@ -91,45 +85,17 @@ impl Counters {
     pub(super) fn stats(&self) -> TcpStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         TcpStats {
-            accepted: get(&self.accepted),
-            dialled: get(&self.dialled),
-            failed_dials: get(&self.failed_dials),
-            connections: 0,
-            malformed: get(&self.malformed),
-            unknown_records: get(&self.unknown_records),
-            dropped_messages: get(&self.dropped_messages),
             bytes_in: get(&self.bytes_in),
             bytes_out: get(&self.bytes_out),
             reads: get(&self.reads),
             writes: get(&self.writes),
-            link: LinkStats::default(),
-            discovery: *self.discovery.lock(),
-            refused: self.refused.each_ref().map(get),
+            ..self.lock().clone()
         }
     }
 
-    pub(super) fn accepted(&self) {
-        add(&self.accepted, 1);
-    }
-
-    pub(super) fn dialled(&self) {
-        add(&self.dialled, 1);
-    }
-
-    pub(super) fn failed_dial(&self) {
-        add(&self.failed_dials, 1);
-    }
-
-    pub(super) fn malformed(&self) {
-        add(&self.malformed, 1);
-    }
-
-    pub(super) fn unknown_record(&self) {
-        add(&self.unknown_records, 1);
-    }
-
-    pub(super) fn dropped_message(&self) {
-        add(&self.dropped_messages, 1);
+    /// Locks the counters, to update one.
+    pub(super) fn lock(&self) -> MutexGuard<'_, TcpStats> {
+        self.rare.lock()
     }
 
     pub(super) fn read(&self, bytes: usize) {
@@ -143,8 +109,8 @@ impl Counters {
     }
 
     pub(super) fn refused(&self, cause: RefusalCause) {
-        if let Some(counter) = self.refused.get(cause.index()) {
-            add(counter, 1);
+        if let Some(counter) = self.lock().refused.get_mut(cause.index()) {
+            *counter += 1;
         }
     }
 

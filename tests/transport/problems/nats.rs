@@ -11,7 +11,7 @@ fn tolerant(node: &str, server: &NatsServer) -> NatsBuilder {
     NatsTransport::builder(node).servers(server.url()).options(options).link(tolerant_links()).limits(limits)
 }
 
-// Catches: a refusal that is not reported; and one that is overlooked because the peer's `Close` came with it,
+// Catches: a refusal that is not reported; and one that is overlooked because `Close` came with it,
 // so that the start waits for all of `handshake_timeout`.
 #[tokio::test]
 async fn a_refused_newcomer_has_a_problem_until_its_first_session() {

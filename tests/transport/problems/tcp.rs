@@ -1,7 +1,8 @@
 //! Refusals, late seeds and duplicate names over TCP.
 
-use muster_router::ClosedReason;
-use muster_router::transport::tcp::{Secret, TcpBuilder, TcpTransport};
+use muster_router::transport::tcp::{Secret, TcpBuilder, TcpTransport, TlsOptions};
+use muster_router::{ClosedReason, Incarnation};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::*;
@@ -79,6 +80,62 @@ async fn a_wrong_secret_makes_only_the_newcomer_unready() {
         .await;
     assert_eq!((problem(&a), a.health().serving.ok), (None, true));
     assert!(matches!(problem(&x), Some(Problem::Refused { .. })));
+}
+
+/// Returns a node whose certificate comes from an authority of its own.
+fn with_tls(node: &str) -> TcpBuilder {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(rcgen::DnType::CommonName, "authority");
+    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let cert = CertificateParams::new([node.to_owned()]).unwrap().signed_by(&key, &authority).unwrap();
+    tolerant_tcp(node).tls(TlsOptions::from_pem(authority.pem(), cert.pem(), key.serialize_pem()).unwrap())
+}
+
+// Catches: a TLS mismatch that counts as an unreachable seed, above all when the seed closes without a word.
+#[tokio::test]
+async fn every_tls_mismatch_is_a_refusal() {
+    for (seed, newcomer, cause) in [
+        (with_tls("a"), with_tls("x"), "certificate"),
+        (with_tls("a"), tolerant_tcp("x"), "without TLS"),
+        (tolerant_tcp("a"), with_tls("x"), "this node uses TLS"),
+    ] {
+        let seed = tcp(seed);
+        let (at_seed, _) = Reports::start(&seed, terms("s")).await;
+        let (reports, _) = Reports::start(&tcp(newcomer.seed(address(&seed))), terms("s")).await;
+        let story = reports.story();
+        assert!(story[1].starts_with("problem") && story[1].contains(cause), "{story:?}");
+        at_seed.until("link refused").await;
+    }
+}
+
+// Catches: taking a proxy without a backend for a refusal, so that the first node never becomes ready.
+#[tokio::test]
+async fn a_seed_that_only_closes_connections_is_no_refusal() {
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let seed = proxy.local_addr().unwrap().to_string();
+    tokio::spawn(async move { while proxy.accept().await.is_ok() {} });
+    for builder in [with_tls("a"), tolerant_tcp("a")] {
+        let (reports, _) = Reports::start(&tcp(builder.seed(&seed)), terms("s")).await;
+        assert_eq!(reports.all(), ["started", "settled"]);
+    }
+}
+
+// Catches: a loser that starts and then stops silently, instead of failing its start.
+#[tokio::test]
+async fn a_name_that_is_lost_during_the_start_fails_it() {
+    let a = tcp(tolerant_tcp("a"));
+    let (at_a, _) = Reports::start(&a, terms("s")).await;
+    let b = tcp(tolerant_tcp("b").seed(address(&a)));
+    let (_at_b, holder) = Reports::start(&b, terms("s")).await;
+    let twin = tcp(tolerant_tcp("b").seed(address(&a)).incarnation(Incarnation::MIN));
+    let error = twin.start(inbound(&Arc::new(Reports::default()), terms("s"))).await.unwrap_err();
+    assert!(
+        matches!(error, TransportError::Superseded { live, .. } if live == holder.incarnation),
+        "{error}"
+    );
+    assert_eq!((twin.local_addr(), at_a.count("down")), (None, 0));
 }
 
 // Catches: taking one failed dial for proof that the node is alone.

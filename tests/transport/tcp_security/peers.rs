@@ -113,6 +113,15 @@ async fn the_own_address_among_the_seeds() {
     assert_eq!(log.lines(&["WARN"]), [""; 0]);
 }
 
+// Catches: a node that starts alone without saying which seeds failed.
+#[tokio::test]
+async fn a_node_that_starts_alone_warns_with_its_seeds() {
+    let (log, seed) = (logs(), refusing_address());
+    let builder = with_secret("a").seeds([seed.as_str(), "b.test:1"]);
+    let _a = Node::start(builder.resolver(|_| async { Ok(Vec::new()) })).await;
+    assert_eq!(log.lines(&["WARN", "starting alone", &seed, "b.test:1"]).len(), 1, "{:?}", log.lines(&[]));
+}
+
 /// If the nodes linked, a frame above the lower limit would be accepted by the sender and then lost.
 #[tokio::test]
 async fn different_frame_limits_are_refused() {
