@@ -136,21 +136,23 @@ pub struct Config {
     /// it.
     #[serde(deserialize_with = "input::bytes")]
     pub max_payload_len: usize,
-    /// The maximum total size of this node's unacknowledged broadcasts (group names, headers and payloads),
-    /// in bytes. Range: `max_payload_len` to 4 GiB - 1. Default: 64 MiB.
+    /// The budget per destination node for this node's unacknowledged broadcasts (group names, headers and
+    /// payloads), in bytes. Range: `max_payload_len` to 4 GiB - 1. Default: 64 MiB.
     ///
-    /// These broadcasts are kept for retransmission in case a node on their path fails. At the limit,
-    /// `broadcast` waits and `try_broadcast` returns `Busy`. Choose your bandwidth times the link's reconnect
-    /// grace. The queue to each peer is bounded separately, by the transport's
-    /// [`LinkConfig`](crate::transport::link::LinkConfig).
+    /// These broadcasts are kept for retransmission in case a node on their path fails. When a node's budget is
+    /// used up, `broadcast` waits and `try_broadcast` returns `Busy` for the groups that involve that node. All
+    /// destinations together may use four budgets, and groups with little in flight half as much again; see
+    /// [`protocol`](crate::guide::protocol#slow-groups-and-nodes). Choose your bandwidth to one node times the
+    /// link's reconnect grace, and use the same value on all nodes.
     #[serde(deserialize_with = "input::bytes")]
     pub max_unacknowledged: usize,
-    /// Twice the distance that this node's broadcast sequence numbers may run ahead of its oldest
-    /// unacknowledged broadcast. Range: 2 to 67,108,864. Default: 1,048,576.
+    /// Twice the number of this node's broadcasts that may be unacknowledged per destination node. Range: 2 to
+    /// 67,108,864. Default: 1,048,576.
     ///
-    /// At half this distance, `broadcast` waits and `try_broadcast` returns `Busy`. The option limits only
-    /// the sender: receivers deduplicate over the largest allowed window, and allocate memory on demand.
-    /// Choose twice the number of broadcasts that the node sends in the time that a link takes to go down.
+    /// This limit works like `max_unacknowledged`. In addition, the sequence numbers run at most 32 times this
+    /// value, and at most 33,554,432, ahead of the oldest unacknowledged broadcast. The option limits only the
+    /// sender: receivers deduplicate over the largest allowed window, and allocate memory on demand. Choose
+    /// twice the number of broadcasts that the node sends in the time that a link takes to go down.
     #[serde(deserialize_with = "input::number")]
     pub dedupe_window: u64,
     /// The number of nodes, including this one, that the cluster must reach before this node first becomes

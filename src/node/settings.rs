@@ -31,11 +31,10 @@ pub struct Settings {
     pub tombstone_ttl: Time,
     /// The interval between sweeps of the routing table.
     pub sweep_interval: Time,
-    /// Limits the broadcasts in flight. An origin stays within half this many sequence numbers of its low
-    /// watermark, and a router relays at most this many frames per origin.
+    /// Twice the number of open broadcasts per destination. Also limits their distance from the low watermark.
     pub dedupe_window: u64,
-    /// The bytes of payloads, headers and group names that an origin retains for open broadcasts. A single
-    /// broadcast may exceed it.
+    /// The bytes of payloads, headers and group names that an origin retains per destination. A single broadcast
+    /// may exceed it.
     pub max_unacknowledged: usize,
     /// The number of open broadcasts at which new ones are held for batching.
     pub run_from: usize,
