@@ -99,23 +99,11 @@ async fn an_arity_that_was_agreed_on_holds_for_records_and_patterns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pattern_of_other_arity_than_the_records_is_an_error_and_not_an_empty_answer() {
+async fn an_invalid_pattern_is_named() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b"]).await;
     let all = open_all(&nodes, &config()).await;
-    all[0].put(record!["k", 1, 2]).await.unwrap();
-    let arity = CacheError::Pattern(PatternError::Arity { given: 2, held: vec![3] });
     for cache in &all {
-        for partition in [Partition::of("k"), Partition::All] {
-            let pattern = || pattern![_, _];
-            assert_eq!(cache.get_by_match(partition.clone(), pattern()).await.unwrap_err(), arity);
-            assert_eq!(cache.get_by_match_object(partition.clone(), pattern()).await.unwrap_err(), arity);
-            assert_eq!(cache.delete_match(partition, pattern()).await.unwrap_err(), arity);
-        }
-        // The pattern is valid once any partition has a record of that arity.
-        all[0].put(record!["other", 1]).await.unwrap();
-        assert_eq!(cache.get_by_match_object(Partition::All, pattern![_, _]).await.unwrap().len(), 1);
-        all[0].delete_key("other").await.unwrap();
         let short = cache.get_by_match(Partition::All, pattern![]).await.unwrap_err();
         assert!(matches!(short, CacheError::Pattern(PatternError::TooShort { .. })), "{short}");
     }
@@ -254,29 +242,6 @@ async fn a_second_node_with_other_options_does_not_stop_the_first() {
     a.shutdown().await;
     there.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(there.get_key("k").await.unwrap(), []);
-}
-
-// Catches: an arity error that one partition decides for all, whether it is empty or holds other records.
-#[tokio::test(start_paused = true)]
-async fn a_pattern_of_another_arity_is_an_error_only_if_no_record_has_it() {
-    let (_network, _nodes, all) = three_nodes(&config()).await;
-    let cache = &all[0];
-    let arity = |error: CacheError| matches!(error, CacheError::Pattern(PatternError::Arity { .. }));
-    assert_eq!(cache.get_by_match_object(Partition::All, pattern![_, 9]).await.unwrap(), []);
-    cache.put(record!["long", 1, 2]).await.unwrap();
-    assert!(arity(cache.get_by_match_object(Partition::All, pattern![_, 9]).await.unwrap_err()));
-    assert!(arity(cache.get_by_match(Partition::All, pattern![_, 9]).await.unwrap_err()));
-    assert!(arity(cache.delete_match(Partition::All, pattern![_, 9]).await.unwrap_err()));
-    // A key in a different partition from the three-field record.
-    let other = (0..).find(|i| cache.partition_of(*i) != cache.partition_of("long")).unwrap();
-    cache.put(record![other, 1]).await.unwrap();
-    assert_eq!(cache.get_by_match_object(Partition::All, pattern![_, 9]).await.unwrap(), []);
-    assert_eq!(
-        cache.get_by_match(Partition::All, pattern![var(1), 9]).await.unwrap(),
-        Vec::<Vec<Term>>::new()
-    );
-    assert_eq!(cache.delete_match(Partition::All, pattern![_, 9]).await.unwrap(), 0);
-    assert_eq!(cache.delete_match(Partition::All, pattern![_, 1]).await.unwrap(), 1);
 }
 
 /// A full partition accepts a write that replaces records of the same size, and tombstones count against its

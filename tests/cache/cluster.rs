@@ -122,6 +122,13 @@ pub async fn three_nodes(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cac
     (network, nodes, all)
 }
 
+/// Delays every packet between the nodes of [`three_nodes`] by 1 to 2 ms.
+pub fn add_latency(network: &Network) {
+    for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")] {
+        network.delay(from, to, Duration::from_millis(1)..Duration::from_millis(2));
+    }
+}
+
 /// Removes a stopped node from both lists.
 pub fn remove_node(name: &str, nodes: &mut Vec<Muster>, all: &mut Vec<Cache>) {
     nodes.retain(|node| node.node().as_str() != name);

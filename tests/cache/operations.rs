@@ -295,12 +295,24 @@ async fn values_by_key_in_namespaces_of_one_cache() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unconvertible_item_of_a_batch_is_named() {
+    #[derive(serde::Deserialize)]
+    struct Even(u8);
+    impl serde::Serialize for Even {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            if self.0 % 2 == 1 {
+                Err(serde::ser::Error::custom("odd"))
+            } else {
+                serializer.serialize_u8(self.0)
+            }
+        }
+    }
     let network = Network::new();
     let nodes = cluster(&network, ["a"]).await;
     let all = open_all(&nodes, &config().max_record_len(100)).await;
-    let values: KeyValue<u64, String> = all[0].keyvalue("v").unwrap();
+    let values: KeyValue<Even, String> = all[0].keyvalue("v").unwrap();
     let (short, long) = ("x".to_string(), "x".repeat(200));
-    let pairs = [(&1, &short), (&u64::MAX, &short), (&2, &long), (&3, &short)];
+    let [a, odd, b, c] = [0, 1, 2, 4].map(Even);
+    let pairs = [(&a, &short), (&odd, &short), (&b, &long), (&c, &short)];
     match values.put_many(pairs).await.unwrap_err() {
         CacheError::Batch { applied, refused, failed } => {
             assert_eq!((applied, failed.len()), (2, 0));
@@ -308,8 +320,8 @@ async fn an_unconvertible_item_of_a_batch_is_named() {
         }
         other => panic!("{other}"),
     }
-    assert_eq!(values.get_many([&1, &2, &3]).await.unwrap(), [Some(short.clone()), None, Some(short)]);
-    assert!(values.get(&u64::MAX).await.is_err());
+    assert_eq!(values.get_many([&a, &b, &c]).await.unwrap(), [Some(short.clone()), None, Some(short)]);
+    assert!(values.get(&odd).await.is_err());
 }
 
 // Catches: collecting all keys before checking their number.
@@ -491,3 +503,11 @@ async fn one_call_may_exceed_the_send_queue() {
     assert_eq!(found.len(), 75);
     assert_eq!(all[0].stats().busy, 0, "Busy must not reach the caller");
 }
+
+#[path = "atomic.rs"]
+mod atomic;
+#[cfg(feature = "consensus")]
+#[path = "linearizable.rs"]
+mod linearizable;
+#[path = "values.rs"]
+mod values;

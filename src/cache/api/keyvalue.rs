@@ -1,7 +1,11 @@
 //! [`KeyValue`], a typed map on top of a cache.
 //!
 //! An entry is stored as the two-field record `[(namespace, key), value]`, with key and value converted to
-//! terms by serde. The namespace is part of the record's key, so namespaces cannot collide.
+//! terms by [`encoding`]. The namespace is part of the record's key, so namespaces cannot collide.
+
+mod atomic;
+mod encoding;
+mod shape;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,10 +16,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smol_str::SmolStr;
 
-use super::{Cache, CallOptions, Partition, Session};
-use crate::cache::{
-    CacheError, Found, Operation, Pattern, PatternError, ReadOp, Record, Term, TermError, from_term, to_term,
-};
+use super::{Cache, CacheStream, CallOptions, Partition, Session};
+use crate::cache::operation::Key;
+use crate::cache::{CacheError, Found, Operation, Pattern, ReadOp, Record, Term, TermError, var};
 use crate::config::ConfigError;
 
 /// A typed map in a [`Cache`], for keys and values that implement serde's traits.
@@ -23,9 +26,16 @@ use crate::config::ConfigError;
 /// Created by [`Cache::keyvalue`]; use [`KeyValue::within`] to access it through a session. The handle is
 /// cheap to clone. Maps with different namespaces share a cache without seeing each other's entries.
 ///
-/// The [`term`](crate::cache::term) module describes how values are encoded. A type may evolve as serde
-/// allows, for example by gaining a field with a default. A stored value that cannot be deserialized as `V`
-/// is an error, not a missing entry.
+/// A map returns every value that it accepts. Keys and values are stored as
+/// [terms](crate::cache::term#conversion-from-rust-values) if they can be read back from those, and otherwise as
+/// tagged MessagePack. A value that neither form preserves is rejected; see the
+/// [guide](crate::guide::cache#typed-keys-and-values).
+///
+/// **Keys must serialize deterministically**: equal keys to equal data, and different keys to different data. A
+/// key that contains a `HashSet` or a `HashMap` does not qualify; use the `BTree` collections.
+///
+/// A type may evolve as serde allows, for example by gaining a field with a default. A stored value that cannot
+/// be deserialized as `V` is an error, not a missing entry.
 ///
 /// # Examples
 /// ```
@@ -52,13 +62,18 @@ pub struct KeyValue<K, V> {
     types: PhantomData<fn(K) -> V>,
 }
 
-/// Maps an arity mismatch to an empty result: a cache that holds only records of other lengths has no
-/// entries.
-fn ignore_arity_mismatch<T: Default>(result: Result<T, CacheError>) -> Result<T, CacheError> {
-    match result {
-        Err(CacheError::Pattern(PatternError::Arity { .. })) => Ok(T::default()),
-        result => result,
-    }
+/// The name of the fallback encoding in errors.
+const PACKED: &str = "a key or value that is not a term";
+
+/// An entry that is ready to be written.
+struct Encoded {
+    record: Record,
+    /// `true` if the key or the value is in the fallback encoding, which release 0.1.0 cannot read.
+    packed: bool,
+}
+
+fn is_packed_key(key: &Term) -> bool {
+    key.items().is_some_and(|items| items.iter().any(encoding::is_packed))
 }
 
 impl<K, V> Clone for KeyValue<K, V> {
@@ -150,16 +165,38 @@ where
     V: Serialize + DeserializeOwned,
 {
     fn key(&self, key: &K) -> Result<Term, TermError> {
-        Ok(Term::Tuple(vec![Term::Str(self.namespace.clone()), to_term(key)?]))
+        Ok(Term::Tuple(vec![Term::Str(self.namespace.clone()), encoding::encode_key(key)?]))
     }
 
-    fn record(&self, key: &K, value: &V) -> Result<Record, TermError> {
-        Ok(Record::new([self.key(key)?, to_term(value)?]))
+    fn identity(&self, key: &K) -> Result<Key, CacheError> {
+        Key::alone(self.key(key)?, self.cache.config())
+    }
+
+    fn entry(&self, key: Term, value: &V) -> Result<Encoded, TermError> {
+        // The record's tag and field count take two bytes.
+        let room = self.cache.config().max_record_len.saturating_sub(2 + key.encoded_len());
+        let value = encoding::encode_value(value, room)?;
+        let packed = encoding::is_packed(&value) || is_packed_key(&key);
+        Ok(Encoded { record: Record::new([key, value]), packed })
+    }
+
+    /// Returns the record of an entry once all nodes can read it.
+    async fn admit(cache: &Cache, entry: Encoded) -> Result<Record, CacheError> {
+        if entry.packed {
+            cache.require_new_format(PACKED).await?;
+        }
+        Ok(entry.record)
     }
 
     fn value(record: &Record) -> Result<V, CacheError> {
         let missing = || TermError::Custom("the record has no value".into());
-        Ok(from_term(record.get(1).ok_or_else(missing)?)?)
+        Ok(encoding::decode_value(record.get(1).ok_or_else(missing)?)?)
+    }
+
+    fn key_and_value(record: &Record) -> Result<(K, V), CacheError> {
+        let key = record.get(0).and_then(Term::items).and_then(|items| items.get(1));
+        let missing = || TermError::Custom("the record has no key".into());
+        Ok((encoding::decode_key(key.ok_or_else(missing)?)?, Self::value(record)?))
     }
 
     /// Returns the value of `key`, or `None` if there is none.
@@ -236,6 +273,7 @@ where
             let found = Found::Records(found.into_iter().flatten().collect());
             return Err(CacheError::Partial { found, missing: missing.into_iter().collect() });
         }
+        found.iter().for_each(|record| self.cache.hosted.stats.looked_up(record.is_some()));
         found.iter().map(|record| record.as_ref().map(Self::value).transpose()).collect()
     }
 
@@ -254,14 +292,18 @@ where
     /// Sets the value of `key`, replacing any previous value.
     ///
     /// # Errors
-    /// Returns [`CacheError::Term`] if the key or the value cannot be serialized, and otherwise the same
-    /// errors as [`Cache::put`].
+    /// * [`CacheError::Term`] if the key or the value cannot be serialized, or if the value would be read back as
+    ///   a different one.
+    /// * [`CacheError::NeedsUpgrade`] if either needs the fallback encoding while a node of release 0.1.0 has
+    ///   the cache open.
+    /// * Otherwise the same errors as [`Cache::put`].
     ///
     /// # Cancel safety
     /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
     /// not be applied.
     pub async fn put(&self, key: &K, value: &V) -> Result<(), CacheError> {
-        self.cache.put(self.record(key, value)?).await
+        let entry = self.entry(self.key(key)?, value)?;
+        self.cache.put(Self::admit(&self.cache, entry).await?).await
     }
 
     /// Sets the values of several keys, and returns the number written.
@@ -299,7 +341,7 @@ where
         K: 'a,
         V: 'a,
     {
-        let mut records = Vec::new();
+        let (mut records, mut packed) = (Vec::new(), false);
         let max = self.cache.config().max_batch_records;
         // maps an index in `records` to its index in `pairs`
         let (mut indices, mut refused) = (Vec::new(), Vec::new());
@@ -307,13 +349,17 @@ where
             if records.len() + refused.len() == max {
                 return Err(self.cache.too_many("the number of records in the batch"));
             }
-            match self.record(key, value) {
-                Ok(record) => {
-                    records.push(record);
+            match self.key(key).and_then(|key| self.entry(key, value)) {
+                Ok(entry) => {
+                    packed |= entry.packed;
+                    records.push(entry.record);
                     indices.push(index);
                 }
                 Err(error) => refused.push((index, error.into())),
             }
+        }
+        if packed {
+            self.cache.require_new_format(PACKED).await?;
         }
         let position = |index: u64| {
             let position = usize::try_from(index).ok().and_then(|index| indices.get(index));
@@ -364,6 +410,23 @@ where
         Ok(self.cache.delete_key(self.key(key)?).await? > 0)
     }
 
+    /// Removes several keys, and returns the number that had a value. The operation is not atomic.
+    ///
+    /// # Errors
+    /// Returns [`CacheError::Term`] if a key cannot be serialized, and otherwise the same errors as
+    /// [`Cache::delete_keys`].
+    ///
+    /// # Cancel safety
+    /// This method is not cancel safe: if the future is dropped after its first poll, all, some or none of
+    /// the keys may be removed.
+    pub async fn remove_many<'a>(&self, keys: impl IntoIterator<Item = &'a K>) -> Result<u64, CacheError>
+    where
+        K: 'a,
+    {
+        let groups = self.cache.group_keys(keys.into_iter().map(|key| self.identity(key)))?;
+        self.cache.delete_groups(groups).await
+    }
+
     /// Removes all entries of this namespace, and returns their number. Other namespaces are not affected.
     ///
     /// # Errors
@@ -373,10 +436,11 @@ where
     /// This method is not cancel safe: if the future is dropped after its first poll, the operation may be
     /// applied to all, some or none of the partitions.
     pub async fn clear(&self) -> Result<u64, CacheError> {
-        ignore_arity_mismatch(self.cache.delete_match(Partition::All, self.pattern()).await)
+        self.cache.delete_match(Partition::All, self.pattern()).await
     }
 
-    /// Returns all entries of this namespace. This queries every partition, and is not a snapshot.
+    /// Returns all entries of this namespace. This queries every partition, and is not a snapshot. For a
+    /// large map, use [`KeyValue::stream_entries`].
     ///
     /// # Errors
     /// Returns [`CacheError::Term`] if a key cannot be deserialized as `K` or a value as `V`, and otherwise
@@ -385,18 +449,48 @@ where
     /// # Cancel safety
     /// This method is cancel safe: a read has no effect on the cache.
     pub async fn entries(&self) -> Result<Vec<(K, V)>, CacheError> {
-        let records =
-            ignore_arity_mismatch(self.cache.get_by_match_object(Partition::All, self.pattern()).await)?;
-        let pair = |record: &Record| {
-            let key = record.get(0).and_then(Term::items).and_then(|items| items.get(1));
-            let none = || TermError::Custom("the record has no key".into());
-            Ok((from_term(key.ok_or_else(none)?)?, Self::value(record)?))
-        };
-        records.iter().map(pair).collect()
+        let records = self.cache.get_by_match_object(Partition::All, self.pattern()).await?;
+        records.iter().map(Self::key_and_value).collect()
     }
 
+    /// Returns a stream of this namespace's entries, which reads them by cursor. See [`CacheStream`].
+    pub fn stream_entries(&self) -> CacheStream<(K, V)> {
+        self.cache.stream(Partition::All, self.pattern(), true, |row| Self::key_and_value(&Record::new(row)))
+    }
+
+    /// Returns a stream of this namespace's keys, without transferring the values. See [`CacheStream`].
+    pub fn stream_keys(&self) -> CacheStream<K> {
+        self.cache.stream(Partition::All, self.pattern(), false, |row| {
+            Ok(encoding::decode_key(row.first().unwrap_or(&Term::Nil))?)
+        })
+    }
+
+    /// Returns all keys of this namespace. This queries every partition, and is not a snapshot.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`KeyValue::entries`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    pub async fn keys(&self) -> Result<Vec<K>, CacheError> {
+        let rows = self.cache.get_by_match(Partition::All, self.pattern()).await?;
+        Ok(rows.iter().flatten().map(encoding::decode_key).collect::<Result<_, _>>()?)
+    }
+
+    /// Counts the entries of this namespace in the whole cluster. Each partition scans its records for that.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Cache::count`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: a read has no effect on the cache.
+    pub async fn count(&self) -> Result<u64, CacheError> {
+        self.cache.count_matching(Some(self.cache.pattern(self.pattern())?)).await
+    }
+
+    /// Returns the pattern of this namespace's entries, whose only variable is the key.
     fn pattern(&self) -> Vec<Pattern> {
         let namespace = Pattern::Exact(Term::Str(self.namespace.clone()));
-        vec![Pattern::Tuple(vec![namespace, Pattern::Any]), Pattern::Any]
+        vec![Pattern::Tuple(vec![namespace, var(1)]), Pattern::Any]
     }
 }

@@ -71,3 +71,7 @@ impl Drop for Turn<'_> {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "upgrade_tests.rs"]
+mod upgrade_tests;

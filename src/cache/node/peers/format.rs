@@ -21,20 +21,11 @@ use crate::wire::capabilities::Capability;
 /// The name and the value of the marker. Release 0.1.0 shows both in its error.
 const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
 
-/// Edits the list of options, which is what `CacheTerms` serializes as.
-fn edit(terms: CacheTerms, change: impl FnOnce(&mut Vec<(String, String)>)) -> CacheTerms {
-    let edited = crate::cache::to_term(&terms).and_then(|term| {
-        let mut list = crate::cache::from_term(&term)?;
-        change(&mut list);
-        crate::cache::from_term(&crate::cache::to_term(&list)?)
-    });
-    edited.unwrap_or(terms)
-}
-
 impl Peers {
     /// Adds the marker to this node's options if the shard is in the new format.
-    pub(super) fn marked(&self, terms: CacheTerms) -> CacheTerms {
-        edit(terms, |terms| terms.extend(self.new_format.then(|| (MARKER.0.into(), MARKER.1.into()))))
+    pub(super) fn marked(&self, mut terms: CacheTerms) -> CacheTerms {
+        terms.0.extend(self.new_format.then(|| (MARKER.0.into(), MARKER.1.into())));
+        terms
     }
 
     /// Returns the error for a peer that cannot read this shard's data.
@@ -99,10 +90,8 @@ impl CacheNode {
     }
 
     pub(in crate::cache::node) fn handle_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
-        let mut marked = false;
-        hello.terms = edit(hello.terms, |terms| {
-            marked = terms.pop_if(|(name, value)| (name.as_str(), value.as_str()) == MARKER).is_some();
-        });
+        let marked =
+            hello.terms.0.pop_if(|(name, value)| (name.as_str(), value.as_str()) == MARKER).is_some();
         if marked && self.peers.disagreement(from, &hello, &self.config).is_none() {
             self.switch_format(now);
         }

@@ -1,0 +1,144 @@
+//! The conversion between typed keys and values and the terms that store them.
+//!
+//! A value is stored as its term if reading that back yields the same value, and otherwise *packed*: as
+//! MessagePack in the term `{nil: ("muster/msgpack", bytes)}`. Release 0.1.0 fails to read that term as any
+//! ordinary type, because no field name or string key is nil.
+//!
+//! # Invariants
+//! * An encoding is chosen only after the value has been read back from it. The types need not implement
+//!   `PartialEq`, so the two are compared by [`shape`].
+//! * A key's term determines its partition and its slot, so the choice for a key must never change. Keys that
+//!   release 0.1.0 stored but could not list keep their term, and are read by a second rule.
+
+use std::collections::BTreeMap;
+
+use rmp_serde::config::BytesMode;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+
+use super::shape::{MAX_DEPTH, shape};
+use crate::cache::term::de::Reading;
+use crate::cache::{Term, TermError, from_term, to_term};
+
+const TAG: &str = "muster/msgpack";
+
+fn packed_bytes(term: &Term) -> Option<&[u8]> {
+    let Term::Map(map) = term else { return None };
+    let Term::Tuple(items) = map.get(&Term::Nil).filter(|_| map.len() == 1)? else { return None };
+    match items.as_slice() {
+        [Term::Str(tag), Term::Bytes(bytes)] if tag == TAG => Some(bytes),
+        _ => None,
+    }
+}
+
+pub(super) fn is_packed(term: &Term) -> bool {
+    packed_bytes(term).is_some()
+}
+
+/// Packs a value, and returns the term with the shape that is read back from it.
+fn pack<T: Serialize + DeserializeOwned>(value: &T, mode: BytesMode) -> Result<(Term, u64), TermError> {
+    let mut bytes = Vec::new();
+    // Serde's buffer for untagged and flattened types is always human-readable, so the format must be too.
+    let serializer = rmp_serde::Serializer::new(&mut bytes).with_bytes(mode);
+    let written = value.serialize(&mut serializer.with_struct_map().with_human_readable());
+    written.map_err(|error| TermError::Custom(error.to_string()))?;
+    let read_back = shape(&unpack::<T>(&bytes)?)?;
+    let tagged = Term::Tuple(vec![TAG.into(), Term::Bytes(bytes.into())]);
+    Ok((Term::Map(BTreeMap::from([(Term::Nil, tagged)])), read_back))
+}
+
+fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermError> {
+    let reader = || rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    // The deserializer does not count the nesting of enums, so check the depth without the type first. A
+    // variant with fields takes two levels.
+    let mut untyped = reader();
+    untyped.set_max_depth(2 * MAX_DEPTH + 2);
+    let value = IgnoredAny::deserialize(&mut untyped).and_then(|_| T::deserialize(&mut reader()));
+    value.map_err(|error| TermError::Custom(error.to_string()))
+}
+
+/// Encodes a value. One whose term is longer than `room` bytes is packed if that makes it fit.
+pub(super) fn encode_value<T: Serialize + DeserializeOwned>(
+    value: &T,
+    room: usize,
+) -> Result<Term, TermError> {
+    let term = to_term(value).ok().filter(|term| !is_packed(term));
+    let too_long = term.as_ref().is_some_and(|term| term.encoded_len() > room);
+    let reading = Reading::default();
+    let mut from_term = None;
+    if let Some(read_back) = term.as_ref().filter(|_| !too_long).and_then(|term| reading.read::<T>(term).ok())
+    {
+        from_term = reading.guessed.get().then(|| shape(&read_back)).transpose()?;
+        if from_term.is_none() || from_term == Some(shape(value)?) {
+            return Ok(term.unwrap_or_default());
+        }
+    }
+    let wanted = shape(value)?;
+    // Byte strings for `Vec<u8>` are half as long as arrays, but not every type can be read from them.
+    let packed = match pack(value, BytesMode::ForceIterables) {
+        Ok((packed, read_back)) if read_back == wanted => Ok((packed, read_back)),
+        _ => pack(value, BytesMode::Normal),
+    };
+    match (packed, term) {
+        (Ok((packed, read_back)), _)
+            if read_back == wanted && (!too_long || packed.encoded_len() <= room) =>
+        {
+            Ok(packed)
+        }
+        // The caller reports the size.
+        (_, Some(term)) if too_long => Ok(term),
+        // Both encodings agree, and the type itself discards data, as with `skip_deserializing`.
+        (Ok((_, read_back)), Some(term)) if reading.ignored.get() && from_term == Some(read_back) => Ok(term),
+        (Ok(_), _) => Err(unreadable::<T>(
+            "it would be read back as a different value, as with ambiguous untagged variants or `Some(None)`",
+        )),
+        (Err(error), _) => Err(unreadable::<T>(&format!("it could not be read back: {error}"))),
+    }
+}
+
+fn unreadable<T>(reason: &str) -> TermError {
+    TermError::Custom(format!("cannot store this {}, because {reason}", std::any::type_name::<T>()))
+}
+
+pub(super) fn decode_value<T: DeserializeOwned>(term: &Term) -> Result<T, TermError> {
+    packed_bytes(term).map_or_else(|| from_term(term), unpack)
+}
+
+/// Encodes a key. One that no encoding preserves keeps its term, under which its value can still be found.
+pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Term, TermError> {
+    let term = match to_term(key).ok().filter(|term| !is_packed(term)) {
+        Some(term) => match read_key::<T>(&term) {
+            Ok((read_back, guessed)) if !guessed || shape(&read_back)? == shape(key)? => return Ok(term),
+            _ => Some(term),
+        },
+        None => None,
+    };
+    let wanted = shape(key)?;
+    match (pack(key, BytesMode::Normal), term) {
+        (Ok((packed, read_back)), _) if read_back == wanted => Ok(packed),
+        (_, Some(term)) => Ok(term),
+        (Ok(_), None) => Err(unreadable::<T>("it would be read back as a different key")),
+        (Err(error), None) => Err(unreadable::<T>(&format!("it could not be read back: {error}"))),
+    }
+}
+
+pub(super) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
+    packed_bytes(term).map_or_else(|| read_key(term).map(|(key, _)| key), unpack)
+}
+
+/// Reads a key from its term, and returns whether its type had to guess. An enum and a tuple have the same
+/// term, so the guess that converts back to `term` wins.
+fn read_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<(T, bool), TermError> {
+    let reproduces = |key: &T| to_term(key).is_ok_and(|again| again == *term);
+    let reading = Reading::default();
+    let plain = reading.read::<T>(term);
+    if !reading.guessed.get() || plain.as_ref().is_ok_and(reproduces) {
+        return Ok((plain?, reading.guessed.get()));
+    }
+    let as_enums = Reading { tuples_as_enums: true, ..Reading::default() }.read::<T>(term);
+    Ok((as_enums.ok().filter(reproduces).map_or(plain, Ok)?, true))
+}
+
+#[cfg(test)]
+#[path = "encoding_tests.rs"]
+mod tests;

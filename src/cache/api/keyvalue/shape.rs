@@ -1,0 +1,222 @@
+//! A fingerprint of a value's structure, which tells whether it was read back as the same variant of its type.
+//!
+//! The fingerprint covers the kind of every part in serde's data model, and the names of types, variants and
+//! fields. It leaves out numbers and text, which both encodings preserve, and the order of a sequence or map,
+//! which differs between equal hash tables.
+
+use serde::ser::{self, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::cache::{MAX_TERM_DEPTH, TermError};
+
+/// The recursion limit, which is that of the conversion to a term.
+pub(super) const MAX_DEPTH: usize = 2 * MAX_TERM_DEPTH;
+
+type Outcome = Result<u64, TermError>;
+
+/// Returns the fingerprint of `value`.
+pub(super) fn shape<T: Serialize + ?Sized>(value: &T) -> Outcome {
+    value.serialize(Shape(MAX_DEPTH))
+}
+
+fn mix(label: &str, seed: u64) -> u64 {
+    xxh3_64_with_seed(label.as_bytes(), seed)
+}
+
+/// Holds the remaining recursion budget.
+#[derive(Clone, Copy)]
+struct Shape(usize);
+
+impl Shape {
+    fn open(self, kind: &str, name: &str, variant: &str) -> Result<Parts, TermError> {
+        let inner = self.0.checked_sub(1).map(Self).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
+        Ok(Parts { sum: mix(kind, mix(name, mix(variant, 0))), label: 0, inner })
+    }
+
+    fn wrap<T: Serialize + ?Sized>(self, kind: &str, name: &str, variant: &str, value: &T) -> Outcome {
+        let mut parts = self.open(kind, name, variant)?;
+        parts.add(value)?;
+        Ok(parts.sum)
+    }
+}
+
+macro_rules! leaves {
+    ($($method:ident: $type:ty),*) => {
+        $(fn $method(self, _: $type) -> Outcome {
+            Ok(mix(stringify!($type), 0))
+        })*
+    };
+}
+
+impl ser::Serializer for Shape {
+    type Ok = u64;
+    type Error = TermError;
+    type SerializeSeq = Parts;
+    type SerializeTuple = Parts;
+    type SerializeTupleStruct = Parts;
+    type SerializeTupleVariant = Parts;
+    type SerializeMap = Parts;
+    type SerializeStruct = Parts;
+    type SerializeStructVariant = Parts;
+
+    leaves! {
+        serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128,
+        serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128,
+        serialize_f32: f32, serialize_f64: f64, serialize_bool: bool, serialize_char: char,
+        serialize_str: &str, serialize_bytes: &[u8]
+    }
+
+    fn serialize_none(self) -> Outcome {
+        Ok(mix("none", 0))
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Outcome {
+        self.wrap("some", "", "", value)
+    }
+
+    fn serialize_unit(self) -> Outcome {
+        Ok(mix("unit", 0))
+    }
+
+    fn serialize_unit_struct(self, name: &'static str) -> Outcome {
+        Ok(mix("unit", mix(name, 0)))
+    }
+
+    fn serialize_unit_variant(self, name: &'static str, _: u32, variant: &'static str) -> Outcome {
+        Ok(mix("unit", mix(name, mix(variant, 0))))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Outcome {
+        self.wrap("newtype", name, "", value)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        _: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Outcome {
+        self.wrap("newtype", name, variant, value)
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts, TermError> {
+        self.open("seq", "", "")
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Parts, TermError> {
+        self.open("tuple", "", "")
+    }
+
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts, TermError> {
+        self.open("tuple", name, "")
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        name: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Parts, TermError> {
+        self.open("tuple", name, variant)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Parts, TermError> {
+        self.open("map", "", "")
+    }
+
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts, TermError> {
+        self.open("struct", name, "")
+    }
+
+    fn serialize_struct_variant(
+        self,
+        name: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Parts, TermError> {
+        self.open("struct", name, variant)
+    }
+}
+
+/// The fingerprint of a compound value under construction: a sum over its labelled parts.
+struct Parts {
+    sum: u64,
+    /// The position, the field name or the key of the next part.
+    label: u64,
+    inner: Shape,
+}
+
+impl Parts {
+    fn add<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
+        let part = value.serialize(self.inner)?;
+        self.sum = self.sum.wrapping_add(xxh3_64_with_seed(&part.to_le_bytes(), self.label));
+        Ok(())
+    }
+}
+
+/// Implements a trait for unnamed parts. A `$step` of 0 ignores their order.
+macro_rules! items {
+    ($($name:ident: $method:ident, $step:literal;)*) => {
+        $(impl ser::$name for Parts {
+            type Ok = u64;
+            type Error = TermError;
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
+                self.label = self.label.wrapping_add($step);
+                self.add(value)
+            }
+            fn end(self) -> Outcome {
+                Ok(self.sum)
+            }
+        })*
+    };
+}
+
+items! {
+    SerializeSeq: serialize_element, 0;
+    SerializeTuple: serialize_element, 1;
+    SerializeTupleStruct: serialize_field, 1;
+    SerializeTupleVariant: serialize_field, 1;
+}
+
+macro_rules! fields {
+    ($($name:ident),*) => {
+        $(impl ser::$name for Parts {
+            type Ok = u64;
+            type Error = TermError;
+            fn serialize_field<T: Serialize + ?Sized>(
+                &mut self,
+                key: &'static str,
+                value: &T,
+            ) -> Result<(), TermError> {
+                self.label = mix(key, 0);
+                self.add(value)
+            }
+            fn end(self) -> Outcome {
+                Ok(self.sum)
+            }
+        })*
+    };
+}
+
+fields! { SerializeStruct, SerializeStructVariant }
+
+impl ser::SerializeMap for Parts {
+    type Ok = u64;
+    type Error = TermError;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), TermError> {
+        self.label = key.serialize(self.inner)?;
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
+        self.add(value)
+    }
+
+    fn end(self) -> Outcome {
+        Ok(self.sum)
+    }
+}

@@ -1,0 +1,203 @@
+//! The cache returns what was stored: key identity, typed values, own writes, and results of any size.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use muster_router::cache::{
+    Cache, CacheError, CacheEvent, CallOptions, KeyValue, Partition, ReadMode, Record, Table, Term,
+    WriteMode, to_term, var,
+};
+use muster_router::transport::Lane;
+use muster_router::transport::memory::Network;
+use muster_router::{Muster, pattern, record};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::*;
+use crate::support::{GatedTransport, WATCHDOG, cluster, settle, start};
+
+fn settings(tenant: i32) -> Record {
+    record!["settings", tenant, format!("of {tenant}")]
+}
+
+async fn all_of<T>(stream: impl StreamExt<Item = Result<T, CacheError>>) -> Vec<T> {
+    stream.map(Result::unwrap).collect().await
+}
+
+// Catches: identifying a record by its key alone, although 100 partition values share 32 partitions.
+#[tokio::test(start_paused = true)]
+async fn tenants_with_the_same_key_never_touch_each_other() {
+    for table in [Table::Set, Table::Bag] {
+        let (_network, _nodes, all) = three_nodes(&config().partition_field(1).table(table)).await;
+        all[0].put_batch((0..50).map(settings)).await.unwrap();
+        for tenant in 50..100 {
+            all[1].put(settings(tenant)).await.unwrap();
+        }
+        for tenant in 0..10 {
+            assert_eq!(all[2].delete_by_key_partition("settings", tenant).await, Ok(1));
+        }
+        assert_eq!(all[0].delete_batch((5..20).map(settings)).await, Ok(10));
+        assert_eq!(all[0].delete_match(Partition::All, pattern![_, 20, _]).await, Ok(1));
+        assert_eq!(all[0].delete_match(Partition::All, pattern!["settings", _, "of 21"]).await, Ok(1));
+        for tenant in 0..110 {
+            let mode = [ReadMode::Primary, ReadMode::Quorum][tenant as usize % 2];
+            let cache = all[tenant as usize % 3].with(CallOptions::new().read_mode(mode));
+            let expected = Vec::from_iter((22..100).contains(&tenant).then(|| settings(tenant)));
+            assert_eq!(cache.get_by_key_partition("settings", tenant).await.unwrap(), expected, "{table}");
+            let exact = cache.get_by_match_object(Partition::All, pattern!["settings", tenant, _]).await;
+            assert_eq!(exact.unwrap(), expected);
+        }
+        let left: BTreeSet<Record> = (22..100).map(settings).collect();
+        let streamed = all_of(all[1].stream_match_object(Partition::All, pattern![_, _, _])).await;
+        assert_eq!((BTreeSet::from_iter(streamed), all[1].count().await), (left.clone(), Ok(78)));
+        let tenants = all[1].get_by_match(Partition::All, pattern!["settings", var(1), "of 30"]).await;
+        assert_eq!(tenants.unwrap(), [[Term::Int(30)]]);
+        assert!(all[0].scan(Partition::All, true, |ok, record| ok && left.contains(record)).unwrap().value);
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Role {
+    Admin,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Access {
+    Role(Role),
+    Names(Vec<String>),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Change {
+    Grant { role: Role },
+}
+
+/// Stores an entry through one node and reads it through another, in every way.
+async fn assert_round_trip<K, V>(all: &[Cache], key: K, value: V)
+where
+    K: Serialize + serde::de::DeserializeOwned + PartialEq + Clone,
+    V: Serialize + serde::de::DeserializeOwned + PartialEq + Clone,
+{
+    let [here, there] = [0, 1].map(|at| all[at].keyvalue::<K, V>("n").unwrap());
+    here.put(&key, &value).await.unwrap();
+    assert!(there.get(&key).await.unwrap() == Some(value.clone()));
+    let entry = [(key.clone(), value)];
+    assert!(there.entries().await.unwrap() == entry && all_of(there.stream_entries()).await == entry);
+    assert!(
+        there.keys().await.unwrap() == [key.clone()] && all_of(there.stream_keys()).await == [key.clone()]
+    );
+    assert_eq!(there.remove_many([&key]).await, Ok(1));
+}
+
+// Catches: `Role(Admin)` read as `Names(["Admin"])`, an enum in a tagged type that cannot be read, and the
+// refusal of large integers and byte vectors.
+#[tokio::test(start_paused = true)]
+async fn keys_and_values_that_are_not_terms_round_trip() {
+    let (_network, _nodes, all) = three_nodes(&config().partitions(4)).await;
+    assert_round_trip(&all, Access::Role(Role::Admin), Access::Role(Role::Admin)).await;
+    assert_round_trip(&all, Change::Grant { role: Role::Admin }, Change::Grant { role: Role::Admin }).await;
+    assert_round_trip(&all, u64::MAX, u128::MAX).await;
+    let (files, file) = (all[0].keyvalue::<u8, Vec<u8>>("files").unwrap(), vec![200u8; 400_000]);
+    files.put(&1, &file).await.unwrap();
+    assert!(files.get(&1).await.unwrap() == Some(file));
+}
+
+// Catches: packing a value that raw reads and patterns could see before.
+#[tokio::test(start_paused = true)]
+async fn a_value_that_round_trips_as_a_term_stays_one() {
+    let (_network, _nodes, all) = three_nodes(&config()).await;
+    let (name, names) = ("ada".to_string(), Access::Names(vec!["x".into()]));
+    all[0].keyvalue("n").unwrap().put(&name, &names).await.unwrap();
+    let found = all[1].get_by_match_object(Partition::All, pattern![("n", &name), ["x"]]).await;
+    assert_eq!(found.unwrap(), [record![("n", &name), to_term(&names).unwrap()]]);
+}
+
+// Catches: an `Arity` error that depends on the other records of the key's partition.
+#[tokio::test(start_paused = true)]
+async fn a_pattern_of_another_length_matches_nothing() {
+    let (_network, _nodes, all) = three_nodes(&config()).await;
+    all[0].put_batch((0..20).map(|key| record![key, 1]).chain([record!["long", 1, 2]])).await.unwrap();
+    for key in 100..200 {
+        assert_eq!(all[1].get_by_match_object(Partition::All, pattern![key, _, _]).await, Ok(vec![]));
+    }
+    assert_eq!(all[1].get_by_match(Partition::All, pattern![_, _, _, var(1)]).await, Ok(vec![]));
+    assert_eq!(all[1].delete_match(Partition::All, pattern![_, _, _, _]).await, Ok(0));
+}
+
+// Catches: a `Local` read from a replica, here or on another owner, that lacks the node's own write; and
+// reporting that write as lost.
+#[tokio::test(start_paused = true)]
+async fn a_local_read_sees_the_writes_of_its_handle() {
+    let network = Network::new();
+    let (transport, gates) = GatedTransport::new(&network, "a");
+    let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
+    let mut nodes = vec![a, start(&network, "b").await, start(&network, "c").await];
+    settle(&nodes).await;
+    let mut all = open_all(&nodes, &config().write_mode(WriteMode::Async).read_mode(ReadMode::Local)).await;
+    // The primary's replication stream stalls, while its responses still arrive.
+    ["b", "c"].iter().for_each(|node| gates.block(node, Lane::Bulk));
+    let keys: Vec<String> = (0..40).map(|nth| key_with_primary(&all[1], "a", nth)).collect();
+    let mut stale = 0;
+    for key in &keys {
+        all[1].put(record![key, 1]).await.unwrap();
+        assert_eq!(all[1].get_key(key).await.unwrap(), [record![key, 1]]);
+        stale += usize::from(all[2].get_key(key).await.unwrap().is_empty());
+    }
+    assert!(stale > 0, "the replicas did not lag");
+    network.crash("a");
+    remove_node("a", &mut nodes, &mut all);
+    settled(&nodes, &all).await;
+    for key in &keys {
+        assert_eq!(all[0].get_key(key).await, Ok(vec![]), "the write is lost, which is not an error");
+    }
+    let before = all[0].stats().reads_at_once;
+    for key in &keys {
+        all[0].get_key(key).await.unwrap();
+    }
+    assert_eq!(all[0].stats().reads_at_once - before, 40, "reads are local again");
+}
+
+// Catches: a stream that needs a whole partition in one frame, and a cursor that only one replica understands.
+#[tokio::test(start_paused = true)]
+async fn a_stream_reads_past_the_frame_limit_and_a_crash() {
+    let links = muster_router::transport::link::LinkConfig { max_frame: 1_200_000, ..Default::default() };
+    let network = Network::builder().link(links).build();
+    let nodes = cluster(&network, ["a", "b", "c"]).await;
+    let all = open_all(&nodes, &config().partitions(1).max_record_len(100_000)).await;
+    let primary = primary_of(&all[0], 0).unwrap();
+    let cache = all.iter().find(|cache| name(cache) != primary).unwrap();
+    let (map, value): (KeyValue<u32, String>, _) = (cache.keyvalue("n").unwrap(), "x".repeat(20_000));
+    let keys: Vec<u32> = (0..100).collect();
+    map.put_many(keys.iter().map(|key| (key, &value))).await.unwrap();
+    cache.put(record!["other", 1]).await.unwrap();
+    assert!(matches!(map.entries().await, Err(CacheError::TooLarge { .. })));
+    assert_eq!((map.count().await, cache.count().await), (Ok(100), Ok(101)));
+    let mut stream = map.stream_entries();
+    assert!(stream.recv().await == Some(Ok((0, value.clone()))));
+    network.crash(&primary);
+    let rest: Vec<u32> = all_of(stream).await.into_iter().map(|(key, _)| key).collect();
+    assert_eq!(rest, keys[1..]);
+    assert_eq!(cache.delete_keys(["other", "absent"]).await, Ok(1));
+    let errors: Vec<_> = cache.stream_match(Partition::All, pattern![]).collect().await;
+    assert!(matches!(errors[..], [Err(CacheError::Pattern(_))]));
+}
+
+// Catches: a stream that is not woken by an event, or by the end of the cache.
+#[tokio::test(start_paused = true)]
+async fn cache_events_are_a_stream() {
+    let (network, _nodes, all) = three_nodes(&config()).await;
+    let mut events = all[0].events();
+    let reader = tokio::spawn(async move {
+        while !matches!(events.next().await.unwrap(), CacheEvent::Primary { .. }) {}
+        events
+    });
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    network.crash("b");
+    let events = tokio::time::timeout(WATCHDOG, reader).await.unwrap().unwrap();
+    let reader = tokio::spawn(events.count());
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    all[0].close();
+    tokio::time::timeout(WATCHDOG, reader).await.unwrap().unwrap();
+}
