@@ -269,6 +269,20 @@ pub struct CacheConfig {
     /// Range: 1 to 1,048,576. Default: 65,536.
     #[serde(deserialize_with = "input::number")]
     pub max_pending: usize,
+    /// The time to live of the records that this node writes, or `None` if they do not expire.
+    /// [`CallOptions::ttl`](super::CallOptions::ttl) overrides it. See the
+    /// [guide](crate::guide::cache#expiry).
+    ///
+    /// Range: 1 ms to 100 years. Default: `None`.
+    #[serde(with = "input::optional_duration")]
+    pub ttl: Option<Duration>,
+    /// The heap memory, in bytes, above which this node has keys evicted, or `None` for no eviction. It
+    /// covers the records, tombstones, logs and indexes of all replicas on the node, and may differ between
+    /// nodes. See the [guide](crate::guide::cache#memory-and-eviction).
+    ///
+    /// Range: `max_record_len` to 16 TiB. Default: `None`.
+    #[serde(deserialize_with = "input::optional_bytes")]
+    pub max_memory: Option<u64>,
 }
 
 impl Default for CacheConfig {
@@ -294,6 +308,8 @@ impl Default for CacheConfig {
             max_log_bytes: 4 << 20,
             chunk_bytes: 256 << 10,
             max_pending: 1 << 16,
+            ttl: None,
+            max_memory: None,
         }
     }
 }
@@ -345,6 +361,14 @@ setters! {
     max_log_bytes: usize,
     chunk_bytes: usize,
     max_pending: usize,
+    ttl: Option<Duration>,
+    max_memory: Option<u64>,
+}
+
+/// Checks the time to live of a cache or of a write.
+pub(crate) fn check_ttl(ttl: Option<Duration>) -> Result<(), ConfigError> {
+    let range = Duration::from_millis(1)..=Duration::from_secs(100 * 365 * 86_400);
+    ttl.map_or(Ok(()), |ttl| within("ttl", ttl, range))
 }
 
 fn one_of(option: &'static str, given: &str, allowed: &str) -> ConfigError {
@@ -395,6 +419,8 @@ impl CacheConfig {
         within("max_log_bytes", self.max_log_bytes, LOG_BYTES)?;
         within("chunk_bytes", self.chunk_bytes, 1 << 10..=16 << 20)?;
         within("max_pending", self.max_pending, COUNT_LIMIT)?;
+        check_ttl(self.ttl)?;
+        self.max_memory.map_or(Ok(()), |max| within("max_memory", max, 16..=16 * TEBIBYTE))?;
         self.validate_pairs()
     }
 
@@ -447,6 +473,7 @@ impl CacheConfig {
         let fits = "otherwise a record of the maximum size would not fit";
         at_most(("max_record_len", self.max_record_len), ("max_log_bytes", self.max_log_bytes), fits)?;
         let record = ("max_record_len", self.max_record_len as u64);
+        self.max_memory.map_or(Ok(()), |max| at_most(record, ("max_memory", max), fits))?;
         at_most(record, ("max_partition_bytes", self.max_partition_bytes), fits)
     }
 
@@ -573,8 +600,10 @@ impl CacheConfig {
             max_log_bytes,
             chunk_bytes,
             max_pending,
+            ttl,
+            max_memory,
         } = self;
-        let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 20] = [
+        let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 22] = [
             ("name", name, &other.name),
             ("key_field", key_field, &other.key_field),
             ("partition_field", partition_field, &other.partition_field),
@@ -595,6 +624,8 @@ impl CacheConfig {
             ("max_log_bytes", max_log_bytes, &other.max_log_bytes),
             ("chunk_bytes", chunk_bytes, &other.chunk_bytes),
             ("max_pending", max_pending, &other.max_pending),
+            ("ttl", ttl, &other.ttl),
+            ("max_memory", max_memory, &other.max_memory),
         ];
         let texts = pairs.map(|(option, here, there)| (option, format!("{here:?}"), format!("{there:?}")));
         texts.into_iter().find(|(_, here, there)| here != there)

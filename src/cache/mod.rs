@@ -40,6 +40,7 @@ pub mod version;
 
 pub use crate::cache::api::{
     Cache, CacheNotReady, CacheStream, CallOptions, KeyValue, LocalScan, Partition, Session, SessionToken,
+    TimeToLive,
 };
 pub use crate::cache::driver::{CacheEvents, CacheStats};
 pub use config::{CacheConfig, ReadMode, Table, WriteMode};

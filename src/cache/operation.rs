@@ -23,11 +23,13 @@ mod atomic;
 mod command;
 mod page;
 pub(crate) mod scope;
+mod touch;
 
 pub(crate) use atomic::{CompareAndSet, Increment, check_table};
 pub(crate) use command::{Command, ReadCommand, WriteCommand};
 pub(crate) use page::Page;
 pub(crate) use scope::Key;
+pub(crate) use touch::Touch;
 
 /// The approximate size limit of a log entry, in bytes. A larger delete is split into several entries.
 const ENTRY_BYTES: usize = 256 << 10;

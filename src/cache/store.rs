@@ -38,8 +38,9 @@
 //! Iteration is in key order. The records of one key in a bag are in value order (the order of [`Record`]).
 //!
 //! # Memory
-//! A record is stored as its encoding, in the allocation that the log and outgoing messages share. Reads return
-//! undecoded copies. Only [`Store::get`] and [`Store::records`], which lend records, keep unpacked ones.
+//! A record is stored as its encoding, in the allocation that the log and outgoing messages share. Reads
+//! return undecoded copies. Only [`Store::get`] and [`Store::records`], which lend records, keep unpacked
+//! ones.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,6 +55,7 @@ use super::version::{Epoch, Lineage, Version};
 
 mod absorb;
 mod bag;
+mod eviction;
 mod exchange;
 mod expiry;
 mod index;
@@ -64,6 +66,7 @@ mod stamp;
 #[cfg(test)]
 mod tests;
 
+use eviction::Policy;
 pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
 use expiry::Deadlines;
 use index::Slots;
@@ -256,6 +259,10 @@ pub struct Store {
     purged_through: Option<Version>,
     purge_queue: PurgeQueue,
     deadlines: Deadlines,
+    /// `None` while nothing is evicted.
+    policy: Option<Box<Policy>>,
+    /// The number of records that applied writes have removed.
+    removals: u64,
 }
 
 impl Store {
@@ -273,6 +280,8 @@ impl Store {
             purged_through: None,
             purge_queue: PurgeQueue::default(),
             deadlines: Deadlines::default(),
+            policy: config.max_memory.map(|_| Box::default()),
+            removals: 0,
         }
     }
 
@@ -359,18 +368,26 @@ impl Store {
         digest
     }
 
-    /// Returns the records of a key with their versions, in value order. They stay unpacked in the store until
-    /// the key changes; [`Store::read`] has no such cost.
+    /// Returns the records of a key with their versions, in value order. They stay unpacked in the store
+    /// until the key changes; [`Store::read`] has no such cost.
     pub fn get(&self, key: &Term) -> impl Iterator<Item = (&Record, &Version)> {
         self.slots.find_term(key).into_iter().flat_map(|id| self.slots.lend(id))
     }
 
-    /// Returns copies of the records of a key, in value order.
+    /// Returns copies of the records of a key, in value order, and counts that as a use of the key.
     pub(crate) fn records_of(&self, key: &Term) -> Vec<Record> {
-        match self.slots.get(key) {
+        match self.use_slot(key) {
             Some(Slot::Bag(bag)) => bag.live().map(|(record, _)| record).collect(),
             slot => slot.and_then(Slot::record).into_iter().collect(),
         }
+    }
+
+    /// Looks up a key on behalf of a caller, which protects it from eviction.
+    fn use_slot(&self, key: &Term) -> Option<&Slot> {
+        let id = self.slots.find_term(key)?;
+        let slot = self.slots.at(id).filter(|slot| !matches!(slot, Slot::Deleted { .. }))?;
+        self.policy.iter().for_each(|policy| policy.record_use(id));
+        Some(slot)
     }
 
     /// Returns the records of a key, with a version by which the results of two replicas can be compared.
@@ -417,15 +434,15 @@ impl Store {
             .collect())
     }
 
-    /// Returns the records that have the pattern's arity and its exact fields, without decoding any. A pattern
-    /// that fixes the key visits only that key.
+    /// Returns the records that have the pattern's arity and its exact fields, without decoding any. A
+    /// pattern that fixes the key visits only that key.
     fn candidates<'a>(
         &'a self,
         pattern: &RecordPattern,
     ) -> Result<impl Iterator<Item = (Record, Version)> + use<'a>, PatternError> {
         pattern.reaches(self.key_field, "key_field")?;
         let (one, all) = match pattern.exact(self.key_field) {
-            Some(key) => (self.slots.get(&key), None),
+            Some(key) => (self.use_slot(&key), None),
             None => (None, Some(self.slots.values())),
         };
         let arity = pattern.arity();
@@ -525,12 +542,13 @@ impl Store {
         self.check(write)?;
         self.applied = Some(version.clone());
         let removed = self.execute(write, version, now);
+        self.removals += removed;
         self.expire(now);
         Ok(Step::Applied { removed })
     }
 
-    /// Checks that the counters and the indexes match the contents, that no slot is empty or holds a version at
-    /// or below the low watermark, and that the lineage is well-formed.
+    /// Checks that the counters and the indexes match the contents, that no slot is empty or holds a version
+    /// at or below the low watermark, and that the lineage is well-formed.
     ///
     /// # Errors
     /// Returns a description of the first violated invariant.

@@ -48,11 +48,15 @@ pub(crate) fn rate<'de, D: Deserializer<'de>, T: Unsigned>(deserializer: D) -> R
 pub(crate) fn optional_number<'de, D: Deserializer<'de>, T: Unsigned>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
-    let quantity = Quantity::new(parse_number, "a whole number such as 3 or \"3\", or none");
-    match deserializer.is_human_readable() {
-        true => deserializer.deserialize_option(optional::Optional(quantity)),
-        false => Option::deserialize(deserializer),
-    }
+    Quantity::new(parse_number, "a whole number such as 3 or \"3\", or none").read_optional(deserializer)
+}
+
+/// Deserializes an optional size in bytes, as [`bytes()`] and [`optional_number`] do.
+#[cfg(feature = "cache")]
+pub(crate) fn optional_bytes<'de, D: Deserializer<'de>, T: Unsigned>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    Quantity::new(parse_bytes, "a size such as \"64MiB\", or none").read_optional(deserializer)
 }
 
 /// The integer type of an option.
@@ -85,6 +89,14 @@ impl<T: Unsigned> Quantity<T> {
         match deserializer.is_human_readable() {
             true => deserializer.deserialize_any(self),
             false => T::deserialize(deserializer),
+        }
+    }
+
+    #[cfg(feature = "cache")]
+    fn read_optional<'de, D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<T>, D::Error> {
+        match deserializer.is_human_readable() {
+            true => deserializer.deserialize_option(optional::Optional(self)),
+            false => Option::deserialize(deserializer),
         }
     }
 

@@ -24,14 +24,20 @@ pub(crate) enum Capability {
     CacheSkipsUnknown = 0,
     /// The node floods its broadcasts when their router reports a frame that it could not decode.
     FloodsOnRequest = 1,
+    /// The node reads a record's deadline, and tells a peer its clock.
+    CacheExpiry = 9,
+    /// As a primary, the node evicts keys at a backup's request.
+    CacheEviction = 10,
     /// The node executes the cache commands beyond those of release 0.1.0, and reads the cache's new data format.
     CacheCommands = 11,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 3] = [
+const ALL: [(Capability, &str); 5] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
+    (Capability::CacheExpiry, "cache-expiry"),
+    (Capability::CacheEviction, "cache-eviction"),
     (Capability::CacheCommands, "cache-commands"),
 ];
 
@@ -98,10 +104,10 @@ mod tests {
     /// A bit that is set here stays set: peers of this release rely on it.
     #[test]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [3, 8, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [3, 14, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","cache-commands"]"#
+            r#"["cache-skips-unknown","floods-on-request","cache-expiry","cache-eviction","cache-commands"]"#
         );
     }
 

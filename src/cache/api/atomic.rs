@@ -272,6 +272,6 @@ impl Cache {
         if scope::has_stored_form(self.config()) {
             self.require_new_format("an atomic operation").await?;
         }
-        Ok(None)
+        self.write_ttl().await
     }
 }

@@ -15,6 +15,7 @@ mod reads;
 mod session;
 mod stream;
 mod token;
+mod ttl;
 
 use std::fmt;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ pub use session::Session;
 use session::WriteVersions;
 pub use stream::CacheStream;
 pub use token::SessionToken;
+pub use ttl::TimeToLive;
 
 /// A handle to a partitioned, replicated in-memory cache.
 ///

@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::cache::{CacheConfig, CacheError, PartitionId, ReadMode, Term, WriteMode};
 use crate::config::{ConfigError, within};
 
-/// Overrides of a cache's write mode, read mode and timeout. See [`Cache::with`](super::Cache::with).
+/// Overrides of a cache's write mode, read mode, timeout and time to live. See
+/// [`Cache::with`](super::Cache::with).
 ///
 /// The overrides are validated when an operation uses them; an invalid one fails the operation with
 /// [`CacheError::Config`].
@@ -32,6 +33,7 @@ pub struct CallOptions {
     write_mode: Option<WriteMode>,
     read_mode: Option<ReadMode>,
     timeout: Option<Duration>,
+    ttl: Option<Option<Duration>>,
 }
 
 impl CallOptions {
@@ -64,12 +66,25 @@ impl CallOptions {
         self
     }
 
+    /// Sets the time to live of the records written, or with `None` writes them without one. Range: 1 ms to
+    /// 100 years. The [guide](crate::guide::cache#expiry) says which writes keep an existing deadline.
+    #[must_use]
+    pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
+        self.ttl = Some(ttl.into());
+        self
+    }
+
+    pub(super) fn resolve_ttl(&self, config: &CacheConfig) -> Option<Duration> {
+        self.ttl.unwrap_or(config.ttl)
+    }
+
     /// Merges two sets of overrides; those in `later` win.
     pub(super) fn merge(self, later: Self) -> Self {
         Self {
             write_mode: later.write_mode.or(self.write_mode),
             read_mode: later.read_mode.or(self.read_mode),
             timeout: later.timeout.or(self.timeout),
+            ttl: later.ttl.or(self.ttl),
         }
     }
 

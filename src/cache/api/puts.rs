@@ -38,6 +38,7 @@ impl Cache {
     /// ```
     pub async fn put(&self, record: Record) -> Result<(), CacheError> {
         let partition = self.config().checked_partition(&record)?;
+        let record = record.with_deadline(self.write_deadline().await?);
         let record =
             if self.uses_stored_form().await? { scope::store_form(record, self.config()) } else { record };
         self.call(partition, Operation::Write(WriteOp::Put(vec![record]))).await.map(drop)
@@ -84,13 +85,14 @@ impl Cache {
         }
         let options = self.check_open().and_then(|()| self.options())?;
         let convert = self.uses_stored_form().await?;
+        let deadline = self.write_deadline().await?;
         let mut refused = Vec::new();
         let mut groups: BTreeMap<PartitionId, Vec<Record>> = BTreeMap::new();
         for (index, record) in (0..).zip(records) {
             match config.checked_partition(&record) {
                 Ok(partition) => {
                     let record = if convert { scope::store_form(record, config) } else { record };
-                    groups.entry(partition).or_default().push(record);
+                    groups.entry(partition).or_default().push(record.with_deadline(deadline));
                 }
                 Err(error) => refused.push((index, error)),
             }

@@ -135,8 +135,14 @@ impl Caches {
         }
         let max_message = largest_message(&config, driver.carrier.max_frame())?;
         let config = Arc::new(config);
-        let hosted =
-            Arc::new(Hosted::new(config, max_message, driver.node.me(), random_seed(), driver.now()));
+        let hosted = Arc::new(Hosted::new(
+            config,
+            max_message,
+            driver.node.me(),
+            random_seed(),
+            driver.now(),
+            driver.started_at(),
+        ));
         let first_words = hosted.open(driver, &life.up);
         self.open.write().insert(hosted.config.name.clone(), hosted.clone());
         drop(life);

@@ -1,5 +1,7 @@
 //! One cache on this node: its partitions in shards, each a sans-IO machine behind a lock.
 
+mod memory;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -8,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 use super::Late;
 use super::events::CacheHub;
@@ -23,7 +26,7 @@ use crate::cache::{
 };
 use crate::driver::Driver;
 use crate::muster::FOREVER;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, MutexGuard};
 use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
@@ -64,12 +67,17 @@ pub(crate) struct Hosted {
     timer: Notify,
     /// When the timer task will wake by itself, in nanoseconds since the scope's start.
     armed: AtomicU64,
+    /// The origin of the shards' clock.
+    started_at: Instant,
+    eviction: memory::Eviction,
 }
 
 struct ShardCell {
     state: Mutex<ShardState>,
     /// When the machine wants to be woken, in nanoseconds since the scope's start.
     due: AtomicU64,
+    /// The shard's last [`CacheNode::memory_demand`].
+    demand: AtomicU64,
 }
 
 struct ShardState {
@@ -214,6 +222,7 @@ impl After {
             hosted.events.changed.notify_waiters();
             driver.pulse.notify_waiters();
         }
+        hosted.enforce_max_memory(driver);
     }
 }
 
@@ -225,6 +234,7 @@ impl Hosted {
         me: &Peer,
         seed: u64,
         now: Duration,
+        started_at: Instant,
     ) -> Self {
         let budget = Budget::default();
         let cell = |index: u8| {
@@ -234,7 +244,7 @@ impl Hosted {
             let node = node.within(budget.clone(), max_message);
             let (links, waiting) = (BTreeMap::new(), BTreeMap::new());
             let state = ShardState { node, links, waiting, at_once: 0, closed: false };
-            ShardCell { state: Mutex::new(state), due: AtomicU64::new(NEVER) }
+            ShardCell { state: Mutex::new(state), due: AtomicU64::new(NEVER), demand: AtomicU64::new(0) }
         };
         let cache = config.name.clone();
         // it is always there: what cannot be written is no name of ours
@@ -256,6 +266,8 @@ impl Hosted {
             handed_over: AtomicBool::new(false),
             timer: Notify::new(),
             armed: AtomicU64::new(NEVER),
+            started_at,
+            eviction: memory::Eviction::default(),
             config,
         }
     }
@@ -264,6 +276,16 @@ impl Hosted {
     fn cell(&self, partition: PartitionId) -> (u8, &ShardCell) {
         let index = (partition.get() % u32::from(SHARDS)) as u8;
         (index, &self.shards[usize::from(index)])
+    }
+
+    /// Locks a shard for a read that is no input, and removes its expired records. The clock is read only if
+    /// some record has a deadline.
+    fn lock_to_read(&self, partition: PartitionId) -> MutexGuard<'_, ShardState> {
+        let mut state = self.cell(partition).1.state.lock();
+        if state.node.has_deadlines() {
+            state.node.expire(self.started_at.elapsed());
+        }
+        state
     }
 
     /// One step of one shard.
@@ -295,6 +317,7 @@ impl Hosted {
     }
 
     fn arm(&self, cell: &ShardCell, state: &ShardState) {
+        self.publish_demand(cell, &state.node);
         let due = state.node.poll_timeout().map_or(NEVER, nanoseconds);
         // sequentially consistent, here and in the timer: one of the two sees what the other has written
         cell.due.store(due, Ordering::SeqCst);
@@ -474,8 +497,7 @@ impl Hosted {
         read: &ReadCommand,
         options: &Options,
     ) -> Option<Answer> {
-        let (_, cell) = self.cell(partition);
-        let mut state = cell.state.lock();
+        let mut state = self.lock_to_read(partition);
         if state.closed {
             return Some(Err(CacheError::Stopped));
         }
@@ -492,8 +514,7 @@ impl Hosted {
         read_mode: ReadMode,
         at_least: &[Version],
     ) -> Option<Vec<Record>> {
-        let (_, cell) = self.cell(partition);
-        let mut state = cell.state.lock();
+        let mut state = self.lock_to_read(partition);
         let found = state.node.try_get(partition, key, read_mode, at_least)?;
         state.at_once += 1;
         Some(found)
@@ -505,6 +526,11 @@ impl Hosted {
         let at_once: u64 = self.shards.iter().map(|cell| cell.state.lock().at_once).sum();
         stats.reads += at_once;
         stats.reads_at_once = at_once;
+        self.look_at_all(|node| {
+            stats.evictions += node.evictions();
+            stats.expirations += node.expirations();
+            stats.memory_bytes += node.heap_bytes();
+        });
         stats
     }
 
@@ -629,7 +655,7 @@ impl Hosted {
 
     /// Looks at the machine of a partition's shard. `look` is library code: the lock is held.
     pub(crate) fn look<R>(&self, partition: PartitionId, look: impl FnOnce(&CacheNode) -> R) -> R {
-        look(&self.cell(partition).1.state.lock().node)
+        look(&self.lock_to_read(partition).node)
     }
 
     /// All partitions, as this node sees them.

@@ -13,7 +13,8 @@ macro_rules! counters {
             $(pub(crate) $name: Count,)*
         }
 
-        /// A cache's counters on this node since it was opened. All fields except `pending` are monotonic.
+        /// A cache's counters on this node since it was opened. All fields except `pending` and
+        /// `memory_bytes` are monotonic.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
         #[non_exhaustive]
         pub struct CacheStats {
@@ -22,12 +23,18 @@ macro_rules! counters {
             pub reads_at_once: u64,
             /// Operations currently waiting for a result.
             pub pending: u64,
+            /// Keys that this node's primaries evicted because an owner was at its `max_memory`.
+            pub evictions: u64,
+            /// Records that expired in this node's replicas.
+            pub expirations: u64,
+            /// The estimated heap memory of the cache on this node, which `max_memory` limits.
+            pub memory_bytes: u64,
         }
 
         impl Stats {
             /// Without the reads that were answered at once, which are counted where they are answered.
             pub(crate) fn read(&self, pending: usize) -> CacheStats {
-                CacheStats { $($name: self.$name.get(),)* reads_at_once: 0, pending: pending as u64 }
+                CacheStats { $($name: self.$name.get(),)* pending: pending as u64, ..CacheStats::default() }
             }
         }
     };
@@ -52,8 +59,8 @@ counters! {
     frames_in,
     /// Frames for this cache that could not be decoded.
     frames_ignored,
-    /// Unknown or malformed messages that were skipped while the rest of their frame was handled. Messages that
-    /// directly follow one for the same shard are skipped with it and are not counted.
+    /// Unknown or malformed messages that were skipped while the rest of their frame was handled. Messages
+    /// that directly follow one for the same shard are skipped with it and are not counted.
     messages_skipped,
     /// Writes discarded by a merge after a network partition, counted on the node that is primary.
     conflicts,

@@ -16,6 +16,7 @@ use crate::cache::replica::{
     self, CacheEvent, Config, Context, Coverage, OwnerState, ReplicaEffect, ReplicaMessage,
 };
 use crate::cache::store::Store;
+use crate::cache::term::Term;
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -177,6 +178,10 @@ impl Replica {
         }
     }
 
+    pub(super) fn heap_bytes(&self) -> u64 {
+        either!(self, replica => replica.heap_bytes())
+    }
+
     pub(super) fn check_invariants(&self) -> Result<(), String> {
         either!(self, replica => replica.check_invariants())
     }
@@ -219,6 +224,27 @@ impl Replica {
 
     pub(super) fn handle_timeout(&mut self, context: InputContext<'_>) {
         input!(self, context, replica, ctx => replica.handle_timeout(ctx));
+    }
+
+    pub(super) fn expire_records(&mut self, context: InputContext<'_>) {
+        input!(self, context, replica, ctx => replica.expire_records(ctx));
+    }
+
+    pub(super) fn reclaim(&mut self, context: InputContext<'_>) {
+        input!(self, context, replica, ctx => replica.reclaim(ctx));
+    }
+
+    pub(super) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
+        either!(self, replica => replica.plan_eviction(bytes))
+    }
+
+    pub(super) fn share_watermark(&mut self, context: InputContext<'_>) {
+        match self {
+            Replica::Plain(replica) => replica.share_watermark(context.base),
+            // The commit point is the watermark, and is sent at once.
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => {}
+        }
     }
 
     /// Handles a read repair request for a lagging owner.

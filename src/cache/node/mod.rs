@@ -59,10 +59,13 @@ use crate::wire::capabilities::Capabilities;
 
 mod any_replica;
 mod calls;
+mod clocks;
 pub mod codec;
 mod commands;
 mod effect;
+mod expiry;
 mod loads;
+mod memory;
 pub mod message;
 mod peers;
 mod pending;
@@ -133,6 +136,9 @@ pub struct CacheNode {
     load_leases: loads::LoadLeases,
     /// The latest write to each partition that was started on this node, which `Local` reads must reflect.
     own_writes: BTreeMap<PartitionId, Version>,
+    clocks: clocks::Clocks,
+    expiry: expiry::Expiry,
+    memory: memory::Memory,
     /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
     effects: tagged::Outputs,
@@ -183,6 +189,9 @@ impl CacheNode {
             reply_caches: BTreeMap::new(),
             load_leases: loads::LoadLeases::default(),
             own_writes: BTreeMap::new(),
+            clocks: clocks::Clocks::new(),
+            expiry: expiry::Expiry::default(),
+            memory: memory::Memory::default(),
             last_id: opened << 4,
             effects: tagged::Outputs::default(),
             changed: false,
@@ -406,6 +415,7 @@ impl CacheNode {
             return;
         }
         self.release_learned(peer, now);
+        self.ask_for_clock(peer, now);
         self.members_changed(now);
         self.ready.extend(self.pending.waiting());
         self.changed = true;
@@ -417,6 +427,7 @@ impl CacheNode {
         if self.closed {
             return;
         }
+        self.clocks.remove(peer);
         if self.peers.handle_down(peer, now) {
             self.on_peer_down(peer, now);
         }
@@ -429,6 +440,7 @@ impl CacheNode {
         if self.closed || *from == self.me {
             return;
         }
+        self.expire(now);
         match message {
             CacheMessage::Hello { terms, shards, life: opening, draining, heard } => {
                 self.handle_hello(from, Hello { terms, shards, opening, draining, heard }, now);
@@ -492,6 +504,8 @@ impl CacheNode {
         if self.closed {
             return;
         }
+        self.handle_expiry_timeout(now);
+        self.handle_memory_timeout(now);
         #[cfg(feature = "consensus")]
         self.strong_timeout(now);
         if self.peers.handle_timeout(now) {
@@ -545,6 +559,7 @@ impl CacheNode {
     /// lost.
     fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
+        self.clocks.remove(peer);
         #[cfg(feature = "consensus")]
         self.strong_peer_down(peer, now);
         for index in 0..self.replicas.len() {
@@ -624,6 +639,20 @@ impl CacheNode {
         now: Duration,
         input: impl FnOnce(&mut Replica, InputContext<'_>) -> R,
     ) -> Option<R> {
+        let result = self.input_replica(index, now, input)?;
+        if self.touched.back() != Some(&index) {
+            self.touched.push_back(index);
+        }
+        Some(result)
+    }
+
+    /// Passes an input that causes no effect and sets no timer to a replica.
+    fn input_replica<R>(
+        &mut self,
+        index: usize,
+        now: Duration,
+        input: impl FnOnce(&mut Replica, InputContext<'_>) -> R,
+    ) -> Option<R> {
         let replica = self.replicas.get_mut(index)?;
         let (me, config, members, rules) = (&self.me, &*self.config, &self.members, self.rules);
         let base = Context { me, config, now, members, rules, budget: &self.budget };
@@ -631,17 +660,14 @@ impl CacheNode {
         let context = InputContext { base, strong: self.strong.as_deref() };
         #[cfg(not(feature = "consensus"))]
         let context = InputContext { base };
-        let result = input(replica, context);
-        if self.touched.back() != Some(&index) {
-            self.touched.push_back(index);
-        }
-        Some(result)
+        Some(input(replica, context))
     }
 
     /// Runs to quiescence: processes replica effects, consensus effects and ready operations, in that order
     /// of priority.
     fn settle(&mut self, now: Duration) {
         loop {
+            self.expire(now);
             if let Some(index) = self.touched.pop_front() {
                 self.process_replica_effects(index, now);
             } else if self.process_strong_effect(now) {
@@ -696,6 +722,8 @@ impl CacheNode {
                 }
             }
         }
+        self.expiry.schedule(self.replicas.get(index).and_then(|replica| replica.store().next_deadline()));
+        self.account_memory(index, now);
         self.set_alarm(index);
     }
 
@@ -761,6 +789,7 @@ impl CacheNode {
         if self.config.write_mode == WriteMode::Strong {
             options.write_mode = WriteMode::Strong;
         }
+        self.expire(now);
         self.begin(ticket, partition, operation, options, now);
         self.settle(now);
     }
@@ -813,6 +842,8 @@ impl CacheNode {
         self.fail_all();
         self.alarms.clear();
         self.replicas.clear();
+        self.clocks.clear();
+        self.memory = memory::Memory::default();
         self.effects.push_back(CacheEffect::Changed);
     }
 }
@@ -827,6 +858,7 @@ impl CacheNode {
         }
         let replicas = self.alarms.first().map(|(at, _)| *at);
         let wakes = replicas.into_iter().chain(self.pending.next_wake()).chain(self.peers.next_wake());
+        let wakes = wakes.chain(self.expiry.wake).chain(self.memory.wake);
         #[cfg(feature = "consensus")]
         let wakes = wakes.chain(self.strong_wake());
         wakes.min()

@@ -16,6 +16,8 @@ use crate::cache::operation::Reply;
 
 /// The maximum number of results that a shard retains per origin.
 const MAX_RESULTS: usize = 1024;
+/// The number of results that it retains even under memory pressure.
+const MIN_RESULTS: usize = 16;
 /// The size limit of a retained result, in bytes.
 const MAX_RESULT_BYTES: usize = 1024;
 
@@ -114,18 +116,36 @@ impl ReplyCache {
         if matches!(result, Err(error) if error.applied() == crate::cache::error::Applied::No) {
             return;
         }
-        if self.answered.len() == MAX_RESULTS
-            && let Some(oldest) = self.answered.pop_front()
-        {
-            let (last, long) = self.evicted.unwrap_or_default();
-            self.evicted = Some((last.max(oldest.request), long.max(oldest.until)));
-        }
+        self.evict_to(MAX_RESULTS - 1);
         // Only a failed comparison has a large result, the record that it found. It changed nothing.
         let result = match result {
             Ok(reply) if reply.outcome.wire_len() > MAX_RESULT_BYTES => Err(CacheError::Busy),
             result => result.clone(),
         };
         self.answered.push_back(Answered { request, until, result });
+    }
+
+    /// Evicts the oldest results until at most `max` remain.
+    fn evict_to(&mut self, max: usize) {
+        while self.answered.len() > max
+            && let Some(oldest) = self.answered.pop_front()
+        {
+            let (last, long) = self.evicted.unwrap_or_default();
+            self.evicted = Some((last.max(oldest.request), long.max(oldest.until)));
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.answered.capacity() * size_of::<Answered>()
+    }
+
+    /// Shrinks the cache to about `max_bytes`, for a node that is at its memory limit.
+    pub(super) fn shrink(&mut self, max_bytes: u64) {
+        let max = (max_bytes as usize / size_of::<Answered>()).max(2 * MIN_RESULTS);
+        if self.answered.capacity() > max {
+            self.evict_to(max / 2);
+            self.answered.shrink_to(max);
+        }
     }
 
     /// Drops the expired results at the front of the queue, and the watermark if it has expired.

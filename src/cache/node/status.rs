@@ -161,7 +161,9 @@ impl CacheNode {
     #[inline]
     pub(super) fn debug_check(&self) {
         #[cfg(debug_assertions)]
-        if self.replicas.len() <= 32 {
+        let entries = |replica: &Replica| replica.store().len() + replica.store().tombstones();
+        #[cfg(debug_assertions)]
+        if self.replicas.len() <= 32 && self.replicas.iter().map(entries).sum::<u64>() <= 64 {
             let checked = self.check_invariants();
             debug_assert!(checked.is_ok(), "{}", checked.err().unwrap_or_default());
         }

@@ -10,8 +10,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::clocks::ClockMessage;
 use super::codec::{self, CodecError};
 use super::commands::ForwardCommand;
+use super::memory::Evict;
 use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -22,6 +24,8 @@ pub(crate) enum Message {
     /// A message that release 0.1.0 knows.
     Base(CacheMessage),
     Command(Box<ForwardCommand>),
+    Clock(ClockMessage),
+    Evict(Evict),
 }
 
 impl From<CacheMessage> for Message {
@@ -35,6 +39,8 @@ impl Message {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         match self {
             Message::Base(message) => codec::encode(message, out),
+            Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
+            Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
             Message::Command(forward) => codec::write_tagged(ForwardCommand::TAG, forward, out),
         }
     }
@@ -42,6 +48,10 @@ impl Message {
     /// Decodes the first message of `bytes`, and returns it with the remaining bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), CodecError> {
         match bytes.split_first() {
+            Some((&ClockMessage::TAG, rest)) => {
+                codec::read(rest).map(|(it, rest)| (Message::Clock(it), rest))
+            }
+            Some((&Evict::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Evict(it), rest)),
             Some((&ForwardCommand::TAG, rest)) => {
                 codec::read(rest).map(|(forward, rest)| (Message::Command(forward), rest))
             }
@@ -54,6 +64,7 @@ impl Message {
         match self {
             Message::Base(message) => message.payload_len(),
             Message::Command(forward) => forward.command.wire_len(),
+            Message::Clock(_) | Message::Evict(_) => 0,
         }
     }
 
@@ -92,6 +103,10 @@ impl Outputs {
         self.0.push_back(Output::Effect(effect));
     }
 
+    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: Message) {
+        self.0.push_back(Output::Send { to, lane, message });
+    }
+
     pub(super) fn ends_with_changed(&self) -> bool {
         matches!(self.0.back(), Some(Output::Effect(CacheEffect::Changed)))
     }
@@ -104,14 +119,13 @@ impl Outputs {
 impl CacheNode {
     /// Like [`CacheNode::handle_message`], for any message.
     pub(crate) fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
+        self.expire(now);
         match message {
             Message::Base(message) => self.handle_message(from, message, now),
+            Message::Clock(clock) => self.handle_clock(from, clock, now),
+            Message::Evict(request) => self.handle_evict(from, &request, now),
             Message::Command(forward) => self.handle_command(from, *forward, now),
         }
-    }
-
-    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
-        self.effects.0.push_back(Output::Send { to, lane, message: message.into() });
     }
 
     /// Like [`CacheNode::poll_effect`], but includes the new messages.

@@ -57,13 +57,14 @@ pub(crate) fn check_table(config: &CacheConfig) -> Result<(), CacheError> {
 /// Plans the put of `record` in place of `previous`, which is in its stored form.
 fn replacement(
     record: Record,
-    _previous: Option<&Record>,
-    _ttl: Option<Duration>,
+    previous: Option<&Record>,
+    ttl: Option<Duration>,
     store: &Store,
     config: &CacheConfig,
-    _now: Duration,
+    now: Duration,
 ) -> SmallVec<[Write; 1]> {
-    scope::plan_put(&[scope::store_form(record, config)], store, config)
+    let deadline = ttl.map(|ttl| now.saturating_add(ttl)).or(previous.and_then(Record::deadline));
+    scope::plan_put(&[scope::store_form(record.with_deadline(deadline), config)], store, config)
 }
 
 impl CompareAndSet {

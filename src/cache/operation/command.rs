@@ -15,6 +15,7 @@ use smallvec::{SmallVec, smallvec};
 use super::atomic::{CompareAndSet, Increment};
 use super::page::Page;
 use super::scope::{self, Key};
+use super::touch::Touch;
 use super::{Operation, Outcome, ReadOp, WriteOp, check_batch_len, check_capacity};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
@@ -63,6 +64,7 @@ pub(crate) enum WriteCommand {
     Delete(Vec<Key>),
     CompareAndSet(Box<CompareAndSet>),
     Increment(Box<Increment>),
+    Touch(Box<Touch>),
 }
 
 /// The effect of a write on the current contents of a partition.
@@ -125,6 +127,7 @@ impl Command {
             }
             Command::Write(WriteCommand::CompareAndSet(swap)) => swap.check(config, partition),
             Command::Write(WriteCommand::Increment(increment)) => increment.check(config, partition),
+            Command::Write(WriteCommand::Touch(touch)) => touch.check(config, partition),
         }
     }
 
@@ -135,7 +138,7 @@ impl Command {
     /// Returns `true` if the command may be executed again after an attempt whose outcome is unknown.
     pub(crate) fn is_idempotent(&self, config: &CacheConfig) -> bool {
         match self {
-            Command::Read(_) | Command::Write(WriteCommand::Delete(_)) => true,
+            Command::Read(_) | Command::Write(WriteCommand::Delete(_) | WriteCommand::Touch(_)) => true,
             Command::Write(WriteCommand::Basic(write)) => write.is_idempotent(config),
             // A repeated comparison would fail against its own result, and report that nothing changed.
             Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => false,
@@ -163,6 +166,7 @@ impl Command {
             Command::Read(ReadCommand::Count(_)) => Some("counting"),
             Command::Read(ReadCommand::Page(_)) => Some("streaming"),
             Command::Read(ReadCommand::Acquire { .. } | ReadCommand::Release { .. }) => Some("get_or_load"),
+            Command::Write(WriteCommand::Touch(_)) => Some("a time to live"),
             Command::Write(WriteCommand::Delete(_)) => Some("a delete by key and partition value"),
             Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => {
                 Some("an atomic operation")
@@ -223,6 +227,7 @@ impl WriteCommand {
             WriteCommand::Delete(keys) => Ok(Plan::new(scope::plan_delete(keys, store, config), None)),
             WriteCommand::CompareAndSet(swap) => Ok(swap.plan(store, config, now)),
             WriteCommand::Increment(increment) => increment.plan(store, config, now),
+            WriteCommand::Touch(touch) => Ok(touch.plan(store, config, now)),
         }
     }
 
@@ -231,7 +236,10 @@ impl WriteCommand {
     pub(crate) fn reads_store(&self) -> bool {
         match self {
             WriteCommand::Basic(write) => matches!(write, WriteOp::DeleteMatch(_)),
-            WriteCommand::Delete(_) | WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_) => true,
+            WriteCommand::Delete(_)
+            | WriteCommand::CompareAndSet(_)
+            | WriteCommand::Increment(_)
+            | WriteCommand::Touch(_) => true,
         }
     }
 
@@ -239,7 +247,7 @@ impl WriteCommand {
     pub(crate) fn added(&self) -> &[Record] {
         match self {
             WriteCommand::Basic(WriteOp::Put(records)) => records,
-            WriteCommand::Basic(_) | WriteCommand::Delete(_) => &[],
+            WriteCommand::Basic(_) | WriteCommand::Delete(_) | WriteCommand::Touch(_) => &[],
             WriteCommand::CompareAndSet(swap) => swap.new.as_slice(),
             WriteCommand::Increment(increment) => std::slice::from_ref(&increment.initial),
         }
@@ -281,6 +289,7 @@ impl WriteCommand {
                 FIXED_LEN + swap.key.wire_len() + records.map(Record::encoded_len).sum::<usize>()
             }
             WriteCommand::Increment(increment) => FIXED_LEN + increment.initial.encoded_len(),
+            WriteCommand::Touch(touch) => FIXED_LEN + touch.key.wire_len(),
         }
     }
 }

@@ -134,6 +134,7 @@ fn with_fields(record: &Record, key: &Term, scope: &Term, config: &CacheConfig) 
         _ if index == config.partition_field => scope.clone(),
         _ => field.clone(),
     }))
+    .with_deadline(record.deadline())
 }
 
 /// Converts a valid record from its user form into its stored form.

@@ -12,6 +12,8 @@ use crate::cache::version::{Epoch, Version};
 
 /// The estimated bytes per write, in memory and on the wire, in addition to its records.
 const OVERHEAD_BYTES: usize = 128;
+/// The estimated heap memory of a decoded key, in addition to its encoding.
+const KEY_BYTES: usize = 112;
 /// Writes that all owners have are retained only while the log is within `max_log_bytes` divided by this.
 const RETENTION_DIVISOR: usize = 8;
 /// The capacity, in entries, to which a mostly empty log shrinks.
@@ -31,6 +33,12 @@ pub(super) struct Log {
     start: Option<Version>,
     entries: VecDeque<LogEntry>,
     bytes: usize,
+    /// The number of keys in the entries' deletes.
+    keys: usize,
+}
+
+fn keys_in(write: &Write) -> usize {
+    if let Write::DeleteKeys(keys) = write { keys.len() } else { 0 }
 }
 
 /// Estimates the size of a write on the wire, in bytes.
@@ -75,6 +83,7 @@ impl Log {
         write.for_each_record(&mut Record::pack);
         let bytes = write_len(&write);
         self.bytes += bytes;
+        self.keys += keys_in(&write);
         self.entries.push_back(LogEntry { version, write, bytes });
         while self.bytes > max_bytes && self.entries.len() > 1 {
             self.evict_oldest();
@@ -84,6 +93,7 @@ impl Log {
     fn evict_oldest(&mut self) {
         if let Some(oldest) = self.entries.pop_front() {
             self.bytes -= oldest.bytes;
+            self.keys -= keys_in(&oldest.write);
             self.start = Some(oldest.version);
         }
     }
@@ -108,6 +118,25 @@ impl Log {
         }
         if self.entries.capacity() > MIN_CAPACITY.max(16 * self.entries.len()) {
             self.entries.shrink_to(MIN_CAPACITY);
+        }
+    }
+
+    /// Estimates the heap memory, in bytes. It includes the records that the store shares.
+    pub(super) fn heap_bytes(&self) -> u64 {
+        let spare = self.entries.capacity() - self.entries.len();
+        (self.bytes + self.keys * KEY_BYTES + spare * size_of::<LogEntry>()) as u64
+    }
+
+    /// Evicts entries up to the sequence number `through` while the rest take more than `max_bytes`.
+    pub(super) fn shrink(&mut self, max_bytes: u64, through: u64) {
+        let is_evictable = |oldest: &LogEntry| oldest.version.seq <= through;
+        while (self.bytes + self.keys * KEY_BYTES) as u64 > max_bytes
+            && self.entries.front().is_some_and(is_evictable)
+        {
+            self.evict_oldest();
+        }
+        if self.entries.capacity() > 2 * self.entries.len() + 4 {
+            self.entries.shrink_to(self.entries.len() + 2);
         }
     }
 

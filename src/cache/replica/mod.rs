@@ -111,6 +111,7 @@ mod stream;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 pub use budget::Budget;
 #[cfg(feature = "consensus")]

@@ -432,7 +432,8 @@ impl Replica {
             return Err(CacheError::NoQuorum { got, need });
         }
         match check_expected_nodes(ctx) {
-            Err(error) if mode != WriteMode::Async => Err(error),
+            // A minority purges no tombstones, so `max_memory` can be kept only by refusing writes.
+            Err(error) if mode != WriteMode::Async || self.has_excess_tombstones(ctx) => Err(error),
             _ => Ok(()),
         }
     }

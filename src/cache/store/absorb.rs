@@ -81,6 +81,9 @@ impl Store {
         };
         if let Some((id, _)) = stored {
             self.schedule(id, record);
+            if let Some(policy) = &mut self.policy {
+                policy.record_put(id, self.slots.hash(key));
+            }
         }
         0
     }
@@ -134,8 +137,8 @@ impl Store {
         self.floor.as_ref() >= Some(version)
     }
 
-    /// Stores a set's record or tombstone. Returns its slot and the number of records that it replaced, or `None`
-    /// if a higher version overrides it.
+    /// Stores a set's record or tombstone. Returns its slot and the number of records that it replaced, or
+    /// `None` if a higher version overrides it.
     fn write_register(&mut self, key: &[u8], slot: Slot, version: &Version) -> Option<(SlotId, u64)> {
         if self.is_below_floor(version) {
             return None;
@@ -155,8 +158,8 @@ impl Store {
         std::mem::replace(held, slot).discount(&mut self.ledger)
     }
 
-    /// Changes a key's bag, which is created if necessary. Returns its slot and the number of records removed,
-    /// or `None` if nothing changed.
+    /// Changes a key's bag, which is created if necessary. Returns its slot and the number of records
+    /// removed, or `None` if nothing changed.
     fn write_bag(
         &mut self,
         key: &[u8],
@@ -177,6 +180,7 @@ impl Store {
     pub(super) fn compact(&mut self) {
         if let Some(renumbering) = self.slots.compact() {
             self.purge_queue.renumber(&renumbering);
+            self.policy.iter_mut().for_each(|policy| policy.renumber(&renumbering, self.slots.len()));
             self.reschedule();
         }
     }

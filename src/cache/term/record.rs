@@ -1,12 +1,12 @@
 //! [`Record`], the unit of storage.
 //!
-//! A record is its canonical encoding, in one allocation that the store, the log and messages share. Its fields
-//! are decoded on first use, and are cached only in that copy of the record and in its later clones.
+//! A record is its canonical encoding, in one allocation that the store, the log and messages share. Its
+//! fields are decoded on first use, and are cached only in that copy of the record and in its later clones.
 //!
 //! # Deadlines
-//! A record with a time to live carries its [`Deadline`], on the clock of the node that holds it. The deadline
-//! is metadata: it affects neither equality, nor the hash, nor the public encoding. Only a record that is
-//! [marked for the wire](Record::mark_for_wire) is serialized with it:
+//! A record with a time to live carries its [`Deadline`], on the clock of the node that holds it. The
+//! deadline is metadata: it affects neither equality, nor the hash, nor the public encoding. Only a record
+//! that is [translated for the wire](Record::translate_for_wire) is serialized with it:
 //!
 //! ```text
 //! 0f deadline-varint tuple
@@ -27,8 +27,8 @@ use super::{MAX_TERM_DEPTH, Term, TermError, compare_encoded, tuple};
 /// The tag that precedes a record's deadline on the wire.
 const DEADLINE: u8 = 0x0f;
 
-/// The time at which a record expires, in milliseconds since the node's start. Six big-endian bytes, so that it
-/// fits into the padding of a slot.
+/// The time at which a record expires, in milliseconds since the node's start. Six big-endian bytes, so that
+/// it fits into the padding of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Deadline([u8; 6]);
 
@@ -202,19 +202,17 @@ impl Record {
     /// Sets or clears the deadline, which is rounded down to a millisecond.
     #[must_use]
     pub(crate) fn with_deadline(mut self, deadline: Option<Duration>) -> Self {
-        self.set_deadline(deadline);
+        self.deadline = deadline.map_or(Deadline::NEVER, |time| Deadline::from_millis(time.as_millis()));
         self
     }
 
-    pub(crate) fn set_deadline(&mut self, deadline: Option<Duration>) {
-        self.deadline = deadline.map_or(Deadline::NEVER, |time| Deadline::from_millis(time.as_millis()));
-        self.for_wire = false;
-    }
-
-    /// Includes the deadline in the serialized form. Returns `true` if there is one.
-    pub(crate) fn mark_for_wire(&mut self) -> bool {
-        self.for_wire = self.deadline != Deadline::NEVER;
-        self.for_wire
+    /// Moves the deadline, if there is one, to a clock that is `offset_us` microseconds ahead, and includes
+    /// it in the serialized form.
+    pub(crate) fn translate_for_wire(&mut self, offset_us: i64) {
+        if self.deadline != Deadline::NEVER {
+            let millis = self.deadline.millis().saturating_add_signed(offset_us.div_euclid(1_000));
+            (self.deadline, self.for_wire) = (Deadline::from_millis(millis.into()), true);
+        }
     }
 
     /// Appends the form that [`Reader::record`] reads.
@@ -230,14 +228,14 @@ impl Record {
 }
 
 impl Reader<'_> {
-    /// Reads a record, with the deadline on the sender's clock if it has one.
+    /// Reads a record, with its deadline if it has one.
     pub(crate) fn record(&mut self) -> Result<Record, TermError> {
         if self.peek() != Some(DEADLINE) {
             return self.tuple();
         }
         self.byte()?;
         let deadline = Deadline::from_millis(self.varint()?.into());
-        Ok(Record { deadline, for_wire: true, ..self.tuple()? })
+        Ok(Record { deadline, ..self.tuple()? })
     }
 
     fn tuple(&mut self) -> Result<Record, TermError> {

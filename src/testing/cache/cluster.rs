@@ -8,6 +8,7 @@
 
 mod checks;
 mod effects;
+pub(super) mod expiry;
 mod steps;
 mod time;
 
@@ -125,6 +126,8 @@ pub(super) struct Cluster {
     inputs: u64,
     /// The partitions for which the operator has accepted data loss.
     loss_accepted: BTreeSet<u32>,
+    /// The ticket, time and reply of each successful call of [`expiry`] that is not checked yet.
+    expiry_replies: Vec<(u64, Duration, Reply)>,
     pub(super) healing: bool,
     log: Option<Vec<String>>,
     /// Rings by the places on them. Building one costs more than most steps do.
@@ -176,6 +179,7 @@ impl Cluster {
             spent: 0,
             inputs: 0,
             loss_accepted: BTreeSet::new(),
+            expiry_replies: Vec::new(),
             healing: false,
             log: None,
             rings: RefCell::default(),

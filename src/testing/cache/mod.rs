@@ -48,6 +48,7 @@ use crate::testing::kit::{self, Checked, Simulation, catch_panic};
 use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
 
+pub use cluster::expiry::{ExpiryTally, run_with_expiry};
 pub use fencing::written_behind_a_promise;
 pub use oracle::{Kind, Tally};
 pub use step::{Place, ReadKind, Step, WriteKind};

@@ -182,7 +182,7 @@ impl ReplicaData {
         Ok(())
     }
 
-    fn plan_purge(&mut self, config: &CacheConfig, now: Duration) {
+    pub(super) fn plan_purge(&mut self, config: &CacheConfig, now: Duration) {
         if self.purge_at.is_none() && self.store.tombstones() > 0 {
             let wait = (config.tombstone_ttl / 4).clamp(PURGE_INTERVAL.0, PURGE_INTERVAL.1);
             self.purge_at = Some(now.saturating_add(wait));

@@ -57,6 +57,7 @@ mod message;
 mod primary;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 use data::ReplicaData;
 use follower::FollowerState;

@@ -79,6 +79,10 @@ impl Cluster {
         };
         match effect {
             CacheEffect::Send { to, lane, message } => self.send(place, shard, &to, lane, &message.into()),
+            CacheEffect::Done { ticket, result } if ticket >= expiry::FIRST_TICKET => {
+                self.expiry_replies.extend(result.ok().map(|reply| (ticket, self.now, reply)));
+                Ok(())
+            }
             CacheEffect::Done { ticket, result } => match self.slots[place].waiting.remove(&ticket) {
                 Some((op, _)) => self.answered(op, result),
                 None => {

@@ -1,0 +1,237 @@
+//! The translation of deadlines to a peer's clock.
+//!
+//! Each node measures time from its own start. Sending the remaining time would extend a record's life by the
+//! message's delay, which has no bound. The sender therefore states each deadline on the receiver's clock.
+//!
+//! ```text
+//!  sender ── Ask(asked) ──▶ peer      the peer's clock read `time` between `asked` and `received`, so
+//!         ◀─ Tell(asked, time) ──     time - received <= its offset <= time - asked
+//! ```
+//!
+//! # Invariants
+//! * The sender uses the lower bound of the offset, reduced by [`DRIFT_DIVISOR`] as it ages. A record thus
+//!   never expires later on the receiver than on the sender, and earlier by at most the delay of one `Tell`.
+//! * Without a recent bound, a message with a deadline is held for a round trip. Later messages to that peer
+//!   wait behind it, which keeps the lanes in order. The windows and limits on messages in flight bound the
+//!   queue, and the end of the link discards it.
+//! * A peer without the capability is never asked, so it never receives a deadline.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{CacheMessage, CacheNode, Message};
+use crate::cache::operation::{Operation, Outcome, Reply, WriteOp};
+use crate::cache::replica::ReplicaMessage;
+use crate::cache::store::Entry;
+use crate::cache::term::Record;
+use crate::transport::Lane;
+use crate::types::Peer;
+use crate::wire::capabilities::Capability;
+
+/// Two clocks are assumed to drift apart by at most the elapsed time divided by this (200 ppm).
+const DRIFT_DIVISOR: i64 = 5_000;
+/// A bound of this age is still used, but the peer is asked again.
+const REFRESH_AFTER: Duration = Duration::from_secs(1);
+/// A bound of this age is no longer used.
+const MAX_AGE: Duration = Duration::from_secs(60);
+/// If the bounds are further apart than this, in microseconds, the `Tell` may have been stalled. The peer is
+/// asked once more before held messages are released.
+const MAX_FIRST_ERROR_US: i64 = 50_000;
+
+/// A clock reading exchange. Times are in microseconds since the start of the node that read them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ClockMessage {
+    Ask { asked: i64 },
+    Tell { asked: i64, time: i64 },
+}
+
+impl ClockMessage {
+    pub(super) const TAG: u8 = 80;
+}
+
+/// The clocks of the peers to which this shard has sent a deadline on the current link.
+pub(super) type Clocks = BTreeMap<Peer, PeerClock>;
+
+#[derive(Debug, Default)]
+pub(super) struct PeerClock {
+    /// The lower bound of the peer's clock minus ours, in microseconds, and when it was established.
+    offset: Option<(i64, Duration)>,
+    /// The time of the unanswered `Ask`.
+    asked: Option<i64>,
+    /// True if the unanswered `Ask` repeats one whose answer was slow.
+    repeated: bool,
+    held: Vec<(Lane, Message)>,
+}
+
+fn micros(time: Duration) -> i64 {
+    i64::try_from(time.as_micros()).unwrap_or(i64::MAX)
+}
+
+impl PeerClock {
+    /// Returns the lower bound of the offset, if it is younger than `max_age`.
+    fn offset(&self, now: Duration, max_age: Duration) -> Option<i64> {
+        let (offset, since) = self.offset?;
+        let age = Some(now.saturating_sub(since)).filter(|age| *age < max_age)?;
+        Some(offset.saturating_sub(micros(age) / DRIFT_DIVISOR))
+    }
+
+    /// Records a reading. Returns the distance between the bounds of the offset.
+    fn learn(&mut self, asked: i64, time: i64, now: Duration) -> i64 {
+        let (lower, upper) = (time.saturating_sub(micros(now)), time.saturating_sub(asked));
+        // An earlier bound above the upper one shows that a clock has drifted more than assumed, or was
+        // paused.
+        let earlier = self.offset(now, MAX_AGE).filter(|earlier| *earlier <= upper);
+        let best = earlier.map_or(lower, |earlier| earlier.max(lower));
+        self.offset = Some((best, now));
+        upper.saturating_sub(best)
+    }
+}
+
+/// Calls `visit` for each record of a message that the receiver stores or returns to a caller.
+fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
+    #[cfg(feature = "consensus")]
+    use {super::strong::StrongMessage, crate::cache::consensus::CopyMessage};
+
+    let Message::Base(message) = message else { return };
+    match message {
+        CacheMessage::Forward { operation: Operation::Write(WriteOp::Put(records)), .. }
+        | CacheMessage::Answer { result: Ok(Reply { outcome: Outcome::Records(records), .. }), .. }
+        | CacheMessage::Copy { result: Ok(Reply { outcome: Outcome::Records(records), .. }), .. } => {
+            records.iter_mut().for_each(visit);
+        }
+        CacheMessage::Replica { message: ReplicaMessage::Append { entries, .. }, .. } => {
+            entries.iter_mut().for_each(|(_, write)| write.for_each_record(visit));
+        }
+        CacheMessage::Replica {
+            message: ReplicaMessage::SnapshotChunk { entries, .. } | ReplicaMessage::Offer { entries, .. },
+            ..
+        } => entries.iter_mut().filter_map(Entry::record_mut).for_each(visit),
+        #[cfg(feature = "consensus")]
+        CacheMessage::Strong { message: StrongMessage::Copy { message, .. }, .. } => match message {
+            CopyMessage::Append { entries, .. } => {
+                entries.iter_mut().for_each(|(_, write)| write.for_each_record(visit));
+            }
+            CopyMessage::Piece { entries, .. } => {
+                entries.iter_mut().filter_map(Entry::record_mut).for_each(visit);
+            }
+            _ => {}
+        },
+        _ => {}
+    }
+}
+
+impl CacheNode {
+    /// Sends a message, with its deadlines on the receiver's clock.
+    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
+        let (mut message, now) = (message.into(), self.expiry.now);
+        let mut has_deadline = false;
+        for_each_record(&mut message, &mut |record| has_deadline |= record.deadline().is_some());
+        // The handshake is unordered, and must also reach a peer that is never asked.
+        let is_handshake = matches!(message, Message::Base(CacheMessage::Hello { .. } | CacheMessage::Bye));
+        if is_handshake || !(has_deadline || self.clocks.get(&to).is_some_and(|clock| !clock.held.is_empty()))
+        {
+            return self.effects.send(to, lane, message);
+        }
+        let clock = self.clocks.entry(to.clone()).or_default();
+        match clock.offset(now, MAX_AGE).filter(|_| clock.held.is_empty()) {
+            Some(offset) => {
+                for_each_record(&mut message, &mut |record| record.translate_for_wire(offset));
+                self.effects.send(to.clone(), lane, message);
+            }
+            None => clock.held.push((lane, message)),
+        }
+        self.ask_for_clock(&to, now);
+    }
+
+    /// Asks for the peer's time if that is needed and possible.
+    pub(super) fn ask_for_clock(&mut self, peer: &Peer, now: Duration) {
+        let Some(clock) = self.clocks.get_mut(peer) else { return };
+        let needed = !clock.held.is_empty() || clock.offset(now, REFRESH_AFTER).is_none();
+        if !needed || clock.asked.is_some() {
+            return;
+        }
+        match self.peers.has(peer, Capability::CacheExpiry) {
+            Some(true) => {
+                let asked = *clock.asked.insert(micros(now));
+                self.effects.send(peer.clone(), Lane::Control, Message::Clock(ClockMessage::Ask { asked }));
+            }
+            // The peer is about to be excluded from the cache.
+            Some(false) => clock.held.clear(),
+            None => {}
+        }
+    }
+
+    pub(super) fn handle_clock(&mut self, from: &Peer, message: ClockMessage, now: Duration) {
+        if self.closed {
+            return;
+        }
+        match message {
+            ClockMessage::Ask { asked } => {
+                let tell = ClockMessage::Tell { asked, time: micros(now) };
+                self.effects.send(from.clone(), Lane::Control, Message::Clock(tell));
+            }
+            ClockMessage::Tell { asked, time } => {
+                let Some(clock) = self.clocks.get_mut(from).filter(|clock| clock.asked == Some(asked)) else {
+                    return;
+                };
+                clock.asked = None;
+                let is_imprecise = clock.learn(asked, time, now) > MAX_FIRST_ERROR_US;
+                clock.repeated = is_imprecise && !clock.repeated && !clock.held.is_empty();
+                if clock.repeated {
+                    return self.ask_for_clock(from, now);
+                }
+                for (lane, message) in std::mem::take(&mut clock.held) {
+                    self.send(from.clone(), lane, message);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn secs(secs: u64) -> Duration {
+        Duration::from_secs(secs)
+    }
+
+    /// A change here breaks rolling upgrades.
+    #[test]
+    fn golden_bytes_of_clock_readings_evictions_and_deadlines() {
+        let mut record = crate::record![1].with_deadline(Some(Duration::from_millis(100)));
+        record.translate_for_wire(200_900);
+        let result = Ok(Reply { outcome: Outcome::Records(vec![record]), version: None });
+        let evict = super::super::memory::Evict { partition: crate::cache::PartitionId::new(3), bytes: 300 };
+        let answer = Message::Base(CacheMessage::Answer { request: 1, attempt: 2, result });
+        for (message, golden) in [
+            (Message::Clock(ClockMessage::Ask { asked: 1 }), &[80, 0, 2][..]),
+            (Message::Clock(ClockMessage::Tell { asked: 1, time: 2 }), &[80, 1, 2, 4]),
+            (Message::Evict(evict), &[81, 3, 0xac, 2]),
+            (answer, &[0x41, 1, 2, 0, 2, 1, 0x0f, 0xac, 2, 8, 1, 3, 2]),
+        ] {
+            let mut bytes = Vec::new();
+            message.encode(&mut bytes).unwrap();
+            assert_eq!(bytes, golden);
+            assert_eq!(Message::decode(golden), Ok((message, &[][..])));
+        }
+    }
+
+    // Catches: replacing a good bound with that of a stalled answer; keeping a bound that a reading
+    // contradicts.
+    #[test]
+    fn the_best_consistent_bound_is_kept() {
+        let mut clock = PeerClock::default();
+        // The peer is 100 s ahead, and a message takes 1 ms.
+        clock.learn(micros(secs(10)) - 2_000, micros(secs(110)) - 1_000, secs(10));
+        assert_eq!(clock.offset(secs(10), MAX_AGE), Some(99_999_000));
+        clock.learn(micros(secs(12)), micros(secs(112)) + 1_000, secs(15));
+        assert_eq!(clock.offset(secs(15), MAX_AGE), Some(99_998_000), "only the drift is subtracted");
+        // The peer's clock has stood still for 30 s.
+        clock.learn(micros(secs(50)) - 2_000, micros(secs(120)) - 1_000, secs(50));
+        assert_eq!(clock.offset(secs(50), MAX_AGE), Some(69_999_000));
+        assert_eq!(clock.offset(secs(50) + MAX_AGE, MAX_AGE), None);
+    }
+}

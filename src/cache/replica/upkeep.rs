@@ -1,0 +1,64 @@
+//! A replica's part in expiry and in the memory limit. The shard decides when; see `node::expiry` and
+//! `node::memory`.
+
+use std::time::Duration;
+
+use super::stream::Phase;
+use super::{Context, Replica, Role};
+use crate::cache::term::Term;
+
+/// Under memory pressure, the log keeps writes that it has already sent only up to the store's size divided
+/// by this.
+const LOG_DIVISOR: u64 = 16;
+
+impl Replica {
+    /// Estimates the heap memory of the data, the log and a partly received snapshot, in bytes.
+    pub(crate) fn heap_bytes(&self) -> u64 {
+        let incoming = match &self.role {
+            Role::Following(following) => following.incoming.as_ref(),
+            Role::Idle | Role::Leading(_) => None,
+        };
+        self.store.heap_bytes() + self.log.heap_bytes() + incoming.map_or(0, |it| it.store.heap_bytes())
+    }
+
+    /// Removes the records whose deadline has passed.
+    pub(crate) fn expire_records(&mut self, ctx: Context<'_>) {
+        self.store.expire(ctx.now);
+        self.plan_purge(ctx);
+    }
+
+    pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
+        self.store.plan_eviction(bytes)
+    }
+
+    /// Frees the memory that holds no record: the tombstones that all owners have, whatever their age, and
+    /// most of the log.
+    pub(crate) fn reclaim(&mut self, ctx: Context<'_>) {
+        let (all_have, sent) = match &self.role {
+            Role::Leading(leading) => {
+                let open = leading.streams.values().filter(|stream| stream.phase == Phase::Open);
+                let sent = open.map(|stream| stream.last_sent.as_ref().map_or(0, |sent| sent.seq)).min();
+                (self.low_watermark(ctx), sent)
+            }
+            Role::Following(following) if following.incoming.is_none() => (following.all_have.clone(), None),
+            Role::Following(_) | Role::Idle => (None, None),
+        };
+        if let Some(all_have) = all_have {
+            self.store.purge(ctx.now, Duration::ZERO, &all_have, usize::MAX);
+        }
+        self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));
+    }
+
+    /// Sends the low watermark to the followers that lack it, so that they can purge in an idle partition.
+    pub(crate) fn share_watermark(&mut self, ctx: Context<'_>) {
+        self.probe_for_watermark(&self.low_watermark(ctx));
+        self.advance_replication(ctx);
+    }
+
+    /// Returns true if unpurged tombstones take more than this partition's share of an eighth of
+    /// `max_memory`.
+    pub(super) fn has_excess_tombstones(&self, ctx: Context<'_>) -> bool {
+        let share = |max: u64| max / 8 / u64::from(ctx.config.partitions.max(1));
+        ctx.config.max_memory.is_some_and(|max| self.store.tombstone_heap_bytes() > share(max))
+    }
+}

@@ -1,0 +1,222 @@
+//! The store's heap memory, and the choice of keys to evict.
+//!
+//! The policy is S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023). A new
+//! key enters a small FIFO queue, and moves to the main queue only if it is used before it reaches the end,
+//! so a scan does not displace the working set. The main queue reinserts a key once for each use, up to three
+//! times. A *ghost* table remembers the keys evicted from the small queue; such a key returns to the main
+//! queue.
+//!
+//! Invariant: a slot ID is in at most one queue, and exactly then marked as [`QUEUED`]. The ID of a deleted
+//! key stays queued until it reaches the end or is reused.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+
+use super::Store;
+use super::index::{Renumbering, SlotId};
+use super::ledger::OVERHEAD;
+use super::slot::Slot;
+use crate::cache::term::Term;
+
+/// The bytes of an allocation in addition to its contents: reference counts, and the allocator's header and
+/// rounding.
+const ALLOCATION_BYTES: u64 = 32;
+/// The bytes of a bag's key: the bag, and the first node of its tree.
+const BAG_BYTES: u64 = 1400;
+/// The bytes of a record or tombstone in a bag, in addition to its allocation.
+const IN_BAG_BYTES: u64 = 288;
+
+/// The bits of a mark that count uses.
+const USES: u8 = 3;
+const QUEUED: u8 = 4;
+
+/// The use count and queue membership of a slot. Atomic only because reads take `&self`.
+#[derive(Debug, Default)]
+struct Mark(AtomicU8);
+
+impl Mark {
+    fn get(&self) -> u8 {
+        self.0.load(Relaxed)
+    }
+
+    fn set(&self, mark: u8) {
+        self.0.store(mark, Relaxed);
+    }
+}
+
+impl Clone for Mark {
+    fn clone(&self) -> Self {
+        Self(self.get().into())
+    }
+}
+
+/// The state of the eviction policy. See the [module documentation](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct Policy {
+    /// By slot ID.
+    marks: Vec<Mark>,
+    small: VecDeque<SlotId>,
+    main: VecDeque<SlotId>,
+    /// A direct-mapped table of key fingerprints.
+    ghost: Vec<u16>,
+    /// The victims of the last plan. They are queued again if their delete was not applied.
+    planned: Vec<SlotId>,
+}
+
+fn fingerprint(hash: u64) -> u16 {
+    (hash >> 48) as u16 | 1
+}
+
+impl Policy {
+    fn heap_bytes(&self) -> usize {
+        let ids = self.small.capacity() + self.main.capacity() + self.planned.capacity();
+        self.marks.capacity() + 2 * self.ghost.capacity() + ids * size_of::<SlotId>()
+    }
+
+    fn mark(&self, id: SlotId) -> u8 {
+        self.marks.get(id as usize).map_or(0, Mark::get)
+    }
+
+    fn set_mark(&self, id: SlotId, mark: u8) {
+        if let Some(held) = self.marks.get(id as usize) {
+            held.set(mark);
+        }
+    }
+
+    fn ghost_of(&mut self, hash: u64) -> Option<&mut u16> {
+        let place = (hash as usize).checked_rem(self.ghost.len())?;
+        self.ghost.get_mut(place)
+    }
+
+    pub(super) fn record_use(&self, id: SlotId) {
+        let mark = self.mark(id);
+        if mark & USES < USES {
+            self.set_mark(id, mark + 1);
+        }
+    }
+
+    /// Records a put. Overwriting a queued key counts as a use.
+    pub(super) fn record_put(&mut self, id: SlotId, hash: u64) {
+        if self.mark(id) & QUEUED != 0 {
+            return self.record_use(id);
+        }
+        if self.marks.len() <= id as usize {
+            self.marks.resize_with(id as usize + 1, Mark::default);
+        }
+        self.set_mark(id, QUEUED);
+        match self.ghost_of(hash).filter(|ghost| **ghost == fingerprint(hash)).map(std::mem::take) {
+            Some(_) => self.main.push_back(id),
+            None => self.small.push_back(id),
+        }
+    }
+
+    pub(super) fn renumber(&mut self, renumbering: &Renumbering, slots: usize) {
+        let old = std::mem::replace(&mut self.marks, vec![Mark::default(); slots]);
+        for (mut id, mark) in (0..).zip(old) {
+            if renumbering.apply(&mut id) {
+                self.set_mark(id, mark.get());
+            }
+        }
+        self.planned.retain_mut(|id| renumbering.apply(id));
+        for queue in [&mut self.small, &mut self.main] {
+            queue.retain_mut(|id| renumbering.apply(id));
+            queue.shrink_to_fit();
+        }
+        if self.ghost.len() > 4 * slots {
+            self.ghost = Vec::new();
+        }
+    }
+
+    /// Dequeues the next victim, and returns it with `true` if it comes from the small queue.
+    fn pop(&mut self, has_records: impl Fn(SlotId) -> bool) -> Option<(SlotId, bool)> {
+        loop {
+            let from_small = self.small.len() * 9 > self.main.len();
+            let id = if from_small { self.small.pop_front() } else { self.main.pop_front() }?;
+            let mark = self.mark(id);
+            self.set_mark(id, 0);
+            if !has_records(id) {
+                continue;
+            }
+            if mark & USES == 0 {
+                return Some((id, from_small));
+            }
+            self.set_mark(id, if from_small { QUEUED } else { mark - 1 });
+            self.main.push_back(id);
+        }
+    }
+}
+
+impl Store {
+    /// Estimates the heap memory of the records, tombstones and indexes, in bytes.
+    pub(crate) fn heap_bytes(&self) -> u64 {
+        let policy = self.policy.as_deref().map_or(0, Policy::heap_bytes);
+        let indexes = self.slots.heap_bytes() + self.deadlines.heap_bytes() + policy;
+        let bags = if self.table.is_set() { 0 } else { self.slots.len() as u64 * BAG_BYTES };
+        self.entries_heap_bytes(self.ledger.records, self.ledger.bytes)
+            + self.tombstone_heap_bytes()
+            + bags
+            + indexes as u64
+    }
+
+    /// Returns the part of [`Store::heap_bytes`] that purging all tombstones certainly frees.
+    pub(crate) fn tombstone_heap_bytes(&self) -> u64 {
+        self.entries_heap_bytes(self.ledger.tombstones, self.ledger.tombstone_bytes)
+            + self.purge_queue.heap_bytes() as u64
+    }
+
+    /// Converts the ledger's total for `count` entries to heap memory.
+    fn entries_heap_bytes(&self, count: u64, accounted: u64) -> u64 {
+        let each = ALLOCATION_BYTES + if self.table.is_set() { 0 } else { IN_BAG_BYTES };
+        accounted.saturating_sub(count * OVERHEAD) + count * each
+    }
+
+    /// Returns the bytes that evicting a record frees on average, or `None` if there are no records.
+    pub(crate) fn mean_record_bytes(&self) -> Option<u64> {
+        self.entries_heap_bytes(self.ledger.records, self.ledger.bytes).checked_div(self.ledger.records)
+    }
+
+    /// Returns the number of records that applied writes have removed from this store.
+    pub(crate) fn removals(&self) -> u64 {
+        self.removals
+    }
+
+    /// Chooses keys whose records take at least `bytes`, or all keys if there are too few. The primary evicts
+    /// them with an ordinary delete, so that all replicas stay equal.
+    pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
+        let mut policy = self.policy.take().unwrap_or_else(|| self.start_policy());
+        let has_records = |id| self.slots.at(id).is_some_and(|slot| slot.records().next().is_some());
+        for id in std::mem::take(&mut policy.planned) {
+            if has_records(id) && policy.mark(id) & QUEUED == 0 {
+                policy.set_mark(id, QUEUED);
+                policy.small.push_back(id);
+            }
+        }
+        if policy.ghost.len() * 2 <= self.slots.len() {
+            policy.ghost = vec![0; self.slots.len()];
+        }
+        let (mut keys, mut freed) = (Vec::new(), 0);
+        while freed < bytes {
+            let Some((id, from_small)) = policy.pop(has_records) else { break };
+            let hash = self.slots.hash(self.slots.key(id));
+            if let Some(ghost) = policy.ghost_of(hash).filter(|_| from_small) {
+                *ghost = fingerprint(hash);
+            }
+            policy.planned.push(id);
+            let slot = self.slots.at(id);
+            keys.extend(slot.map(|slot| slot.decode_key(self.key_field)));
+            for record in slot.into_iter().flat_map(Slot::records) {
+                freed += self.entries_heap_bytes(1, record.encoded_len() as u64 + OVERHEAD);
+            }
+            freed += if self.table.is_set() { 0 } else { BAG_BYTES };
+        }
+        self.policy = Some(policy);
+        keys
+    }
+
+    /// Starts tracking uses on a node without `max_memory`, which evicts on behalf of another owner.
+    fn start_policy(&self) -> Box<Policy> {
+        let mut policy = Box::<Policy>::default();
+        self.slots.iter_from(None).for_each(|(id, _)| policy.record_put(id, 0));
+        policy
+    }
+}
