@@ -46,8 +46,11 @@ impl<M: Clone> Node<M> {
     }
 
     /// Handles a peer's selective acknowledgements.
-    pub fn handle_selective(&self, from: &Peer, progress: SelectiveProgress, wire: &mut impl Wire) {
-        self.relay.with(|relay| relay.handle_selective(from, progress, wire));
+    pub fn handle_selective(&self, from: &Peer, mut progress: SelectiveProgress, wire: &mut impl Wire) {
+        self.relay.with(|relay| {
+            relay.handle_queries(from, std::mem::take(&mut progress.queries), self);
+            relay.handle_selective(from, progress, wire);
+        });
     }
 
     /// Returns how many of this node's acknowledged broadcasts have settled as targeted and as flooded.

@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::types::Lane;
 use crate::types::{Group, NodeId, Peer};
 
+use super::hashing::shrink_queue;
 use super::message::Message;
 use super::relay::Settled;
 
@@ -156,6 +157,12 @@ impl Effects {
             self.events_lost += 1;
         }
         self.events.push_back(event);
+    }
+
+    /// Frees the memory of past bursts.
+    pub(crate) fn shrink(&mut self) {
+        shrink_queue(&mut self.joined);
+        shrink_queue(&mut self.events);
     }
 
     pub(crate) fn poll(&mut self) -> Option<Effect> {

@@ -161,7 +161,10 @@ impl<M: Clone> Node<M> {
             all.values_mut().for_each(|outbox| outbox.handle_timeout(now, settings.rpc_timeout));
             all.values().filter(|outbox| outbox.has_pending()).map(|outbox| outbox.peer.clone()).collect()
         });
-        self.effects.with(|effects| woken.iter().for_each(|peer| effects.transmit(peer)));
+        self.effects.with(|effects| {
+            woken.iter().for_each(|peer| effects.transmit(peer));
+            effects.shrink();
+        });
         self.relay.with(|relay| relay.handle_timeout(wire, now));
         self.debug_check();
     }

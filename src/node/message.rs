@@ -160,17 +160,31 @@ pub struct Progress {
 /// A [`Progress`] with selective acknowledgements, for frames and routing results that a slow group holds up.
 ///
 /// It travels on the control lane, and only to peers with the `selective-acks` capability.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SelectiveProgress {
     pub(crate) progress: Progress,
     /// Frames above the cumulative acknowledgement, each with its broadcasts that are still undelivered.
     pub(crate) frames: Vec<(u64, Places)>,
     pub(crate) interim: Vec<Interim>,
+    /// Groups whose holders the sender wants to know before it admits broadcasts to them.
+    pub(crate) queries: Vec<Group>,
+    /// The answers to the receiver's queries.
+    pub(crate) replies: Vec<(Group, Vec<Peer>)>,
 }
 
 impl SelectiveProgress {
     /// The kind on the wire, after those of [`Message`].
     pub(crate) const KIND: u8 = 16;
+
+    /// Returns the number of frames that are acknowledged selectively.
+    pub fn frames(&self) -> usize {
+        self.frames.len()
+    }
+
+    /// Returns the number of interim routing results.
+    pub fn interim_results(&self) -> usize {
+        self.interim.len()
+    }
 }
 
 /// A router's interim result for a batch that it has forwarded by its table. A [`Routed`] always follows.

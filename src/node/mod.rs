@@ -56,6 +56,8 @@ mod hashing;
 mod inputs;
 mod inspect;
 mod invariants;
+#[cfg(test)]
+mod isolation_tests;
 mod joins;
 mod maintenance;
 mod members;

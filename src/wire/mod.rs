@@ -336,6 +336,8 @@ mod tests {
             progress: Progress { hop: 7, routed: Vec::new() },
             frames: vec![(9, Places::NONE), (10, Places::one(1))],
             interim: vec![interim],
+            queries: vec![Group::from("g")],
+            replies: vec![(Group::from("h"), vec![peer("c", 4)])],
         }
     }
 
@@ -375,7 +377,7 @@ mod tests {
         "010002030201",
         "010003000163",
         "010003010163",
-        "0100001007000209000000000a020000000105020103070000000101630400010000",
+        "0100001007000209000000000a02000000010502010307000000010163040001000001016701016801016304",
     ];
 
     fn frames() -> Vec<Frame> {

@@ -353,3 +353,39 @@ fn a_put_allocates_a_few_times_and_keeps_nothing_of_what_it_replaces() {
     );
     assert!(each <= 7.5 && kept <= 1000);
 }
+
+// Catches: tables and queues that keep their peak capacity after the groups are gone
+#[test]
+fn tables_shrink_when_their_groups_leave() {
+    let count = if cfg!(debug_assertions) { 6_000 } else { 200_000 };
+    let mut cluster = Nodes::new(&["a", "b"]);
+    let mut peak = 0;
+    let mut kept = 0;
+    for _ in 0..3 {
+        let name = |number| Group::from(format!("room:{number:010}"));
+        let joined = measure(|| {
+            for number in 0..count {
+                cluster.nodes[0].join(name(number), 1, 0, Ticket(number), cluster.now);
+            }
+            cluster.run();
+        });
+        assert_eq!(cluster.nodes[0].counts().groups, count as usize);
+        peak = peak.max(kept + joined.bytes_current);
+        let left = measure(|| {
+            (0..count)
+                .for_each(|number| drop(cluster.nodes[0].leave(name(number).as_bytes(), 1, cluster.now)));
+            // Long enough for the cooldown, the retractions and the tombstones.
+            for _ in 0..24 {
+                cluster.now += Time::from_secs(5);
+                for (node, out) in cluster.nodes.iter().zip(&mut cluster.out) {
+                    node.handle_timeout(out, cluster.now);
+                }
+                cluster.run();
+            }
+        });
+        assert!(cluster.nodes.iter().all(|node| node.counts() == Default::default()));
+        kept += joined.bytes_current + left.bytes_current;
+    }
+    println!("bytes kept after {count} groups came and went: {kept} of {peak}");
+    assert!(kept < peak / 10, "{kept} of {peak} B stay allocated");
+}

@@ -12,8 +12,26 @@ use super::{Places, Relay, Wire};
 const MAX_PROGRESS_RESULTS: usize = 256;
 /// Maximum number of peers listed in those results, unless the first result alone has more.
 const MAX_PROGRESS_PEERS: usize = 4096;
-/// Interim results are added to a message until they take about this many bytes.
-const MAX_INTERIM_BYTES: usize = 16 << 10;
+/// Each further list in a message is filled until it takes about this many bytes.
+const MAX_LIST_BYTES: usize = 8 << 10;
+/// The longest encoding of [`Places`].
+const PLACES_BYTES: usize = 40;
+
+fn peer_bytes(peer: &Peer) -> usize {
+    peer.node.as_bytes().len() + 12
+}
+
+/// Takes items for one list of a message.
+fn take_fitting<T>(mut next: impl FnMut() -> Option<T>, bytes: impl Fn(&T) -> usize) -> Vec<T> {
+    let (mut items, mut used) = (Vec::new(), 0);
+    while used < MAX_LIST_BYTES
+        && let Some(item) = next()
+    {
+        used += bytes(&item);
+        items.push(item);
+    }
+    items
+}
 
 impl Link {
     fn take_progress(&mut self) -> Progress {
@@ -30,18 +48,13 @@ impl Link {
     }
 
     fn take_interim(&mut self) -> Vec<Interim> {
-        let (mut results, mut bytes) = (Vec::new(), 0);
-        while bytes < MAX_INTERIM_BYTES
-            && let Some(seq) = self.interim_due.pop_first()
-        {
-            let Some(result) = self.relayed.get(seq).and_then(|relayed| relayed.interim(seq)) else {
-                continue;
-            };
-            let names: usize = result.slow.iter().map(|(peer, _)| peer.node.as_bytes().len() + 64).sum();
-            bytes += 64 + size_of_val(&*result.turns) + names;
-            results.push(result);
-        }
-        results
+        let due = std::iter::from_fn(|| self.interim_due.pop_first());
+        let mut results = due.filter_map(|seq| self.relayed.get(seq)?.interim(seq));
+        let bytes = |result: &Interim| {
+            let slow: usize = result.slow.iter().map(|(peer, _)| peer_bytes(peer) + PLACES_BYTES).sum();
+            16 + PLACES_BYTES + size_of_val(&*result.turns) + slow
+        };
+        take_fitting(|| results.next(), bytes)
     }
 }
 
@@ -56,17 +69,26 @@ impl Relay {
     /// Like [`Relay::poll_progress`], but adds selective acknowledgements and interim results if any are due.
     pub(in crate::node) fn poll_acks(&mut self, to: &Peer) -> Option<Outbound> {
         let link = self.link_mut(to)?;
-        let (frames, interim) = (link.inbox.take_selective(), link.take_interim());
-        if frames.is_empty() && interim.is_empty() {
+        let mut message = SelectiveProgress {
+            progress: Progress::default(),
+            frames: link.inbox.take_selective(),
+            interim: link.take_interim(),
+            queries: take_fitting(|| link.queries.pop_front(), |group| group.as_bytes().len() + 4),
+            replies: take_fitting(
+                || link.replies.pop_front(),
+                |(group, holders)| group.as_bytes().len() + 8 + holders.iter().map(peer_bytes).sum::<usize>(),
+            ),
+        };
+        if message == SelectiveProgress::default() {
             return self.poll_progress(to).map(|progress| Outbound::Message(Message::Progress(progress)));
         }
-        Some(Outbound::Selective(SelectiveProgress { progress: link.take_progress(), frames, interim }))
+        message.progress = link.take_progress();
+        Some(Outbound::Selective(message))
     }
 
     /// Handles a peer's cumulative acknowledgement and its routing results.
     pub fn handle_progress(&mut self, from: &Peer, progress: Progress, wire: &mut impl Wire) {
-        let message = SelectiveProgress { progress, frames: Vec::new(), interim: Vec::new() };
-        self.handle_selective(from, message, wire);
+        self.handle_selective(from, SelectiveProgress { progress, ..SelectiveProgress::default() }, wire);
     }
 
     pub(in crate::node) fn handle_selective(
@@ -75,7 +97,7 @@ impl Relay {
         message: SelectiveProgress,
         wire: &mut impl Wire,
     ) {
-        let SelectiveProgress { progress, frames, interim } = message;
+        let SelectiveProgress { progress, frames, interim, queries: _, replies } = message;
         let Some(link) = self.link_mut(from) else { return };
         // Reject an acknowledgement of frames that were never sent: it could close broadcasts that the peer
         // has not received.
@@ -98,6 +120,7 @@ impl Relay {
         progress.routed.into_iter().for_each(|answer| self.handle_routed(from, answer, wire));
         self.capacity_freed |= advanced || !interim.is_empty();
         interim.into_iter().for_each(|result| self.handle_interim(from, result));
+        replies.into_iter().for_each(|(group, holders)| self.handle_reply(&group, holders));
         if advanced && self.link(from).is_some_and(Link::is_backlogged) {
             self.handle_room(from, wire);
         }

@@ -106,6 +106,11 @@ impl Budget {
         self.per_peer(light).map(|limit| limit.saturating_mul(TOTAL_BUDGETS))
     }
 
+    /// True if a peer's charge is above its budget, with or without the reserve for light groups.
+    pub(super) fn is_exceeded(self, charged: Load, light: bool) -> bool {
+        !charged.within(self.per_peer(light))
+    }
+
     /// The limit on unacknowledged at-most-once frames per link, in bytes.
     pub(super) fn at_most_once_bytes(self) -> usize {
         self.per_peer.bytes
@@ -129,6 +134,8 @@ pub(crate) enum Blocker {
     Total { light: bool },
     /// The distance from the low watermark.
     Window,
+    /// The router has not yet answered the query for the group's holders.
+    Lookup(Peer),
     /// The transport's queue to the router.
     Queue(Peer),
     /// The at-most-once window of the link to the router.
@@ -141,7 +148,7 @@ impl Blocker {
     pub(crate) fn peer(&self) -> Option<&Peer> {
         match self {
             Self::Peer { peer, .. } | Self::Queue(peer) | Self::AtMostOnce(peer) => Some(peer),
-            Self::Deferred { .. } | Self::Total { .. } | Self::Window => None,
+            Self::Deferred { .. } | Self::Total { .. } | Self::Window | Self::Lookup(_) => None,
         }
     }
 }
@@ -161,7 +168,8 @@ impl Relay {
         let (in_flight, slow) = self.streams.pressure(group);
         let light = (in_flight + extra).within(self.budget.per_peer.map(|limit| limit / LIGHT_DIVISOR));
         let limit = self.budget.per_peer(light);
-        let mut peers = slow.iter().chain(plan.frames.iter().map(|(peer, _)| peer));
+        let looked_up = self.lookups.get(group).into_iter().flatten().flatten();
+        let mut peers = slow.iter().chain(looked_up).chain(plan.frames.iter().map(|(peer, _)| peer));
         let full = |peer: &&Peer| self.link(peer).is_some_and(|link| !link.charged.admits(extra, limit));
         if let Some(peer) = peers.find(full) {
             Some(Blocker::Peer { peer: peer.clone(), light })

@@ -12,6 +12,7 @@ use crate::types::{BroadcastId, Peer};
 
 use super::budget::Load;
 use super::links::Links;
+use super::lookup::Lookups;
 use super::open::OpenBatch;
 use super::streams::Streams;
 use super::{Confirmed, Places, Reach, Relay, Settled, Skipped, Wire};
@@ -80,11 +81,16 @@ impl OpenBatch {
     }
 
     /// Makes the groups at `places` subject to the budget of `holder`.
-    fn blame(&self, holder: &Peer, places: Places, streams: &mut Streams) {
+    fn blame(&self, holder: &Peer, places: Places, streams: &mut Streams, lookups: &mut Lookups) {
         let mut last = None;
         for (_, (_, group)) in self.cast.items().enumerate().filter(|(place, _)| places.contains(*place)) {
             if last.replace(group) != Some(group) {
                 streams.add_slow_holder(group, holder);
+                if let Some(Some(holders)) = lookups.get_mut(group)
+                    && !holders.contains(holder)
+                {
+                    holders.push(holder.clone());
+                }
             }
         }
     }
@@ -172,7 +178,7 @@ impl Relay {
                 // groups. Stop mixing groups for a while.
                 self.single_group_batches |= !failed.is_empty() && !open.cast.turns.is_empty();
                 for holder in failed.iter().filter(|peer| self.links.get(peer).is_some()) {
-                    open.blame(holder, open.unfinished, &mut self.streams);
+                    open.blame(holder, open.unfinished, &mut self.streams, &mut self.lookups);
                 }
                 failed
             }
@@ -209,7 +215,7 @@ impl Relay {
         for (holder, places) in interim.slow {
             let Some(link) = self.links.get_mut(&holder) else { continue };
             link.charged += open.load();
-            open.blame(&link.peer, places, &mut self.streams);
+            open.blame(&link.peer, places, &mut self.streams, &mut self.lookups);
             open.delays_mut().slow.push(link.peer.clone());
         }
         self.check_completion(interim.seq);

@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::node::hashing::shrink_queue;
 use crate::node::message::Routed;
-use crate::types::Peer;
+use crate::types::{Group, Peer};
 
 use super::budget::Load;
 use super::origin::FrameKind;
@@ -68,6 +68,9 @@ pub(super) struct Link {
     pub(super) relayed_load: Load,
     /// The batches in `relayed` for which an interim result is due.
     pub(super) interim_due: BTreeSet<u64>,
+    /// Unsent holder lookups, and unsent answers to the peer's; see the `lookup` module.
+    pub(super) queries: VecDeque<Group>,
+    pub(super) replies: VecDeque<(Group, Vec<Peer>)>,
 }
 
 impl Link {
@@ -92,6 +95,8 @@ impl Link {
             relayed: SeqMap::new(),
             relayed_load: Load::default(),
             interim_due: BTreeSet::new(),
+            queries: VecDeque::new(),
+            replies: VecDeque::new(),
         }
     }
 
@@ -128,6 +133,8 @@ impl Link {
         shrink_queue(&mut self.unsent);
         shrink_queue(&mut self.forwards);
         shrink_queue(&mut self.answers);
+        shrink_queue(&mut self.queries);
+        shrink_queue(&mut self.replies);
     }
 
     pub(super) fn next_hop(&self) -> u64 {

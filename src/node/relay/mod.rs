@@ -65,6 +65,7 @@ mod hot;
 mod invariants;
 mod link;
 mod links;
+mod lookup;
 mod open;
 mod origin;
 mod peers;
@@ -124,6 +125,7 @@ pub struct Relay {
     /// The sum of the deferred batches in `open`.
     deferred_load: Load,
     streams: Streams,
+    lookups: lookup::Lookups,
     run_from: usize,
     /// True if a batch has been held since the last [`Relay::release`].
     held: bool,
@@ -170,6 +172,7 @@ impl Relay {
             open_load: Load::default(),
             deferred_load: Load::default(),
             streams: Streams::new(settings.hash_seed),
+            lookups: BTreeMap::new(),
             run_from: settings.run_from,
             held: false,
             release_due: false,
@@ -234,6 +237,7 @@ impl Relay {
     pub fn footprint(&self) -> usize {
         self.open()
             + self.streams.len()
+            + self.lookups.len()
             + self.windows.values().map(Window::len).sum::<usize>()
             + self.links.iter().map(Link::footprint).sum::<usize>()
             + self.settled.len()
@@ -344,6 +348,7 @@ impl Relay {
     pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
         self.single_group_batches = false;
         self.evict_hot_groups();
+        self.expire_lookups();
         let (links, ttl) = (&self.links, self.window_ttl);
         if self.awaiting_dedupe == 0 {
             self.windows.retain(|origin, window| {

@@ -143,6 +143,9 @@ impl Relay {
         if !spare && let Some(blocker) = self.blocker(&cast.group, load, &plan, new_path.is_some()) {
             return Err((Box::new(cast), blocker));
         }
+        if !spare && let Some(blocker) = self.require_lookup(&cast.group, &plan) {
+            return Err((Box::new(cast), blocker));
+        }
         if let Some(path) = new_path {
             return Ok(self.defer(cast, plan, path));
         }
