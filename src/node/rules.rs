@@ -158,6 +158,10 @@ impl Mutation {
         Mutation::HotNotChecked,
         Mutation::HotOvertakes,
         Mutation::NoSecondLook,
+        Mutation::LossNotTold,
+        Mutation::RecordNotKept,
+        Mutation::FarewellIgnored,
+        Mutation::RecordSentOnce,
     ];
 }
 

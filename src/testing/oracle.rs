@@ -2,17 +2,24 @@
 //! nothing of how the cluster routes.
 //!
 //! The caller reports every successful join, leave, crash, broadcast and delivery. The oracle returns the
-//! first violation, numbered as in the protocol guide: P1 no missed delivery, P2 at most once, P3 order and
-//! P4 precision.
+//! first violation, numbered as in the protocol guide: P1 no missed delivery, P2 at most once, P3 order,
+//! P4 precision and P8 delivered or told.
 //!
 //! A member must receive a broadcast if it had joined when the broadcast began, has not left, and its node
-//! has stayed connected to the origin in one session. Order and precision are checked only while the cluster
-//! is *calm*: all nodes are `Ready`, and no link is suspect, full or changing.
+//! has stayed connected to the origin in one session. Without that session it must still receive the broadcast
+//! or be told of a gap; [`GapTally`] counts the outcomes. Order and precision are checked only while the
+//! cluster is *calm*: all nodes are `Ready`, and no link is suspect, full or changing.
+
+mod gaps;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use smallvec::SmallVec;
+
+use gaps::GapOracle;
+pub use gaps::GapTally;
+pub(super) use gaps::Healed;
 
 /// One incarnation of the node at one place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -127,8 +134,8 @@ pub struct Tally {
     /// Deliveries that were allowed but not required: the member joined after the broadcast began, or its
     /// node was not connected then.
     pub extra: u64,
-    /// Required deliveries that did not happen. In a run without a violation, a crash, a leave, a lost link
-    /// or at-most-once delivery excuses each.
+    /// Required deliveries that P1 does not cover, because of a crash, a leave, a lost link or at-most-once
+    /// delivery. [`GapTally`] accounts for those whose member survived.
     pub excused: u64,
     /// Broadcasts with a required delivery that did not happen and has no excuse.
     pub missed: u64,
@@ -170,6 +177,7 @@ pub struct Oracle {
     /// Groups may become hot.
     hot: bool,
     tally: Tally,
+    pub(super) gaps: GapOracle,
 }
 
 // Getters.
@@ -251,6 +259,7 @@ impl Oracle {
         }
         if !self.members[group].contains(&member) {
             self.members[group].push(member);
+            self.gaps.joined(member);
         }
     }
 
@@ -280,9 +289,12 @@ impl Oracle {
     pub fn began(&mut self, new: NewCast, session: impl Fn(Life) -> Option<u32>) -> CastId {
         let NewCast { origin, seq, group, except, only, at_most_once } = new;
         let mut required = SmallVec::new();
-        for member in self.members(group) {
+        for member in self.members.get(group).into_iter().flatten() {
             if Some(*member) == except || only.is_some_and(|only| only != member.at) {
                 continue;
+            }
+            if !at_most_once {
+                self.gaps.owe(&new, *member);
             }
             let session = session(member.at);
             required.extend(session.map(|session| Required { member: *member, session, received: false }));
@@ -326,6 +338,7 @@ impl Oracle {
             ));
         };
         self.tally.seen += 1;
+        self.gaps.delivered(origin, seq, member);
         let (calm, disturbed) = (self.calm, self.disturbed);
         let cast = &mut self.broadcasts[id];
         if cast.group != group {
@@ -444,6 +457,11 @@ impl Oracle {
             }
         }
         Ok(())
+    }
+
+    /// Checks P8 for all broadcasts so far.
+    pub(super) fn judge_gaps(&mut self, healed: &Healed<'_>) -> Result<(), Violation> {
+        self.gaps.judge(&self.members, healed)
     }
 
     fn missing(&self, cast: &Broadcast, kept: impl Fn(Life, Life, u32) -> bool) -> Option<Joined> {
@@ -569,4 +587,8 @@ mod tests {
         assert!(late(true).is_ok());
         assert_eq!(late(false).unwrap_err().promise, "P3");
     }
+}
+#[path = "../delivery"]
+pub(crate) mod delivery {
+    pub(crate) mod gaps;
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use muster_router::node::message::Message;
 use muster_router::node::{Mutation, Rules, Settings};
 use muster_router::testing::oracle::Violation;
-use muster_router::testing::sim::{CastKind, Cluster, Options, Place, Step};
+use muster_router::testing::sim::{CastKind, Cluster, Options, Place, Step, run_fault_free};
 use muster_router::transport::Lane;
 use muster_router::transport::link::{LinkMutation, LinkRules};
 use muster_router::{Config, Ring};
@@ -57,6 +57,8 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::DeltaRemoves, 3),
     (Mutation::HotNotChecked, 1),
     (Mutation::HotOvertakes, 4),
+    (Mutation::RecordNotKept, 1),
+    (Mutation::RecordSentOnce, 1),
 ];
 
 /// A seed that is known to catch each link mutation, in a run with link layers.
@@ -77,6 +79,9 @@ fn every_routing_mutation_is_caught() {
     println!("NoSecondLook is not counted: see a_routing_decision_must_recheck_the_view in tests/loom.rs");
     let mutations = Mutation::ALL.iter().filter(|mutation| **mutation != Mutation::NoSecondLook);
     catch_all("routing", mutations, |mutation| {
+        if mutation == Mutation::FarewellIgnored {
+            return without_faults(mutation);
+        }
         let options = |seed, rules| Options::of_seed(seed).rules(rules);
         let seeds = seeds(KNOWN_SEEDS, mutation, 1, RUNS);
         by_script(mutation).or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
@@ -169,6 +174,15 @@ fn by_seed<O: Seeded, R: Copy>(
     })
 }
 
+/// Finds the first seed whose run without faults fails under the mutation, and passes without it.
+fn without_faults(mutation: Mutation) -> Option<String> {
+    seeds(KNOWN_SEEDS, mutation, 1, RUNS).find_map(|seed| {
+        let violation = run_fault_free(&Options::of_seed(seed).rules(Rules::broken(mutation))).err()?;
+        run_fault_free(&Options::of_seed(seed)).expect("the seed passes without a mutation");
+        Some(format!("simulator without faults, seed {seed}: {violation}"))
+    })
+}
+
 /// Runs the mutation's scripted schedule, if it has one, and describes the violation. The same schedule must
 /// pass without the mutation.
 fn by_script(mutation: Mutation) -> Option<String> {
@@ -186,6 +200,7 @@ fn by_script(mutation: Mutation) -> Option<String> {
         Mutation::StaleClaimAck => (late_claim_ack, 2, 2),
         Mutation::TombstoneDroppedEarly => (long_snapshot, 3, 2),
         Mutation::ClaimWinsEqual => (duplicate_claim, 3, 2),
+        Mutation::LossNotTold => (origin_dies_during_a_cut, 2, 2),
         _ => return None,
     };
     let play = |rules| {
@@ -251,6 +266,18 @@ fn restart_under_same_name(c: &mut Cluster) -> Result<(), Violation> {
     c.heal()?;
     c.run()?;
     c.check_quiet()
+}
+
+/// Node 0 broadcasts while it is cut off, and never returns.
+fn origin_dies_during_a_cut(c: &mut Cluster) -> Result<(), Violation> {
+    let g = c.group("g");
+    c.join(1, g)?;
+    c.run()?;
+    c.cut(0, 1)?;
+    c.cast(0, g, CastKind::All)?;
+    c.crash(0)?;
+    c.pass_time(10 * SECOND)?;
+    c.judge_gaps()
 }
 
 /// A snapshot is delivered again, long after a later round and the retraction of its group.

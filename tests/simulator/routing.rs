@@ -3,18 +3,20 @@
 //!
 //! [`crate::runner`] lists the environment variables. In addition, `SIM_LINKS=1` gives the nodes link layers.
 
-use muster_router::testing::oracle::Tally;
-use muster_router::testing::sim::{LinkTally, Options, Report, run};
+use muster_router::testing::oracle::{GapTally, Tally};
+use muster_router::testing::sim::{LinkTally, Options, Report, run_counting_gaps, run_fault_free};
 use muster_router::transport::link::LinkRules;
 
 use crate::runner::{self, Failed, Passed, Seeded, number, sized};
 
 impl Seeded for Options {
-    type Report = Report;
+    type Report = (Report, GapTally);
 
-    fn run(&self, shrink: bool) -> Result<Passed<Report>, Failed> {
-        match runner::quietly(|| run(&Options { shorten: shrink, ..self.clone() })) {
-            Ok(report) => Ok(Passed { inputs: report.steps, trace: report.trace, report }),
+    fn run(&self, shrink: bool) -> Result<Passed<Self::Report>, Failed> {
+        match runner::quietly(|| run_counting_gaps(&Options { shorten: shrink, ..self.clone() })) {
+            Ok((report, gaps)) => {
+                Ok(Passed { inputs: report.steps, trace: report.trace, report: (report, gaps) })
+            }
             Err(failure) => Err(Failed {
                 inputs: failure.steps,
                 replay: failure.replay(),
@@ -31,16 +33,23 @@ fn options(seed: u64) -> Options {
     if number("SIM_LINKS").is_some() { options.links(LinkRules::all()) } else { options }
 }
 
+/// Prints and checks the sum of a sweep's gap counters, and returns its reports.
+fn check_gaps(runs: Vec<(Report, GapTally)>) -> Vec<Report> {
+    let mut sum = GapTally::default();
+    runs.iter().for_each(|(_, gaps)| sum.add(gaps));
+    println!("{sum}");
+    assert_eq!((sum.expected, sum.silent), (sum.delivered + sum.told_known + sum.told_possible, 0));
+    assert!(sum.told_known + sum.told_possible > 0, "no member missed a broadcast");
+    runs.into_iter().map(|(report, _)| report).collect()
+}
+
 #[test]
 fn no_schedule_violates_a_guarantee() {
-    let reports = runner::sweep("routing::no_schedule_violates", sized(60_000, 250_000), 1, options);
+    let reports =
+        check_gaps(runner::sweep("routing::no_schedule_violates", sized(60_000, 250_000), 1, options));
     let mut tally = Tally::default();
     reports.iter().for_each(|report| tally.add(&report.tally));
     println!("broadcasts checked {} of {} begun", tally.checked, tally.broadcasts);
-    println!(
-        "deliveries expected {} = {} delivered + {} excused by a crash, a leave or a lost link + {} missed",
-        tally.expected, tally.needed, tally.excused, tally.missed
-    );
     println!("deliveries seen {} = {} required + {} optional", tally.seen, tally.needed, tally.extra);
     assert_eq!(
         tally.expected,
@@ -66,7 +75,8 @@ fn no_connection_schedule_violates_a_guarantee() {
     // A tenth of the node inputs, because most steps of these runs happen below the nodes.
     let options = |seed| options(seed).links(LinkRules::all());
     let (mut tally, mut links) = (Tally::default(), LinkTally::default());
-    for report in runner::sweep("routing::no_connection_schedule", sized(200_000, 300_000), 10, options) {
+    let runs = runner::sweep("routing::no_connection_schedule", sized(200_000, 300_000), 10, options);
+    for report in check_gaps(runs) {
         tally.add(&report.tally);
         links.add(&report.links);
     }
@@ -85,6 +95,21 @@ fn no_connection_schedule_violates_a_guarantee() {
     assert_eq!((tally.missed, tally.duplicated), (0, 0));
     let happened = [links.opened, links.broken, links.lost, links.resumed, links.replaced, links.frames];
     assert!(happened.iter().all(|count| *count > 0), "{links:?}");
+}
+
+/// Joins, drains and orderly shutdowns are not faults. `SIM_STEPS` buys one run per 200,000 steps.
+#[test]
+fn a_run_without_faults_has_no_gap() {
+    let first = number("SIM_SEED").unwrap_or(1);
+    let runs = number("SIM_STEPS").map_or(sized(4, 40), |steps| steps.div_ceil(200_000));
+    let mut sum = GapTally::default();
+    for seed in first..first + runs {
+        let outcome = run_fault_free(&options(seed));
+        sum.add(&outcome.unwrap_or_else(|violation| panic!("repeat with SIM_SEED={seed}: {violation}")));
+    }
+    println!("without faults, {sum}");
+    assert!(sum.delivered > 0);
+    assert_eq!((sum.expected, sum.gaps, sum.unmet), (sum.delivered, 0, 0));
 }
 
 /// Replays one run. A failure prints the command.

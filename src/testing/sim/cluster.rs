@@ -6,6 +6,7 @@
 mod checks;
 mod drive;
 mod frames;
+mod gaps;
 mod members;
 mod steps;
 
@@ -70,6 +71,8 @@ pub struct Cluster {
     pub(super) net: Network,
     /// The nodes' link layers, if they have them.
     pub(super) linked: Option<Box<LinkLayers>>,
+    /// The gap state, by place.
+    gaps: Vec<gaps::GapLayer>,
     oracle: Oracle,
     pub(super) now: Time,
     next_ticket: u64,
@@ -124,6 +127,7 @@ impl Cluster {
         };
         Self {
             oracle: Oracle::of_hot_groups(settings.hot_from < usize::MAX),
+            gaps: vec![gaps::GapLayer::new(&settings); ids.len()],
             settings,
             net: Network::new(ids.len(), Link::default()),
             linked: None,

@@ -40,8 +40,9 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
     let slack = (2 + 2 * turns) * beat + 2 * settings.tick();
     let tables = settings.vacancy_cooldown + settings.flush_interval + settings.rpc_timeout + slack;
     let joins = settings.join_timeout + slack;
+    let absences = settings.tombstone_ttl + 2 * settings.tick();
     let tombstones = settings.tombstone_ttl + 2 * settings.sweep_interval + slack;
-    advance(cluster, &mut scheduler, tables.max(joins))?;
+    advance(cluster, &mut scheduler, tables.max(joins).max(absences))?;
     if cluster.waiting_joins() > 0 {
         return Err(Violation::new(
             "P6",
@@ -55,6 +56,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Time, Violati
         ));
     }
     cluster.judge()?;
+    cluster.judge_gaps()?;
     cluster.check_tables()?;
     cluster.check_drained()?;
     cluster.check_settled()?;

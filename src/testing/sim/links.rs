@@ -335,6 +335,7 @@ impl Cluster {
     }
 
     fn stop(&mut self, place: usize) -> Checked {
+        self.send_last_reports(place)?;
         self.link_input(place, |links, now| links.shutdown(now))?;
         self.carry_out(place)?;
         self.terminate(place, false)
@@ -544,8 +545,7 @@ impl Cluster {
                 u64::from(before.is_some_and(|before| before.incarnations == incarnations));
         }
         self.calm_is_stale = true;
-        let now = self.now;
-        self.input(place, |node, wire| node.handle_peer_up(peer, wire, now))
+        self.peer_up(place, peer)
     }
 
     fn link_down(&mut self, place: usize, peer: &Peer) -> Checked {
@@ -565,7 +565,7 @@ impl Cluster {
             }
         }
         self.calm_is_stale = true;
-        self.input(place, |node, wire| node.handle_peer_down(peer, wire, now))
+        self.peer_down(place, peer)
     }
 
     fn link_suspect(&mut self, place: usize, peer: &Peer, suspect: bool) -> Checked {

@@ -17,6 +17,7 @@
 
 mod cluster;
 mod converge;
+mod fault_free;
 mod link_schedule;
 mod links;
 mod network;
@@ -30,10 +31,11 @@ use std::fmt;
 use crate::config::Config;
 use crate::node::{Rules, Settings, Time};
 use crate::testing::kit::{self, Checked, Simulation, catch_panic};
-use crate::testing::oracle::{Tally, Violation};
+use crate::testing::oracle::{GapTally, Tally, Violation};
 use crate::transport::link::{LinkConfig, LinkRules};
 
 pub use cluster::Cluster;
+pub use fault_free::run_fault_free;
 pub use links::LinkTally;
 pub use random::Random;
 pub use step::{CastKind, LinkStep, Place, Seen, Step};
@@ -255,6 +257,14 @@ fn link_config(random: &mut Random, lane_capacity: usize) -> (LinkConfig, usize)
 /// # Errors
 /// Returns the first violation. A panic in a node counts as one.
 pub fn run(options: &Options) -> Result<Report, Box<Failure>> {
+    run_counting_gaps(options).map(|(report, _)| report)
+}
+
+/// Like [`run`], but also returns how many deliveries were made, and how many were reported as gaps.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_counting_gaps(options: &Options) -> Result<(Report, GapTally), Box<Failure>> {
     let mut random = Random::new(options.seed);
     let setup = Setup::draw(options, &mut random);
     let mut schedule = Vec::with_capacity(options.steps);
@@ -307,7 +317,7 @@ fn attempt(
     random: &mut Random,
     schedule: &mut Vec<Step>,
     steps: &mut u64,
-) -> Result<Report, Violation> {
+) -> Result<(Report, GapTally), Violation> {
     let mut cluster = setup.build()?;
     let mut scheduler = Scheduler::new(random.clone(), setup.profile.clone());
     for _ in 0..options.steps {
@@ -319,7 +329,7 @@ fn attempt(
     }
     let heal_to_ready = cluster.converge(options.seed).inspect_err(|_| *steps = cluster.steps())?;
     *steps = cluster.steps();
-    Ok(Report {
+    let report = Report {
         steps: cluster.steps(),
         tally: cluster.tally(),
         heal_to_ready,
@@ -327,5 +337,6 @@ fn attempt(
         longest_join: cluster.longest_join(),
         trace: cluster.trace(),
         links: cluster.link_tally(),
-    })
+    };
+    Ok((report, cluster.gap_tally()))
 }

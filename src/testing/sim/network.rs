@@ -13,9 +13,10 @@ use crate::node::Time;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Sent, Wire};
 use crate::testing::kit::{End, Mesh};
+use crate::testing::oracle::delivery::gaps::Gaps;
 use crate::transport::link::Links;
 use crate::transport::{self, Lane, SendError};
-use crate::types::{NodeId, Peer};
+use crate::types::{Group, NodeId, Peer};
 
 /// A frame in flight.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -163,6 +164,7 @@ pub(super) struct NodeWire<'a> {
     /// Set if the link layer accepted a frame for this place before reporting its node up, which violates the
     /// transport contract.
     pub(super) unreported: Option<usize>,
+    pub(super) gaps: &'a mut Gaps,
 }
 
 impl NodeWire<'_> {
@@ -189,6 +191,16 @@ impl NodeWire<'_> {
 }
 
 impl Wire for NodeWire<'_> {
+    fn broadcast_accepted(&mut self, group: &Group) {
+        if self.gaps.needs_broadcasts() {
+            self.gaps.handle_broadcast(group);
+        }
+    }
+
+    fn broadcast_abandoned(&mut self, peer: &Peer, cast: &Cast) {
+        self.gaps.handle_abandoned(peer, cast.items().map(|(_, group)| group));
+    }
+
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
         let Some(place) = self.names.get(&to.node).copied() else { return Sent::NoLink };
         let Ok(head) = postcard::to_allocvec(&message) else { return Sent::NoLink };

@@ -62,6 +62,7 @@ impl Cluster {
                 .map_err(|error| Violation::new("wire", format!("a data frame does not decode: {error}")))?;
             return self.deliver_data(from, to, peer, message, frame.body);
         }
+        self.control_frame(from, to, peer)?;
         let message: Message = postcard::from_bytes(&frame.head)
             .map_err(|error| Violation::new("wire", format!("a frame does not decode: {error}")))?;
         let now = self.now;

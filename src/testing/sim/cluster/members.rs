@@ -35,6 +35,7 @@ impl Cluster {
         if matches!(start, JoinStart::Joined | JoinStart::Waiting) {
             self.touched.insert((group, life), self.steps);
         }
+        self.join_began(place, number);
         match &start {
             JoinStart::Joined => self.oracle.joined(group, Joined { at: life, number }),
             JoinStart::Waiting => {

@@ -96,6 +96,7 @@ impl Cluster {
         if let Some(linked) = self.linked.as_mut() {
             linked.start(me.clone(), place);
         }
+        self.gaps[place] = gaps::GapLayer::new(&settings);
         let node = Node::new(me, settings, self.now);
         self.slots[place].node = Some(node);
         self.collect(place)
@@ -187,8 +188,7 @@ impl Cluster {
         link.ends[side] = End::Up;
         link.open = link.ends[1 - side] == End::Up;
         self.calm_is_stale = true;
-        let (peer, now) = (self.peer(of), self.now);
-        self.input(at, |node, wire| node.handle_peer_up(peer, wire, now))
+        self.peer_up(at, self.peer(of))
     }
 
     /// Reports `of` down to `at`. With `lose`, the frames in flight from `at` are dropped; otherwise they
@@ -211,8 +211,7 @@ impl Cluster {
         };
         self.calm_is_stale = true;
         let peer = Peer::new(self.slots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
-        let now = self.now;
-        self.input(at, |node, wire| node.handle_peer_down(&peer, wire, now))
+        self.peer_down(at, &peer)
     }
 
     /// Reports `of` suspect to `at`. With `blocked`, the link really stops delivering in both directions.
@@ -299,7 +298,8 @@ impl Cluster {
     /// As [`Cluster::apply`].
     pub fn timers(&mut self, place: usize) -> Checked {
         let now = self.now;
-        self.input(place, |node, wire| node.handle_timeout(wire, now))
+        self.input(place, |node, wire| node.handle_timeout(wire, now))?;
+        self.gap_timers(place)
     }
 
     /// Makes the node send its deferred broadcasts and do one step of background work.
@@ -351,6 +351,7 @@ impl Cluster {
             busy: false,
             links: self.linked.as_mut().and_then(|linked| linked.at(place)),
             unreported: None,
+            gaps: &mut self.gaps[place].core,
         };
         act(node, &mut out);
         let NodeWire { sent, busy, unreported, .. } = out;

@@ -1,0 +1,486 @@
+//! Decides which members must be told that they may have missed broadcasts from a peer.
+//!
+//! The relay delivers every acknowledged broadcast between two nodes whose session lasts. This state machine
+//! covers the time outside sessions. Each node plays two roles for each peer:
+//!
+//! * As an **origin** it keeps a [`Record`] of the broadcasts that the peer may lack: those that the relay
+//!   abandoned when the session ended, and those that began afterwards. It reports the record in the next
+//!   session, and sends a last report when it shuts down.
+//! * As a **receiver** it turns reports into known gaps, and the lack of a report into possible gaps.
+//!
+//! ```text
+//!               up                    down, without a last report
+//!   unknown ─────────▶ connected ─────────────────────────────────▶ absent
+//!      ▲                 │   ▲                                       │  │
+//!      │                 │   └───────────── up ──────────────────────┘  │ another incarnation is up,
+//!      ├─────────────────┘ down, after a last report or a goodbye       │ or too many peers are absent
+//!      └────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! # Invariants
+//!
+//! * A record is kept until the peer confirms it. A report may therefore arrive twice, but is never lost
+//!   while both nodes run.
+//! * Forgetting is safe for an origin. At a first meeting it reports that it has broadcast before, and a full
+//!   or expired record says that it is incomplete.
+//! * Every member that exists while a peer is absent gets a possible gap for it, unless it joins after the
+//!   peer is presumed dead and the peer never returns. The record cannot replace that gap: the origin may be
+//!   the last to notice the end of a session, and until then it records nothing.
+//! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed groups of one peer and
+//!   one shared record.
+//!
+//! Members are selected by *generation*, a number that the node assigns to joins in ascending order.
+
+mod record;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use crate::node::{Mutation, Rules, Settings, Time};
+use crate::types::{Group, Peer};
+
+pub(crate) use record::Report;
+use record::{Record, Unlisted};
+
+/// The most absent peers that a node remembers.
+const MAX_ABSENT: usize = 1024;
+/// How long an origin records broadcasts for an absent peer.
+const RECORD_TTL: Time = Time::from_secs(3600);
+/// If the cluster takes longer than this to agree that a peer is gone, the peer outlived its session here.
+const AGREEMENT_TIME: Time = Time::from_secs(2);
+/// The shortest interval between two gaps for undecodable frames, each of which visits every member.
+const UNDECODABLE_INTERVAL: Time = Time::from_secs(1);
+
+/// The reason for a gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GapCause {
+    Disconnected,
+    PeerLost,
+    PeerRestarted,
+    NoRecord,
+    FirstMeeting,
+    Undecodable,
+}
+
+/// The bounds on a node's records.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The size of the record for one peer. A report must fit into one frame.
+    pub(crate) record_bytes: usize,
+    /// The size of all records together.
+    pub(crate) total_bytes: usize,
+}
+
+impl Limits {
+    /// Returns the limits for a transport that carries frames of up to `max_frame` bytes.
+    pub(crate) fn for_frames(max_frame: usize) -> Self {
+        Self { record_bytes: (1 << 20).min(max_frame / 2), total_bytes: 16 << 20 }
+    }
+}
+
+/// The moment of an input.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub(crate) time: Time,
+    /// The generation of the next join. All existing members and pending joins have lower ones.
+    pub(crate) generation: u64,
+}
+
+/// A gap that the driver must pass to local members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Notice {
+    pub(crate) cause: GapCause,
+    pub(crate) peer: Peer,
+    /// For a known gap, the group and the number of broadcasts. A possible gap concerns all groups.
+    pub(crate) known: Option<(Group, u64)>,
+    /// The generations of the members to tell.
+    pub(crate) generations: Range<u64>,
+}
+
+/// A report that the driver must send until the peer confirms it or the session ends.
+#[derive(Clone, Debug)]
+pub(crate) struct Outgoing {
+    pub(crate) to: Peer,
+    /// The argument for [`Gaps::handle_confirmed`].
+    pub(crate) number: u64,
+    pub(crate) report: Report,
+}
+
+/// How a connected peer has announced its shutdown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Farewell {
+    #[default]
+    None,
+    /// Only its transport has said goodbye.
+    Goodbye,
+    LastReport,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Connected {
+    /// Whether the peer sends and accepts reports. `None` until its capabilities are known.
+    reports: Option<bool>,
+    /// True if the peer was absent before this session.
+    returned: bool,
+    /// The generation at the peer's first control frame. The peer had seen the session begin by then, so its
+    /// broadcasts reach all later members.
+    heard_at: Option<u64>,
+    farewell: Farewell,
+    unsent: Record,
+    /// The number and content of the report that awaits confirmation.
+    in_flight: Option<(u64, Record)>,
+    last_report_sent: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Absent {
+    /// True if the peer is known to accept reports, so that it gets one as soon as it returns.
+    reports: bool,
+    since: Time,
+    record: Record,
+    recording: bool,
+    /// Members below this generation have been told of the absence.
+    told: u64,
+    presumed_dead: bool,
+    /// When this node was first `Ready` without the peer.
+    agreed_at: Option<Time>,
+    /// True if the peer may have gone on broadcasting after its loss was reported to the members.
+    outlived: bool,
+}
+
+/// The gap state of one node. Methods are getters, inputs (`handle_*`) and outputs (`poll_*`).
+#[derive(Clone, Debug)]
+pub(crate) struct Gaps {
+    rules: Rules,
+    limits: Limits,
+    presume_dead_after: Time,
+    connected: BTreeMap<Peer, Connected>,
+    absent: BTreeMap<Peer, Absent>,
+    has_broadcast: bool,
+    /// The broadcasts since the set of absent peers last changed, so that one update serves all their records.
+    shared: Record,
+    /// Set once this node shuts down: the broadcasts that its last reports cannot list.
+    leaving: Option<Unlisted>,
+    last_report: u64,
+    /// The sender of an undecodable frame that members have not been told of.
+    undecodable: Option<Peer>,
+    next_undecodable_at: Time,
+    notices: VecDeque<Notice>,
+}
+
+// Getters.
+impl Gaps {
+    pub(crate) fn new(settings: &Settings, limits: Limits) -> Self {
+        Self {
+            rules: settings.rules,
+            limits,
+            presume_dead_after: settings.tombstone_ttl,
+            connected: BTreeMap::new(),
+            absent: BTreeMap::new(),
+            has_broadcast: false,
+            shared: Record::default(),
+            leaving: None,
+            last_report: 0,
+            undecodable: None,
+            next_undecodable_at: Time::ZERO,
+            notices: VecDeque::new(),
+        }
+    }
+
+    /// Returns false while [`Gaps::handle_broadcast`] would have no effect.
+    pub(crate) fn needs_broadcasts(&self) -> bool {
+        !self.has_broadcast || self.absent.values().any(|absent| absent.recording)
+    }
+
+    /// Returns false while [`Gaps::handle_heard`] would have no effect.
+    pub(crate) fn needs_frames(&self) -> bool {
+        self.connected.values().any(|connected| connected.heard_at.is_none())
+    }
+
+    /// Returns the peers that have yet to confirm this node's last report.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = &Peer> {
+        let done = |c: &Connected| {
+            let confirmed = c.last_report_sent && c.in_flight.is_none();
+            confirmed || c.reports == Some(false) || c.farewell != Farewell::None
+        };
+        self.connected.iter().filter(move |(_, connected)| !done(connected)).map(|(peer, _)| peer)
+    }
+}
+
+// Inputs as an origin.
+impl Gaps {
+    /// Records an acknowledged broadcast for the absent peers. Must be ordered with the relay's own inputs.
+    pub(crate) fn handle_broadcast(&mut self, group: &Group) {
+        self.has_broadcast = true;
+        if !self.absent.is_empty() {
+            self.shared.add(group, 1, self.limits.record_bytes);
+        }
+    }
+
+    /// Records broadcasts, one per item, that the relay will not deliver to `peer`.
+    pub(crate) fn handle_abandoned<'a>(&mut self, peer: &Peer, groups: impl Iterator<Item = &'a Group>) {
+        let record = match (self.connected.get_mut(peer), self.absent.get_mut(peer)) {
+            (Some(connected), _) => &mut connected.unsent,
+            (None, Some(absent)) => &mut absent.record,
+            (None, None) => return,
+        };
+        groups.for_each(|group| record.add(group, 1, self.limits.record_bytes));
+    }
+
+    /// Discards the record of report `number`, which the peer has handled.
+    pub(crate) fn handle_confirmed(&mut self, peer: &Peer, number: u64) {
+        if let Some(connected) = self.connected.get_mut(peer) {
+            connected.in_flight.take_if(|(sent, _)| *sent == number);
+        }
+    }
+
+    /// Schedules a last report to every peer. Pass the open broadcasts to [`Gaps::handle_abandoned`] first.
+    /// `unstarted` is true if accepted broadcasts never reached the relay.
+    pub(crate) fn handle_shutdown(&mut self, unstarted: bool) {
+        self.leaving = Some(if unstarted { Unlisted::Any } else { Unlisted::None });
+    }
+}
+
+// Inputs about sessions.
+impl Gaps {
+    /// Handles a new session. Call it after the node has handled it, so that no broadcast goes unrecorded.
+    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, now: Now) {
+        let earlier = |other: &&Peer| other.node == peer.node && other.incarnation <= peer.incarnation;
+        for other in self.connected.keys().filter(earlier).cloned().collect::<Vec<_>>() {
+            self.handle_peer_down(&other, now);
+        }
+        self.update_records();
+        let mut connected = Connected::default();
+        if let Some(absent) = self.absent.remove(peer) {
+            self.possible(GapCause::PeerLost, peer, absent.told..now.generation);
+            // The network was partitioned, so peers that were lost in the meantime may not have died then.
+            for other in self.absent.values_mut() {
+                other.outlived |= other.agreed_at.is_none_or(|agreed_at| absent.since <= agreed_at);
+            }
+            (connected.returned, connected.unsent) = (true, absent.record);
+            connected.reports = absent.reports.then_some(true);
+        } else if self.has_broadcast {
+            connected.unsent.unlisted = Unlisted::BeforeSession;
+        }
+        connected.unsent.unlisted = connected.unsent.unlisted.min(Unlisted::BeforeSession);
+        self.connected.insert(peer.clone(), connected);
+        for other in self.absent.keys().filter(|other| other.node == peer.node).cloned().collect::<Vec<_>>() {
+            self.absent.remove(&other);
+            self.possible(GapCause::PeerRestarted, &other, 0..now.generation);
+        }
+    }
+
+    /// Notes a control or bulk frame from `peer`. Call it before the node handles the frame: a member that
+    /// joins once the node is `Ready` then never predates the meeting.
+    pub(crate) fn handle_heard(&mut self, peer: &Peer, now: Now) {
+        if let Some(connected) = self.connected.get_mut(peer) {
+            connected.heard_at.get_or_insert(now.generation);
+        }
+    }
+
+    /// Handles the peer's capabilities, once per session. `reports` is false for an older release.
+    pub(crate) fn handle_capabilities(&mut self, peer: &Peer, reports: bool, now: Now) {
+        let Some(connected) = self.connected.get_mut(peer) else { return };
+        connected.reports = Some(reports);
+        if !reports {
+            self.unlisted_before_session(peer, now);
+        }
+    }
+
+    /// Handles the transport's report that `peer` has shut down in order.
+    pub(crate) fn handle_goodbye(&mut self, peer: &Peer) {
+        if let Some(connected) = self.connected.get_mut(peer) {
+            connected.farewell = connected.farewell.max(Farewell::Goodbye);
+        }
+    }
+
+    /// Notes that the session of a draining peer is about to end although its link works.
+    ///
+    /// An older release closes a session in the same way whether it shuts down or gives this node up, so this is
+    /// the only goodbye that it can say. If it returns after all, members get a gap then.
+    pub(crate) fn handle_drained_exit(&mut self, peer: &Peer) {
+        if self.connected.get(peer).is_some_and(|connected| connected.reports == Some(false)) {
+            self.handle_goodbye(peer);
+        }
+    }
+
+    /// Handles the end of a session. Call it before the node handles it, so that no broadcast goes unrecorded.
+    pub(crate) fn handle_peer_down(&mut self, peer: &Peer, now: Now) {
+        let Some(connected) = self.connected.remove(peer) else { return };
+        let Connected { reports, returned, heard_at, farewell, unsent: mut record, in_flight, .. } =
+            connected;
+        let farewell = if self.rules.breaks(Mutation::FarewellIgnored) { Farewell::None } else { farewell };
+        // An older release sends no last report, so its goodbye has to do.
+        let orderly =
+            farewell == Farewell::LastReport || (farewell, reports) == (Farewell::Goodbye, Some(false));
+        if !orderly && !self.rules.breaks(Mutation::LossNotTold) {
+            self.possible(GapCause::PeerLost, peer, 0..now.generation);
+        }
+        if farewell != Farewell::None || (heard_at.is_none() && !returned) {
+            return;
+        }
+        self.update_records();
+        if let Some((_, sent)) = in_flight.filter(|_| !self.rules.breaks(Mutation::RecordSentOnce)) {
+            record.merge(&sent, self.limits.record_bytes);
+        }
+        let mut absent = Absent {
+            reports: reports == Some(true),
+            since: now.time,
+            record,
+            recording: true,
+            told: now.generation,
+            presumed_dead: false,
+            agreed_at: None,
+            outlived: false,
+        };
+        if reports == Some(false) || self.rules.breaks(Mutation::RecordNotKept) {
+            absent.stop_recording();
+        }
+        self.absent.insert(peer.clone(), absent);
+        if self.absent.len() > MAX_ABSENT {
+            self.forget_oldest(now);
+        }
+    }
+}
+
+// Inputs as a receiver.
+impl Gaps {
+    /// Handles a peer's report. Confirm it only after the resulting notices have been passed on.
+    pub(crate) fn handle_report(&mut self, peer: &Peer, report: Report, now: Now) {
+        if let Some(connected) = self.connected.get_mut(peer).filter(|_| report.last) {
+            connected.farewell = Farewell::LastReport;
+        }
+        for known in report.groups {
+            let (cause, generations) = (GapCause::Disconnected, 0..now.generation);
+            self.raise(Notice { cause, peer: peer.clone(), known: Some(known), generations });
+        }
+        match report.unlisted {
+            Unlisted::None => {}
+            Unlisted::BeforeSession => self.unlisted_before_session(peer, now),
+            Unlisted::Any => self.possible(GapCause::NoRecord, peer, 0..now.generation),
+        }
+    }
+
+    /// Handles a broadcast frame from `peer` that could not be decoded, and whose groups are therefore unknown.
+    pub(crate) fn handle_undecodable(&mut self, peer: &Peer, now: Now) {
+        self.undecodable = Some(peer.clone());
+        self.tell_undecodable(now);
+    }
+
+    /// Runs the timers. `ready` is true if the node is `Ready`, so that no connected peer has an absent one.
+    pub(crate) fn handle_timeout(&mut self, ready: bool, now: Now) {
+        self.tell_undecodable(now);
+        let mut due = Vec::new();
+        for (peer, absent) in &mut self.absent {
+            let age = now.time.saturating_sub(absent.since);
+            if ready && absent.agreed_at.is_none() {
+                absent.agreed_at = Some(now.time);
+                absent.outlived |= age > AGREEMENT_TIME;
+            }
+            // Members resynchronize when they are told, so tell them again once the peer has really gone.
+            if ready && std::mem::take(&mut absent.outlived) {
+                absent.told = now.generation;
+                due.push((peer.clone(), 0..now.generation));
+            }
+            if age >= self.presume_dead_after && !std::mem::replace(&mut absent.presumed_dead, true) {
+                due.push((peer.clone(), std::mem::replace(&mut absent.told, now.generation)..now.generation));
+            }
+            if age >= RECORD_TTL {
+                absent.stop_recording();
+            }
+        }
+        if !self.absent.values().any(|absent| absent.recording) {
+            self.shared = Record::default();
+        }
+        due.into_iter().for_each(|(peer, generations)| self.possible(GapCause::PeerLost, &peer, generations));
+    }
+}
+
+// Outputs.
+impl Gaps {
+    /// Returns the next gap to pass to the local members.
+    pub(crate) fn poll_notice(&mut self) -> Option<Notice> {
+        self.notices.pop_front()
+    }
+
+    /// Returns the reports that are due. Each peer has at most one in flight.
+    pub(crate) fn poll_reports(&mut self) -> Vec<Outgoing> {
+        let mut due = Vec::new();
+        for (peer, connected) in &mut self.connected {
+            let last = self.leaving.filter(|_| !connected.last_report_sent);
+            let free = connected.reports == Some(true) && connected.in_flight.is_none();
+            if !free || (last.is_none() && connected.unsent.is_empty()) {
+                continue;
+            }
+            let mut record = std::mem::take(&mut connected.unsent);
+            record.unlisted = record.unlisted.max(last.unwrap_or_default());
+            self.last_report += 1;
+            let report = record.to_report(last.is_some());
+            due.push(Outgoing { to: peer.clone(), number: self.last_report, report });
+            connected.last_report_sent |= last.is_some();
+            connected.in_flight = Some((self.last_report, record));
+        }
+        due
+    }
+}
+
+impl Absent {
+    fn stop_recording(&mut self) {
+        (self.recording, self.record) = (false, Record::default());
+        self.record.unlisted = Unlisted::Any;
+    }
+}
+
+// Internal helpers.
+impl Gaps {
+    /// Moves the shared record into those of the absent peers, and enforces the limit on their total size.
+    fn update_records(&mut self) {
+        let shared = std::mem::take(&mut self.shared);
+        let mut spare = self.limits.total_bytes;
+        for absent in self.absent.values_mut().filter(|absent| absent.recording) {
+            absent.record.merge(&shared, self.limits.record_bytes.min(spare));
+            match spare.checked_sub(absent.record.bytes()) {
+                Some(rest) => spare = rest,
+                None => absent.stop_recording(),
+            }
+        }
+    }
+
+    fn forget_oldest(&mut self, now: Now) {
+        let oldest = self.absent.iter().min_by_key(|(_, absent)| absent.since).map(|(peer, _)| peer.clone());
+        if let Some((peer, absent)) = oldest.and_then(|peer| self.absent.remove_entry(&peer))
+            && !absent.presumed_dead
+        {
+            self.possible(GapCause::PeerLost, &peer, absent.told..now.generation);
+        }
+    }
+
+    /// Tells the members that predate the session that they may lack any of the peer's earlier broadcasts.
+    fn unlisted_before_session(&mut self, peer: &Peer, now: Now) {
+        let connected = self.connected.get(peer);
+        let returned = connected.is_some_and(|connected| connected.returned);
+        let cause = if returned { GapCause::NoRecord } else { GapCause::FirstMeeting };
+        let end = connected.and_then(|connected| connected.heard_at).unwrap_or(now.generation);
+        self.possible(cause, peer, 0..end);
+    }
+
+    fn tell_undecodable(&mut self, now: Now) {
+        if let Some(peer) = self.undecodable.take_if(|_| now.time >= self.next_undecodable_at) {
+            self.next_undecodable_at = now.time.saturating_add(UNDECODABLE_INTERVAL);
+            self.possible(GapCause::Undecodable, &peer, 0..now.generation);
+        }
+    }
+
+    fn possible(&mut self, cause: GapCause, peer: &Peer, generations: Range<u64>) {
+        self.raise(Notice { cause, peer: peer.clone(), known: None, generations });
+    }
+
+    fn raise(&mut self, notice: Notice) {
+        // A node that shuts down loses all its peers, and closes its subscriptions with a reason instead.
+        if self.leaving.is_none() && !notice.generations.is_empty() {
+            self.notices.push_back(notice);
+        }
+    }
+}

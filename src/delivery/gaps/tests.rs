@@ -1,0 +1,156 @@
+//! Tests of the cases that the simulator does not reach: older releases, limits, timers and the encoding.
+
+use super::*;
+use crate::config::Config;
+use crate::types::{Incarnation, NodeId};
+
+fn peer(name: &str) -> Peer {
+    Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
+}
+
+fn at(seconds: u64, generation: u64) -> Now {
+    Now { time: Time::from_secs(seconds), generation }
+}
+
+fn with_limits(limits: Limits) -> Gaps {
+    Gaps::new(&Settings::from(&Config::default()), limits)
+}
+
+fn gaps() -> Gaps {
+    with_limits(Limits::for_frames(usize::MAX))
+}
+
+fn meet(gaps: &mut Gaps, name: &str, reports: bool, now: Now) {
+    gaps.handle_peer_up(&peer(name), now);
+    gaps.handle_heard(&peer(name), now);
+    gaps.handle_capabilities(&peer(name), reports, now);
+}
+
+fn notices(gaps: &mut Gaps) -> Vec<(GapCause, Range<u64>)> {
+    std::iter::from_fn(|| gaps.poll_notice()).map(|notice| (notice.cause, notice.generations)).collect()
+}
+
+fn reports(gaps: &mut Gaps) -> Vec<Report> {
+    gaps.poll_reports().into_iter().map(|outgoing| outgoing.report).collect()
+}
+
+fn report(last: bool, unlisted: Unlisted, groups: &[(&str, u64)]) -> Report {
+    Report {
+        last,
+        unlisted,
+        groups: groups.iter().map(|(name, count)| (Group::from(name), *count)).collect(),
+    }
+}
+
+#[test]
+fn golden_bytes_of_a_report() {
+    let golden = report(true, Unlisted::BeforeSession, &[("room", 300)]);
+    assert_eq!(golden.encode(), b"\x01\x01\x01\x04room\xac\x02"[..]);
+    assert_eq!(Report::decode(b"\x01\x01\x01\x04room\xac\x02 a later field"), golden);
+    assert_eq!(report(false, Unlisted::Any, &[]).encode(), [0, 2, 0][..]);
+    assert_eq!(Report::decode(b"\x01\x00\x01\x04ro"), report(false, Unlisted::Any, &[]), "truncated");
+}
+
+// Catches: a rolling upgrade that raises gaps on new members, or at each goodbye of an old node
+#[test]
+fn an_older_release_raises_gaps_only_where_a_broadcast_may_be_missing() {
+    let mut gaps = gaps();
+    meet(&mut gaps, "old", false, at(0, 0));
+    gaps.handle_drained_exit(&peer("old"));
+    gaps.handle_peer_down(&peer("old"), at(1, 5));
+    assert_eq!(notices(&mut gaps), []);
+
+    meet(&mut gaps, "other", false, at(2, 5));
+    gaps.handle_peer_down(&peer("other"), at(3, 6));
+    gaps.handle_broadcast(&Group::from("room"));
+    assert!(!gaps.needs_broadcasts(), "an older release cannot read a record");
+    meet(&mut gaps, "other", false, at(4, 6));
+    let expected = [(GapCause::FirstMeeting, 0..5), (GapCause::PeerLost, 0..6), (GapCause::NoRecord, 0..6)];
+    assert_eq!(notices(&mut gaps), expected);
+    gaps.handle_shutdown(false);
+    assert_eq!((reports(&mut gaps), gaps.awaited().count()), (vec![], 0));
+}
+
+// Catches: trusting the transport's goodbye, which says nothing of broadcasts that never reached a link
+#[test]
+fn a_goodbye_without_a_last_report_is_a_possible_gap_but_no_absence() {
+    let mut gaps = gaps();
+    meet(&mut gaps, "b", true, at(0, 1));
+    gaps.handle_goodbye(&peer("b"));
+    gaps.handle_peer_down(&peer("b"), at(1, 2));
+    gaps.handle_timeout(true, at(100, 9));
+    assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..2)]);
+}
+
+// Catches: a confirmation from an ended session that discards the record of the next one
+#[test]
+fn a_record_survives_until_its_own_report_is_confirmed() {
+    let (mut gaps, b, room) = (gaps(), peer("b"), Group::from("room"));
+    meet(&mut gaps, "b", true, at(0, 0));
+    let mut numbers = Vec::new();
+    for count in 1..4 {
+        gaps.handle_peer_down(&b, at(1, 0));
+        gaps.handle_broadcast(&room);
+        gaps.handle_peer_up(&b, at(2, 0));
+        let sent = gaps.poll_reports().remove(0);
+        assert_eq!(sent.report, report(false, Unlisted::None, &[("room", count)]));
+        numbers.iter().for_each(|stale| gaps.handle_confirmed(&b, *stale));
+        numbers.push(sent.number);
+    }
+    gaps.handle_confirmed(&b, numbers[2]);
+    assert!(!gaps.needs_broadcasts());
+    gaps.handle_peer_down(&b, at(3, 0));
+    gaps.handle_peer_up(&b, at(4, 0));
+    assert_eq!(reports(&mut gaps), []);
+}
+
+#[test]
+fn records_are_bounded_in_bytes_time_and_number() {
+    let mut gaps = with_limits(Limits { record_bytes: 1_000, total_bytes: 2_500 });
+    for number in 0..MAX_ABSENT + 10 {
+        let name = format!("n{number}");
+        meet(&mut gaps, &name, true, at(0, 0));
+        gaps.handle_peer_down(&peer(&name), at(0, 0));
+        gaps.handle_broadcast(&Group::from(&name));
+    }
+    assert_eq!(gaps.absent.len(), MAX_ABSENT);
+    let sizes = || gaps.absent.values().map(|absent| absent.record.bytes());
+    assert!(sizes().all(|bytes| bytes <= 1_000) && sizes().sum::<usize>() <= 2_500);
+    gaps.handle_timeout(true, at(RECORD_TTL.as_secs(), 0));
+    assert!(!gaps.needs_broadcasts());
+    meet(&mut gaps, "n500", true, at(RECORD_TTL.as_secs(), 0));
+    assert_eq!(reports(&mut gaps), [report(false, Unlisted::BeforeSession, &[])]);
+}
+
+// Catches: a member that joins during an absence and is never told, and gaps that never end after a crash
+#[test]
+fn members_that_join_before_a_peer_is_presumed_dead_are_told_once() {
+    let mut gaps = gaps();
+    meet(&mut gaps, "b", true, at(0, 1));
+    gaps.handle_peer_down(&peer("b"), at(1, 3));
+    for second in 1..100 {
+        gaps.handle_timeout(true, at(second, 3 + second));
+    }
+    assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..3), (GapCause::PeerLost, 3..29)]);
+}
+
+// Catches: members that resynchronize once, while the lost peer still broadcasts to the other nodes
+#[test]
+fn a_peer_that_outlives_its_session_is_reported_again_when_the_cluster_drops_it() {
+    let mut gaps = gaps();
+    meet(&mut gaps, "b", true, at(0, 1));
+    gaps.handle_peer_down(&peer("b"), at(1, 3));
+    gaps.handle_timeout(false, at(5, 3));
+    assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..3)]);
+    (6..100).for_each(|second| gaps.handle_timeout(true, at(second, 4)));
+    assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..4)]);
+}
+
+#[test]
+fn undecodable_frames_share_a_gap_but_the_last_one_is_covered() {
+    let mut gaps = gaps();
+    (0..100).for_each(|_| gaps.handle_undecodable(&peer("b"), at(0, 2)));
+    assert_eq!(notices(&mut gaps), [(GapCause::Undecodable, 0..2)]);
+    (1..5).for_each(|second| gaps.handle_timeout(true, at(second, 3)));
+    assert_eq!(notices(&mut gaps), [(GapCause::Undecodable, 0..3)]);
+}

@@ -1,0 +1,302 @@
+//! Checks P8, "delivered or told": a member receives every acknowledged broadcast that began after it joined,
+//! or is told of a gap that names the origin. No crash and no lost link excuses a surviving member.
+//!
+//! * The gap must follow the broadcast, so that a resynchronization covers it. If the origin is never seen
+//!   again, the gap that reported its loss is enough.
+//! * The gap must be *known* if the origin had met the member's node and returns with its record intact. The
+//!   exception is a member that joined after its node lost the origin, before the origin noticed that.
+//! * A run without faults must have no gap.
+//!
+//! The guarantee covers the origins that a member's node meets. A node cannot know of one that lives and dies
+//! without reaching it, or that it had presumed dead before the member joined and never meets again.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use super::{Joined, Life, NewCast, Violation};
+
+/// The fate of the deliveries that acknowledged broadcasts owed to members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GapTally {
+    /// Deliveries owed to members, connected to the origin or not: `delivered`, plus those told and `silent`.
+    pub expected: u64,
+    /// Owed deliveries that happened.
+    pub delivered: u64,
+    /// Missed deliveries whose member was told of a known gap.
+    pub told_known: u64,
+    /// Missed deliveries whose member was told of a possible gap only.
+    pub told_possible: u64,
+    /// Missed deliveries whose member was not told.
+    pub silent: u64,
+    /// Deliveries outside the guarantee, from an origin that the member's node never met or met again.
+    pub unmet: u64,
+    /// Gaps that members were told of.
+    pub gaps: u64,
+}
+
+impl GapTally {
+    /// Adds the counters of another run.
+    pub fn add(&mut self, other: &GapTally) {
+        self.expected += other.expected;
+        self.delivered += other.delivered;
+        self.told_known += other.told_known;
+        self.told_possible += other.told_possible;
+        self.silent += other.silent;
+        self.unmet += other.unmet;
+        self.gaps += other.gaps;
+    }
+}
+
+impl fmt::Display for GapTally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { expected, delivered, told_known, told_possible, silent, unmet, gaps } = self;
+        let told = told_known + told_possible;
+        write!(
+            f,
+            "expected = delivered + told: {expected} = {delivered} + {told} ({told_known} known, \
+             {told_possible} possible); {silent} silent; {gaps} gaps raised; {unmet} from origins never met"
+        )
+    }
+}
+
+/// One node's view of its sessions with one incarnation of a peer.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sessions {
+    up: bool,
+    /// A control frame of the peer has arrived in some session.
+    met: bool,
+    /// The event number and the time at which the last session ended.
+    ended: (u64, Duration),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Member {
+    /// The time at which the join began.
+    since: Duration,
+    /// The event number at which the join succeeded.
+    joined: u64,
+}
+
+/// The event numbers of a member's latest gaps that name one origin. Zero if there is none.
+#[derive(Clone, Copy, Debug, Default)]
+struct Told {
+    any: u64,
+    known: u64,
+}
+
+/// A delivery that has not happened yet.
+#[derive(Clone, Copy, Debug)]
+struct Owed {
+    group: usize,
+    began: u64,
+    /// True if the origin is able to record the broadcast for the member's node.
+    recordable: bool,
+}
+
+/// The state of the check. Events are numbered from 1 in the order in which they are reported.
+#[derive(Clone, Debug, Default)]
+pub(in crate::testing) struct GapOracle {
+    events: u64,
+    /// By observer and peer.
+    sessions: BTreeMap<(Life, Life), Sessions>,
+    members: BTreeMap<Joined, Member>,
+    /// By member and origin.
+    told: BTreeMap<(Joined, Life), Told>,
+    /// By origin, sequence number and member.
+    owed: BTreeMap<(Life, u64, Joined), Owed>,
+    /// If true, every gap is a violation.
+    pub(in crate::testing) fault_free: bool,
+    pub(in crate::testing) tally: GapTally,
+}
+
+/// The facts about a healed cluster that the verdict depends on.
+pub(in crate::testing) struct Healed<'a> {
+    pub(in crate::testing) running: &'a [Life],
+    /// False if the records are so small that they may have overflowed.
+    pub(in crate::testing) records_intact: bool,
+    pub(in crate::testing) presume_dead_after: Duration,
+}
+
+impl GapOracle {
+    fn next_event(&mut self) -> u64 {
+        self.events += 1;
+        self.events
+    }
+
+    fn sessions(&self, at: Life, of: Life) -> Sessions {
+        self.sessions.get(&(at, of)).copied().unwrap_or_default()
+    }
+
+    pub(in crate::testing) fn session_began(&mut self, at: Life, of: Life) {
+        self.sessions.entry((at, of)).or_default().up = true;
+    }
+
+    pub(in crate::testing) fn heard(&mut self, at: Life, of: Life) {
+        self.sessions.entry((at, of)).or_default().met = true;
+    }
+
+    pub(in crate::testing) fn session_ended(&mut self, at: Life, of: Life, now: Duration) {
+        let event = self.next_event();
+        let sessions = self.sessions.entry((at, of)).or_default();
+        (sessions.up, sessions.ended) = (false, (event, now));
+    }
+
+    pub(in crate::testing) fn join_began(&mut self, member: Joined, now: Duration) {
+        self.members.entry(member).or_default().since = now;
+    }
+
+    pub(super) fn joined(&mut self, member: Joined) {
+        let event = self.next_event();
+        self.members.entry(member).or_default().joined = event;
+    }
+
+    /// Records that an acknowledged broadcast is owed to `member`.
+    pub(super) fn owe(&mut self, cast: &NewCast, member: Joined) {
+        let began = self.next_event();
+        let (at_origin, at_member) =
+            (self.sessions(cast.origin, member.at), self.sessions(member.at, cast.origin));
+        let joined = self.members.get(&member).map_or(0, |member| member.joined);
+        let unnoticed = at_origin.up && !at_member.up && joined > at_member.ended.0;
+        let owed = Owed { group: cast.group, began, recordable: at_origin.met && !unnoticed };
+        self.owed.insert((cast.origin, cast.seq, member), owed);
+    }
+
+    pub(super) fn delivered(&mut self, origin: Life, seq: u64, member: Joined) {
+        if self.owed.remove(&(origin, seq, member)).is_some() {
+            self.tally.expected += 1;
+            self.tally.delivered += 1;
+        }
+    }
+
+    /// Records a gap that names `origin`. Fails in a fault-free run.
+    pub(in crate::testing) fn told(
+        &mut self,
+        member: Joined,
+        origin: Life,
+        known: bool,
+    ) -> Result<(), Violation> {
+        let event = self.next_event();
+        let told = self.told.entry((member, origin)).or_default();
+        told.any = event;
+        told.known = if known { event } else { told.known };
+        self.tally.gaps += 1;
+        if self.fault_free {
+            return Err(Violation::new("P8", format!("{member:?} got a gap for {origin} without a fault")));
+        }
+        Ok(())
+    }
+
+    /// Checks every delivery that is still owed to one of `members`, which are listed by group.
+    pub(super) fn judge(&mut self, members: &[Vec<Joined>], healed: &Healed<'_>) -> Result<(), Violation> {
+        for ((origin, seq, member), owed) in std::mem::take(&mut self.owed) {
+            if !members.get(owed.group).is_some_and(|members| members.contains(&member)) {
+                continue;
+            }
+            let running = healed.running.contains(&origin);
+            let told = self.told.get(&(member, origin)).copied().unwrap_or_default();
+            let (since, covered) = match running {
+                true => (owed.began, true),
+                false => self.for_stopped_origin(origin, member, owed, healed),
+            };
+            let missed = |what| {
+                let Joined { at, number } = member;
+                let group = owed.group;
+                Violation::new(
+                    "P8",
+                    format!("{what}: member {number} of group {group} on {at} missed {origin}:{seq}"),
+                )
+            };
+            if told.any < since && !covered {
+                self.tally.unmet += 1;
+                continue;
+            }
+            self.tally.expected += 1;
+            if told.known >= owed.began {
+                self.tally.told_known += 1;
+            } else if told.any < since {
+                self.tally.silent += 1;
+                return Err(missed("silent loss"));
+            } else if running && owed.recordable && healed.records_intact {
+                return Err(missed("no known gap although the origin returned"));
+            } else {
+                self.tally.told_possible += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the earliest event number at which a gap counts, and whether the guarantee covers the delivery.
+    fn for_stopped_origin(
+        &self,
+        origin: Life,
+        member: Joined,
+        owed: Owed,
+        healed: &Healed<'_>,
+    ) -> (u64, bool) {
+        let Sessions { met, ended: (ended, ended_at), .. } = self.sessions(member.at, origin);
+        let key = |life| (member.at, Life { life, ..origin });
+        let restarted = self.sessions.range(key(origin.life + 1)..=key(u64::MAX)).next().is_some();
+        if !met || restarted {
+            return (owed.began, met);
+        }
+        let since = self.members.get(&member).map_or(Duration::ZERO, |member| member.since);
+        (owed.began.min(ended).max(1), since < ended_at + healed.presume_dead_after)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: Life = Life { place: 0, life: 1 };
+    const B: Life = Life { place: 1, life: 1 };
+    const M: Joined = Joined { at: B, number: 1 };
+    const CAST: NewCast =
+        NewCast { origin: A, seq: 1, group: 0, except: None, only: None, at_most_once: false };
+
+    /// A and B have met and lost each other, and B has told its member. A then broadcasts.
+    fn apart() -> GapOracle {
+        let mut oracle = GapOracle::default();
+        oracle.joined(M);
+        for (at, of) in [(A, B), (B, A)] {
+            oracle.session_began(at, of);
+            oracle.heard(at, of);
+            oracle.session_ended(at, of, Duration::ZERO);
+        }
+        oracle.told(M, A, false).unwrap();
+        oracle.owe(&CAST, M);
+        oracle
+    }
+
+    fn verdict(mut oracle: GapOracle, running: &[Life]) -> Result<GapTally, String> {
+        let healed = Healed { running, records_intact: true, presume_dead_after: Duration::from_secs(9) };
+        oracle.judge(&[vec![M]], &healed).map(|()| oracle.tally).map_err(|violation| violation.what)
+    }
+
+    #[test]
+    fn a_returning_origin_owes_a_known_gap_after_the_broadcast() {
+        let mut oracle = apart();
+        assert!(verdict(oracle.clone(), &[A, B]).unwrap_err().starts_with("silent loss"));
+        oracle.told(M, A, false).unwrap();
+        assert!(verdict(oracle.clone(), &[A, B]).unwrap_err().starts_with("no known gap"));
+        oracle.told(M, A, true).unwrap();
+        assert_eq!(verdict(oracle, &[A, B]).unwrap().told_known, 1);
+    }
+
+    #[test]
+    fn the_gap_for_a_lost_origin_is_enough_unless_it_restarts() {
+        let mut oracle = apart();
+        assert_eq!(verdict(oracle.clone(), &[B]).unwrap().told_possible, 1);
+        oracle.session_began(B, Life { life: 2, ..A });
+        assert!(verdict(oracle, &[B]).unwrap_err().starts_with("silent loss"));
+    }
+
+    #[test]
+    fn a_gap_for_another_origin_does_not_count() {
+        let mut oracle = apart();
+        oracle.told(M, Life { place: 2, life: 1 }, true).unwrap();
+        assert!(verdict(oracle, &[A, B]).unwrap_err().starts_with("silent loss"));
+    }
+}

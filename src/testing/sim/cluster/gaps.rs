@@ -1,0 +1,225 @@
+//! Runs the production gap state machine beside each node, and reports its gaps to the oracle.
+//!
+//! Reports and their confirmations take no place in a lane, because that would change the schedule of every
+//! seed. Each one arrives with one of the next few control frames of its session, or is lost with the session.
+
+use super::*;
+use crate::testing::oracle::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report};
+use crate::testing::oracle::{GapTally, Healed};
+
+/// The most control frames that overtake a report or a confirmation.
+const MAX_DELAY: u64 = 3;
+
+/// The gap state of the current incarnation at one place.
+#[derive(Clone, Debug)]
+pub(super) struct GapLayer {
+    pub(super) core: Gaps,
+    /// One more than the highest number of a member that has begun to join. Numbers serve as generations.
+    generation: u64,
+    /// The peers whose first control frame of the current session has yet to arrive.
+    unheard: Vec<Peer>,
+    /// The messages in flight to this place.
+    inbox: Vec<InFlight>,
+}
+
+#[derive(Clone, Debug)]
+struct InFlight {
+    from: Peer,
+    session: u32,
+    /// The number of control frames that arrive first.
+    delay: u64,
+    number: u64,
+    /// The encoded report, or `None` for its confirmation.
+    report: Option<Bytes>,
+}
+
+/// True for a quarter of the seeds, whose records overflow after two groups.
+fn has_small_records(settings: &Settings) -> bool {
+    (settings.hash_seed >> 24) % 4 == 3
+}
+
+impl GapLayer {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let limits = match has_small_records(settings) {
+            true => Limits { record_bytes: 150, total_bytes: 400 },
+            false => Limits::for_frames(usize::MAX),
+        };
+        Self { core: Gaps::new(settings, limits), generation: 0, unheard: Vec::new(), inbox: Vec::new() }
+    }
+}
+
+impl Cluster {
+    /// Returns the counters of the check that members are told of gaps.
+    pub fn gap_tally(&self) -> GapTally {
+        self.oracle.gaps.tally
+    }
+
+    /// Makes every gap from now on a violation.
+    pub fn forbid_gaps(&mut self) {
+        self.oracle.gaps.fault_free = true;
+    }
+
+    /// Shuts a node down in order: it sends its last reports over the links that work, and then stops. Each
+    /// peer must be told separately that it is down.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn shut_down(&mut self, place: usize) -> Checked {
+        self.send_last_reports(place)?;
+        self.crash(place)
+    }
+
+    /// Checks that every member has received each acknowledged broadcast or was told of a gap. Call it only
+    /// when the cluster has been healed for `tombstone_ttl`.
+    ///
+    /// # Errors
+    /// Returns a P8 violation.
+    pub fn judge_gaps(&mut self) -> Checked {
+        for place in self.running().collect::<Vec<_>>() {
+            self.exchange_reports(place)?;
+        }
+        let running: Vec<Life> = self.running().map(|place| self.life(place)).collect();
+        self.oracle.judge_gaps(&Healed {
+            running: &running,
+            records_intact: !has_small_records(&self.settings),
+            presume_dead_after: self.settings.tombstone_ttl,
+        })
+    }
+
+    /// Reports a new session to the node and then to its gap state.
+    pub(in crate::testing::sim) fn peer_up(&mut self, place: usize, peer: Peer) -> Checked {
+        let now = self.now;
+        self.input(place, |node, wire| node.handle_peer_up(peer.clone(), wire, now))?;
+        self.oracle.gaps.session_began(self.life(place), self.life_of(&peer));
+        self.gaps[place].unheard.push(peer.clone());
+        self.gap_input(place, |core, now| core.handle_peer_up(&peer, now))
+    }
+
+    /// Reports the end of a session to the gap state and then to the node.
+    pub(in crate::testing::sim) fn peer_down(&mut self, place: usize, peer: &Peer) -> Checked {
+        let now = self.now;
+        self.oracle.gaps.session_ended(self.life(place), self.life_of(peer), now);
+        self.gaps[place].unheard.retain(|other| other != peer);
+        self.gap_input(place, |core, now| core.handle_peer_down(peer, now))?;
+        self.input(place, |node, wire| node.handle_peer_down(peer, wire, now))
+    }
+
+    pub(super) fn join_began(&mut self, place: usize, number: u64) {
+        let layer = &mut self.gaps[place];
+        layer.generation = layer.generation.max(number.saturating_add(1));
+        self.oracle.gaps.join_began(Joined { at: self.life(place), number }, self.now);
+    }
+
+    pub(super) fn gap_timers(&mut self, place: usize) -> Checked {
+        let Some(node) = self.node(place) else { return Ok(()) };
+        let ready = node.with_published(|published| published.status == Status::Ready);
+        self.gap_input(place, |core, now| core.handle_timeout(ready, now))
+    }
+
+    /// Handles the arrival of a control or bulk frame, which the node sees afterwards.
+    pub(super) fn control_frame(&mut self, from: usize, to: usize, peer: &Peer) -> Checked {
+        if let Some(index) = self.gaps[to].unheard.iter().position(|other| other == peer) {
+            self.gaps[to].unheard.swap_remove(index);
+            self.oracle.gaps.heard(self.life(to), self.life_of(peer));
+            self.gap_input(to, |core, now| {
+                core.handle_heard(peer, now);
+                core.handle_capabilities(peer, true, now);
+            })?;
+        }
+        let session = self.net.link(from, to).0.session;
+        let inbox = &mut self.gaps[to].inbox;
+        inbox.retain(|message| message.from.node != peer.node || message.session == session);
+        let is_due = |message: &mut InFlight| {
+            message.from == *peer && message.delay.checked_sub(1).map(|rest| message.delay = rest).is_none()
+        };
+        for InFlight { number, report, .. } in inbox.extract_if(.., is_due).collect::<Vec<_>>() {
+            let Some(report) = report else {
+                self.gap_input(to, |core, _| core.handle_confirmed(peer, number))?;
+                continue;
+            };
+            self.gap_input(to, |core, now| core.handle_report(peer, Report::decode(&report), now))?;
+            self.post(to, peer, number, None);
+        }
+        Ok(())
+    }
+
+    /// Does the part of an orderly shutdown that precedes the transport's.
+    pub(in crate::testing::sim) fn send_last_reports(&mut self, place: usize) -> Checked {
+        let Some(node) = &self.slots[place].node else { return Ok(()) };
+        let core = &mut self.gaps[place].core;
+        for peer in core.awaited().cloned().collect::<Vec<_>>() {
+            node.for_each_unconfirmed(&peer, |cast| {
+                core.handle_abandoned(&peer, cast.items().map(|(_, group)| group));
+            });
+        }
+        self.gap_input(place, |core, _| core.handle_shutdown(false))?;
+        self.exchange_reports(place)
+    }
+
+    /// Delivers all reports and confirmations on the working links of `place`.
+    fn exchange_reports(&mut self, place: usize) -> Checked {
+        for other in self.running().collect::<Vec<_>>() {
+            if !self.connected(place, other) {
+                continue;
+            }
+            let link = self.net.link(place, other).0;
+            if link.suspect != [false; 2] || link.blocked != [false; 2] {
+                continue;
+            }
+            // Enough for two reports in a row, each with its confirmation.
+            for _ in 0..4 * MAX_DELAY + 5 {
+                self.control_frame(place, other, &self.peer(place))?;
+                self.control_frame(other, place, &self.peer(other))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives an input to the gap state, and carries out its outputs.
+    fn gap_input(&mut self, place: usize, act: impl FnOnce(&mut Gaps, Now)) -> Checked {
+        let layer = &mut self.gaps[place];
+        act(&mut layer.core, Now { time: self.now, generation: layer.generation });
+        for Outgoing { to, number, report } in layer.core.poll_reports() {
+            self.post(place, &to, number, Some(report.encode()));
+        }
+        while let Some(notice) = self.gaps[place].core.poll_notice() {
+            self.tell(place, &notice)?;
+        }
+        Ok(())
+    }
+
+    fn post(&mut self, from: usize, to: &Peer, number: u64, report: Option<Bytes>) {
+        let Some(place) = self.place_of(to).filter(|place| self.peer(*place) == *to) else { return };
+        let session = self.net.link(from, place).0.session;
+        let delay = (number + u64::from(session)) % (MAX_DELAY + 1);
+        let message = InFlight { from: self.peer(from), session, delay, number, report };
+        self.gaps[place].inbox.push(message);
+    }
+
+    /// Passes a gap to the members and pending joins that it selects.
+    fn tell(&mut self, place: usize, notice: &Notice) -> Checked {
+        let at = self.life(place);
+        let groups = match &notice.known {
+            Some((group, _)) => self.group_index.get(group).map_or(0..0, |index| *index..index + 1),
+            None => 0..self.groups.len(),
+        };
+        let members =
+            groups.clone().flat_map(|group| self.oracle.members(group)).filter(|member| member.at == at);
+        let pending = self.slots[place].waiting.iter().filter(|join| groups.contains(&join.group));
+        let numbers: Vec<u64> =
+            members.map(|member| member.number).chain(pending.map(|join| join.number)).collect();
+        let origin = self.life_of(&notice.peer);
+        for number in numbers.into_iter().filter(|number| notice.generations.contains(number)) {
+            self.oracle.gaps.told(Joined { at, number }, origin, notice.known.is_some()).map_err(
+                |violation| {
+                    Violation::new(violation.promise, format!("{} ({:?})", violation.what, notice.cause))
+                },
+            )?;
+        }
+        Ok(())
+    }
+
+    fn life_of(&self, peer: &Peer) -> Life {
+        Life { place: self.place_of(peer).unwrap_or(usize::MAX), life: peer.incarnation.get() }
+    }
+}
