@@ -80,6 +80,29 @@ pub enum ReadMode {
     Quorum,
 }
 
+/// Determines whether a partition continues by itself when too few of its owners remain for a safe takeover.
+///
+/// A partition that continues uses the most advanced remaining replica, or starts empty, and reports
+/// [`CacheEvent::DataLoss`](super::CacheEvent::DataLoss). Every policy acts as `Wait` while a node of release
+/// 0.1.0 has the cache open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LossPolicy {
+    /// `Wait` if the cache is `Strong`, `min_copies` is above 1 or `expected_nodes` is set, and otherwise
+    /// `Majority`.
+    #[default]
+    Auto,
+    /// Stalls until the owners return or an operator calls [`accept_loss`](super::Cache::accept_loss).
+    Wait,
+    /// Continues once each missing owner has restarted, has closed the cache, or has been away for
+    /// [`loss_grace`](CacheConfig#structfield.loss_grace). An owner that is merely away may be across a network
+    /// split, so that case also requires a majority of the nodes that had the cache open before it left.
+    Majority,
+    /// Like `Majority`, but without the need for a majority. All sides of a long split continue.
+    AnySide,
+}
+
 /// Implements `Display`, `FromStr` and `Deserialize` with the names that configuration files use. List the
 /// variants in declaration order, because the wire format encodes their positions.
 macro_rules! names {
@@ -113,6 +136,9 @@ macro_rules! names {
 
 names! { Table, "table": Set = "set", OrderedSet = "ordered_set", Bag = "bag", DuplicateBag = "duplicate_bag" }
 names! { WriteMode, "write_mode": Async = "async", Sync = "sync", Strong = "strong" }
+names! {
+    LossPolicy, "loss_policy": Auto = "auto", Wait = "wait", Majority = "majority", AnySide = "any_side"
+}
 names! { ReadMode, "read_mode": Local = "local", Primary = "primary", Quorum = "quorum" }
 
 /// The configuration of a cache.
@@ -207,6 +233,19 @@ pub struct CacheConfig {
     /// Range: `replicas` to 1024. Default: `None`. **Must match on all nodes.**
     #[serde(deserialize_with = "input::optional_number")]
     pub expected_nodes: Option<usize>,
+    /// Whether a partition that has lost too many owners continues by itself or waits for an operator. The
+    /// node that would continue it applies its own setting.
+    ///
+    /// Default: [`LossPolicy::Auto`].
+    pub loss_policy: LossPolicy,
+    /// How long an owner must have been out of the view before the loss policy continues without it.
+    ///
+    /// Choose a value longer than the network interruptions that should be waited out. The partitions that
+    /// depend on the owner are unavailable for this long.
+    ///
+    /// Range: 100 ms to 7 days. Default: 10 s.
+    #[serde(with = "input::duration")]
+    pub loss_grace: Duration,
     /// The minimum time for which a tombstone records a delete. A tombstone is also kept until all owners
     /// have it.
     ///
@@ -231,7 +270,10 @@ pub struct CacheConfig {
     pub operation_timeout: Duration,
     /// The maximum encoded size of a record, in bytes.
     ///
-    /// Range: 16 bytes to 64 MiB. Default: 1 MiB. **Must match on all nodes.**
+    /// A rolling restart can change it once no node runs release 0.1.0. Meanwhile a put must fit the limits of
+    /// the caller's node and of the primary. Stored records are kept whatever their size.
+    ///
+    /// Range: 16 bytes to 64 MiB. Default: 1 MiB.
     #[serde(deserialize_with = "input::bytes")]
     pub max_record_len: usize,
     /// The maximum number of records or keys in one batch.
@@ -299,6 +341,8 @@ impl Default for CacheConfig {
             read_mode: ReadMode::Primary,
             min_copies: 1,
             expected_nodes: None,
+            loss_policy: LossPolicy::Auto,
+            loss_grace: Duration::from_secs(10),
             tombstone_ttl: Duration::from_secs(600),
             transfer_rate: 64 << 20,
             operation_timeout: Duration::from_secs(5),
@@ -352,6 +396,8 @@ setters! {
     read_mode: ReadMode,
     min_copies: usize,
     expected_nodes: Option<usize>,
+    loss_policy: LossPolicy,
+    loss_grace: Duration,
     tombstone_ttl: Duration,
     transfer_rate: u64,
     operation_timeout: Duration,
@@ -407,6 +453,7 @@ impl CacheConfig {
             self.tombstone_ttl,
             Duration::from_secs(1)..=Duration::from_secs(7 * 86_400),
         )?;
+        within("loss_grace", self.loss_grace, Duration::from_millis(100)..=Duration::from_secs(7 * 86_400))?;
         within("transfer_rate", self.transfer_rate, 64 << 10..=TEBIBYTE)?;
         within(
             "operation_timeout",
@@ -475,6 +522,17 @@ impl CacheConfig {
         let record = ("max_record_len", self.max_record_len as u64);
         self.max_memory.map_or(Ok(()), |max| at_most(record, ("max_memory", max), fits))?;
         at_most(record, ("max_partition_bytes", self.max_partition_bytes), fits)
+    }
+
+    /// Returns `true` if the loss policy lets a partition continue without an operator.
+    pub(crate) fn continues_after_loss(&self) -> bool {
+        match self.loss_policy {
+            LossPolicy::Auto => {
+                self.write_mode != WriteMode::Strong && self.min_copies == 1 && self.expected_nodes.is_none()
+            }
+            LossPolicy::Wait => false,
+            LossPolicy::Majority | LossPolicy::AnySide => true,
+        }
     }
 
     /// Returns the size of a majority of `replicas` owners.
@@ -591,6 +649,8 @@ impl CacheConfig {
             read_mode,
             min_copies,
             expected_nodes,
+            loss_policy,
+            loss_grace,
             tombstone_ttl,
             transfer_rate,
             operation_timeout,
@@ -603,7 +663,7 @@ impl CacheConfig {
             ttl,
             max_memory,
         } = self;
-        let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 22] = [
+        let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 24] = [
             ("name", name, &other.name),
             ("key_field", key_field, &other.key_field),
             ("partition_field", partition_field, &other.partition_field),
@@ -615,6 +675,8 @@ impl CacheConfig {
             ("read_mode", read_mode, &other.read_mode),
             ("min_copies", min_copies, &other.min_copies),
             ("expected_nodes", expected_nodes, &other.expected_nodes),
+            ("loss_policy", loss_policy, &other.loss_policy),
+            ("loss_grace", loss_grace, &other.loss_grace),
             ("tombstone_ttl", tombstone_ttl, &other.tombstone_ttl),
             ("transfer_rate", transfer_rate, &other.transfer_rate),
             ("operation_timeout", operation_timeout, &other.operation_timeout),
@@ -634,26 +696,23 @@ impl CacheConfig {
     /// Checks this configuration against the options that a peer sent in its handshake.
     ///
     /// # Errors
-    /// Returns [`CacheError::ConfigMismatch`], with both values, for the first option that differs.
+    /// Returns [`CacheError::ConfigMismatch`], with both values of every option that differs.
     #[doc(hidden)]
     pub fn agrees_with(&self, theirs: &CacheTerms, peer: &Peer) -> Result<(), CacheError> {
-        let ours = self.terms();
-        let missing = (String::new(), "unknown".to_string());
-        for index in 0..ours.0.len().max(theirs.0.len()) {
-            let here = ours.0.get(index).unwrap_or(&missing);
-            let there = theirs.0.get(index).unwrap_or(&missing);
-            if here != there {
-                let option = if here.0.is_empty() { &there.0 } else { &here.0 };
-                return Err(CacheError::ConfigMismatch {
-                    name: self.name.clone(),
-                    option: option.clone(),
-                    here: here.1.clone(),
-                    there: if there.0 == here.0 || here.0.is_empty() { there.1.clone() } else { missing.1 },
-                    peer: peer.clone(),
-                });
-            }
+        let differences = self.terms().differences(theirs);
+        if differences.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let list = |column: usize| {
+            differences.iter().filter_map(|row| row.get(column).cloned()).collect::<Vec<_>>().join(", ")
+        };
+        let (name, peer) = (self.name.clone(), peer.clone());
+        Err(CacheError::ConfigMismatch { name, option: list(0), here: list(1), there: list(2), peer })
+    }
+
+    /// Returns `true` if a peer's options differ in size limits and in nothing else.
+    pub(crate) fn differs_only_in_limits(&self, theirs: &CacheTerms) -> bool {
+        matches!(&self.terms().differences(theirs)[..], [[option, ..]] if option == "max_record_len")
     }
 }
 
@@ -662,6 +721,21 @@ impl CacheConfig {
 /// The list is compared by position, so its length and order are part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CacheTerms(pub(super) Vec<(String, String)>);
+
+impl CacheTerms {
+    /// Returns each option that differs, as its name, this value and the other value.
+    fn differences(&self, theirs: &Self) -> Vec<[String; 3]> {
+        let difference = |index: usize| {
+            let (here, there) = (self.0.get(index), theirs.0.get(index));
+            let (option, _) = here.or(there).filter(|_| here != there)?;
+            let value = |term: Option<&(String, String)>| {
+                term.filter(|(name, _)| name == option).map_or("unknown".into(), |(_, value)| value.clone())
+            };
+            Some([option.clone(), value(here), value(there)])
+        };
+        (0..self.0.len().max(theirs.0.len())).filter_map(difference).collect()
+    }
+}
 
 #[cfg(test)]
 #[path = "config_tests.rs"]

@@ -186,7 +186,9 @@ fn a_config_mismatch_reports_both_values() {
     let text = |theirs: CacheConfig| ours.agrees_with(&theirs.terms(), &peer).unwrap_err().to_string();
     assert_eq!(
         text(ours.clone().partitions(64)),
-        "cache \"cache\": option partitions is 256 on this node and 64 on b#1; it must match on all nodes"
+        "cache \"cache\": option partitions is 256 on this node and 64 on b#1; it must match on all nodes: \
+         open the cache with the cluster's values, or change them by using a new cache name or by stopping \
+         all nodes"
     );
     assert!(text(ours.clone().table(Table::Bag)).contains("table is set on this node and bag"));
     assert!(text(ours.clone().arity(Some(2))).contains("arity is none on this node and 2"));

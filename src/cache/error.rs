@@ -79,25 +79,26 @@ pub enum CacheError {
     /// A cache with this name was closed on this node, and cannot be reopened until the scope is restarted.
     ///
     /// A reopened cache would have lost its replication state, but its peers would mistake it for the old
-    /// instance and rely on that state.
+    /// instance and rely on that state. A cache that has met only peers with other options can be reopened.
     #[error("cache {name:?} was closed on this node and cannot be reopened until the scope is restarted")]
     Closed {
         /// The name of the cache.
         name: String,
     },
-    /// This node and a peer disagree on an option that must match on all nodes.
+    /// This node and a peer disagree on options that must match on all nodes.
     #[error(
-        "cache {name:?}: option {option} is {here} on this node and {there} on {peer}; it must match on all \
-         nodes"
+        "cache {name:?}: {} must match on all nodes: open the cache with the cluster's values, or change \
+         them by using a new cache name or by stopping all nodes",
+        describe_mismatch(.option, .here, .there, .peer)
     )]
     ConfigMismatch {
         /// The name of the cache.
         name: String,
-        /// The first option that differs.
+        /// The options that differ, separated by `", "`.
         option: String,
-        /// The option's value on this node.
+        /// Their values on this node, in the same form.
         here: String,
-        /// The option's value on the peer.
+        /// Their values on the peer, in the same form.
         there: String,
         /// The peer with the other value.
         peer: Peer,
@@ -355,6 +356,16 @@ impl From<std::convert::Infallible> for CacheError {
     fn from(never: std::convert::Infallible) -> Self {
         match never {}
     }
+}
+
+/// Lists the differences of a [`CacheError::ConfigMismatch`], ending with the subject of "must match".
+fn describe_mismatch(options: &str, here: &str, there: &str, peer: &Peer) -> String {
+    let rows = options.split(", ").zip(here.split(", ").zip(there.split(", ")));
+    let describe = |(option, (here, there)): (&str, (&str, &str))| {
+        format!("option {option} is {here} on this node and {there} on {peer}; ")
+    };
+    let rows: Vec<String> = rows.map(describe).collect();
+    rows.concat() + if rows.len() == 1 { "it" } else { "they" }
 }
 
 impl CacheError {

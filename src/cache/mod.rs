@@ -43,7 +43,7 @@ pub use crate::cache::api::{
     TimeToLive,
 };
 pub use crate::cache::driver::{CacheEvents, CacheStats};
-pub use config::{CacheConfig, ReadMode, Table, WriteMode};
+pub use config::{CacheConfig, LossPolicy, ReadMode, Table, WriteMode};
 pub use error::{Applied, CacheError, Found};
 #[doc(inline)]
 pub use node::{PartitionStatus, Readiness};

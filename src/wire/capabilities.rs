@@ -24,6 +24,8 @@ pub(crate) enum Capability {
     CacheSkipsUnknown = 0,
     /// The node floods its broadcasts when their router reports a frame that it could not decode.
     FloodsOnRequest = 1,
+    /// The node applies the cache's loss policy, replaces lost Raft groups and accepts other size limits.
+    CacheHeals = 7,
     /// The node reads a record's deadline, and tells a peer its clock.
     CacheExpiry = 9,
     /// As a primary, the node evicts keys at a backup's request.
@@ -33,9 +35,10 @@ pub(crate) enum Capability {
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 5] = [
+const ALL: [(Capability, &str); 6] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
+    (Capability::CacheHeals, "cache-heals"),
     (Capability::CacheExpiry, "cache-expiry"),
     (Capability::CacheEviction, "cache-eviction"),
     (Capability::CacheCommands, "cache-commands"),
@@ -104,10 +107,10 @@ mod tests {
     /// A bit that is set here stays set: peers of this release rely on it.
     #[test]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [3, 14, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [131, 14, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","cache-expiry","cache-eviction","cache-commands"]"#
+            r#"["cache-skips-unknown","floods-on-request","cache-heals","cache-expiry","cache-eviction","cache-commands"]"#
         );
     }
 

@@ -6,6 +6,7 @@ mod bad_input;
 mod cluster;
 mod faults;
 mod golden;
+mod healing;
 mod operations;
 mod splits;
 #[cfg(feature = "consensus")]

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use muster_router::cache::{Applied, CacheConfig, CacheError, CallOptions, ReadMode, WriteMode};
+use muster_router::cache::{Applied, CacheConfig, CacheError, CallOptions, LossPolicy, ReadMode, WriteMode};
 use muster_router::record;
 use muster_router::transport::memory::Network;
 
 use crate::cluster::*;
+use crate::healing::{losses, placed, restart};
 use crate::support::*;
 
 fn strong() -> CacheConfig {
@@ -249,4 +250,79 @@ async fn replicas_of_a_strong_cache_are_filled_at_the_node_transfer_rate() {
     // Three senders, each at its own rate. Halving the time allows for their initial burst.
     let least = Duration::from_secs_f64(taken as f64 / f64::from(3 * (64 << 10))) / 2;
     assert!(taken > 300_000 && start.elapsed() > least, "{taken} bytes in {:?}", start.elapsed());
+}
+
+// Catches: drained voters that still count towards the majority, including a drained Raft leader.
+#[tokio::test(start_paused = true)]
+async fn a_cache_that_is_drained_to_one_node_grows_back_to_full_replication() {
+    let config = strong().partitions(4);
+    let (network, mut nodes, mut all) = three_nodes(&config).await;
+    fill(&all[0], 50, "v").await;
+    for name in ["a", "b"] {
+        nodes[0].drain(WATCHDOG).await.unwrap();
+        nodes[0].shutdown().await;
+        remove_node(name, &mut nodes, &mut all);
+        settled(&nodes, &all).await;
+    }
+    fill(&all[0], 50, "w").await;
+    for name in ["d", "e"] {
+        nodes.push(start(&network, name).await);
+        all.push(open(nodes.last().unwrap(), &config).await);
+    }
+    settle(&nodes).await;
+    placed(&all).await;
+    assert!(partitions(&all[0]).all(|status| status.owners.len() == 2));
+    network.crash("c");
+    assert_eq!(count_readable(&all[1], 50, "w").await, 50);
+}
+
+// Catches: keeping a config of the lost group, which makes the new group's configs look outdated.
+#[tokio::test(start_paused = true)]
+async fn a_cache_recovers_once_every_former_voter_has_restarted() {
+    let (network, mut nodes, mut all) = three_nodes(&strong()).await;
+    placed(&all).await;
+    fill(&all[0], 50, "v").await;
+    restart(&network, &["a", "b"], &strong(), (&mut nodes, &mut all)).await;
+    assert!(all[0].until_ready(Duration::from_secs(1)).await.is_err());
+    restart(&network, &["c"], &strong(), (&mut nodes, &mut all)).await;
+    placed(&all).await;
+    assert!(losses(&all) > 0);
+    assert_eq!(count_readable(&all[0], 50, "v").await, 0);
+    fill(&all[0], 50, "w").await;
+}
+
+// Catches: a learner that keeps the lost group from being replaced, or whose data the new group discards.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_outlives_all_voters_keeps_its_partitions() {
+    let config = strong().partitions(8);
+    let (network, mut nodes, mut all) = three_nodes(&config).await;
+    nodes.push(start(&network, "d").await);
+    all.push(open(&nodes[3], &config).await);
+    settle(&nodes).await;
+    placed(&all).await;
+    fill(&all[0], 50, "v").await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let kept = local_len(&all[3]);
+    assert!(kept > 0 && kept < 50);
+    restart(&network, &["a", "b", "c"], &config, (&mut nodes, &mut all)).await;
+    placed(&all).await;
+    assert_eq!(count_readable(&all[1], 50, "v").await, kept);
+    assert!(losses(&all) > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_strong_partition_without_owners_continues_by_policy_or_after_one_call() {
+    for policy in [LossPolicy::Auto, LossPolicy::Majority] {
+        let config = strong().partitions(8).replicas(1).loss_policy(policy);
+        let (network, mut nodes, mut all) = three_nodes(&config).await;
+        placed(&all).await;
+        let lost = partitions(&all[2]).filter(|status| status.serving).count();
+        restart(&network, &["c"], &config, (&mut nodes, &mut all)).await;
+        if policy == LossPolicy::Auto {
+            assert!(all[0].until_ready(Duration::from_secs(2)).await.is_err());
+            all[1].accept_all_losses().unwrap();
+        }
+        placed(&all).await;
+        assert_eq!(losses(&all), lost as u64);
+    }
 }

@@ -142,7 +142,7 @@ impl Muster {
     /// # Errors
     /// * [`CacheError::Config`] if an option is invalid or needs larger frames than the transport allows.
     /// * [`CacheError::AlreadyOpen`] if the cache is open on this node with different options.
-    /// * [`CacheError::Closed`] if the cache was closed on this node since the scope started.
+    /// * [`CacheError::Closed`] if the cache took part in the cluster and was then closed on this node.
     /// * [`CacheError::TooLarge`] if 1024 caches have been opened on this node since the scope started.
     /// * [`CacheError::Draining`] or [`CacheError::Stopped`] if the scope is draining or has stopped.
     ///
@@ -382,6 +382,24 @@ impl Cache {
         self.hosted.accept_loss(&self.driver, partition)
     }
 
+    /// Resumes every stalled partition, as [`Cache::accept_loss`] does for one. Call it on any one node.
+    ///
+    /// **This can lose data.** Partitions that are not stalled keep theirs. The call returns before the
+    /// partitions have resumed; wait for them with [`Cache::until_ready`].
+    ///
+    /// # Errors
+    /// * [`CacheError::NoQuorum`] in write mode `Strong`, if the consensus group of some partitions cannot
+    ///   decide now. The other partitions are resumed.
+    /// * [`CacheError::Stopped`] if the cache is closed.
+    pub fn accept_all_losses(&self) -> Result<(), CacheError> {
+        self.check_open()?;
+        let mut result = Ok(());
+        for partition in PartitionId::all(self.config().partitions) {
+            result = result.and(self.hosted.accept_loss(&self.driver, partition));
+        }
+        result
+    }
+
     /// Hands this node's partitions over to other nodes, and waits until the handover is complete.
     ///
     /// `Ok` means that other nodes have all the data. This node keeps accepting operations and forwards them.
@@ -446,6 +464,8 @@ impl Cache {
     ///
     /// The cache cannot be reopened on this node until the scope is restarted. Under the same incarnation,
     /// peers would mistake the new, empty replica for the old one and rely on promises that it has forgotten.
+    /// The exception is a cache that never took part, for example because its options differed from the
+    /// cluster's.
     pub fn close(&self) {
         if let Some(caches) = self.driver.extension::<Caches>() {
             caches.close_one(&self.driver, &self.hosted);

@@ -2,8 +2,9 @@
 //! group's membership while it is the leader.
 //!
 //! Membership changes one node at a time. A new member starts as a learner and is promoted only when it has
-//! caught up. A lost voter is removed only after its replacement has been added. Elections use pre-vote and
-//! check-quorum, with timeouts derived from the seed.
+//! caught up. A lost voter is removed only after its replacement has been added. A draining voter becomes a
+//! learner once it owns no partition, with or without a replacement, so that its departure leaves a majority.
+//! Elections use pre-vote and check-quorum, with timeouts derived from the seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::log::Log;
 use super::message::{self, GroupId, RaftMessage, change_type};
 use super::raft_id;
-use super::state::{Change, EntryPayload, Member, Role, State};
+use super::state::{Change, Decided, EntryPayload, Member, Role, State};
 use crate::cache::partition::PartitionId;
 use crate::types::Peer;
 
@@ -58,11 +59,17 @@ pub(super) struct Progress {
 }
 
 impl Group {
-    /// Starts a group with this node as its only voter.
-    pub(super) fn found(me: &Member, id: GroupId, founders: Vec<Member>, seed: u64) -> Option<Self> {
-        let mut state = State::default();
+    /// Starts a group with this node as its only voter, with the given configs at the given log index.
+    pub(super) fn found(
+        me: &Member,
+        id: GroupId,
+        founders: Vec<Member>,
+        seed: u64,
+        (configs, index): (BTreeMap<PartitionId, Decided>, u64),
+    ) -> Option<Self> {
+        let mut state = State { configs, ..State::default() };
         state.set_role(me, Role::Voter);
-        let mut group = Self::new(me, id, founders, seed, Log::bootstrap(raft_id(me), state), 1)?;
+        let mut group = Self::new(me, id, founders, seed, Log::bootstrap(raft_id(me), state, index), index)?;
         group.raw.campaign().ok()?;
         Some(group)
     }
@@ -119,9 +126,9 @@ impl Group {
         self.raw.raft.leader_id != raft::INVALID_ID
     }
 
-    pub(super) fn voters(&self) -> Vec<Member> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
         let log = self.raw.store();
-        log.conf().voters.iter().filter_map(|id| log.state.members.get(id).cloned()).collect()
+        log.conf().voters.iter().filter_map(|id| log.state.members.get(id))
     }
 
     pub(super) fn term(&self) -> u64 {
@@ -177,11 +184,16 @@ impl Group {
     }
 
     /// Proposes the next membership step, if this node is the leader and no membership change is pending.
-    pub(super) fn manage_membership(&mut self, members: &BTreeSet<Member>, voters: usize) {
+    pub(super) fn manage_membership(
+        &mut self,
+        members: &BTreeSet<Member>,
+        draining: &BTreeSet<Peer>,
+        voters: usize,
+    ) {
         if !self.is_leader() || self.raw.raft.has_pending_conf() {
             return;
         }
-        if let Some(logged) = self.next_membership_step(members, voters) {
+        if let Some(logged) = self.next_membership_step(members, draining, voters) {
             let entry = message::to_entry(&logged);
             let _ = match logged {
                 EntryPayload::Member(peer, role) => {
@@ -196,8 +208,13 @@ impl Group {
     }
 
     /// Picks the first step that applies: add a new member as a learner, promote a learner, mark the group
-    /// established, remove or demote a surplus voter, or remove a learner that has left.
-    fn next_membership_step(&self, members: &BTreeSet<Member>, wanted: usize) -> Option<EntryPayload> {
+    /// established, remove or demote a surplus or draining voter, or remove a learner that has left.
+    fn next_membership_step(
+        &self,
+        members: &BTreeSet<Member>,
+        draining: &BTreeSet<Peer>,
+        wanted: usize,
+    ) -> Option<EntryPayload> {
         let log = self.raw.store();
         let voters: BTreeSet<_> = log.conf().voters.iter().copied().collect();
         let admissible = |peer: &&Member| log.state.established || self.founders.contains(peer);
@@ -214,13 +231,20 @@ impl Group {
                     p.recent_active && p.matched + MAX_PROMOTION_LAG >= self.raw.raft.raft_log.committed
                 })
         };
-        let spare = log.conf().learners.iter().find(|id| ready(id)).and_then(|id| log.state.members.get(id));
+        let drains = |member: &Member| log.state.established && draining.contains(&member.peer);
+        let learners = log.conf().learners.iter().filter(|id| ready(id));
+        let spare = learners.filter_map(|id| log.state.members.get(id)).find(|member| !drains(member));
+        // A leader that steps down delays decisions for an election, so the hand-overs come first.
+        let is_empty = |member: &Member| !log.state.configs.values().any(|config| config.has(&member.peer));
+        let leaving = self.voters().filter(|voter| drains(voter) && is_empty(voter));
+        let leaving = leaving.min_by_key(|voter| **voter == self.me);
         let dead = |id: &&u64| !live(id) && **id != raft_id(&self.me);
         let gone = voters.iter().find(dead).and_then(|id| log.state.members.get(id));
         // Add the replacement before removing a lost voter. The other way round, a voter that only seemed
         // lost would be missing from the majority if another one died in between.
         let alive = voters.iter().filter(|id| live(id)).count();
-        let replaces = gone.is_some() && voters.len() == wanted && alive + 1 > voters.len().div_ceil(2);
+        let replaces =
+            gone.or(leaving).is_some() && voters.len() == wanted && alive + 1 > voters.len().div_ceil(2);
         if (voters.len() < wanted || replaces)
             && let Some(spare) = spare
         {
@@ -231,10 +255,12 @@ impl Group {
             let idle = self.raw.raft.raft_log.last_index() == log.applied.0;
             return idle.then_some(EntryPayload::Established);
         }
-        if voters.len() > wanted
-            && let Some(gone) = gone
-        {
+        // A lost voter goes before a draining one, whose vote the removal may need.
+        if let Some(gone) = gone.filter(|_| voters.len() > wanted || leaving.is_some()) {
             return Some(EntryPayload::Member(gone.clone(), Role::Gone));
+        }
+        if let Some(leaving) = leaving.filter(|_| voters.len() > 1) {
+            return Some(EntryPayload::Member(leaving.clone(), Role::Learner));
         }
         if voters.len() > wanted
             && let Some(extra) = voters.iter().rev().find(|id| **id != raft_id(&self.me))
@@ -288,6 +314,11 @@ impl Group {
             self.send(light.take_messages(), progress);
             self.apply(light.take_committed_entries(), progress);
             self.raw.advance_apply();
+            self.seed_election_timeout();
+        }
+        // The library lets a demoted leader continue.
+        if self.is_leader() && !self.voters().any(|voter| *voter == self.me) {
+            self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
             self.seed_election_timeout();
         }
         self.raw.mut_store().compact();

@@ -29,12 +29,12 @@ pub(super) struct Log {
 
 impl Log {
     /// Creates the log of a new group whose only voter is `id`.
-    pub(super) fn bootstrap(id: u64, state: State) -> Self {
-        let mut log = Self { compacted: (1, 1), applied: (1, 1), state, ..Self::default() };
-        // Index 1 stands for the initial state and is already compacted, so a new member receives it as a
+    pub(super) fn bootstrap(id: u64, state: State, index: u64) -> Self {
+        let mut log = Self { compacted: (index, 1), applied: (index, 1), state, ..Self::default() };
+        // `index` stands for the initial state and is already compacted, so a new member receives it as a
         // snapshot.
         log.hard.term = 1;
-        log.hard.commit = 1;
+        log.hard.commit = index;
         log.conf.set_voters(vec![id]);
         log
     }

@@ -25,8 +25,8 @@
 //!
 //! It becomes primary only if the group decides that proposal. It then logs an empty entry of its own epoch,
 //! and serves once every owner has logged that entry. A live primary may also hand over to another owner; it
-//! stops serving before it proposes that. If no owner is left, the partition stalls until one returns or an
-//! operator accepts the loss, which restarts the partition empty.
+//! stops serving before it proposes that. If no owner is left, the partition stalls until one returns, or until
+//! an operator or the loss policy accepts the loss, which restarts the partition empty.
 //!
 //! # Fencing and leases
 //! The new primary was an owner in the old config, and logs nothing more from the old primary. The old
@@ -56,8 +56,10 @@
 //!
 //! There are `2 * replicas - 1` voters, so that the group tolerates as many crashes as the data. The other
 //! members are learners. A voter that has left is replaced as soon as a learner is ready, in two single-node
-//! changes. The group does not survive the simultaneous loss of a majority of its voters: it then decides
-//! nothing (`NoQuorum`) until all nodes restart. Partitions that still have all their owners keep serving.
+//! changes, and a draining voter gives up its vote before it leaves. The group does not survive the
+//! simultaneous loss of a majority of its voters: it then decides nothing (`NoQuorum`) until the other voters
+//! have restarted too and a new group replaces it (see `recovery`). Partitions that still have all their
+//! owners keep serving.
 //!
 //! # Founding a group
 //! Without a disk, a node cannot know by itself whether a group exists. A group is therefore founded only
@@ -94,6 +96,7 @@ mod group;
 mod lease;
 mod log;
 mod message;
+mod recovery;
 mod replication;
 mod state;
 #[cfg(test)]
@@ -102,6 +105,7 @@ mod tests;
 use group::{Group, Progress};
 pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
+use recovery::Recovery;
 pub use replication::CopyMessage;
 pub(crate) use replication::{StrongContext, StrongEffect, StrongReplica};
 pub use state::{Change, Decided, Member, Role};
@@ -110,6 +114,9 @@ pub use state::{Change, Decided, Member, Role};
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// The retransmission interval for `Found` messages and undecided proposals.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval at which a node without a working group tries again to found one. A peer may have refused
+/// before it learned that its own group is defunct.
+const FOUNDING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns a member's Raft ID: a hash of its node ID, incarnation and opening.
 fn raft_id(member: &Member) -> u64 {
@@ -159,12 +166,17 @@ pub struct Consensus {
     voters: usize,
     seed: u64,
     members: BTreeSet<Member>,
+    /// The members that are about to leave. Empty if all are.
+    draining: BTreeSet<Peer>,
     /// True if the view is settled and every node in it has announced whether it participates.
     complete: bool,
     /// The group that this node has promised to join, and its founders. `Found` for a lower group is refused.
     promised: Option<(GroupId, Vec<Member>)>,
     founding: Option<Founding>,
+    /// The earliest time for an attempt that no change of the members has caused.
+    next_founding: Duration,
     group: Option<Group>,
+    recovery: Recovery,
     proposals: BTreeMap<PartitionId, Proposal>,
     next_tick: Duration,
     effects: VecDeque<ConsensusEffect>,
@@ -183,10 +195,13 @@ impl Consensus {
             voters: (2 * replicas.max(1) - 1).min(expected.max(1)),
             seed,
             members,
+            draining: BTreeSet::new(),
             complete: false,
             promised: None,
             founding: None,
+            next_founding: now,
             group: None,
+            recovery: Recovery::default(),
             proposals: BTreeMap::new(),
             next_tick: now + TICK,
             effects: VecDeque::new(),
@@ -222,7 +237,7 @@ impl Consensus {
     /// soon.
     pub fn can_decide(&self) -> bool {
         let led = |group: &Group| group.has_leader() || self.rules.breaks(Mutation::DecideAlone);
-        self.active().is_some_and(|group| group.state().established && led(group))
+        self.is_viable() && self.active().is_some_and(led)
     }
 
     /// Returns true if this node knows its group to be established.
@@ -240,10 +255,21 @@ impl Consensus {
         self.active().map(|group| (&group.id, group.term()))
     }
 
+    pub(crate) fn voters(&self) -> Vec<Member> {
+        self.active().into_iter().flat_map(Group::voters).cloned().collect()
+    }
+
+    /// Returns true if the group could lose its majority without this node: the node is a voter, or it has
+    /// stepped down as leader and the remaining voters may need it to elect another.
+    pub(crate) fn needs_me(&self) -> bool {
+        let needs = |group: &Group| !group.has_leader() || group.voters().any(|voter| *voter == self.me);
+        self.is_viable() && self.active().is_some_and(needs)
+    }
+
     /// Returns `(got, need)` for a `NoQuorum` error: the voters in the view, and the size of a majority.
     /// While no voters are known, returns the members in the view and the number needed to found a group.
     pub fn quorum(&self) -> (usize, usize) {
-        let voters = self.active().map(Group::voters).unwrap_or_default();
+        let voters = self.voters();
         match voters.len() {
             0 => (self.members.len(), self.expected),
             count => (voters.iter().filter(|voter| self.members.contains(*voter)).count(), count / 2 + 1),
@@ -255,11 +281,10 @@ impl Consensus {
     /// one, which raises the majority in the meantime.
     pub fn is_whole(&self) -> bool {
         let (present, _) = self.quorum();
-        let count = self.active().map_or(0, |group| group.voters().len());
-        self.is_established()
-            && self.can_decide()
+        let count = self.active().map_or(0, |group| group.voters().count());
+        self.can_decide()
             && count <= self.voters
-            && present >= self.voters.min(self.members.len())
+            && present >= self.voters.min(self.members.len().saturating_sub(self.draining.len()))
     }
 
     /// Returns this node's undecided proposal for the partition.
@@ -301,6 +326,11 @@ impl Consensus {
         self.drive(now);
     }
 
+    /// Sets the members that are about to leave. It takes effect with the next input.
+    pub(crate) fn set_draining(&mut self, draining: BTreeSet<Peer>) {
+        self.draining = draining;
+    }
+
     /// Handles a link that came up, by resending `Found` messages and undecided proposals.
     pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
         let _ = peer;
@@ -332,7 +362,7 @@ impl Consensus {
             ConsensusMessage::Refused { promised } => {
                 // This does not join the other group. It only makes the next attempt a higher one.
                 let lost = self.founding.as_ref().is_some_and(|founding| founding.group < promised);
-                if lost && !self.is_established() {
+                if lost && !self.is_viable() {
                     self.founding = None;
                     self.raise_attempt(promised.attempt);
                     self.consider_founding(now);
@@ -353,6 +383,12 @@ impl Consensus {
             let frozen = self.active().is_none();
             if let Some(group) = self.group.as_mut().filter(|_| !frozen) {
                 group.tick();
+            }
+        }
+        if self.founding.is_none() && now >= self.next_founding && !self.is_viable() {
+            let is_starting = !self.is_established() && self.active().is_some_and(Group::has_leader);
+            if !is_starting {
+                self.consider_founding(now);
             }
         }
         if let Some(founding) = &mut self.founding
@@ -382,25 +418,26 @@ impl Consensus {
         }
     }
 
-    /// Starts an attempt if no group is established and this node is the lowest member of a settled view of
+    /// Starts an attempt if no group is viable and this node is the lowest member of a settled view of
     /// at least `expected` distinct nodes.
     fn consider_founding(&mut self, now: Duration) {
         let names: BTreeSet<&NodeId> = self.members.iter().map(|member| &member.peer.node).collect();
         let enough_nodes = self.complete && names.len() == self.members.len() && names.len() >= self.expected;
         let first = self.members.first() == Some(&self.me);
-        if self.is_established() || !enough_nodes || !first {
+        if self.is_viable() || !enough_nodes || !first {
             self.founding = None;
             return;
         }
         let founders: Vec<_> = self.members.iter().cloned().collect();
         let under_way = self.founding.as_ref().is_some_and(|founding| founding.founders == founders);
         let begun = self.active().is_some_and(|group| group.founders == founders && group.has_leader());
-        if under_way || begun {
+        if under_way || (begun && !self.is_established()) {
             return;
         }
         let attempt = self.promised.as_ref().map_or(0, |(group, _)| group.attempt).saturating_add(1);
         let group = GroupId { attempt, founder: self.me.clone() };
         self.promised = Some((group.clone(), founders.clone()));
+        self.next_founding = now + FOUNDING_INTERVAL;
         let joined = BTreeSet::from([self.me.clone()]);
         self.founding = Some(Founding { group, founders, joined, retry_at: now });
         self.begin_if_all_joined();
@@ -415,7 +452,7 @@ impl Consensus {
         if !valid {
             return;
         }
-        if let Some(own) = self.group.as_ref().filter(|group| group.state().established) {
+        if let Some(own) = self.group.as_ref().filter(|_| self.is_viable()) {
             let group = own.id.clone();
             return self.send(from, ConsensusMessage::Established { group });
         }
@@ -425,9 +462,11 @@ impl Consensus {
             return self.send(from, ConsensusMessage::Refused { promised });
         }
         // The new attempt must include all founders of the earlier ones, because any of them may know that an
-        // earlier group was established.
+        // earlier group was established. For a defunct group, this node knows that already.
         let asked = |old: &Member| founders.iter().any(|new| new.peer.node == old.peer.node);
-        let before = self.group.as_ref().map(|group| &group.founders);
+        let defunct = self.group.as_ref().filter(|group| group.state().established).map(|group| &group.id);
+        let current = current.filter(|(promised, _)| Some(promised) != defunct);
+        let before = self.group.as_ref().filter(|_| defunct.is_none()).map(|group| &group.founders);
         if !current.map(|(_, old)| old).into_iter().chain(before).flatten().all(asked) {
             return;
         }
@@ -448,20 +487,21 @@ impl Consensus {
         let Some(founding) = &self.founding else { return };
         let all = founding.founders.iter().all(|peer| founding.joined.contains(peer));
         let promised = self.promised.as_ref().is_some_and(|(group, _)| *group == founding.group);
-        if all && promised && !self.is_established() {
+        if all && promised && !self.is_viable() {
             let (group, founders) = (founding.group.clone(), founding.founders.clone());
             self.founding = None;
-            self.group = Group::found(&self.me, group, founders, self.seed);
+            self.group = Group::found(&self.me, group, founders, self.seed, self.recovery.take_inheritance());
         }
     }
 
     /// Switches to a group that a peer knows to be established. Any promise to another group is void, because
     /// that group cannot have started.
     fn handle_established(&mut self, group: GroupId) {
-        if self.is_established() {
+        if self.is_viable() {
             return;
         }
         self.founding = None;
+        self.recovery.note_established(&group);
         if self.group.as_ref().is_none_or(|own| own.id != group) {
             self.group = Group::join(&self.me, group.clone(), Vec::new(), self.seed);
         }
@@ -471,11 +511,11 @@ impl Consensus {
 
     fn handle_raft(&mut self, from: Member, id: GroupId, established: bool, message: RaftMessage) {
         let own = self.group.as_ref().is_some_and(|group| group.id == id);
-        if !own && self.is_established() {
+        if !own && self.is_viable() {
             // The sender is in another group and does not know of this established one yet.
             return;
         }
-        if established && !self.is_established() {
+        if established && !self.is_viable() {
             self.handle_established(id.clone());
         } else if !own {
             // A group sends Raft messages only after all its founders have joined, so every earlier attempt
@@ -541,7 +581,7 @@ impl Consensus {
         let Some(group) = self.group.as_mut().filter(|_| !frozen) else { return };
         let mut progress = Progress::default();
         group.advance(&mut progress);
-        group.manage_membership(members, voters);
+        group.manage_membership(members, &self.draining, voters);
         if group.state().established && group.has_leader() {
             let due = self.proposals.values_mut().filter(|proposal| proposal.retry_at <= now);
             let mut changes: Vec<_> = due
@@ -579,8 +619,10 @@ impl Consensus {
             progress.decided.extend(state.configs.keys());
         }
         self.effects.extend(progress.decided.into_iter().map(ConsensusEffect::Decided));
-        if established {
+        if self.is_viable() {
             self.founding = None;
+            self.recovery.note_established(&id);
+            self.recovery.forget_inheritance();
         }
     }
 }

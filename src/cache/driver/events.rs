@@ -153,6 +153,10 @@ impl CacheHub {
             // it may be said before anybody can have asked for events, and it is for an operator
             tracing::error!(%error, "a peer opened this cache with different options");
         }
+        if let CacheEvent::DataLoss { partition, missing, records } = &event {
+            stats.data_losses.add(1);
+            tracing::warn!(%partition, ?missing, records, "a cache partition continues after losing owners");
+        }
         let (events, callbacks) = {
             let mut readers = self.readers.lock();
             readers.callbacks.retain(|callback| !callback.is_closed());

@@ -152,16 +152,23 @@ impl Caches {
         Ok(hosted)
     }
 
-    /// Closes one cache: its partitions here are not served any more. Its name is not opened again in this life: the
-    /// others would take the new copy, which has forgotten what it promised, for the old one.
+    /// Closes one cache. If it took part in its cluster, its name cannot be opened again in this incarnation:
+    /// peers would take the new instance, which has forgotten its promises, for the old one.
     pub(crate) fn close_one(&self, driver: &Driver, hosted: &Hosted) {
+        let name = &hosted.config.name;
         let mut life = self.life.lock();
-        let removed = self.open.write().remove(&hosted.config.name);
-        if removed.is_some() {
-            life.closed.push(hosted.config.name.clone());
+        // The handle may belong to an earlier opening of this name.
+        let is_open = self.get(name).is_some_and(|open| std::ptr::eq(&*open, hosted));
+        if is_open {
+            self.open.write().remove(name);
+            life.closed.push(name.clone());
         }
         drop(life);
-        hosted.close(driver);
+        let took_part = hosted.close(driver);
+        // Only now, so that the next opening's `Hello` follows this one's `Bye`.
+        if is_open && !took_part {
+            self.life.lock().closed.retain(|closed| closed != name);
+        }
     }
 
     /// What is to be sent for it is the caller's to send, with what follows from other frames.
@@ -295,6 +302,8 @@ impl Extension for Caches {
         life.stopped = true;
         let all = std::mem::take(&mut *self.open.write());
         drop(life);
-        all.into_values().for_each(|hosted| hosted.close(driver));
+        for hosted in all.into_values() {
+            hosted.close(driver);
+        }
     }
 }

@@ -434,14 +434,16 @@ impl Hosted {
         self.messages(driver, from, Body { shards, messages, skipped: 0 }, late);
     }
 
-    /// The end: says goodbye, and every operation that waits ends with `Stopped`.
-    pub(super) fn close(&self, driver: &Driver) {
+    /// The end: says goodbye, and every operation that waits ends with `Stopped`. Returns `false` only if
+    /// no shard [took part](CacheNode::took_part).
+    pub(super) fn close(&self, driver: &Driver) -> bool {
         if !self.is_closed() && self.is_drained() {
             self.handed_over.store(true, Ordering::Release);
         }
         self.closed.store(true, Ordering::Release);
-        let mut waiters = Vec::new();
+        let (mut waiters, mut took_part) = (Vec::new(), false);
         self.each(driver, |state| {
+            took_part |= state.closed || state.node.took_part();
             if !state.closed {
                 state.closed = true;
                 state.node.close(driver.now());
@@ -456,6 +458,7 @@ impl Hosted {
         // its task ends
         self.timer.notify_one();
         driver.pulse.notify_waiters();
+        took_part
     }
 
     /// Wakes the machines when they want to be woken, for as long as the cache is open.

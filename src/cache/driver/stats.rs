@@ -64,6 +64,9 @@ counters! {
     messages_skipped,
     /// Writes discarded by a merge after a network partition, counted on the node that is primary.
     conflicts,
+    /// Times that a partition continued on this node without a quorum of its owners. See
+    /// [`CacheEvent::DataLoss`](crate::cache::CacheEvent::DataLoss).
+    data_losses,
     /// Events dropped because a reader or callback was too slow.
     events_missed,
     /// Panics caught in callbacks.

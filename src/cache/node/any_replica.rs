@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::cache::config::WriteMode;
 #[cfg(feature = "consensus")]
-use crate::cache::consensus::{Change, CopyMessage, StrongContext, StrongEffect, StrongReplica};
+use crate::cache::consensus::{Change, CopyMessage, Decided, StrongContext, StrongEffect, StrongReplica};
 use crate::cache::error::CacheError;
 use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
@@ -137,8 +137,24 @@ impl Replica {
         }
     }
 
+    #[cfg(feature = "consensus")]
+    pub(super) fn decided(&self) -> Option<&Decided> {
+        match self {
+            Replica::Plain(_) => None,
+            Replica::Strong(replica) => replica.decided(),
+        }
+    }
+
     pub(super) fn is_active(&self) -> bool {
         either!(self, replica => replica.is_active())
+    }
+
+    pub(super) fn is_merging(&self) -> bool {
+        match self {
+            Replica::Plain(replica) => replica.is_merging(),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => false,
+        }
     }
 
     pub(super) fn state(&self) -> OwnerState {
@@ -254,6 +270,14 @@ impl Replica {
             // A `Strong` cache has no quorum reads.
             #[cfg(feature = "consensus")]
             Replica::Strong(_) => {}
+        }
+    }
+
+    /// Handles the first state of a consensus group that has replaced an earlier one.
+    #[cfg(feature = "consensus")]
+    pub(super) fn handle_new_group(&mut self, context: InputContext<'_>) {
+        if let (Replica::Strong(replica), Some(ctx)) = (self, context.strong()) {
+            replica.handle_new_group(ctx);
         }
     }
 

@@ -55,8 +55,9 @@ use super::version::Version;
 use crate::ring::{Ring, RingConfig};
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
-use crate::wire::capabilities::Capabilities;
+use crate::wire::capabilities::{Capabilities, Capability};
 
+mod absences;
 mod any_replica;
 mod calls;
 mod clocks;
@@ -86,6 +87,7 @@ pub(crate) use loads::LOAD_LEASE;
 pub use message::{CacheMessage, ForwardOptions};
 pub(crate) use tagged::{Message, Output};
 
+use absences::{Absences, Fate};
 use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};
 use commands::ForwardCommand;
 use peers::{Hello, PeerUpdate, Peers};
@@ -109,6 +111,7 @@ pub struct CacheNode {
     closed: bool,
     draining: bool,
     peers: Peers,
+    absences: Absences,
     members: Members,
     /// The nodes from which `wanted` was last computed.
     ring: Vec<NodeId>,
@@ -176,6 +179,7 @@ impl CacheNode {
             #[cfg(feature = "consensus")]
             strong,
             peers: Peers::new(me.clone(), shard.of, opened as u32),
+            absences: Absences::default(),
             members,
             ring: Vec::new(),
             replicas,
@@ -416,6 +420,7 @@ impl CacheNode {
         }
         self.release_learned(peer, now);
         self.ask_for_clock(peer, now);
+        self.share_departures(Some(peer));
         self.members_changed(now);
         self.ready.extend(self.pending.waiting());
         self.changed = true;
@@ -511,6 +516,7 @@ impl CacheNode {
         if self.peers.handle_timeout(now) {
             self.members_changed(now);
         }
+        self.expire_absences(now);
         let due: Vec<usize> = self.alarms.range(..=(now, usize::MAX)).map(|(_, index)| *index).collect();
         for index in due {
             self.with_replica(index, now, |replica, context| replica.handle_timeout(context));
@@ -535,6 +541,10 @@ impl CacheNode {
         if outcome.down {
             self.on_peer_down(peer, now);
         }
+        if outcome.ended {
+            self.absences.record(peer, Fate::Ended);
+            self.share_departures(None);
+        }
         if outcome.changed || outcome.down || outcome.up {
             self.members_changed(now);
         }
@@ -546,6 +556,7 @@ impl CacheNode {
     /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
     fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.members.up.insert(peer.clone());
+        self.share_departures(Some(peer));
         #[cfg(feature = "consensus")]
         self.strong_peer_up(peer, now);
         for index in 0..self.replicas.len() {
@@ -571,8 +582,10 @@ impl CacheNode {
 
     /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
     fn members_changed(&mut self, now: Duration) {
+        let live = self.peers.participants().cloned().collect();
+        self.absences.handle_members(self.peers.view(), &live, self.grace_end(now));
         let members = Members {
-            live: self.peers.participants().cloned().collect(),
+            live,
             up: self.peers.up().cloned().collect(),
             draining: self
                 .peers
@@ -581,6 +594,9 @@ impl CacheNode {
                 .cloned()
                 .collect(),
             complete: self.peers.is_complete(),
+            ended: self.absences.with_fate(Fate::Ended).cloned().collect(),
+            given_up: self.absences.with_fate(Fate::GivenUp).cloned().collect(),
+            heals: self.config.continues_after_loss() && self.support(Capability::CacheHeals).is_unanimous(),
         };
         let outvoted = self.peers.outvoted();
         if outvoted != self.outvoted {
@@ -588,8 +604,9 @@ impl CacheNode {
             self.ready.extend(self.pending.waiting());
             self.changed = true;
         }
-        let same = (&members.live, &members.draining, members.complete)
-            == (&self.members.live, &self.members.draining, self.members.complete);
+        // The replicas learn of links from `on_peer_up` and `on_peer_down`.
+        self.members.up.clone_from(&members.up);
+        let same = members == self.members;
         self.members = members;
         #[cfg(feature = "consensus")]
         self.update_consensus_members(now);
@@ -711,6 +728,9 @@ impl CacheNode {
                 AnyEffect::Withdraw(change) => self.withdraw(&change),
                 AnyEffect::Written { ticket, result } => self.handle_written(ticket, result, now),
                 AnyEffect::Event(mut event) => {
+                    if let CacheEvent::Stalled { .. } = event {
+                        self.await_owners(index, now);
+                    }
                     if let CacheEvent::Conflict { loser, .. } = &mut event {
                         scope::restore_loser(loser, &self.config);
                     }
@@ -858,6 +878,7 @@ impl CacheNode {
         }
         let replicas = self.alarms.first().map(|(at, _)| *at);
         let wakes = replicas.into_iter().chain(self.pending.next_wake()).chain(self.peers.next_wake());
+        let wakes = wakes.chain(self.absences.next_wake());
         let wakes = wakes.chain(self.expiry.wake).chain(self.memory.wake);
         #[cfg(feature = "consensus")]
         let wakes = wakes.chain(self.strong_wake());

@@ -78,6 +78,8 @@ struct PeerState {
     capabilities: Option<Capabilities>,
     /// A `Hello` that waits for the capabilities; see [`format`](mod@format).
     deferred: Option<Hello>,
+    /// The handshake has been completed before, so the peer cannot reopen the cache once it closes it.
+    was_up: bool,
 }
 
 /// The participants that are not known to have a capability.
@@ -115,6 +117,8 @@ pub(super) struct PeerUpdate {
     pub(super) changed: bool,
     /// A newly detected conflict of options, to report as an event.
     pub(super) mismatch: Option<CacheError>,
+    /// The peer has closed the cache for good.
+    pub(super) ended: bool,
 }
 
 /// The view and the handshake state of all peers. See the [module documentation](self).
@@ -129,6 +133,10 @@ pub(super) struct Peers {
     known: BTreeMap<Peer, PeerState>,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
     lingering: BTreeMap<Peer, Duration>,
+    /// Some peer has announced matching options since the cache was opened.
+    pub(super) met_participant: bool,
+    /// Some peer has announced conflicting options since the cache was opened.
+    pub(super) met_mismatch: bool,
     /// `true` once the shard may hold data that release 0.1.0 cannot read.
     new_format: bool,
     /// `true` once a node of release 0.1.0 has participated.
@@ -150,7 +158,13 @@ impl Peers {
             lingering,
             new_format: false,
             met_old_release: false,
+            met_participant: false,
+            met_mismatch: false,
         }
+    }
+
+    pub(super) fn view(&self) -> &BTreeSet<Peer> {
+        &self.view
     }
 
     /// Returns `true` if the link is up and the handshake is complete.
@@ -361,9 +375,19 @@ impl Peers {
 
     pub(super) fn handle_hello(&mut self, from: &Peer, hello: Hello, config: &CacheConfig) -> PeerUpdate {
         let mut outcome = PeerUpdate::default();
-        let disagreement = self.disagreement(from, &hello, config);
+        let mut disagreement = self.disagreement(from, &hello, config);
+        let only_limits = hello.shards == self.shards && config.differs_only_in_limits(&hello.terms);
+        if only_limits && self.tolerates_other_limits(from, hello.opening) {
+            disagreement = self.format_mismatch(from, config);
+        }
         let reply = self.hello(config.terms(), true);
         let Some(known) = self.known.get_mut(from) else { return outcome };
+        if only_limits && known.capabilities.is_none() {
+            known.deferred = Some(hello);
+            return outcome;
+        }
+        self.met_participant |= disagreement.is_none();
+        self.met_mismatch |= disagreement.is_some();
         let (was_up, before) = (known.is_up(), known.announced);
         known.announced = match &disagreement {
             Some(_) => Announcement::Differs { opening: hello.opening },
@@ -385,7 +409,20 @@ impl Peers {
         outcome.down = was_up && (reopened || !known.is_up());
         outcome.up = known.is_up() && (!was_up || outcome.down);
         outcome.changed = before != known.announced;
+        known.was_up |= known.is_up();
         outcome
+    }
+
+    /// Returns `true` if the peer may participate with other size limits. Release 0.1.0 refuses such a peer,
+    /// so while a node of that release has the cache open, the others refuse it too and all agree on the
+    /// participants.
+    fn tolerates_other_limits(&self, peer: &Peer, opening: u32) -> bool {
+        let is_old = |known: &PeerState| {
+            known.announced.opening().is_some()
+                && known.capabilities.is_some_and(|theirs| !theirs.has(Capability::CacheHeals))
+        };
+        self.opening_of(peer) == Some(opening)
+            || (self.has(peer, Capability::CacheHeals) == Some(true) && !self.known.values().any(is_old))
     }
 
     fn disagreement(&self, from: &Peer, hello: &Hello, config: &CacheConfig) -> Option<CacheError> {
@@ -408,7 +445,7 @@ impl Peers {
         known.announced = Announcement::NotOpen;
         known.deferred = None;
         (known.has_our_hello, known.hello_acked) = (false, false);
-        PeerUpdate { down, changed, ..PeerUpdate::default() }
+        PeerUpdate { down, changed, ended: changed && known.was_up, ..PeerUpdate::default() }
     }
 
     /// Handles a message with the correct session number, which proves that the peer has received our
@@ -417,6 +454,7 @@ impl Peers {
         let Some(known) = self.known.get_mut(from) else { return false };
         let was_up = known.is_up();
         known.has_our_hello = true;
+        known.was_up |= known.is_up();
         known.is_up() && !was_up
     }
 }
@@ -481,6 +519,29 @@ mod tests {
         peers.handle_not_open(&old);
         peers.handle_capabilities(&silent, Capabilities::current());
         assert!(peers.support(Capability::CacheSkipsUnknown).is_unanimous());
+    }
+
+    // Catches: sharing data with a node of release 0.1.0 that refuses this node's size limit, or with a peer
+    // that such a node refuses.
+    #[test]
+    fn other_size_limits_are_accepted_only_among_upgraded_nodes() {
+        let [me, other, third] = ["a", "b", "c"].map(|name| peer(name, 1));
+        let config = CacheConfig::new("users");
+        let (new, old) = (Capabilities::current(), Capabilities::default());
+        let hello = |terms| Hello { terms, shards: 1, opening: 1, draining: false, heard: true };
+        for (of_other, of_third, accepted) in [(new, new, true), (old, new, false), (new, old, false)] {
+            let mut peers = Peers::new(me.clone(), 1, 1);
+            peers.handle_up(&third, &config);
+            peers.handle_capabilities(&third, of_third);
+            peers.handle_hello(&third, hello(config.terms()), &config);
+            peers.handle_up(&other, &config);
+            let early = peers.handle_hello(&other, hello(config.clone().max_record_len(99).terms()), &config);
+            assert!(early.reply.is_none() && early.mismatch.is_none() && !early.up);
+            peers.handle_capabilities(&other, of_other);
+            let deferred = peers.known.get_mut(&other).unwrap().deferred.take().unwrap();
+            let update = peers.handle_hello(&other, deferred, &config);
+            assert_eq!((update.up, update.mismatch.is_none()), (accepted, accepted));
+        }
     }
 
     // Catches: immediately forgetting a node whose link failed before it entered the view.

@@ -70,7 +70,10 @@ impl CacheNode {
             let known = replica.config().filter(|known| serves(&known.epoch.primary));
             readiness.served += u32::from(known.is_some());
             let whole = known.is_some_and(|known| {
-                !wanted.is_empty() && known.owners.iter().filter(|owner| lives(owner)).count() >= wanted.len()
+                let in_step =
+                    (replica.is_active() || !known.owners.contains(&self.me)) && !replica.is_merging();
+                let reachable = known.owners.iter().filter(|owner| lives(owner)).count();
+                in_step && !wanted.is_empty() && reachable >= wanted.len()
             });
             if whole && self.is_consensus_healthy() {
                 readiness.complete += 1;
@@ -87,6 +90,10 @@ impl CacheNode {
     /// wait for one.
     pub fn is_drained(&self) -> bool {
         let taker = self.has_taker();
+        #[cfg(feature = "consensus")]
+        if self.draining && !self.closed && taker && self.is_needed_as_voter() {
+            return false;
+        }
         let done = |replica: &Replica| {
             replica.state() == OwnerState::Absent || (!taker && replica.store().is_empty())
         };
@@ -105,6 +112,13 @@ impl CacheNode {
     fn has_taker(&self) -> bool {
         let stays = |peer: &Peer| !self.members.draining.contains(peer) && *peer != self.me;
         self.members.live.iter().any(stays)
+    }
+
+    /// Returns `false` if no peer can rely on this opening of the cache, and it has not served as a cluster of
+    /// its own: it has met only peers with other options, or has not started any partition.
+    pub(crate) fn took_part(&self) -> bool {
+        let started = self.replicas.iter().any(|replica| replica.config().is_some());
+        self.peers.met_participant || (started && !self.peers.met_mismatch)
     }
 
     /// Returns the participants that lack a capability or have not answered.

@@ -12,9 +12,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::any_replica::Replica;
-use super::{CacheMessage, CacheNode};
+use super::{CacheMessage, CacheNode, Message, Shard};
 use crate::cache::consensus::{
-    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Leases, Member,
+    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Leases, Member,
 };
 use crate::cache::partition::PartitionId;
 #[cfg(feature = "testing")]
@@ -22,6 +22,10 @@ use crate::cache::replica::Rules;
 use crate::cache::replica::{Config, Mutation};
 use crate::transport::Lane;
 use crate::types::Peer;
+use crate::wire::capabilities::Capability;
+
+/// The configs that a node knows, for the founder of a new group.
+pub(crate) type Inheritance = Vec<(PartitionId, Decided)>;
 
 /// A message between the shards of a `Strong` cache.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -55,16 +59,16 @@ pub enum StrongMessage {
 pub(super) struct Strong {
     consensus: Consensus,
     leases: Leases,
-    /// Set by any input that may have changed [`Consensus::is_whole`].
+    /// Set by any input that may have changed `health`.
     touched: bool,
-    /// The last observed value of [`Consensus::is_whole`].
-    whole: bool,
+    /// The last observed values of [`Consensus::is_whole`] and [`Consensus::needs_me`].
+    health: (bool, bool),
 }
 
 impl Strong {
     pub(super) fn new(me: Member, expected: usize, replicas: usize, seed: u64, now: Duration) -> Self {
         let consensus = Consensus::new(me, expected, replicas, seed, now);
-        Self { consensus, leases: Leases::default(), touched: false, whole: false }
+        Self { consensus, leases: Leases::default(), touched: false, health: (false, false) }
     }
 
     #[cfg(feature = "testing")]
@@ -85,11 +89,22 @@ impl Strong {
     }
 }
 
+/// Returns the newest config that each replica knows. A replica can learn it from its primary before the log.
+fn inheritance(replicas: &[Replica], shard: Shard) -> impl Iterator<Item = (PartitionId, Decided)> {
+    let configs = shard.partitions(u32::MAX).zip(replicas);
+    configs.filter_map(|(partition, replica)| Some((partition, replica.decided()?.clone())))
+}
+
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 impl CacheNode {
+    /// Returns the voters of the shard's consensus group, as far as this node knows them.
+    pub(crate) fn voters(&self) -> Vec<Peer> {
+        self.strong.iter().flat_map(|strong| strong.consensus.voters()).map(|voter| voter.peer).collect()
+    }
+
     /// Passes the current participants to the consensus group.
     pub(super) fn update_consensus_members(&mut self, now: Duration) {
         let Some(strong) = &mut self.strong else { return };
@@ -99,8 +114,39 @@ impl CacheNode {
         };
         let member = |peer: &Peer| Some(Member { peer: peer.clone(), opening: opening(peer)? });
         let members: BTreeSet<Member> = self.peers.participants().filter_map(member).collect();
+        let all_upgraded = self.peers.support(Capability::CacheHeals).is_unanimous();
+        strong.consensus.set_ended(all_upgraded.then(|| self.members.ended.clone()));
+        let some_stay = self.members.draining.len() < self.members.live.len();
+        strong.consensus.set_draining(self.members.draining.iter().filter(|_| some_stay).cloned().collect());
+        strong.consensus.inherit(inheritance(&self.replicas, self.shard));
         strong.touched = true;
         strong.consensus.handle_members(&members, self.peers.is_complete(), now);
+    }
+
+    /// Returns `true` if a drain must wait for the consensus group to do without this node. A leader of release
+    /// 0.1.0 never arranges that.
+    pub(super) fn is_needed_as_voter(&self) -> bool {
+        self.strong.as_ref().is_some_and(|strong| strong.consensus.needs_me())
+            && self
+                .peers
+                .participants()
+                .all(|peer| self.peers.has(peer, Capability::CacheHeals) == Some(true))
+    }
+
+    pub(super) fn handle_inheritance(&mut self, mut configs: Inheritance) {
+        configs.retain(|(partition, _)| self.index_of(*partition).is_some());
+        if let Some(strong) = &mut self.strong {
+            strong.consensus.inherit(configs);
+        }
+    }
+
+    /// Sends this node's configs to a founder, ahead of `Joined` and on the same lane.
+    fn send_inheritance(&mut self, to: &Peer) {
+        let configs: Inheritance = inheritance(&self.replicas, self.shard).collect();
+        let is_known = self.peers.has(to, Capability::CacheHeals) == Some(true);
+        if is_known && self.peers.is_up(to) && !configs.is_empty() {
+            self.send(to.clone(), Lane::Control, Message::Inheritance(configs));
+        }
     }
 
     pub(super) fn strong_peer_up(&mut self, peer: &Peer, now: Duration) {
@@ -122,6 +168,9 @@ impl CacheNode {
         let Some(strong) = &mut self.strong else { return };
         match message {
             StrongMessage::Consensus(message) => {
+                if let ConsensusMessage::Joined { .. } = message {
+                    strong.consensus.inherit(inheritance(&self.replicas, self.shard));
+                }
                 strong.touched = true;
                 strong.consensus.handle_message(from, message, now);
             }
@@ -150,7 +199,11 @@ impl CacheNode {
             let primary = change.expect.as_ref().map(|epoch| &epoch.primary);
             change.config.epoch.primary == self.me && primary == Some(from)
         };
-        if !self.members.live.contains(from) || strong.consensus.wishes().any(against) {
+        let consensus = &strong.consensus;
+        if !self.members.live.contains(from)
+            || consensus.wishes().any(against)
+            || consensus.is_between_groups()
+        {
             return;
         }
         strong.leases.grant(from, now);
@@ -212,16 +265,32 @@ impl CacheNode {
     /// Executes one consensus effect. Returns `false` if there was none.
     pub(super) fn process_consensus_effect(&mut self, now: Duration) -> bool {
         let Some(strong) = &mut self.strong else { return false };
+        if strong.consensus.take_replaced() {
+            strong.leases.renew_now(now);
+            for index in 0..self.replicas.len() {
+                self.with_replica(index, now, |replica, context| replica.handle_new_group(context));
+            }
+            return true;
+        }
         let Some(effect) = strong.consensus.poll_effect() else {
-            // Readiness depends on the group's health, and no effect announces a change of it.
+            // Readiness and drains depend on the group's health, and no effect announces a change of it.
             if std::mem::take(&mut strong.touched) {
-                let whole = strong.consensus.is_whole();
-                self.changed |= std::mem::replace(&mut strong.whole, whole) != whole;
+                let health = (strong.consensus.is_whole(), strong.consensus.needs_me());
+                self.changed |= std::mem::replace(&mut strong.health, health) != health;
             }
             return false;
         };
         match effect {
             ConsensusEffect::Send { to, message } => {
+                if let ConsensusMessage::Joined { .. } = message {
+                    // Until the founder's capabilities are known, this node cannot send the configs that the
+                    // founder needs. The founder repeats its request.
+                    let knows_configs = self.replicas.iter().any(|replica| replica.decided().is_some());
+                    if knows_configs && self.peers.has(&to, Capability::CacheHeals).is_none() {
+                        return true;
+                    }
+                    self.send_inheritance(&to);
+                }
                 self.send_strong(to, Lane::Control, StrongMessage::Consensus(message));
             }
             ConsensusEffect::Decided(partition) => {
@@ -239,5 +308,23 @@ impl CacheNode {
     pub(super) fn strong_wake(&self) -> Option<Duration> {
         let strong = self.strong.as_ref()?;
         strong.consensus.poll_timeout().into_iter().chain(strong.leases.next_renewal()).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::version::Epoch;
+    use crate::types::{Incarnation, NodeId};
+
+    /// A change here breaks rolling upgrades.
+    #[test]
+    fn golden_bytes_of_an_inheritance() {
+        let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(2).unwrap());
+        let config = Decided { epoch: Epoch::new(5, peer.clone()), owners: vec![peer], born: 4 };
+        let (message, mut bytes) = (Message::Inheritance(vec![(PartitionId::new(3), config)]), Vec::new());
+        message.encode(&mut bytes).unwrap();
+        assert_eq!(bytes, [69, 1, 3, 5, 1, b'a', 2, 1, 1, b'a', 2, 4]);
+        assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
     }
 }

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::absences::Departures;
 use super::clocks::ClockMessage;
 use super::codec::{self, CodecError};
 use super::commands::ForwardCommand;
@@ -18,11 +19,20 @@ use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::transport::Lane;
 use crate::types::Peer;
 
+const DEPARTURES: u8 = 68;
+#[cfg(feature = "consensus")]
+const INHERITANCE: u8 = 69;
+
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Message {
     /// A message that release 0.1.0 knows.
     Base(CacheMessage),
+    /// The sender's knowledge of former participants. Needs the capability `CacheHeals`.
+    Departures(Box<Departures>),
+    /// The sender's configs, for the founder of a consensus group. Needs the capability `CacheHeals`.
+    #[cfg(feature = "consensus")]
+    Inheritance(super::strong::Inheritance),
     Command(Box<ForwardCommand>),
     Clock(ClockMessage),
     Evict(Evict),
@@ -39,6 +49,9 @@ impl Message {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         match self {
             Message::Base(message) => codec::encode(message, out),
+            Message::Departures(departures) => codec::write_tagged(DEPARTURES, departures, out),
+            #[cfg(feature = "consensus")]
+            Message::Inheritance(configs) => codec::write_tagged(INHERITANCE, configs, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
             Message::Command(forward) => codec::write_tagged(ForwardCommand::TAG, forward, out),
@@ -55,6 +68,13 @@ impl Message {
             Some((&ForwardCommand::TAG, rest)) => {
                 codec::read(rest).map(|(forward, rest)| (Message::Command(forward), rest))
             }
+            #[cfg(feature = "consensus")]
+            Some((&INHERITANCE, rest)) => {
+                codec::read(rest).map(|(body, rest)| (Message::Inheritance(body), rest))
+            }
+            Some((&DEPARTURES, rest)) => {
+                codec::read(rest).map(|(body, rest)| (Message::Departures(body), rest))
+            }
             _ => codec::read_base(bytes).map(|(message, rest)| (Message::Base(message), rest)),
         }
     }
@@ -63,6 +83,9 @@ impl Message {
     pub(crate) fn payload_len(&self) -> usize {
         match self {
             Message::Base(message) => message.payload_len(),
+            Message::Departures(_) => 0,
+            #[cfg(feature = "consensus")]
+            Message::Inheritance(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
             Message::Clock(_) | Message::Evict(_) => 0,
         }
@@ -122,6 +145,9 @@ impl CacheNode {
         self.expire(now);
         match message {
             Message::Base(message) => self.handle_message(from, message, now),
+            Message::Departures(departures) => self.handle_departures(from, *departures, now),
+            #[cfg(feature = "consensus")]
+            Message::Inheritance(configs) => self.handle_inheritance(configs),
             Message::Clock(clock) => self.handle_clock(from, clock, now),
             Message::Evict(request) => self.handle_evict(from, &request, now),
             Message::Command(forward) => self.handle_command(from, *forward, now),

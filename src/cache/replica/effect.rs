@@ -70,8 +70,9 @@ pub enum CacheEvent {
         state: OwnerState,
     },
     /// Too few nodes are reachable to create a partition, take it over or change its owners without the risk
-    /// of losing acknowledged writes. The attempt is repeated at each membership change. An operator can
-    /// accept the loss, and the partition then continues with the reachable replicas.
+    /// of losing acknowledged writes. The attempt is repeated at each membership change. The partition
+    /// continues with the reachable replicas when the [loss policy](crate::cache::LossPolicy) allows it or an
+    /// operator accepts the loss.
     Stalled {
         /// The stalled partition.
         partition: PartitionId,
@@ -91,6 +92,18 @@ pub enum CacheEvent {
         owner: Peer,
         /// The last write that it shared with the surviving replica.
         common: Option<Version>,
+    },
+    /// A partition has continued without a quorum of its owners, by the
+    /// [loss policy](crate::cache::LossPolicy) or by an operator's decision. Acknowledged writes that only the
+    /// missing owners had are lost. The node that continues as primary reports it.
+    #[non_exhaustive]
+    DataLoss {
+        /// The partition that continued.
+        partition: PartitionId,
+        /// The owners without which it continued.
+        missing: Vec<Peer>,
+        /// The number of records with which it continued; 0 if no replica was left.
+        records: u64,
     },
 }
 

@@ -14,8 +14,9 @@
 //!   the higher version wins, and the loser is reported as [`CacheEvent::Conflict`].
 //! * Merged entries keep their versions, so merging is idempotent: a second replica from the same side
 //!   changes nothing.
-//! * A chunk that changes the primary's store is acknowledged only when a majority has that change, because
-//!   the offering replica may hold the last copy. A chunk that changes nothing is acknowledged at once.
+//! * A chunk is acknowledged only when a majority has all of the primary's writes up to its merge, because
+//!   the offering replica may hold the only other copy. This includes a chunk that changes nothing: an
+//!   earlier offer of it may have reached only the primary.
 //! * If the primary has purged tombstones that the replica missed, merging could resurrect deleted records.
 //!   The primary then takes nothing and reports every offered entry as lost. In the opposite case it steps
 //!   down and nominates the replica's node, whose data replaces its own. If both sides have purged such
@@ -24,9 +25,9 @@
 
 use std::collections::BTreeSet;
 
+use super::history::is_prefix;
 use super::message::ReplicaMessage;
-use super::primary::Waiter;
-use super::{CacheEvent, Context, Mutation, Replica, Role};
+use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role};
 use crate::cache::store::{Cursor, Entry, Loser, MergePlan, SnapshotHeader, Write};
 use crate::cache::term::{Record, Term};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -46,7 +47,8 @@ pub(super) struct IncomingMerge {
     plan: Option<MergePlan>,
     /// The number of the next chunk.
     next_chunk_number: u64,
-    /// The number of the chunk that awaits its commit, and whether it is the final one.
+    /// For the chunk that awaits its commit: the sequence number that a majority must have, and whether the
+    /// chunk is the final one.
     pending: Option<(u64, bool)>,
 }
 
@@ -85,6 +87,20 @@ pub(super) struct OfferArgs {
 }
 
 impl Replica {
+    /// Returns true if this node is merging another replica, or holds writes that the primary may lack.
+    pub(crate) fn is_merging(&self) -> bool {
+        let primary = self.config().map(|config| &config.epoch.primary);
+        match &self.role {
+            Role::Leading(leading) => !leading.merges.is_empty(),
+            Role::Idle | Role::Following(_) if !self.whole || self.is_active() => false,
+            Role::Following(following) if Some(&following.epoch.primary) == primary => {
+                let end = self.end().filter(|end| end.epoch != following.epoch);
+                self.offer.is_some() || !is_prefix(&following.lineage, end, end)
+            }
+            Role::Idle | Role::Following(_) => self.end().is_some(),
+        }
+    }
+
     // ---- the primary
 
     /// Plans each new merge and sends `Want`, or steps down if the other replica must replace this one.
@@ -137,7 +153,6 @@ impl Replica {
             return;
         }
         let Ok((write, losers)) = self.store.plan_merge(plan, &offered.entries) else { return };
-        merging.pending = Some((offered.number, offered.last));
         // If both writes are in the offering replica's history, one simply overwrote the other. That is not a
         // conflict, even if they arrive in different chunks.
         let in_their_history = |write: &Version| {
@@ -156,27 +171,26 @@ impl Replica {
         if changes_store && self.append(write, ctx).is_err() {
             return;
         }
-        let version = self.end().cloned().filter(|_| changes_store);
-        match (&mut self.role, version) {
-            (Role::Leading(leading), Some(version)) => {
-                let (peer, number) = (from.clone(), offered.number);
-                leading.waiters.push(version, Waiter::Merge { peer, number });
-            }
-            _ => self.acknowledge_offer(from, offered.number),
+        let end = self.end().map_or(0, |end| end.seq);
+        if let Role::Leading(leading) = &mut self.role
+            && let Some(merging) = leading.merges.get_mut(from)
+        {
+            merging.pending = Some((end, offered.last));
         }
     }
 
-    /// Acknowledges a merged chunk. The final one ends the merge.
-    pub(super) fn acknowledge_offer(&mut self, peer: &Peer, number: u64) {
+    /// Acknowledges the chunks that were merged up to the sequence number `committed`. A final chunk ends its
+    /// merge.
+    pub(super) fn acknowledge_offers(&mut self, committed: u64) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let epoch = leading.config.epoch.clone();
-        let Some(merging) = leading.merges.get_mut(peer) else { return };
-        let Some((_, last)) = merging.pending.take_if(|(of, _)| *of == number) else { return };
-        merging.next_chunk_number += 1;
-        if last {
-            leading.merges.remove(peer);
-        }
-        self.send(peer, Lane::Control, ReplicaMessage::OfferAck { epoch, number });
+        leading.merges.retain(|peer, merging| {
+            let Some((_, last)) = merging.pending.take_if(|(seq, _)| *seq <= committed) else { return true };
+            let (epoch, number) = (leading.config.epoch.clone(), merging.next_chunk_number);
+            merging.next_chunk_number += 1;
+            let message = ReplicaMessage::OfferAck { epoch, number };
+            self.effects.push_back(ReplicaEffect::Send { to: peer.clone(), lane: Lane::Control, message });
+            !last
+        });
     }
 
     // ---- the diverged replica

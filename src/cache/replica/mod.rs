@@ -58,14 +58,15 @@
 //!
 //! There are four special cases. If no member knows a config, the candidate creates the partition empty,
 //! provided that more than half of `expected_nodes` answered. An operator's `accept_loss` waives that limit
-//! and rule 3, and lets any complete replica, or else an empty one, take over. A merge may nominate a replica
-//! that is not the most advanced. A live primary may hand over, without an inquiry, to an owner that has
-//! acknowledged all its writes.
+//! and rule 3, and lets any complete replica, or else an empty one, take over ([`CacheEvent::DataLoss`]). The
+//! loss policy does the same, apart from that limit, once every missing owner has ended or been given up. A
+//! merge may nominate a replica that is not the most advanced. A live primary may hand over, without an
+//! inquiry, to an owner that has acknowledged all its writes.
 //!
 //! # Fencing
 //! Each node remembers the highest epoch it has promised or followed. It answers a stream of an older epoch
 //! with [`Reject`](ReplicaMessage::Reject), and the old primary steps down. A config becomes *effective* when
-//! * in each preceding owner set, a quorum follows the new epoch or is known to have restarted, so that no
+//! * in each preceding owner set, a quorum follows the new epoch or is known to have ended, so that no
 //!   older primary can reach a majority; and
 //! * a majority of the new owners has every write up to the base, so that any later takeover finds them.
 //!
@@ -146,6 +147,13 @@ pub(crate) struct Members {
     /// True if membership is settled: the view is stable, and every node in it has announced whether it
     /// participates.
     pub(crate) complete: bool,
+    /// Former participants that are known to have restarted or closed the cache.
+    pub(crate) ended: BTreeSet<Peer>,
+    /// Former participants that stayed away for the grace period, if this side may continue without them.
+    pub(crate) given_up: BTreeSet<Peer>,
+    /// True if the loss policy lets a partition continue without an operator, and every participant runs a
+    /// release that reports such a loss.
+    pub(crate) heals: bool,
 }
 
 impl Members {
@@ -154,10 +162,19 @@ impl Members {
         self.live.contains(peer) && self.up.contains(peer)
     }
 
-    /// Returns true if `peer` is certainly dead, not just unreachable: the view holds a later incarnation of
-    /// its node.
-    fn has_restarted(&self, peer: &Peer) -> bool {
-        self.live.iter().any(|live| live.node == peer.node && live.incarnation > peer.incarnation)
+    /// Returns true if `peer` is certainly dead, not just unreachable: it has restarted or closed the cache.
+    pub(crate) fn has_ended(&self, peer: &Peer) -> bool {
+        self.ended.contains(peer)
+            || self.live.iter().any(|live| live.node == peer.node && live.incarnation > peer.incarnation)
+    }
+
+    /// Returns true if the loss policy lets a partition with these owners continue with the replicas in the
+    /// view.
+    pub(crate) fn may_continue<'a>(&self, owners: impl IntoIterator<Item = &'a Peer>) -> bool {
+        let is_settled = |owner: &Peer| {
+            self.live.contains(owner) || self.has_ended(owner) || self.given_up.contains(owner)
+        };
+        self.heals && owners.into_iter().all(is_settled)
     }
 }
 
@@ -232,6 +249,8 @@ pub(crate) struct Replica {
     /// The `(got, need)` of the last `Stalled` event, to suppress duplicates.
     stalled: Option<(usize, usize)>,
     state: OwnerState,
+    /// The last value of [`Self::is_merging`], to announce a change of it.
+    was_merging: bool,
     /// The earliest timer, apart from write deadlines.
     wake: Option<Duration>,
     /// True if a [`ReplicaEffect::Changed`] is due once the other effects are drained.
@@ -266,6 +285,7 @@ impl Replica {
             attempts: 0,
             stalled: None,
             state: OwnerState::Absent,
+            was_merging: false,
             wake: None,
             changed: false,
             effects: VecDeque::new(),
@@ -544,6 +564,8 @@ impl Replica {
             self.changed = true;
             self.emit(CacheEvent::State { partition: self.id, state });
         }
+        let merging = self.is_merging();
+        self.changed |= std::mem::replace(&mut self.was_merging, merging) != merging;
     }
 
     /// The fast path after a write, `Append` or `Ack` that only advanced a replica's position. The role, the

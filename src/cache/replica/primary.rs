@@ -1,7 +1,7 @@
 //! The primary of an epoch: it orders writes, counts cumulative acknowledgements, and commits by majority.
 //!
 //! * **Serving** starts when the config becomes *effective*. In each preceding owner set a quorum must follow
-//!   the new epoch or be known to have restarted, so that no older primary can reach a majority. And a
+//!   the new epoch or be known to have ended, so that no older primary can reach a majority. And a
 //!   majority of the new owners must have every write up to the base, so that the quorum of any later
 //!   takeover finds them. A primary that moves on from its own epoch keeps serving, because no other epoch
 //!   can begin in between, but it commits nothing until the new config is effective.
@@ -19,7 +19,7 @@ use std::time::Duration;
 use super::history::{majority, quorum, with_epoch};
 use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage, next_counter};
-use super::stream::Stream;
+use super::stream::{Phase, Stream};
 use super::takeover::BACK_OFF;
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role, Rules};
 use crate::cache::config::WriteMode;
@@ -30,26 +30,19 @@ use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// The party that waits for a write to be committed.
+/// A caller that waits for its write to be committed.
 #[derive(Debug)]
-pub(super) enum Waiter {
-    Caller {
-        ticket: u64,
-        outcome: Outcome,
-        deadline: Duration,
-    },
-    /// A diverged replica that waits for the `OfferAck` of chunk `number`.
-    Merge {
-        peer: Peer,
-        number: u64,
-    },
+struct Waiter {
+    version: Version,
+    ticket: u64,
+    outcome: Outcome,
+    deadline: Duration,
 }
 
-/// The uncommitted writes that have a waiter, by sequence number. Callers are also indexed by deadline and by
-/// ticket.
+/// The uncommitted writes that have a caller, by sequence number, by deadline and by ticket.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
-    by_seq: BTreeMap<u64, (Version, Waiter)>,
+    by_seq: BTreeMap<u64, Waiter>,
     by_deadline: BTreeSet<(Duration, u64)>,
     by_ticket: BTreeMap<u64, u64>,
 }
@@ -63,21 +56,18 @@ impl Waiters {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    pub(super) fn push(&mut self, version: Version, waiter: Waiter) {
-        if let Waiter::Caller { ticket, deadline, .. } = &waiter {
-            self.by_deadline.insert((*deadline, version.seq));
-            self.by_ticket.insert(*ticket, version.seq);
-        }
-        self.by_seq.insert(version.seq, (version, waiter));
+    fn push(&mut self, waiter: Waiter) {
+        let seq = waiter.version.seq;
+        self.by_deadline.insert((waiter.deadline, seq));
+        self.by_ticket.insert(waiter.ticket, seq);
+        self.by_seq.insert(seq, waiter);
     }
 
-    fn remove(&mut self, seq: u64) -> Option<(Version, Waiter)> {
-        let (version, waiter) = self.by_seq.remove(&seq)?;
-        if let Waiter::Caller { ticket, deadline, .. } = &waiter {
-            self.by_deadline.remove(&(*deadline, seq));
-            self.by_ticket.remove(ticket);
-        }
-        Some((version, waiter))
+    fn remove(&mut self, seq: u64) -> Option<Waiter> {
+        let waiter = self.by_seq.remove(&seq)?;
+        self.by_deadline.remove(&(waiter.deadline, seq));
+        self.by_ticket.remove(&waiter.ticket);
+        Some(waiter)
     }
 
     pub(super) fn forget(&mut self, ticket: u64) {
@@ -86,32 +76,15 @@ impl Waiters {
         }
     }
 
-    /// Removes the next committed waiter: any waiter up to sequence number `callers`, or a merge up to
-    /// `merges`, which must not be smaller.
-    fn pop_through(&mut self, callers: u64, merges: u64) -> Option<(Version, Waiter)> {
+    /// Removes the first waiter, if its sequence number is at most `seq`.
+    fn pop_through(&mut self, seq: u64) -> Option<Waiter> {
         let first = *self.by_seq.first_key_value()?.0;
-        if first <= callers {
-            return self.remove(first);
-        }
-        let mut beyond = self.by_seq.range(..=merges);
-        let merge = beyond.find(|(_, (_, waiter))| matches!(waiter, Waiter::Merge { .. }));
-        let seq = merge.map(|(seq, _)| *seq)?;
-        self.remove(seq)
+        if first <= seq { self.remove(first) } else { None }
     }
 
-    fn pop_expired(&mut self, now: Duration) -> Option<(Version, Waiter)> {
+    fn pop_expired(&mut self, now: Duration) -> Option<Waiter> {
         let (deadline, seq) = *self.by_deadline.first()?;
         if deadline <= now { self.remove(seq) } else { None }
-    }
-
-    fn pop(&mut self) -> Option<(Version, Waiter)> {
-        let first = *self.by_seq.first_key_value()?.0;
-        self.remove(first)
-    }
-
-    /// Drops the merge waiters of a peer. Its merge restarts when it next reports its position.
-    pub(super) fn forget_merges_of(&mut self, of: &Peer) {
-        self.by_seq.retain(|_, (_, waiter)| !matches!(waiter, Waiter::Merge { peer, .. } if peer == of));
     }
 }
 
@@ -211,7 +184,6 @@ impl Leading {
         }
         self.announced.remove(peer);
         self.merges.remove(peer);
-        self.waiters.forget_merges_of(peer);
         if self.pending_hand_over.as_ref().is_some_and(|pending_hand_over| pending_hand_over.to == *peer) {
             self.pending_hand_over = None;
         }
@@ -333,7 +305,7 @@ impl Replica {
         let follows =
             |peer: &&Peer| *peer == ctx.me || leading.streams.get(*peer).is_some_and(|stream| stream.adopted);
         // A node that follows this epoch, or is dead, acknowledges no write of an older epoch.
-        let fenced = |peer: &&Peer| follows(peer) || ctx.members.has_restarted(peer);
+        let fenced = |peer: &&Peer| follows(peer) || ctx.members.has_ended(peer);
         let before = &leading.config.before;
         let old = before.iter().all(|set| set.iter().filter(fenced).count() >= quorum(set.len()));
         let base = seq_of(leading.config.base.as_ref());
@@ -341,7 +313,7 @@ impl Replica {
         if !(old && new) {
             // If too many owners have left in the meantime, a new inquiry must find the survivors.
             let lives = |peer: &&Peer| ctx.members.live.contains(*peer);
-            let known = |peer: &&Peer| lives(peer) || ctx.members.has_restarted(peer);
+            let known = |peer: &&Peer| lives(peer) || ctx.members.has_ended(peer);
             let owners = &leading.config.owners;
             // A diverged owner counts only after its merge, which itself needs an effective config.
             let may_count = |peer: &&Peer| lives(peer) && !leading.merges.contains_key(*peer);
@@ -349,8 +321,12 @@ impl Replica {
                 || before.iter().any(|set| set.iter().filter(known).count() < quorum(set.len()));
             if hopeless {
                 // Back off, because an immediate inquiry might produce the same config again.
-                self.retry_at = ctx.now.saturating_add(BACK_OFF);
+                let accepted = leading.accept_loss;
                 self.step_down(ctx);
+                if accepted {
+                    self.accept_loss_here(ctx);
+                }
+                self.retry_at = ctx.now.saturating_add(BACK_OFF);
             }
             return;
         }
@@ -409,7 +385,7 @@ impl Replica {
         let at_once = mode == WriteMode::Async || ctx.rules.breaks(Mutation::AckBeforeMajority);
         let reply = match (&mut self.role, version) {
             (Role::Leading(leading), Some(version)) if !at_once => {
-                leading.waiters.push(version, Waiter::Caller { ticket, outcome, deadline });
+                leading.waiters.push(Waiter { version, ticket, outcome, deadline });
                 None
             }
             (_, version) => Some(Reply { outcome, version }),
@@ -425,11 +401,19 @@ impl Replica {
                 return Err(CacheError::NotActive { partition: self.id });
             }
         };
-        let counts =
-            |owner: &&Peer| *owner == ctx.me || leading.streams.get(*owner).is_some_and(Stream::counts);
-        let (got, need) = (leading.config.owners.iter().filter(counts).count(), ctx.config.min_copies);
+        // An owner that has yet to confirm a new epoch still has its replica. The commit waits for it.
+        let owners = |has: fn(&Stream) -> bool| {
+            1 + leading.config.owners.iter().filter_map(|o| leading.streams.get(o)).filter(|s| has(s)).count()
+        };
+        let (got, need) = (owners(|stream| stream.whole), ctx.config.min_copies);
         if got < need {
-            return Err(CacheError::NoQuorum { got, need });
+            // After a hand-over or a reconnection, an owner's position arrives within a round trip.
+            return Err(
+                match owners(|stream| stream.whole || stream.phase == Phase::AwaitingPosition) < need {
+                    true => CacheError::NoQuorum { got, need },
+                    false => CacheError::NotActive { partition: self.id },
+                },
+            );
         }
         match check_expected_nodes(ctx) {
             // A minority purges no tombstones, so `max_memory` can be kept only by refusing writes.
@@ -466,7 +450,7 @@ impl Replica {
         Ok(removed)
     }
 
-    /// Answers the waiters whose writes are committed.
+    /// Answers the callers and the merges whose writes are committed.
     ///
     /// `min_copies` is checked again here, because owners may have left since the write started, which
     /// shrinks the majority. A merge needs only the majority, because the replica that it comes from can
@@ -474,7 +458,7 @@ impl Replica {
     pub(super) fn commit(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
-        if !leading.effective || leading.waiters.is_empty() {
+        if !leading.effective || (leading.waiters.is_empty() && leading.merges.is_empty()) {
             return;
         }
         let has = |owner: &Peer| leading.acked_by(owner, ctx.me, end).unwrap_or(0);
@@ -484,20 +468,11 @@ impl Replica {
         let merges = of(majority(ends.len()));
         let committed =
             if check_expected_nodes(ctx).is_ok() { of(required_acks(&leading.config, ctx)) } else { 0 };
-        let (mut callers, mut merged) = (Vec::new(), Vec::new());
-        while let Some((version, waiter)) = leading.waiters.pop_through(committed, merges) {
-            match waiter {
-                Waiter::Caller { ticket, outcome, .. } => callers.push((ticket, outcome, version)),
-                Waiter::Merge { peer, number } => merged.push((peer, number)),
-            }
-        }
-        for (ticket, outcome, version) in callers {
+        while let Some(Waiter { version, ticket, outcome, .. }) = leading.waiters.pop_through(committed) {
             let result = Ok(Reply { outcome, version: Some(version) });
             self.effects.push_back(ReplicaEffect::Written { ticket, result });
         }
-        for (peer, number) in merged {
-            self.acknowledge_offer(&peer, number);
-        }
+        self.acknowledge_offers(merges);
     }
 
     /// Purges tombstones if that is due, and fails the writes whose deadline has passed.
@@ -505,14 +480,9 @@ impl Replica {
         let end = seq_of(self.store.applied());
         self.purge(ctx);
         let Role::Leading(leading) = &mut self.role else { return };
-        let mut late = Vec::new();
-        while let Some((version, waiter)) = leading.waiters.pop_expired(ctx.now) {
-            if let Waiter::Caller { ticket, .. } = waiter {
-                late.push((ticket, leading.not_enough_acks(&version, ctx, end)));
-            }
-        }
-        for (ticket, error) in late {
-            self.effects.push_back(ReplicaEffect::Written { ticket, result: Err(error) });
+        while let Some(Waiter { version, ticket, .. }) = leading.waiters.pop_expired(ctx.now) {
+            let result = Err(leading.not_enough_acks(&version, ctx, end));
+            self.effects.push_back(ReplicaEffect::Written { ticket, result });
         }
     }
 
@@ -520,14 +490,9 @@ impl Replica {
     pub(super) fn step_down(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
-        let mut lost = Vec::new();
-        while let Some((version, waiter)) = leading.waiters.pop() {
-            if let Waiter::Caller { ticket, .. } = waiter {
-                lost.push((ticket, leading.not_enough_acks(&version, ctx, end)));
-            }
-        }
-        for (ticket, error) in lost {
-            self.effects.push_back(ReplicaEffect::Written { ticket, result: Err(error) });
+        while let Some(Waiter { version, ticket, .. }) = leading.waiters.pop_through(u64::MAX) {
+            let result = Err(leading.not_enough_acks(&version, ctx, end));
+            self.effects.push_back(ReplicaEffect::Written { ticket, result });
         }
         self.role = Role::Idle;
         self.changed = true;

@@ -6,9 +6,9 @@
 //!   receives the snapshot and the stream, counts towards no majority, and becomes an owner when it lacks
 //!   only writes in flight. Owners that the ring no longer names stay until all wanted owners are ready.
 //! * **Owners that left the view are dropped at once**, provided that a quorum of the owners follows this
-//!   epoch or is known to have restarted. Without such a quorum the primary may be on the smaller side of a
+//!   epoch or is known to have ended. Without such a quorum the primary may be on the smaller side of a
 //!   split. It then emits [`CacheEvent::Stalled`](super::CacheEvent::Stalled) and keeps its config, unless
-//!   the operator accepts the loss.
+//!   the loss policy or the operator accepts the loss.
 //! * **A hand-over** to the ring's first owner stops accepting operations, waits until the successor has
 //!   acknowledged every write and no write awaits its commit, and only then sends `HandOver`. The primary
 //!   steps down and promises the successor's epoch first, so a lost message cannot leave two primaries. If
@@ -78,7 +78,7 @@ impl Replica {
             return false;
         }
         // Count the owners that follow this epoch, and the dead ones, which cannot follow another.
-        let dead = |peer: &&Peer| ctx.members.has_restarted(peer);
+        let dead = |peer: &&Peer| ctx.members.has_ended(peer);
         let agree = |peer: &&Peer| *peer == ctx.me || stream(peer).is_some_and(|stream| stream.adopted);
         let (got, need) = (
             owners.iter().filter(|peer| dead(peer) || (live(peer) && agree(peer))).count(),
@@ -91,12 +91,16 @@ impl Replica {
                 // Enough owners are in the view; wait until they have adopted this epoch.
                 return false;
             }
-            if !leading.accept_loss {
+            if !leading.accept_loss && !ctx.members.may_continue(owners) {
                 self.stall(living, need);
                 return false;
             }
         }
         let before = if forced { Vec::new() } else { vec![owners.clone()] };
+        if forced {
+            let missing = owners.iter().filter(|peer| !live(peer)).cloned().collect();
+            self.report_loss(missing);
+        }
         self.stalled = None;
         self.begin_next_epoch(target, before)
     }

@@ -235,7 +235,6 @@ impl Replica {
         let history = leading.history(&self.store);
         let diverged = whole && !is_prefix(&history, self.store.applied(), header.applied.as_ref());
         leading.merges.remove(from);
-        leading.waiters.forget_merges_of(from);
         let follows = follows && leading.streams.get(from).is_none_or(|stream| stream.number == number);
         match leading.streams.get_mut(from) {
             // `NewConfig` is on its way, and the peer will answer it with another position.

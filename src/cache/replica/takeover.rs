@@ -11,7 +11,9 @@
 //!    every owner set that may have committed writes has a quorum of complete replicas:
 //!        this one is most advanced    begin the epoch (NewConfig to the owners)
 //!        another one is               Nominate its node
-//!    otherwise                        Stalled, until membership changes or the operator accepts the loss
+//!    the loss policy or the operator accepts the loss:
+//!                                     the same with any complete replica, or else start empty; DataLoss
+//!    otherwise                        Stalled, until membership changes
 //! ```
 //!
 //! * **The candidate is the first owner of the newest config that is still in the view**, or the ring's first
@@ -94,6 +96,47 @@ impl Inquiry {
             sets.extend(config.before.iter().filter(|set| **set != config.owners).cloned());
         }
         sets
+    }
+
+    /// Returns the most advanced complete replica that `eligible` accepts. Ties go to `me`, then to the
+    /// earliest owner.
+    fn best_replica(
+        &self,
+        config: &Config,
+        me: &Peer,
+        eligible: impl Fn(&Peer, &Report) -> bool,
+    ) -> Option<(&Peer, &Report)> {
+        let rank = |peer: &Peer| config.owners.iter().position(|owner| owner == peer).unwrap_or(usize::MAX);
+        let replicas = self.answers.iter().filter(|(peer, report)| report.whole && eligible(peer, report));
+        replicas.max_by_key(|(peer, report)| (report.end.clone(), *peer == me, std::cmp::Reverse(rank(peer))))
+    }
+
+    fn has_replica(&self, peer: &Peer) -> bool {
+        self.answers.get(peer).is_some_and(|report| report.whole)
+    }
+
+    /// Returns the node whose replica has every committed write. If none is certain to, returns the number of
+    /// replicas found and the number required.
+    fn safe_successor(
+        &self,
+        known: &KnownConfig,
+        sets: &[Vec<Peer>],
+        ctx: Context<'_>,
+    ) -> Result<&Peer, (usize, usize)> {
+        let config = &known.config;
+        let checked = !ctx.rules.breaks(Mutation::QuorumCountsSilence);
+        let found = |set: &Vec<Peer>| set.iter().filter(|peer| self.has_replica(peer)).count();
+        let counts = sets.iter().map(|set| (found(set), quorum(set.len())));
+        if let Some(short) = counts.filter(|(got, need)| checked && got < need).min() {
+            return Err(short);
+        }
+        let eligible = |peer: &Peer, report: &Report| {
+            all_owners(config).any(|owner| owner == peer) && fits_history(report.end.as_ref(), config)
+        };
+        let (best, report) = self.best_replica(config, ctx.me, eligible).ok_or((0, 1))?;
+        // The base of an effective config reached a majority, so a replica that ends before it has lost
+        // writes.
+        if checked && known.effective && report.end < config.base { Err((0, 1)) } else { Ok(best) }
     }
 }
 
@@ -367,9 +410,14 @@ impl Replica {
             if !self.follows(&epoch.primary) {
                 self.promised = self.promised.take().max(Some(epoch));
             }
+            let accepted = self.is_loss_accepted(ctx);
             self.nominated = None;
             self.inquiry = None;
             self.step_down(ctx);
+            if accepted {
+                // The request was made without this config, which may name another node to act on it.
+                self.on_accept_loss(ctx);
+            }
         }
     }
 
@@ -388,7 +436,13 @@ impl Replica {
         self.highest_counter = self.highest_counter.max(seen.counter);
         self.inquiry = None;
         self.retry_at = Duration::ZERO;
-        self.nominated = Some(Box::new(nomination));
+        let accept_loss = nomination.accept_loss || self.is_loss_accepted(ctx);
+        self.nominated = Some(Box::new(Nomination { accept_loss, ..nomination }));
+    }
+
+    /// Returns true if this node is acting on an operator's `accept_loss`.
+    fn is_loss_accepted(&self, ctx: Context<'_>) -> bool {
+        self.nominated.as_ref().is_some_and(|nominated| nominated.accept_loss && ctx.now < nominated.until)
     }
 
     /// Routes the operator's `accept_loss` to the first owner in the view, or acts on it if that is this node
@@ -407,7 +461,7 @@ impl Replica {
     }
 
     /// Acts on `accept_loss`: a primary may drop its missing owners, and any other node nominates itself.
-    fn accept_loss_here(&mut self, ctx: Context<'_>) {
+    pub(super) fn accept_loss_here(&mut self, ctx: Context<'_>) {
         self.stalled = None;
         if let Role::Leading(leading) = &mut self.role {
             leading.accept_loss = true;
@@ -444,7 +498,7 @@ impl Replica {
         let Some(inquiry) = &self.inquiry else { return };
         let (got, expected) = (inquiry.answers.len(), ctx.config.expected_nodes.unwrap_or(0));
         let ignored = ctx.rules.breaks(Mutation::ExpectedIgnored);
-        let forced = ignored || self.nominated.as_ref().is_some_and(|nominated| nominated.accept_loss);
+        let forced = ignored || self.is_loss_accepted(ctx);
         if got * 2 <= expected && !forced {
             return self.stall(got, expected / 2 + 1);
         }
@@ -463,66 +517,60 @@ impl Replica {
         let config = &known.config;
         let sets = inquiry.required_owner_sets(known);
         let early = ctx.rules.breaks(Mutation::ServeBeforeActive);
-        let nominated = self.nominated.clone();
-        let forced = nominated.as_ref().is_some_and(|nominated| nominated.accept_loss);
-        let replace = nominated.as_ref().is_some_and(|nominated| nominated.replace) && self.whole;
-        let has_whole = |peer: &&Peer| inquiry.answers.get(*peer).is_some_and(|report| report.whole);
-        let short = sets.iter().map(|set| (set.iter().filter(has_whole).count(), quorum(set.len())));
-        let short = short.filter(|(got, need)| got < need).min();
-        if let Some((got, need)) =
-            short.filter(|_| !forced && !early && !ctx.rules.breaks(Mutation::QuorumCountsSilence))
-        {
-            return self.stall(got, need);
-        }
-        let all_owners = || std::iter::once(&config.owners).chain(&config.before).flatten();
-        let in_sets = |peer: &Peer| all_owners().any(|owner| owner == peer);
-        let may_lead = |(peer, report): &(&Peer, &Report)| {
-            report.whole && (forced || (in_sets(peer) && fits_history(report.end.as_ref(), config)))
+        let required = || config.owners.iter().chain(sets.iter().flatten());
+        let (best, missing) = match inquiry.safe_successor(known, &sets, ctx) {
+            _ if early => (Some(ctx.me), None),
+            Ok(best) => (Some(best), None),
+            Err(_) if self.is_loss_accepted(ctx) || ctx.members.may_continue(required()) => {
+                let missing: BTreeSet<&Peer> = required().filter(|peer| !inquiry.has_replica(peer)).collect();
+                let best = inquiry.best_replica(config, ctx.me, |_, _| true).map(|(peer, _)| peer);
+                (best, Some(missing.into_iter().cloned().collect::<Vec<_>>()))
+            }
+            Err((got, need)) => return self.stall(got, need),
         };
-        // Ties go to this node, then to the earliest owner.
-        let rank = |peer: &Peer| config.owners.iter().position(|owner| owner == peer).unwrap_or(usize::MAX);
-        let best = inquiry.answers.iter().filter(may_lead).max_by_key(|(peer, report)| {
-            (report.end.clone(), *peer == ctx.me, std::cmp::Reverse(rank(peer)))
-        });
-        let Some((best, end)) = best
-            .map(|(peer, report)| (peer.clone(), report.end.clone()))
-            .or_else(|| early.then(|| (ctx.me.clone(), None)))
-        else {
-            return if forced { self.create_partition(ctx) } else { self.stall(0, 1) };
-        };
-        // The base of an effective config reached a majority, so a replica that ends before it has lost
-        // writes.
-        let lacking = known.effective && end.as_ref() < config.base.as_ref();
-        if lacking && !forced && !early && !ctx.rules.breaks(Mutation::QuorumCountsSilence) {
-            return self.stall(0, 1);
+        let replace = self.nominated.as_ref().is_some_and(|nominated| nominated.replace) && self.whole;
+        match best.cloned() {
+            None => self.create_partition(ctx),
+            // The nominee applies the loss policy by itself, to its own view.
+            Some(best) if best != *ctx.me && !replace => self.nominate(&best, false, ctx),
+            Some(_) => self.lead_survivors(config, if missing.is_some() { Vec::new() } else { sets }, ctx),
         }
-        if best != *ctx.me && !replace && !early {
-            return self.nominate(&best, false, ctx);
+        if let (Some(missing), Role::Leading(_)) = (missing, &self.role) {
+            self.report_loss(missing);
         }
+    }
+
+    /// Begins the inquiry's epoch with this replica, and with the former owners whose replicas are a prefix
+    /// of it.
+    fn lead_survivors(&mut self, config: &Config, before: Vec<Vec<Peer>>, ctx: Context<'_>) {
+        let Some(inquiry) = &self.inquiry else { return };
         let (lineage, mine) = (self.store.lineage(), self.end());
         let is_compatible = |peer: &&Peer| {
             let report = inquiry.answers.get(*peer);
             *peer != ctx.me && report.is_some_and(|r| r.whole && is_prefix(lineage, mine, r.end.as_ref()))
         };
         let mut owners = vec![ctx.me.clone()];
-        for peer in all_owners().filter(is_compatible) {
+        for peer in all_owners(config).filter(is_compatible) {
             if !owners.contains(peer) {
                 owners.push(peer.clone());
             }
         }
         let attempt = inquiry.attempt.clone();
-        let before = if forced { Vec::new() } else { sets };
-        if early && !self.whole {
+        if ctx.rules.breaks(Mutation::ServeBeforeActive) && !self.whole {
             self.drop_replica(ctx);
             self.whole = true;
         }
         self.begin_epoch(attempt.clone(), attempt, owners, before);
     }
 
+    pub(super) fn report_loss(&mut self, missing: Vec<Peer>) {
+        self.emit(CacheEvent::DataLoss { partition: self.id, missing, records: self.store.len() });
+    }
+
     /// Asks `peer` to take over, and suspends this node's own candidacy for [`NOMINEE_TIMEOUT`].
     pub(super) fn nominate(&mut self, peer: &Peer, replace: bool, ctx: Context<'_>) {
         let seen = self.promised.clone().unwrap_or_else(|| Epoch::new(self.highest_counter, ctx.me.clone()));
-        let accept_loss = self.nominated.as_ref().is_some_and(|nominated| nominated.accept_loss);
+        let accept_loss = self.is_loss_accepted(ctx);
         let (config, effective) = self.known_config();
         let message = ReplicaMessage::Nominate { seen, config, effective, accept_loss, replace };
         self.send(peer, Lane::Control, message);
@@ -540,6 +588,11 @@ impl Replica {
             self.emit(CacheEvent::Stalled { partition: self.id, got, need });
         }
     }
+}
+
+/// Returns the config's owners, followed by those of the preceding sets.
+fn all_owners(config: &Config) -> impl Iterator<Item = &Peer> {
+    config.owners.iter().chain(config.before.iter().flatten())
 }
 
 /// Returns true if a replica that ends at `end` can belong to the config's history: it has writes of that

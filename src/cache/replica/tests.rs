@@ -20,6 +20,7 @@ mod delayed_acks;
 mod expected_nodes;
 mod fencing;
 mod late_messages;
+mod repeated_offers;
 mod tombstones;
 
 struct Node {

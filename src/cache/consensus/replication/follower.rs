@@ -39,8 +39,7 @@ impl StrongReplica {
             .config
             .as_ref()
             .is_some_and(|known| known.epoch.counter > config.epoch.counter && known.epoch.primary != *from);
-        if old || config.epoch.primary != *from || *from == *ctx.base.me {
-            // A deposed primary will learn the decision from the group.
+        if config.epoch.primary != *from || *from == *ctx.base.me {
             return;
         }
         // A primary's messages arrive in order. If this replica has writes of a later epoch, this `Open`
@@ -48,9 +47,12 @@ impl StrongReplica {
         // writes.
         let last_epoch_counter =
             self.data.as_ref().filter(|data| data.whole).and_then(|data| data.last_epoch_counter());
-        if last_epoch_counter.is_some_and(|last_epoch_counter| last_epoch_counter > config.epoch.counter) {
+        if old || last_epoch_counter.is_some_and(|last| last > config.epoch.counter) {
+            // A deposed primary will learn the decision from the group.
+            self.refused_open = Some((from.clone(), stream, config));
             return;
         }
+        self.refused_open = None;
         self.adopt(config, ctx);
         self.follow = Some(FollowerState { primary: from.clone(), stream, verified: None });
         let whole = self.data.as_ref().filter(|data| data.whole);

@@ -53,6 +53,7 @@ use crate::types::Peer;
 
 mod data;
 mod follower;
+mod loss;
 mod message;
 mod primary;
 #[cfg(test)]
@@ -111,6 +112,9 @@ pub(crate) struct StrongReplica {
     data_born: u64,
     lead: Option<Box<PrimaryState>>,
     follow: Option<FollowerState>,
+    /// The last `Open` that was refused as outdated, with its sender. It is valid after all if this node's
+    /// config belongs to a group that has been replaced.
+    refused_open: Option<(Peer, u64, Decided)>,
     /// The config with which this node has proposed to create or restart the partition.
     creation: Option<Decided>,
     /// When this node first saw the primary missing from its view.
@@ -137,6 +141,7 @@ impl StrongReplica {
             data_born: 0,
             lead: None,
             follow: None,
+            refused_open: None,
             creation: None,
             gone_since: None,
             reconcile_at: None,
@@ -176,6 +181,10 @@ impl StrongReplica {
 
     pub(crate) fn config(&self) -> Option<&Config> {
         self.reported_config.as_ref()
+    }
+
+    pub(crate) fn decided(&self) -> Option<&Decided> {
+        self.config.as_ref()
     }
 
     /// Returns the committed data; empty if this node holds no replica.
@@ -238,6 +247,7 @@ impl StrongReplica {
         if let Some(lead) = &mut self.lead {
             lead.streams.remove(peer);
         }
+        self.refused_open.take_if(|(from, ..)| from == peer);
         if self.follow.as_ref().is_some_and(|follow| follow.primary == *peer) {
             self.follow = None;
         }
@@ -307,6 +317,7 @@ impl StrongReplica {
             self.data = Some(Box::new(ReplicaData::empty(ctx.base.config)));
             self.data_born = config.born;
         }
+        self.report_if_lossy(&config, ctx);
         let primary = config.epoch.primary.clone();
         self.reported_config = Some(Config {
             epoch: config.epoch.clone(),
@@ -344,29 +355,6 @@ impl StrongReplica {
         self.drop_unneeded_data(ctx);
         self.report_state(ctx);
         self.reconcile_at = (unsettled || waits).then(|| ctx.base.now + RETRY_INTERVAL);
-    }
-
-    /// Withdraws an undecided `accept_loss` if an owner is back or the group cannot decide: by the time it
-    /// can again, after a split, the owners may be back too. Returns true if the proposal is still pending.
-    fn reconsider_loss(&mut self, ctx: StrongContext<'_>) -> bool {
-        let is_loss = |proposal: &&Change| {
-            proposal.expect.is_some() && proposal.config.born == proposal.config.epoch.counter
-        };
-        let Some(proposal) = ctx.consensus.wish(self.id).filter(is_loss) else { return false };
-        if ctx.consensus.can_decide() && !self.has_available_owner(ctx) {
-            return true;
-        }
-        self.effects.push_back(StrongEffect::Withdraw(proposal.clone()));
-        false
-    }
-
-    /// Returns true if another owner is in the view, or this node is an owner with a complete replica.
-    fn has_available_owner(&self, ctx: StrongContext<'_>) -> bool {
-        let mut owners = self.config.iter().flat_map(|config| &config.owners);
-        owners.any(|owner| match owner == ctx.base.me {
-            true => self.data.as_ref().is_some_and(|data| data.whole),
-            false => ctx.base.members.live.contains(owner),
-        })
     }
 
     fn propose(&mut self, config: Decided, ctx: StrongContext<'_>) {
@@ -432,8 +420,7 @@ impl StrongReplica {
         let since = *self.gone_since.get_or_insert(now);
         let living: Vec<_> = config.owners.iter().filter(|owner| live.contains(*owner)).collect();
         if living.is_empty() {
-            self.stall();
-            return false;
+            return self.consider_restart(ctx);
         }
         let Some(rank) = living.iter().position(|owner| *owner == me) else { return false };
         let whole = self.data.as_ref().is_some_and(|data| data.whole);
@@ -483,32 +470,6 @@ impl StrongReplica {
             self.effects.push_back(StrongEffect::Event(CacheEvent::State { partition: self.id, state }));
             self.effects.push_back(StrongEffect::Changed);
         }
-    }
-}
-
-// Commands.
-impl StrongReplica {
-    /// Proposes to restart the partition empty on this node, if no owner is available. Otherwise does
-    /// nothing.
-    ///
-    /// # Errors
-    /// [`CacheError::NoQuorum`] if the group cannot decide now. A later decision could discard the data of
-    /// owners that have returned by then.
-    pub(crate) fn accept_loss(&mut self, ctx: StrongContext<'_>) -> Result<(), CacheError> {
-        if !ctx.consensus.can_decide() {
-            let (got, need) = ctx.consensus.quorum();
-            return Err(CacheError::NoQuorum { got, need });
-        }
-        let Some(config) = self.config.as_ref().filter(|_| !self.has_available_owner(ctx)) else {
-            return Ok(());
-        };
-        let counter = config.epoch.counter.saturating_add(1);
-        let epoch = Epoch::new(counter, ctx.base.me.clone());
-        let creation = Decided { epoch, owners: vec![ctx.base.me.clone()], born: counter };
-        self.creation = Some(creation.clone());
-        self.propose(creation, ctx);
-        self.reconcile_at = Some(ctx.base.now + RETRY_INTERVAL);
-        Ok(())
     }
 }
 

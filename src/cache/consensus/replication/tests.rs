@@ -50,7 +50,7 @@ impl Net {
         group.handle_members(&BTreeSet::from([member(0)]), true, now);
         let config = config.write_mode(WriteMode::Strong).replicas(owners);
         let all: BTreeSet<Peer> = (0..count).map(peer).collect();
-        let members = Members { live: all.clone(), up: all, draining: BTreeSet::new(), complete: true };
+        let members = Members { live: all.clone(), up: all, complete: true, ..Members::default() };
         let mut net = Self {
             config,
             group,

@@ -92,7 +92,8 @@ impl CacheNode {
     pub(in crate::cache::node) fn handle_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
         let marked =
             hello.terms.0.pop_if(|(name, value)| (name.as_str(), value.as_str()) == MARKER).is_some();
-        if marked && self.peers.disagreement(from, &hello, &self.config).is_none() {
+        let agrees = self.peers.disagreement(from, &hello, &self.config).is_none();
+        if marked && (agrees || self.config.differs_only_in_limits(&hello.terms)) {
             self.switch_format(now);
         }
         let defer = self.peers.new_format && !marked;

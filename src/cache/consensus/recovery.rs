@@ -1,0 +1,118 @@
+//! Replacing a group whose voters have all ended.
+//!
+//! Such a group is *defunct*: it can never decide again. Its remaining members found a successor by the usual
+//! protocol. They keep the old group's state until the successor has started, because a member that was cut
+//! off may know only voters that have since been replaced.
+//!
+//! # Invariants
+//! * The successor *inherits* the newest config of each partition that any founder knows, so a partition
+//!   with a surviving owner keeps its data.
+//! * Inherited epoch counters and the successor's log start at the next multiple of [`GENERATION`]. They are
+//!   therefore above everything that the old group decided, including decisions that no founder learned.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::group::Group;
+use super::message::{GroupId, MAX_NUMBER};
+use super::{Consensus, Decided};
+use crate::cache::partition::PartitionId;
+use crate::types::Peer;
+
+/// The range of epoch counters and log indices that one group may use.
+const GENERATION: u64 = 1 << 32;
+
+impl Decided {
+    /// Returns the number of groups through which this partition has been inherited.
+    pub(super) fn generation(&self) -> u64 {
+        self.epoch.counter / GENERATION
+    }
+
+    /// Returns true if the group has decided nothing about this partition since it inherited it.
+    pub(super) fn is_inherited(&self) -> bool {
+        self.epoch.counter.is_multiple_of(GENERATION)
+    }
+}
+
+/// One member's state for replacing a group.
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    /// The peers known to have ended, or `None` while some member may be unable to replace a group.
+    ended: Option<BTreeSet<Peer>>,
+    /// The newest configs that the founders have reported to this node.
+    inheritance: BTreeMap<PartitionId, Decided>,
+    /// The last group that this node knew to be established, possibly only from a peer.
+    established: Option<GroupId>,
+    /// True if the replicas may hold configs of an earlier group.
+    replaced: bool,
+}
+
+impl Recovery {
+    pub(super) fn note_established(&mut self, group: &GroupId) {
+        if self.established.as_ref() != Some(group) {
+            self.replaced |= self.established.replace(group.clone()).is_some();
+        }
+    }
+
+    pub(super) fn forget_inheritance(&mut self) {
+        self.inheritance.clear();
+    }
+
+    /// Returns the initial configs and the first log index of a new group.
+    pub(super) fn take_inheritance(&mut self) -> (BTreeMap<PartitionId, Decided>, u64) {
+        let mut configs = std::mem::take(&mut self.inheritance);
+        let Some(last) = configs.values().map(Decided::generation).max() else { return (configs, 1) };
+        let start = (last + 1) * GENERATION;
+        configs.values_mut().for_each(|config| config.epoch.counter = start);
+        self.replaced = true;
+        (configs, start)
+    }
+}
+
+impl Consensus {
+    /// Returns true if this node's group is established and not defunct.
+    pub(crate) fn is_viable(&self) -> bool {
+        self.group.as_ref().is_some_and(|group| group.state().established && !self.is_defunct(group))
+    }
+
+    fn is_defunct(&self, group: &Group) -> bool {
+        let Some(ended) = &self.recovery.ended else { return false };
+        let has_restarted = |voter: &Peer| {
+            self.members.iter().any(|m| m.peer.node == voter.node && m.peer.incarnation > voter.incarnation)
+        };
+        group.voters().all(|voter| ended.contains(&voter.peer) || has_restarted(&voter.peer))
+    }
+
+    /// Returns true between leaving one group and learning the state of its successor. The applied index
+    /// then says nothing about this node's earlier takeovers.
+    pub(crate) fn is_between_groups(&self) -> bool {
+        let (known, own) = (self.recovery.established.as_ref(), self.group.as_ref().map(|group| &group.id));
+        !self.is_established() && (self.recovery.replaced || known.is_some_and(|known| Some(known) != own))
+    }
+
+    pub(super) fn is_founder(&self) -> bool {
+        self.group.as_ref().is_some_and(|group| group.founders.contains(&self.me))
+    }
+
+    /// Sets the peers that are known to have ended. `None` keeps a defunct group from being replaced.
+    pub(crate) fn set_ended(&mut self, ended: Option<BTreeSet<Peer>>) {
+        self.recovery.ended = ended;
+    }
+
+    /// Records a founder's configs, for a group that this node may found.
+    pub(crate) fn inherit(&mut self, configs: impl IntoIterator<Item = (PartitionId, Decided)>) {
+        if self.is_viable() {
+            return;
+        }
+        for (partition, config) in configs {
+            let known = self.recovery.inheritance.get(&partition).map_or(0, |known| known.epoch.counter);
+            if config.is_sound() && (known + 1..MAX_NUMBER / 2).contains(&config.epoch.counter) {
+                self.recovery.inheritance.insert(partition, config);
+            }
+        }
+    }
+
+    /// Returns true, once, when a group that has replaced an earlier one is established here.
+    pub(crate) fn take_replaced(&mut self) -> bool {
+        self.recovery.replaced && self.is_viable() && std::mem::take(&mut self.recovery.replaced)
+    }
+}

@@ -1,0 +1,118 @@
+//! Continuing a `Strong` partition after the loss of all its owners, or of the group that decided its config.
+//!
+//! A partition restarts empty only by a decision of the group, and only while no owner is in the proposer's
+//! view. The proposer is an operator's node, or the ring's first owner if the loss policy allows it or the
+//! owners ended together with the previous group.
+
+use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongEffect, StrongReplica};
+use crate::cache::error::CacheError;
+use crate::cache::replica::CacheEvent;
+use crate::cache::version::Epoch;
+
+impl StrongReplica {
+    /// Proposes to restart the partition empty on this node, if no owner is available. Otherwise does
+    /// nothing.
+    ///
+    /// # Errors
+    /// [`CacheError::NoQuorum`] if the group cannot decide now. A later decision could discard the data of
+    /// owners that have returned by then.
+    pub(crate) fn accept_loss(&mut self, ctx: StrongContext<'_>) -> Result<(), CacheError> {
+        if !ctx.consensus.can_decide() {
+            let (got, need) = ctx.consensus.quorum();
+            return Err(CacheError::NoQuorum { got, need });
+        }
+        if !self.has_available_owner(ctx) {
+            self.propose_restart(ctx);
+        }
+        Ok(())
+    }
+
+    fn propose_restart(&mut self, ctx: StrongContext<'_>) {
+        let Some(config) = &self.config else { return };
+        let counter = config.epoch.counter.saturating_add(1);
+        let epoch = Epoch::new(counter, ctx.base.me.clone());
+        let creation = Decided { epoch, owners: vec![ctx.base.me.clone()], born: counter };
+        self.creation = Some(creation.clone());
+        self.propose(creation, ctx);
+        self.reconcile_at = Some(ctx.base.now + RETRY_INTERVAL);
+    }
+
+    /// Restarts or stalls a partition that has no owner in the view. Returns true if a retry is needed.
+    pub(super) fn consider_restart(&mut self, ctx: StrongContext<'_>) -> bool {
+        let (Some(config), members) = (&self.config, ctx.base.members) else { return false };
+        let ended_with_group = config.is_inherited() && config.owners.iter().all(|o| members.has_ended(o));
+        if !ended_with_group && !members.may_continue(&config.owners) {
+            self.stall();
+            return false;
+        }
+        let is_first = self.wanted.first() == Some(ctx.base.me);
+        if is_first && ctx.consensus.can_decide() {
+            self.propose_restart(ctx);
+        }
+        is_first
+    }
+
+    /// Withdraws an undecided restart if an owner is back or the group cannot decide: by the time it can
+    /// again, after a split, the owners may be back too. Returns true if the proposal is still pending.
+    pub(super) fn reconsider_loss(&mut self, ctx: StrongContext<'_>) -> bool {
+        let is_loss = |proposal: &&Change| {
+            proposal.expect.is_some() && proposal.config.born == proposal.config.epoch.counter
+        };
+        let Some(proposal) = ctx.consensus.wish(self.id).filter(is_loss) else { return false };
+        if ctx.consensus.can_decide() && !self.has_available_owner(ctx) {
+            return true;
+        }
+        self.effects.push_back(StrongEffect::Withdraw(proposal.clone()));
+        false
+    }
+
+    /// Returns true if another owner is in the view, or this node is an owner with a complete replica.
+    fn has_available_owner(&self, ctx: StrongContext<'_>) -> bool {
+        let mut owners = self.config.iter().flat_map(|config| &config.owners);
+        owners.any(|owner| match owner == ctx.base.me {
+            true => self.data.as_ref().is_some_and(|data| data.whole),
+            false => ctx.base.members.live.contains(owner),
+        })
+    }
+
+    /// Reports a loss if this node is to lead `next` after a restart, or without an owner of an inherited
+    /// config. That owner may have committed writes under a later config that no founder knew.
+    pub(super) fn report_if_lossy(&mut self, next: &Decided, ctx: StrongContext<'_>) {
+        let Some(current) = self.config.as_ref().filter(|_| next.epoch.primary == *ctx.base.me) else { return };
+        let missing: Vec<_> = current.owners.iter().filter(|owner| !next.has(owner)).cloned().collect();
+        let lost_owner = current.is_inherited() && missing.iter().any(|o| ctx.base.members.has_ended(o));
+        if next.born == next.epoch.counter || lost_owner {
+            let event = CacheEvent::DataLoss { partition: self.id, missing, records: self.store().len() };
+            self.effects.push_back(StrongEffect::Event(event));
+        }
+    }
+
+    /// Handles the first state of a group that has replaced an earlier one.
+    ///
+    /// If the group was founded without this node and did not inherit the partition, it has started the
+    /// partition anew, possibly with lower epochs. This node's config and data are then void.
+    pub(crate) fn handle_new_group(&mut self, ctx: StrongContext<'_>) {
+        let is_current = |own: &Decided| match ctx.consensus.config(self.id) {
+            Some(decided) => {
+                (decided.generation() > 0 && decided.generation() >= own.generation())
+                    || decided.has(ctx.base.me)
+                    || self.follow.as_ref().is_some_and(|follow| follow.primary == decided.epoch.primary)
+            }
+            None => ctx.consensus.is_founder() && self.follow.is_some(),
+        };
+        if !self.config.as_ref().is_none_or(is_current) {
+            if self.is_active() {
+                let event = CacheEvent::DataLoss { partition: self.id, missing: Vec::new(), records: 0 };
+                self.effects.push_back(StrongEffect::Event(event));
+            }
+            self.stop_leading();
+            (self.config, self.reported_config, self.creation) = (None, None, None);
+            (self.data, self.follow) = (None, None);
+            self.effects.push_back(StrongEffect::Changed);
+        }
+        self.handle_decided(ctx);
+        if let Some((from, stream, config)) = self.refused_open.take() {
+            self.handle_open(&from, stream, config, ctx);
+        }
+    }
+}
