@@ -9,6 +9,7 @@
 mod checks;
 mod effects;
 pub(super) mod expiry;
+mod operator;
 mod steps;
 mod time;
 
@@ -27,8 +28,8 @@ use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, 
 use crate::cache::operation::{Operation, Options, Outcome, ReadOp, Reply, WriteOp};
 use crate::cache::replica::{CacheEvent, OwnerState, ReplicaMessage, Rules};
 use crate::cache::{
-    CacheConfig, CacheError, Epoch, PartitionId, ReadMode, Record, RecordPattern, Store, Term, Version,
-    WriteMode,
+    CacheConfig, CacheError, Epoch, LossPolicy, PartitionId, ReadMode, Record, RecordPattern, Store, Term,
+    Version, WriteMode,
 };
 use crate::ring::{Ring, RingConfig};
 use crate::testing::kit::{Checked, End};
@@ -63,6 +64,8 @@ pub(super) struct Setup {
     pub(super) delay: u64,
     /// The largest random delay between a link report and the view change, in milliseconds.
     pub(super) view_delay: u64,
+    /// Whether every second place runs release 0.1.0.
+    pub(super) mixed: bool,
     pub(super) rules: Rules,
     pub(super) seed: u64,
 }

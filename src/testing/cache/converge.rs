@@ -6,23 +6,25 @@ use std::time::Duration;
 use super::cluster::Cluster;
 use super::oracle::{Kind, OpState};
 use super::step::{Place, ReadKind, Step, WriteKind};
-use crate::cache::{ReadMode, WriteMode};
+use crate::cache::{LossPolicy, ReadMode, WriteMode};
 use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
 
 /// The time that a cluster without faults may take to come to rest.
 const REST_TIMEOUT: Duration = Duration::from_secs(40);
-/// In a `Wild` run, the time after which the operator accepts the loss of data that only crashed nodes had.
-const ACCEPT_LOSS_AFTER: Duration = Duration::from_secs(10);
+/// The time after which the operator steps in, if the run needs one.
+const OPERATOR_DELAY: Duration = Duration::from_secs(10);
 
 /// Runs the second phase. Returns the time from healing until the cluster was first at rest.
 pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Violation> {
     let mut random = Random::new(seed ^ 0x5eed);
     cluster.healing = true;
     cluster.apply(Step::HealAll)?;
-    let all = cluster.setup().config.expected_nodes.is_some();
+    let setup = cluster.setup();
+    let all = setup.config.expected_nodes.is_some() || (setup.heals() && seed.is_multiple_of(2));
     for place in 0..cluster.len() {
-        // Restart three quarters of the crashed nodes, or all of them if `expected_nodes` is set.
+        // Restart three quarters of the crashed nodes, or all of them if `expected_nodes` is set or the run
+        // is to show that the loss policy needs no operator.
         if !cluster.is_running(place) && (all || !random.one_in(4)) {
             cluster.apply(Step::Start(place as Place))?;
         }
@@ -72,17 +74,26 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
 /// Advances time until the cluster is at rest, and returns how long that took. With `all`, restarts every
 /// node that stops.
 fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
-    let since = cluster.now();
+    let (since, setup) = (cluster.now(), cluster.setup());
+    let heals = setup.heals() && (all || setup.config.loss_policy == LossPolicy::AnySide);
+    // A `Strong` cache may need its voters restarted before it can accept a loss.
+    let rounds = match (setup.kind, setup.is_strong()) {
+        (Kind::Wild, true) => 3,
+        (Kind::Wild, false) if !heals => 1,
+        _ => 0,
+    };
+    let mut round = 1;
     while !cluster.is_at_rest() {
         let took = cluster.now() - since;
         if took > REST_TIMEOUT {
             let what = format!("{took:?} after the last fault: {}", cluster.describe_unrest());
             return Err(Violation::new("convergence", what));
         }
-        if took > ACCEPT_LOSS_AFTER && cluster.setup().kind == Kind::Wild {
-            for partition in cluster.stuck() {
-                cluster.accept_loss(partition)?;
-            }
+        if round <= rounds && took > OPERATOR_DELAY * round {
+            round += 1;
+            #[cfg(feature = "consensus")]
+            cluster.restart_stranded_voters()?;
+            cluster.accept_losses()?;
         }
         cluster.apply(Step::Time(50))?;
         // A node that was draining at the time of healing has now left, but the creation of a partition may

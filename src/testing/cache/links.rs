@@ -14,6 +14,8 @@ use crate::testing::kit::{End, Mesh};
 pub(super) struct Frame {
     pub(super) shard: usize,
     pub(super) bytes: Bytes,
+    /// A Raft or lease message, which nodes also exchange at rest.
+    pub(super) periodic: bool,
 }
 
 /// One direction of one lane.
@@ -66,6 +68,11 @@ impl Link {
             queue.frames.clear();
             queue.last = Duration::ZERO;
         });
+    }
+
+    /// True if only periodic messages are in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        self.lanes.iter().flatten().flat_map(|queue| &queue.frames).all(|frame| frame.periodic)
     }
 
     pub(super) fn in_flight(&self) -> usize {

@@ -12,6 +12,8 @@
 //! | A later primary read sees such a write or a newer one; a quorum read does for `Sync`. | `Whole` |
 //! | A partition has at most one serving primary, which starts with all such writes. | `Whole` |
 //! | A delete reports the number of records that it removed. | `Whole` |
+//! | No acknowledged `Strong` write is lost, and later primary reads see it. | `Whole`, `Split` |
+//! | A partition gives up data only as the loss policy allows, and never beside a node of release 0.1.0. | all |
 //! | An acknowledged write that is gone was overwritten or reported as lost. | `Split` |
 //! | An epoch has one primary and one base, and a version identifies one write. | all |
 //! | An active replica has every write in its history, unless that was overwritten or deleted. | all |
@@ -22,6 +24,11 @@
 //! | A forwarded operation is not forwarded again, nothing loops, and queues are bounded. | all |
 //! | In the end exactly the ring's owners have replicas, and these are equal. | all |
 //! | In the end operations succeed from every node, and tombstones expire. | all |
+//! | That takes no operator, unless the loss policy waits or a majority of the voters was lost. | all |
+//! | Where it takes `accept_loss`, one call per partition on any node is enough. | all |
+//!
+//! The seed also selects the loss policy, whether the cache is `Strong` (one seed in 8, with the `consensus`
+//! feature), and whether some nodes behave as release 0.1.0 does.
 //!
 //! ```
 //! use muster_router::testing::cache::{Options, run};
@@ -43,7 +50,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cache::replica::Rules;
-use crate::cache::{CacheConfig, Table};
+use crate::cache::{CacheConfig, LossPolicy, Table, WriteMode};
 use crate::testing::kit::{self, Checked, Simulation, catch_panic};
 use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
@@ -195,10 +202,22 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
     if random.one_in(6) {
         config = config.expected_nodes(Some(places.max(replicas)));
     }
+    // These too follow from the seed without a draw.
+    let policies =
+        [LossPolicy::Wait, LossPolicy::Auto, LossPolicy::Auto, LossPolicy::Majority, LossPolicy::AnySide];
+    config = config.loss_grace(Duration::from_millis([300, 2_000, 6_000][(options.seed % 3) as usize]));
+    let strong = cfg!(feature = "consensus") && options.seed % 8 == 6;
+    let places = if strong { places.max(2 * replicas - 1) } else { places };
+    config = match strong {
+        true => config.write_mode(WriteMode::Strong).expected_nodes(Some(places)),
+        false => config.loss_policy(policies[(options.seed % 5) as usize]),
+    };
+    let first = random.between(1, places).max(places.min(2));
     Setup {
         kind,
         places,
-        first: random.between(1, places).max(places.min(2)),
+        first: if strong { places } else { first },
+        mixed: !strong && options.seed % 7 == 2,
         keys: [3, 8, 24][random.below(3)],
         sessions: [2, 4, 10][random.below(3)],
         shards,

@@ -481,7 +481,11 @@ impl Oracle {
 
     /// True if no fault of the run can have lost this acknowledged write.
     fn is_safe(&self, op: &Op) -> bool {
-        self.kind == Kind::Whole && (op.write_mode == WriteMode::Sync || self.last_crash < op.begun)
+        match op.write_mode {
+            WriteMode::Async => self.kind == Kind::Whole && self.last_crash < op.begun,
+            WriteMode::Sync => self.kind == Kind::Whole,
+            WriteMode::Strong => self.kind != Kind::Wild,
+        }
     }
 
     fn written(&mut self, id: usize) -> Result<(), Violation> {
@@ -657,7 +661,7 @@ impl Oracle {
         let over = write.state == OpState::Done && write.ended.is_some_and(|ended| ended < read.begun);
         let mode = match read.read_mode {
             ReadMode::Primary => true,
-            ReadMode::Quorum => write.write_mode == WriteMode::Sync,
+            ReadMode::Quorum => write.write_mode != WriteMode::Async,
             ReadMode::Local => false,
         };
         over && mode && self.is_safe(write)

@@ -150,6 +150,7 @@ impl Cluster {
         self.note(|| format!("n{place} event {event:?}"));
         match event {
             CacheEvent::Conflict { partition, loser } => self.oracle.conflict(partition.get(), loser),
+            CacheEvent::DataLoss { partition, .. } => self.check_loss(place, partition),
             CacheEvent::Discarded { partition, owner, .. } => {
                 let at = (0..self.len()).find(|place| self.peer(*place) == owner);
                 let of = self.setup.shards;
@@ -198,7 +199,11 @@ impl Cluster {
             let node = self.slots[place].nodes.get(shard);
             if let Some((store, _)) = node.and_then(|node| node.store(partition)) {
                 self.oracle.check_replica(number, &format!("n{place}, which begins to serve,"), store)?;
-                self.oracle.check_new_primary(number, &format!("n{place}"), store)?;
+                // Across a split, a `Strong` primary may learn of its epoch when it has already been deposed.
+                // Its leases keep it from answering, which the checks of reads cover.
+                if self.setup.kind == Kind::Whole {
+                    self.oracle.check_new_primary(number, &format!("n{place}"), store)?;
+                }
                 let is_new = before.is_none() && store.applied().is_none();
                 self.check_creation(place, number, is_new)?;
             }

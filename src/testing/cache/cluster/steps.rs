@@ -106,11 +106,14 @@ impl Cluster {
         self.slots[place].draining = false;
         let now = self.local(place);
         let of = self.setup.shards;
+        let config = match self.setup.is_released(place) {
+            true => Arc::new(CacheConfig::clone(&self.setup.config).loss_policy(LossPolicy::Wait)),
+            false => self.setup.config.clone(),
+        };
         let node = |index: u32| {
             let seed = xxh3_64_with_seed(me.to_string().as_bytes(), self.setup.seed ^ u64::from(index));
             let shard = Shard { index, of };
-            CacheNode::new(me.clone(), self.setup.config.clone(), shard, seed, now)
-                .with_rules(self.setup.rules)
+            CacheNode::new(me.clone(), config.clone(), shard, seed, now).with_rules(self.setup.rules)
         };
         self.slots[place].nodes = (0..of).map(node).collect();
         for other in 0..self.len() {
@@ -152,6 +155,12 @@ impl Cluster {
             Kind::Wild => true,
             Kind::Split => !self.is_open(place),
             Kind::Whole if !self.is_open(place) => true,
+            // The consensus group tolerates a crash only while it has all its voters, and at least three.
+            Kind::Whole if self.setup.is_strong() => {
+                let open = || (0..self.len()).filter(|place| self.is_open(*place));
+                let enough = self.setup.config.replicas > 1 && open().count() > 2;
+                enough && !open().any(|place| self.is_draining(place)) && self.is_at_rest()
+            }
             Kind::Whole => {
                 self.renew_budget();
                 // A draining node reduces the number of owners.
@@ -165,7 +174,7 @@ impl Cluster {
 
     /// If the cluster is at rest, settles operations of unknown outcome and renews the crash budget.
     pub(super) fn renew_budget(&mut self) {
-        if self.links.in_flight() > 0 || !self.is_at_rest() {
+        if !self.links.iter().all(|link| link.is_idle()) || !self.is_at_rest() {
             return;
         }
         self.oracle.settle();
@@ -178,13 +187,18 @@ impl Cluster {
     /// True if all links are up and empty and every partition is fully replicated. Replication alone is not
     /// enough: right after a fault, the nodes may not have noticed it yet.
     pub(in crate::testing::cache) fn is_at_rest(&self) -> bool {
-        self.links_are_up() && self.links_are_empty() && self.is_fully_replicated()
+        let mut nodes = self.slots.iter().flat_map(|slot| &slot.nodes);
+        self.links_are_up()
+            && self.links_are_empty()
+            && self.is_fully_replicated()
+            // Only readiness shows whether the consensus groups have all their voters.
+            && (!self.setup.is_strong() || nodes.all(|node| node.readiness().is_ready()))
     }
 
     /// Ignores links to stopped nodes, whose frames are never delivered.
     fn links_are_empty(&self) -> bool {
         let running = |(a, b): &(usize, usize)| self.slots[*a].running && self.slots[*b].running;
-        self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.in_flight() == 0)
+        self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.is_idle())
     }
 
     fn links_are_up(&self) -> bool {
@@ -356,7 +370,7 @@ impl Cluster {
         };
         let partition = partition_of(key);
         let mut asked = Op::new(place, partition.get(), session, what);
-        asked.write_mode = mode;
+        asked.write_mode = if self.setup.is_strong() { WriteMode::Strong } else { mode };
         self.begin(asked, Operation::Write(op))
     }
 
@@ -419,21 +433,6 @@ impl Cluster {
         let shard = (self.oracle.op(op).partition % self.setup.shards) as usize;
         self.oracle.abandon(op);
         self.input_of(place, shard, |node, _| node.cancel(ticket))
-    }
-
-    /// Accepts, as an operator would, the loss of the data that only crashed nodes had.
-    pub(in crate::testing::cache) fn accept_loss(&mut self, partition: PartitionId) -> Checked {
-        let shard = (partition.get() % self.setup.shards) as usize;
-        self.loss_accepted.insert(partition.get());
-        for place in 0..self.len() {
-            if self.is_open(place) {
-                self.input_of(place, shard, |node, now| {
-                    // A node that cannot decide this returns an error, and another node may succeed.
-                    let _ = node.accept_loss(partition, now);
-                })?;
-            }
-        }
-        Ok(())
     }
 
     /// Returns the number of the current session between two places.

@@ -54,11 +54,11 @@ impl Cluster {
             }
             Event::Learn { at, of, session } => {
                 let (link, side) = self.links.link(at, of);
-                if link.session == session && link.ends[side] == End::Up {
+                if link.session == session && link.ends[side] == End::Up && !self.setup.is_released(at) {
                     let peer = self.session_peer(at, of);
-                    self.input(at, |node, now| {
-                        node.handle_capabilities(&peer, Capabilities::current(), now)
-                    })?;
+                    let theirs =
+                        if self.setup.is_released(of) { Default::default() } else { Capabilities::current() };
+                    self.input(at, |node, now| node.handle_capabilities(&peer, theirs, now))?;
                 }
             }
             Event::Down { at, of, session } => {
@@ -320,6 +320,9 @@ impl Cluster {
         if target == from {
             return broken("address", format!("n{from} sends to itself: {message:?}"));
         }
+        if self.setup.is_released(target) && !matches!(message, Message::Base(_)) {
+            return broken("codec", format!("n{from} sends a new message to release 0.1.0: {message:?}"));
+        }
         let known = self.session_peer(from, target) == *to;
         let mut bytes = Vec::with_capacity(64);
         if let Err(error) = message.encode(&mut bytes) {
@@ -332,7 +335,7 @@ impl Cluster {
         }
         let (session, slow) = (link.session, link.slow[side]);
         let queue = &mut link.lanes[side][lane.index()];
-        queue.frames.push_back(Frame { shard, bytes });
+        queue.frames.push_back(Frame { shard, bytes, periodic: is_periodic(message) });
         queue.sent += 1;
         let sent = queue.sent;
         let delay = self.draw(16 + lane.index() as u64, from, target, sent, self.setup.delay * 1000);
@@ -346,5 +349,15 @@ impl Cluster {
             return broken("flood", format!("more than {MAX_IN_FLIGHT} messages are in flight"));
         }
         Ok(())
+    }
+}
+
+fn is_periodic(message: &Message) -> bool {
+    match message {
+        #[cfg(feature = "consensus")]
+        Message::Base(CacheMessage::Strong { message, .. }) => {
+            !matches!(message, crate::cache::node::strong::StrongMessage::Copy { .. })
+        }
+        _ => false,
     }
 }

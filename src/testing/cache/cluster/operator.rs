@@ -1,0 +1,78 @@
+//! The operator of a simulated cluster, and the check of reported data losses.
+//!
+//! The operator acts only where the guide says that a cache needs one. In all other runs, convergence is a
+//! liveness check of the cache's own recovery.
+
+use super::*;
+
+impl Setup {
+    pub(in crate::testing::cache) fn is_strong(&self) -> bool {
+        self.config.write_mode == WriteMode::Strong
+    }
+
+    /// True if this place stands for a node of release 0.1.0: it has no capabilities and learns none.
+    pub(super) fn is_released(&self, place: usize) -> bool {
+        self.mixed && place % 2 == 1
+    }
+
+    /// True if a partition continues by itself once all its missing owners have restarted.
+    pub(in crate::testing::cache) fn heals(&self) -> bool {
+        self.config.continues_after_loss() && !self.mixed
+    }
+}
+
+impl Cluster {
+    /// Accepts the loss for every incomplete partition, with one call on one node.
+    pub(in crate::testing::cache) fn accept_losses(&mut self) -> Checked {
+        let staying: Vec<usize> =
+            (0..self.len()).filter(|place| self.is_open(*place) && !self.is_draining(*place)).collect();
+        let turn = self.draw(22, 0, 0, self.order, 64) as usize;
+        let Some(place) = staying.get(turn % staying.len().max(1)).copied() else { return Ok(()) };
+        for partition in self.stuck() {
+            self.loss_accepted.insert(partition.get());
+            self.input_of(place, (partition.get() % self.setup.shards) as usize, |node, now| {
+                // A consensus group that cannot decide refuses. `restart_stranded_voters` handles that.
+                let _ = node.accept_loss(partition, now);
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Restarts the remaining voters of each consensus group that has lost its majority.
+    #[cfg(feature = "consensus")]
+    pub(in crate::testing::cache) fn restart_stranded_voters(&mut self) -> Checked {
+        let mut stranded = BTreeSet::new();
+        for voters in self.slots.iter().flat_map(|slot| &slot.nodes).map(CacheNode::voters) {
+            let is_voter = |place: &usize| self.is_open(*place) && voters.contains(&self.peer(*place));
+            let left: Vec<usize> = (0..self.len()).filter(is_voter).collect();
+            if left.len() * 2 <= voters.len() {
+                stranded.extend(left);
+            }
+        }
+        stranded.into_iter().try_for_each(|place| {
+            self.crash(place)?;
+            self.start(place)
+        })
+    }
+
+    /// Checks that the run's faults and the loss policy allow a reported loss.
+    pub(super) fn check_loss(&self, place: usize, partition: PartitionId) -> Checked {
+        let (kind, setup) = (self.setup.kind, &self.setup);
+        // A `Strong` cache also continues when all its voters have restarted.
+        let by_itself = match setup.is_strong() {
+            true => kind == Kind::Wild,
+            false => kind != Kind::Whole && setup.config.continues_after_loss() && !self.wants_released(place, partition),
+        };
+        if by_itself || self.loss_accepted.contains(&partition.get()) {
+            return Ok(());
+        }
+        broken("loss policy", format!("n{place} gives up data of partition {partition}"))
+    }
+
+    /// True if a node of release 0.1.0 is among the owners that this node's ring assigns to the partition.
+    fn wants_released(&self, place: usize, partition: PartitionId) -> bool {
+        let wanted = self.status(place, partition).map(|status| status.wanted).unwrap_or_default();
+        let is_wanted = |other: usize| wanted.iter().any(|peer| peer.node == self.slots[other].id);
+        (0..self.len()).any(|other| self.setup.is_released(other) && is_wanted(other))
+    }
+}
