@@ -70,6 +70,8 @@
 //! | `tcp` | a TCP mesh, with TLS or a shared secret |
 //! | `gossip` | SWIM failure detection for the TCP mesh |
 //! | `nats` | a transport over an existing NATS cluster |
+//! | `nkeys` | NKey and `.creds` authentication for NATS |
+//! | `tcp-no-provider`, `gossip-no-provider`, `nats-no-provider` | [no *ring*](guide::dependencies) |
 //! | `consensus` | the cache's `Strong` write mode; needs `protoc` 3.x where the `raft` crate bundles none |
 //! | `metrics` | metrics through the `metrics` facade |
 //! | `dashboard` | a status page, as an axum router |

@@ -3,11 +3,12 @@
 //! * [`protocol`]: how broadcasts are routed while the cluster changes, and the exact guarantees.
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
 //! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
-#![cfg_attr(feature = "tcp", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]
-#![cfg_attr(feature = "nats", doc = "* [`nats`]: running over an existing NATS cluster.")]
+#![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]
+#![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: running over an existing NATS cluster.")]
 //! * [`own_transport`]: running over another network.
 //! * [`regions`]: broadcasting across several clusters.
 //! * [`operations`]: probes, rollouts, sizing, metrics and Kubernetes.
+//! * [`dependencies`]: choosing a TLS provider, build tools and security advisories.
 //! * [`upgrade`]: compatibility between releases, and rolling upgrades.
 //! * [`growth`]: formulas for messages, bytes and memory by cluster size.
 //! * [`performance`]: measurements, with their commands and hardware.
@@ -27,6 +28,10 @@ pub mod cache {
 #[doc(hidden)]
 pub mod cost {}
 
+pub mod dependencies {
+    #![doc = include_str!("dependencies.md")]
+}
+
 pub mod discovery {
     #![doc = include_str!("discovery.md")]
 }
@@ -35,7 +40,7 @@ pub mod growth {
     #![doc = include_str!("growth.md")]
 }
 
-#[cfg(feature = "nats")]
+#[cfg(feature = "nats-no-provider")]
 pub mod nats {
     #![doc = include_str!("nats.md")]
 }
@@ -60,7 +65,7 @@ pub mod regions {
     #![doc = include_str!("regions.md")]
 }
 
-#[cfg(feature = "tcp")]
+#[cfg(feature = "tcp-no-provider")]
 pub mod security {
     #![doc = include_str!("security.md")]
 }

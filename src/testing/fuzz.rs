@@ -27,9 +27,9 @@ pub use cache::{
     cache_frame, cache_message, cache_node, cache_pattern, cache_store, cache_term, session_token,
 };
 
-#[cfg(feature = "nats")]
+#[cfg(feature = "nats-no-provider")]
 pub use crate::transport::nats::fuzz::nats_envelope;
-#[cfg(feature = "tcp")]
+#[cfg(feature = "tcp-no-provider")]
 pub use crate::transport::tcp::fuzz::{tcp_preamble, tcp_records};
 
 /// Fuzzes the frame decoder. The first byte selects the lane. A decoded head must survive a round trip.

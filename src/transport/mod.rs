@@ -15,10 +15,10 @@ mod driver;
 pub mod endpoint;
 pub mod link;
 pub mod memory;
-#[cfg(feature = "nats")]
+#[cfg(feature = "nats-no-provider")]
 pub mod nats;
 mod problem;
-#[cfg(feature = "tcp")]
+#[cfg(feature = "tcp-no-provider")]
 pub mod tcp;
 mod tick_timeout;
 mod waiters;
@@ -231,27 +231,36 @@ pub trait Transport: Send + Sync + 'static {
     async fn shutdown(&self);
 }
 
-#[async_trait]
-impl<T: Transport + ?Sized> Transport for Arc<T> {
-    fn node(&self) -> &NodeId {
-        (**self).node()
-    }
-    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        (**self).start(inbound).await
-    }
-    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        (**self).send(to, frame).await
-    }
-    fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        (**self).try_send(to, frame)
-    }
-    fn max_frame(&self) -> usize {
-        (**self).max_frame()
-    }
-    async fn shutdown(&self) {
-        (**self).shutdown().await;
-    }
+/// Implements `Transport` for a smart pointer, given the header of the `impl`.
+macro_rules! forward {
+    ($($header:tt)*) => {
+        #[async_trait]
+        $($header)* {
+            fn node(&self) -> &NodeId {
+                (**self).node()
+            }
+            async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
+                (**self).start(inbound).await
+            }
+            async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+                (**self).send(to, frame).await
+            }
+            fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+                (**self).try_send(to, frame)
+            }
+            fn max_frame(&self) -> usize {
+                (**self).max_frame()
+            }
+            async fn shutdown(&self) {
+                (**self).shutdown().await;
+            }
+        }
+    };
 }
+
+forward!(impl<T: Transport + ?Sized> Transport for Arc<T>);
+// Not for every `Box<T>`: that would conflict with an application's own `impl Transport for Box<Local>`.
+forward!(impl Transport for Box<dyn Transport>);
 
 /// The callbacks through which a transport reports to the router.
 ///

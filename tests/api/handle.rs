@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
-use muster_router::transport::Lane;
 use muster_router::transport::memory::Network;
+use muster_router::transport::{Lane, Transport};
 use muster_router::*;
 
 use crate::support::*;
@@ -30,6 +30,19 @@ async fn a_broadcast_reaches_every_member_on_every_node_once() {
     for inbox in &mut inboxes {
         assert_eq!(drain_texts(inbox), ["from 0", "from 1", "from 2"]);
     }
+}
+
+// Catches: a transport that is chosen at run time and cannot be given to the builder.
+#[tokio::test(start_paused = true)]
+async fn a_boxed_transport_is_a_transport() {
+    let network = Network::new();
+    let boxed: Box<dyn Transport> = Box::new(network.node("a"));
+    let nodes =
+        [Muster::builder("rooms").transport(boxed).start().await.unwrap(), start(&network, "b").await];
+    settle(&nodes).await;
+    let mut inbox = nodes[1].subscribe("room").await.unwrap();
+    nodes[0].broadcast("room", "boxed").await.unwrap();
+    assert_eq!(drain_texts(&mut inbox), ["boxed"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
+use muster_router::transport::link::LinkConfig;
 use muster_router::{Config, RingConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,6 +37,7 @@ where
 #[test]
 fn every_option_type_reads_from_a_file() {
     assert_reads_from_files::<Config>();
+    assert_reads_from_files::<LinkConfig>();
     #[cfg(feature = "cache")]
     assert_reads_from_files::<muster_router::cache::CacheConfig>();
     #[cfg(feature = "tcp")]
@@ -53,6 +55,8 @@ fn every_option_type_reads_from_a_file() {
 #[test]
 fn binary_formats_keep_their_encoding() {
     assert_eq!(postcard::from_bytes(&[0x80, 1]), Ok(RingConfig { vnodes: 128 }));
+    let link = LinkConfig::default();
+    assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&link).unwrap()), Ok(link));
     #[cfg(feature = "cache")]
     assert_eq!(postcard::from_bytes(&[2]), Ok(muster_router::cache::Table::Bag));
 }
@@ -73,6 +77,12 @@ fn numbers_sizes_and_durations_are_read_in_their_usual_forms() {
     ] {
         assert_eq!(config(json!({ "max_unacknowledged": size })).max_unacknowledged, bytes, "{size}");
     }
+    let link = from_value(json!({ "queue_bytes": "1MiB", "ping_interval": null, "ping_timeout": "1m" }));
+    let (queue_bytes, ping_timeout) = (1 << 20, Duration::from_secs(60));
+    assert_eq!(
+        link.ok(),
+        Some(LinkConfig { queue_bytes, ping_interval: None, ping_timeout, ..LinkConfig::default() })
+    );
     for time in ["90s", "1m 30s", "90S", " 90 Seconds\n", "1.5m", "90000MS"] {
         assert_eq!(config(json!({ "join_timeout": time })).join_timeout, Duration::from_secs(90), "{time}");
     }

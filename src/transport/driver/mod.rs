@@ -79,7 +79,7 @@ pub(crate) enum Stop {
 /// An input for the driver's task, from an effect or from the transport.
 #[derive(Debug)]
 #[cfg_attr(
-    not(all(feature = "tcp", feature = "nats")),
+    not(all(feature = "tcp-no-provider", feature = "nats-no-provider")),
     allow(dead_code, reason = "some events come from one transport only")
 )]
 pub(crate) enum Event {
@@ -176,7 +176,7 @@ impl LinkDriver {
         &self.node
     }
 
-    #[cfg(any(feature = "tcp", feature = "nats"))]
+    #[cfg(any(feature = "tcp-no-provider", feature = "nats-no-provider"))]
     pub(crate) fn inbound(&self) -> &Inbound {
         &self.inbound
     }
@@ -291,7 +291,7 @@ impl LinkDriver {
     }
 
     /// Waits until a stop is requested.
-    #[cfg(any(feature = "tcp", feature = "nats"))]
+    #[cfg(any(feature = "tcp-no-provider", feature = "nats-no-provider"))]
     pub(crate) async fn stopping(&self) {
         // This cannot fail, because `self` owns the sender.
         let _ = self.stop.subscribe().wait_for(Option::is_some).await;

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-#[cfg(feature = "tcp")]
+#[cfg(feature = "tcp-no-provider")]
 use super::chunks::Chunk;
 use super::packet::ControlMessage;
 use super::raw::Phase;
@@ -110,7 +110,7 @@ impl Links {
     ///
     /// This lets a driver encode chunks in place, without a [`Packet`](super::Packet) for each. Drain the
     /// control messages first, with `frames: false`.
-    #[cfg(feature = "tcp")]
+    #[cfg(feature = "tcp-no-provider")]
     pub(crate) fn poll_chunks(&mut self, raw: RawId, mut write: impl FnMut(u64, &Chunk) -> bool) {
         if self.raws.get(&raw).is_none_or(|state| state.phase != Phase::Live) {
             return;

@@ -341,7 +341,7 @@ impl TcpBuilder {
     /// Enables SWIM gossip, by which nodes discover each other and tell a dead node from a broken link.
     ///
     /// See the [discovery guide](crate::guide::discovery).
-    #[cfg(feature = "gossip")]
+    #[cfg(feature = "gossip-no-provider")]
     pub fn gossip(mut self, options: GossipOptions) -> Self {
         self.gossip = Some(options);
         self
@@ -417,7 +417,7 @@ impl TcpBuilder {
             return Err(TcpConfigError::Exposed { listen: listen.as_str().to_owned() });
         }
         self.discovery.check().map_err(|rule| TcpConfigError::Discovery { rule })?;
-        #[cfg(feature = "gossip")]
+        #[cfg(feature = "gossip-no-provider")]
         if let Some(gossip) = &self.gossip {
             gossip.check().map_err(|rule| TcpConfigError::Gossip { rule })?;
         }

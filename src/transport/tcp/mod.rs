@@ -84,11 +84,12 @@ use stats::Counters;
 
 pub use auth::{RefusalCause, Secret, SecretError};
 pub use builder::{TcpBuilder, TcpConfigError, TcpLimits};
-#[cfg(feature = "gossip")]
+#[cfg(feature = "gossip-no-provider")]
 pub use discovery::GossipOptions;
 pub use discovery::{DiscoveryOptions, DiscoveryStats, MemberInfo, MemberState};
 pub use stats::TcpStats;
-pub use tls::{TlsError, TlsOptions};
+pub use tls::{TlsBuilder, TlsError, TlsOptions};
+pub use tokio_rustls::rustls;
 
 /// One node of a TCP mesh. See the [module documentation](self).
 pub struct TcpTransport {

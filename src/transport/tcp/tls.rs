@@ -309,5 +309,5 @@ impl fmt::Debug for TlsOptions {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "tcp"))]
 mod tests;

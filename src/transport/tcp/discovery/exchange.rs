@@ -53,7 +53,7 @@ pub(super) enum Ignored {
     Malformed,
     /// Accepting the message would exceed the limit on known nodes.
     #[cfg_attr(
-        not(feature = "gossip"),
+        not(feature = "gossip-no-provider"),
         allow(dead_code, reason = "only gossip messages are rejected as a whole")
     )]
     Overflow,

@@ -32,9 +32,9 @@
 //! once, in bounded time.
 
 mod exchange;
-#[cfg(feature = "gossip")]
+#[cfg(feature = "gossip-no-provider")]
 mod gossip;
-#[cfg(not(feature = "gossip"))]
+#[cfg(not(feature = "gossip-no-provider"))]
 #[path = "no_gossip.rs"]
 mod gossip;
 mod inputs;
@@ -47,7 +47,7 @@ mod startup;
 
 #[cfg(test)]
 mod cluster_tests;
-#[cfg(all(test, feature = "gossip"))]
+#[cfg(all(test, feature = "gossip-no-provider"))]
 mod gossip_tests;
 #[cfg(test)]
 mod sim;
@@ -63,9 +63,9 @@ use bytes::Bytes;
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 use gossip::Gossip;
-#[cfg(feature = "gossip")]
+#[cfg(feature = "gossip-no-provider")]
 pub use gossip::GossipOptions;
-#[cfg(not(feature = "gossip"))]
+#[cfg(not(feature = "gossip-no-provider"))]
 pub(crate) use gossip::GossipOptions;
 pub use members::{MemberInfo, MemberState};
 pub use options::DiscoveryOptions;

@@ -150,7 +150,7 @@ impl World {
     }
 
     /// Stops a machine after it has announced that it is leaving.
-    #[cfg(feature = "gossip")]
+    #[cfg(feature = "gossip-no-provider")]
     pub(super) fn leave(&mut self, i: usize) {
         self.input(i, |book, now| book.handle_leaving(now));
         self.run(Duration::from_millis(10));
