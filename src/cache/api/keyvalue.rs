@@ -6,6 +6,7 @@
 mod atomic;
 mod encoding;
 mod shape;
+mod ttl;
 
 use std::collections::BTreeMap;
 use std::fmt;

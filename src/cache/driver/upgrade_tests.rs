@@ -56,6 +56,8 @@ async fn new_features_name_the_old_node() {
         map.increment(&1, 1).await.err(),
         map.update(&1, |_| None).await.err(),
         map.get_or_load(&2, || async { Ok::<_, CacheError>(2) }).await.err(),
+        map.put_with_ttl(&1, &2, Duration::from_secs(1)).await.err(),
+        map.touch(&1, None).await.err(),
         map.count().await.err(),
         map.stream_keys().recv().await.unwrap().err(),
     ];

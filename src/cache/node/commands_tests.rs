@@ -252,3 +252,12 @@ fn golden_bytes_of_the_commands() {
         assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
     }
 }
+
+// Catches: a deadline or a clock request that reaches an old node, which would drop the frame.
+#[test]
+fn an_old_node_never_receives_a_deadline() {
+    let mut net = Net::of(&["a", "old"], config());
+    let before = net.to_old.len();
+    net.call("a", put(record!["secret", 1].with_deadline(Some(60 * SECOND))));
+    assert!(!format!("{:?}", &net.to_old[before..]).contains("secret"), "{:?}", net.to_old);
+}

@@ -712,3 +712,36 @@ fn an_invalid_term_is_refused() {
 fn a_slot_takes_40_bytes() {
     assert!(size_of::<Option<Slot>>() <= 40);
 }
+
+// Catches: expiring by a replaced record's deadline; no tombstone, so that an older or the same put returns.
+#[test]
+fn an_expired_record_leaves_a_tombstone_with_its_version() {
+    let second = Duration::from_secs(1);
+    for table in [Table::Set, Table::Bag] {
+        let mut store = opened(table);
+        put(&mut store, record!["k", 1]);
+        let mut late = entries(&store);
+        for ttl in [1, 3] {
+            put(&mut store, record!["k", 1].with_deadline(Some(ttl * second)));
+        }
+        late.extend(entries(&store));
+        store.expire(2 * second);
+        assert_eq!((store.len(), store.next_deadline()), (1, Some(3 * second)), "{table}");
+        store.expire(3 * second);
+        store.install(&late, T0).unwrap();
+        store.check_invariants().unwrap();
+        assert_eq!((store.len(), store.tombstones()), (0, 1), "{table}");
+        assert_eq!(store.read(&"k".into()).version, Some(at(1, "a", 3)));
+    }
+}
+
+// Catches: a victim whose delete was never applied staying outside the queues for ever.
+#[test]
+fn eviction_spares_used_keys_and_retries_its_victims() {
+    let mut store = Store::new(&config(Table::Set).max_memory(Some(1 << 20)));
+    store.open_epoch(&epoch(1, "a"), None).unwrap();
+    (0..4i64).for_each(|key| put(&mut store, record![key]));
+    store.records_of(&0.into());
+    assert_eq!(store.plan_eviction(1), [Term::from(1)]);
+    assert_eq!(store.plan_eviction(u64::MAX), [2, 3, 1, 0].map(Term::from));
+}
