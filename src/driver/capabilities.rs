@@ -5,13 +5,21 @@ use std::collections::BTreeMap;
 use super::Driver;
 use crate::types::{NodeId, Peer};
 use crate::wire::calls::Service;
-use crate::wire::capabilities::Capabilities;
+use crate::wire::capabilities::{Capabilities, Capability};
 
 impl Driver {
     /// Waits for the peer's answer, however long: a paused or overloaded peer must not be mistaken for an old one.
+    /// Passes the answer on to the node, so it must be polled only while the peer's session is open.
     pub(super) async fn ask_capabilities(&self, peer: &Peer) -> Capabilities {
         let answer = self.call_until_answered(peer, Service::Capabilities).await;
-        answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default()
+        let learned = answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default();
+        if learned.has(Capability::SelectiveAcks) {
+            self.node.enable_selective_acks(peer);
+            if let Some(session) = self.session(peer) {
+                session.wake_senders();
+            }
+        }
+        learned
     }
 
     /// Returns the capabilities of each connected peer that has answered.

@@ -24,6 +24,8 @@ pub(crate) enum Capability {
     CacheSkipsUnknown = 0,
     /// The node floods its broadcasts when their router reports a frame that it could not decode.
     FloodsOnRequest = 1,
+    /// The node accepts selective acknowledgements, interim routing results and holder lookups.
+    SelectiveAcks = 2,
     /// The node applies the cache's loss policy, replaces lost Raft groups and accepts other size limits.
     CacheHeals = 7,
     /// The node reads a record's deadline, and tells a peer its clock.
@@ -35,9 +37,10 @@ pub(crate) enum Capability {
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 6] = [
+const ALL: [(Capability, &str); 7] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
+    (Capability::SelectiveAcks, "selective-acks"),
     (Capability::CacheHeals, "cache-heals"),
     (Capability::CacheExpiry, "cache-expiry"),
     (Capability::CacheEviction, "cache-eviction"),
@@ -107,10 +110,10 @@ mod tests {
     /// A bit that is set here stays set: peers of this release rely on it.
     #[test]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [131, 14, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [135, 14, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","cache-heals","cache-expiry","cache-eviction","cache-commands"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","cache-heals","cache-expiry","cache-eviction","cache-commands"]"#
         );
     }
 
