@@ -25,6 +25,7 @@ use muster_router::transport::Lane;
 use muster_router::transport::link::{LinkMutation, LinkRules};
 use muster_router::{Config, Ring};
 
+use crate::routing::order::rolling_restarts;
 use crate::runner::{Seeded, number, sized};
 
 /// The default for `MUTATION_RUNS`.
@@ -77,14 +78,19 @@ const KNOWN_LINK_SEEDS: &[(LinkMutation, u64)] = &[
 #[test]
 fn every_routing_mutation_is_caught() {
     println!("NoSecondLook is not counted: see a_routing_decision_must_recheck_the_view in tests/loom.rs");
-    let mutations = Mutation::ALL.iter().filter(|mutation| **mutation != Mutation::NoSecondLook);
+    println!(
+        "PartialAckCompletes is not counted: see model::the_model_detects_reordering_and_early_receipts"
+    );
+    let elsewhere = [Mutation::NoSecondLook, Mutation::PartialAckCompletes];
+    let mutations = Mutation::ALL.iter().filter(|mutation| !elsewhere.contains(mutation));
     catch_all("routing", mutations, |mutation| {
         if mutation == Mutation::FarewellIgnored {
             return without_faults(mutation);
         }
         let options = |seed, rules| Options::of_seed(seed).rules(rules);
         let seeds = seeds(KNOWN_SEEDS, mutation, 1, RUNS);
-        by_script(mutation).or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
+        let scripted = by_script(mutation).or_else(|| by_restarts(mutation));
+        scripted.or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
     });
 }
 
@@ -180,6 +186,18 @@ fn without_faults(mutation: Mutation) -> Option<String> {
         let violation = run_fault_free(&Options::of_seed(seed).rules(Rules::broken(mutation))).err()?;
         run_fault_free(&Options::of_seed(seed)).expect("the seed passes without a mutation");
         Some(format!("simulator without faults, seed {seed}: {violation}"))
+    })
+}
+
+/// Catches the mutations that reorder a group, under rolling restarts.
+fn by_restarts(mutation: Mutation) -> Option<String> {
+    if !matches!(mutation, Mutation::PathChangeOvertakes | Mutation::FullQueueSkipsHolder) {
+        return None;
+    }
+    (0..RUNS).find_map(|seed| {
+        let violation = rolling_restarts(seed, 3, Rules::broken(mutation)).err()?;
+        assert!(violation.what.contains("without a fault"), "seed {seed}: {violation}");
+        Some(format!("rolling restarts, seed {seed}: {violation}"))
     })
 }
 

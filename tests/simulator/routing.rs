@@ -3,6 +3,8 @@
 //!
 //! [`crate::runner`] lists the environment variables. In addition, `SIM_LINKS=1` gives the nodes link layers.
 
+pub(crate) mod order;
+
 use muster_router::testing::oracle::{GapTally, Tally};
 use muster_router::testing::sim::{LinkTally, Options, Report, run_counting_gaps, run_fault_free};
 use muster_router::transport::link::LinkRules;

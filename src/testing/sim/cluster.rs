@@ -8,6 +8,7 @@ mod drive;
 mod frames;
 mod gaps;
 mod members;
+mod order;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ use super::network::{Frame, Link, Network, NodeWire};
 use super::step::{CastKind, LinkStep, Place, Step};
 use crate::node::message::{DataMessage, Message};
 use crate::node::relay::{Audience, Begun, NewCast, Settled};
-use crate::node::{Effect, JoinStart, Node, NodeEvent, Published, Settings, Status, Ticket, Time};
+use crate::node::{Effect, JoinStart, Node, NodeEvent, Outbound, Published, Settings, Status, Ticket, Time};
 use crate::testing::kit::{Checked, End};
 use crate::testing::oracle::{self, CastId, Joined, Life, Oracle, Tally, Violation};
 use crate::transport::link::{LinkConfig, LinkRules};
@@ -74,6 +75,7 @@ pub struct Cluster {
     /// The gap state, by place.
     gaps: Vec<gaps::GapLayer>,
     oracle: Oracle,
+    order: order::OrderCheck,
     pub(super) now: Time,
     next_ticket: u64,
     steps: u64,
@@ -128,6 +130,7 @@ impl Cluster {
         Self {
             oracle: Oracle::of_hot_groups(settings.hot_from < usize::MAX),
             gaps: vec![gaps::GapLayer::new(&settings); ids.len()],
+            order: order::OrderCheck::default(),
             settings,
             net: Network::new(ids.len(), Link::default()),
             linked: None,

@@ -635,14 +635,8 @@ impl Cluster {
                 let frame = match retry[lane.index()].take() {
                     Some(frame) => frame,
                     None => {
-                        let Some(out) = node.poll_transmit_on(&peer, lane, now) else { break };
-                        let Ok(head) = postcard::to_allocvec(&out.message) else {
-                            return Err(Violation::new(
-                                "wire",
-                                format!("{:?} cannot be encoded", out.message),
-                            ));
-                        };
-                        Frame::new(out.lane, head, "")
+                        let Some(out) = node.poll_outbound(&peer, lane, now) else { break };
+                        Frame::new(lane, Self::encode(&out)?, "")
                     }
                 };
                 let shadow = network::Frame { sent: now, head: frame.head.clone(), body: frame.body.clone() };

@@ -2,8 +2,28 @@
 //! and every delivery.
 
 use super::*;
+use crate::node::message::SelectiveProgress;
 
 impl Cluster {
+    /// Encodes a control message as on the wire, without the envelope.
+    pub(in crate::testing::sim) fn encode(message: &Outbound) -> Result<Bytes, Violation> {
+        let head = match message {
+            Outbound::Message(message) => postcard::to_allocvec(message),
+            Outbound::Selective(acks) => postcard::to_allocvec(&(SelectiveProgress::KIND, acks)),
+        };
+        head.map(Bytes::from).map_err(|_| Violation::new("wire", format!("{message:?} cannot be encoded")))
+    }
+
+    /// Tells a node the capabilities of a new peer. In a quarter of the seeded runs, place 0 acknowledges only
+    /// cumulatively, like a released node.
+    pub(super) fn negotiate(&self, place: usize, peer: &Peer) {
+        let mixed = (self.settings.hash_seed >> 24) % 4 == 3;
+        let released = mixed && (place == 0 || self.names.get(&peer.node) == Some(&0));
+        if let Some(node) = self.node(place).filter(|_| !released) {
+            node.enable_selective_acks(peer);
+        }
+    }
+
     pub(super) fn send(&mut self, from: usize, to: usize) -> Checked {
         if from != to && self.linked.is_some() {
             return self.send_linked(from, to);
@@ -15,12 +35,11 @@ impl Cluster {
         let Some(node) = &self.slots[from].node else { return Ok(()) };
         let (link, side) = self.net.link_mut(from, to);
         link.wake[side] = false;
-        while let Some(out) = node.poll_transmit(&peer, now) {
-            let Ok(head) = postcard::to_allocvec(&out.message) else {
-                return Err(Violation::new("wire", format!("{:?} cannot be encoded", out.message)));
-            };
-            let frame = Frame { sent: now, head: head.into(), body: Bytes::new() };
-            link.lanes[side][out.lane.index()].push_back(frame);
+        for lane in Lane::ALL {
+            while let Some(out) = node.poll_outbound(&peer, lane, now) {
+                let frame = Frame { sent: now, head: Self::encode(&out)?, body: Bytes::new() };
+                link.lanes[side][lane.index()].push_back(frame);
+            }
         }
         self.collect(from)
     }
@@ -63,6 +82,9 @@ impl Cluster {
             return self.deliver_data(from, to, peer, message, frame.body);
         }
         self.control_frame(from, to, peer)?;
+        if let Ok((SelectiveProgress::KIND, acks)) = postcard::from_bytes::<(u8, _)>(&frame.head) {
+            return self.input(to, |node, wire| node.handle_selective(peer, acks, wire));
+        }
         let message: Message = postcard::from_bytes(&frame.head)
             .map_err(|error| Violation::new("wire", format!("a frame does not decode: {error}")))?;
         let now = self.now;
@@ -121,6 +143,9 @@ impl Cluster {
                 .then_some(link.session)
         });
         self.oracle = oracle;
+        if at_most_once || only.is_some() {
+            self.order_exempts(cast);
+        }
         if !at_most_once {
             self.receipts.insert(ticket, cast);
         }
@@ -174,6 +199,7 @@ impl Cluster {
         for member in members.iter() {
             let joined = Joined { at, number: member.number };
             if except != Some(joined) {
+                self.check_order(origin, seq, group, joined)?;
                 self.oracle.delivered(origin, seq, group, joined)?;
             }
         }

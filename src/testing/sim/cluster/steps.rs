@@ -123,6 +123,7 @@ impl Cluster {
 
     /// Crashes the node. If it `vanished`, its raw connections stay open but silent.
     pub(in crate::testing::sim) fn terminate(&mut self, place: usize, vanished: bool) -> Checked {
+        self.order_sees_stop(place);
         if self.slots[place].node.take().is_none() {
             return Ok(());
         }
@@ -415,7 +416,8 @@ impl Cluster {
                 }
                 Effect::Room => {}
                 Effect::Event(NodeEvent::Superseded { .. }) => self.slots[place].superseded = true,
-                Effect::Event(_) => {}
+                Effect::Event(NodeEvent::PeerUp(peer)) => self.negotiate(place, &peer),
+                Effect::Event(event) => self.order_sees_event(&event),
             }
         }
         if changed {
@@ -441,6 +443,7 @@ impl Cluster {
         if std::mem::take(&mut self.calm_is_stale) {
             self.calm = !self.net.disturbed() && self.ends_are_reported() && self.is_ready();
             self.oracle.set_calm(self.calm);
+            self.order_sees_calm();
         }
     }
 
