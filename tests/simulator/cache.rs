@@ -76,6 +76,23 @@ fn no_schedule_violates_a_guarantee() {
     assert!(tally.acknowledged * 4 > tally.operations, "too few operations were acknowledged writes");
 }
 
+/// The short form of the sweep ends before it reaches these kinds of run.
+#[test]
+fn strong_caches_loss_policies_and_mixed_releases_converge() {
+    // `Strong` in each kind, then `AnySide`, `Auto`, `Wait`, and `Auto` beside release 0.1.0.
+    let strong = [(6, Kind::Whole), (14, Kind::Split), (22, Kind::Wild)];
+    for (seed, kind) in strong.into_iter().chain([4, 12, 5, 2].map(|seed| (seed, Kind::Wild))) {
+        let options = Options { nodes: Some(3), ..Options::of_seed(seed).kind(kind).steps(150) };
+        run(&options.unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+// Catches: a restarted node that takes a `Strong` partition from a healthy primary before its view has settled.
+#[test]
+fn a_starting_node_does_not_depose_a_strong_primary() {
+    run(&Options::of_seed(110).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// Runs `SIM_RUNS` seeds from `SIM_SEED` and lists the failing ones by violated guarantee.
 #[test]
 #[ignore = "continues after a failure, to find all failing seeds"]

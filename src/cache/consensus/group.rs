@@ -2,8 +2,8 @@
 //! group's membership while it is the leader.
 //!
 //! Membership changes one node at a time. A new member starts as a learner and is promoted only when it has
-//! caught up. A lost voter is removed only after its replacement has been added. A draining voter becomes a
-//! learner once it owns no partition, with or without a replacement, so that its departure leaves a majority.
+//! caught up. A lost voter is removed after its replacement has been added, if there can be one. A draining
+//! voter becomes a learner once it owns no partition, so that its departure leaves a majority.
 //! Elections use pre-vote and check-quorum, with timeouts derived from the seed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -255,8 +255,10 @@ impl Group {
             let idle = self.raw.raft.raft_log.last_index() == log.applied.0;
             return idle.then_some(EntryPayload::Established);
         }
-        // A lost voter goes before a draining one, whose vote the removal may need.
-        if let Some(gone) = gone.filter(|_| voters.len() > wanted || leaving.is_some()) {
+        // A lost voter goes before a draining one, whose vote the removal may need. Without a replacement,
+        // it also goes if three voters remain: they tolerate a crash, and three of five do not.
+        let shrinks = alive >= 3 && log.state.established && !log.conf().learners.iter().any(live);
+        if let Some(gone) = gone.filter(|_| voters.len() > wanted || leaving.is_some() || shrinks) {
             return Some(EntryPayload::Member(gone.clone(), Role::Gone));
         }
         if let Some(leaving) = leaving.filter(|_| voters.len() > 1) {

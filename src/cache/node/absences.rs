@@ -214,7 +214,9 @@ impl CacheNode {
         let is_owner = |peer: &Peer| {
             configs().any(|known| known.owners.iter().chain(known.before.iter().flatten()).any(|o| o == peer))
         };
-        let Some(departures) = self.absences.departures(|peer| is_owner(peer) || self.is_voter(peer)) else {
+        let Some(departures) =
+            self.absences.departures(|peer| is_owner(peer) || self.voters().contains(peer))
+        else {
             return;
         };
         let receives = |peer: &&Peer| {
@@ -227,14 +229,13 @@ impl CacheNode {
         }
     }
 
-    fn is_voter(&self, peer: &Peer) -> bool {
+    /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.
+    pub(crate) fn voters(&self) -> Vec<Peer> {
         #[cfg(feature = "consensus")]
-        return self.voters().contains(peer);
-        #[cfg(not(feature = "consensus"))]
-        {
-            let _ = peer;
-            false
+        if let Some(strong) = &self.strong {
+            return strong.consensus().voters().into_iter().map(|voter| voter.peer).collect();
         }
+        Vec::new()
     }
 }
 

@@ -100,11 +100,6 @@ fn micros(time: Duration) -> u64 {
 }
 
 impl CacheNode {
-    /// Returns the voters of the shard's consensus group, as far as this node knows them.
-    pub(crate) fn voters(&self) -> Vec<Peer> {
-        self.strong.iter().flat_map(|strong| strong.consensus.voters()).map(|voter| voter.peer).collect()
-    }
-
     /// Passes the current participants to the consensus group.
     pub(super) fn update_consensus_members(&mut self, now: Duration) {
         let Some(strong) = &mut self.strong else { return };

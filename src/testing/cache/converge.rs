@@ -91,7 +91,6 @@ fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation
         }
         if round <= rounds && took > OPERATOR_DELAY * round {
             round += 1;
-            #[cfg(feature = "consensus")]
             cluster.restart_stranded_voters()?;
             cluster.accept_losses()?;
         }

@@ -26,7 +26,7 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::OneCopyIsQuorum, 160),
     (Mutation::TokenIgnored, 1),
     (Mutation::HandOverUnflushed, 124),
-    (Mutation::AnswersForgotten, 61),
+    (Mutation::AnswersForgotten, 15),
     (Mutation::OwnersDroppedEarly, 3),
     (Mutation::MinCopiesForgotten, 19),
     (Mutation::ExpectedIgnored, 7),

@@ -20,7 +20,7 @@
 //!   is decided, the new owner has every committed write. The primary also removes owners that have left the
 //!   view, and hands over to the ring's first owner once no write is in progress.
 //! * **Takeover.** An owner with a complete replica proposes itself as primary when the primary has left its
-//!   view, the [`lease`](super::lease) that it granted has expired, and it has waited [`TAKEOVER_STAGGER`]
+//!   settled view, the [`lease`](super::lease) that it granted has expired, and it has waited [`TAKEOVER_STAGGER`]
 //!   for each earlier owner in the view. It drops the other missing owners and adds none.
 //! * **Recovery.** A new primary has every committed write, and possibly uncommitted ones. It appends an
 //!   empty entry of its own epoch and makes every other owner's log match its own; entries that differ were
@@ -413,8 +413,9 @@ impl StrongReplica {
         let (me, live, now) = (ctx.base.me, &ctx.base.members.live, ctx.base.now);
         let Some(config) = &self.config else { return false };
         let primary = &config.epoch.primary;
-        if live.contains(primary) {
-            self.gone_since = None;
+        // An unsettled view may lack a healthy primary.
+        if live.contains(primary) || !ctx.base.members.complete {
+            self.gone_since = self.gone_since.filter(|_| !live.contains(primary));
             return false;
         }
         let since = *self.gone_since.get_or_insert(now);

@@ -221,7 +221,8 @@ impl StrongReplica {
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &self.data) else {
             return false;
         };
-        let can_decide = ctx.consensus.can_decide();
+        // An unsettled view may lack healthy owners, and its ring is provisional.
+        let can_decide = ctx.consensus.can_decide() && ctx.base.members.complete;
         let living: Vec<_> =
             config.owners.iter().filter(|o| *o == me || live.contains(*o)).cloned().collect();
         if living.len() < config.owners.len() {

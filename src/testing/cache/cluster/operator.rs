@@ -38,17 +38,24 @@ impl Cluster {
         Ok(())
     }
 
-    /// Restarts the remaining voters of each consensus group that has lost its majority.
-    #[cfg(feature = "consensus")]
-    pub(in crate::testing::cache) fn restart_stranded_voters(&mut self) -> Checked {
-        let mut stranded = BTreeSet::new();
-        for voters in self.slots.iter().flat_map(|slot| &slot.nodes).map(CacheNode::voters) {
+    /// True if every consensus group would keep a majority without any one of its running voters.
+    pub(super) fn voters_tolerate_a_crash(&self) -> bool {
+        self.voters().all(|(running, all)| running.len().saturating_sub(1) * 2 > all)
+    }
+
+    /// For each shard of each node: the places of the voters that it knows and that still run, and the number
+    /// of all its voters.
+    fn voters(&self) -> impl Iterator<Item = (Vec<usize>, usize)> {
+        self.slots.iter().flat_map(|slot| &slot.nodes).map(CacheNode::voters).map(|voters| {
             let is_voter = |place: &usize| self.is_open(*place) && voters.contains(&self.peer(*place));
-            let left: Vec<usize> = (0..self.len()).filter(is_voter).collect();
-            if left.len() * 2 <= voters.len() {
-                stranded.extend(left);
-            }
-        }
+            ((0..self.len()).filter(is_voter).collect(), voters.len())
+        })
+    }
+
+    /// Restarts the remaining voters of each consensus group that has lost its majority.
+    pub(in crate::testing::cache) fn restart_stranded_voters(&mut self) -> Checked {
+        let lost = self.voters().filter(|(running, all)| running.len() * 2 <= *all);
+        let stranded: BTreeSet<usize> = lost.flat_map(|(running, _)| running).collect();
         stranded.into_iter().try_for_each(|place| {
             self.crash(place)?;
             self.start(place)
@@ -61,7 +68,11 @@ impl Cluster {
         // A `Strong` cache also continues when all its voters have restarted.
         let by_itself = match setup.is_strong() {
             true => kind == Kind::Wild,
-            false => kind != Kind::Whole && setup.config.continues_after_loss() && !self.wants_released(place, partition),
+            false => {
+                kind != Kind::Whole
+                    && setup.config.continues_after_loss()
+                    && !self.wants_released(place, partition)
+            }
         };
         if by_itself || self.loss_accepted.contains(&partition.get()) {
             return Ok(());

@@ -155,10 +155,10 @@ impl Cluster {
             Kind::Wild => true,
             Kind::Split => !self.is_open(place),
             Kind::Whole if !self.is_open(place) => true,
-            // The consensus group tolerates a crash only while it has all its voters, and at least three.
+            // The consensus group tolerates a crash only while it has a voter to spare.
             Kind::Whole if self.setup.is_strong() => {
                 let open = || (0..self.len()).filter(|place| self.is_open(*place));
-                let enough = self.setup.config.replicas > 1 && open().count() > 2;
+                let enough = self.setup.config.replicas > 1 && self.voters_tolerate_a_crash();
                 enough && !open().any(|place| self.is_draining(place)) && self.is_at_rest()
             }
             Kind::Whole => {
