@@ -200,6 +200,9 @@ fn verdict(message: &Message, claim: &Presence) -> Option<Option<Incarnation>> {
         Ok(Envelope::Taken(holder)) if holder.node == claim.node && holder.instance != claim.instance => {
             Some(Some(holder.incarnation))
         }
+        Ok(Envelope::Presence(Presence { node, kind: PresenceKind::Leaving, .. })) if node == claim.node => {
+            Some(None)
+        }
         Ok(_) | Err(_) => None,
     }
 }

@@ -127,11 +127,13 @@ impl NatsIo {
             return;
         }
         let started = !self.end.driver.is_starting();
+        let [to, ..] = self.subjects.lanes(&claim.node, claim.instance);
         // A running node keeps its name. Of two starting nodes, the lower incarnation keeps it.
         if started || (me.incarnation, me.instance) < (claim.incarnation, claim.instance) {
-            let [to, ..] = self.subjects.lanes(&claim.node, claim.instance);
             self.publish(to, Envelope::Taken(me).encode());
         } else {
+            // Without a reply, the claimant would wait for all of its `claim_timeout`.
+            self.publish(to, Envelope::Presence(Presence { kind: PresenceKind::Leaving, ..me }).encode());
             self.end.driver.push(Event::Superseded(claim.incarnation));
         }
     }
