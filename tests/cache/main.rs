@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod cluster;
+mod expiry;
 mod faults;
 mod golden;
 mod healing;

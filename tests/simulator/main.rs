@@ -6,6 +6,8 @@
 #[cfg(feature = "cache")]
 mod cache;
 mod corpora;
+#[cfg(feature = "cache")]
+mod expiry;
 mod growth;
 mod hazards;
 #[cfg(feature = "consensus")]

@@ -65,6 +65,7 @@ impl CacheNode {
                     before - replica.store().len()
                 });
                 self.expiry.expired += expired.unwrap_or(0);
+                self.set_alarm(index);
             }
             self.expiry.schedule(next(self));
         }

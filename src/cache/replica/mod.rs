@@ -574,6 +574,7 @@ impl Replica {
         if let Role::Leading(_) = self.role {
             self.send_pending(ctx);
             self.commit(ctx);
+            self.evict_large_log(ctx);
         }
         self.plan_purge(ctx);
     }

@@ -10,6 +10,8 @@ use crate::cache::term::Term;
 /// Under memory pressure, the log keeps writes that it has already sent only up to the store's size divided
 /// by this.
 const LOG_DIVISOR: u64 = 16;
+/// A primary's log above this size is evicted on an acknowledgement, instead of at the next write.
+const LARGE_LOG_BYTES: u64 = 32 << 10;
 
 impl Replica {
     /// Estimates the heap memory of the data, the log and a partly received snapshot, in bytes.
@@ -47,6 +49,18 @@ impl Replica {
             self.store.purge(ctx.now, Duration::ZERO, &all_have, usize::MAX);
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));
+    }
+
+    /// Evicts the writes that all followers have from a large log. A partition may stay idle after a bulk
+    /// delete.
+    pub(super) fn evict_large_log(&mut self, ctx: Context<'_>) {
+        if let Role::Leading(leading) = &self.role
+            && self.log.heap_bytes() > LARGE_LOG_BYTES
+            && let Some(all_have) = self.stream_watermark(ctx)
+        {
+            let settled = leading.settled.then_some(&leading.config.epoch);
+            self.log.evict_through(&all_have, settled, ctx.config.max_log_bytes);
+        }
     }
 
     /// Sends the low watermark to the followers that lack it, so that they can purge in an idle partition.

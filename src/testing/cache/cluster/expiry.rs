@@ -92,6 +92,8 @@ pub fn run_with_expiry(options: &RunOptions) -> Result<ExpiryTally, Violation> {
     catch_panic(|| {
         let mut random = Random::new(options.seed);
         let mut setup = setup(options, &mut random);
+        // A cache with an old node refuses a time to live.
+        setup.mixed = false;
         let max_memory = (options.seed % 2 == 1).then_some(1 << 20);
         setup.config = Arc::new(CacheConfig::clone(&setup.config).max_memory(max_memory));
         let (mut cluster, mut calls) = (Cluster::new(setup), Calls::default());

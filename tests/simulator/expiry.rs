@@ -1,0 +1,20 @@
+//! Seeded simulations of a cache whose records expire and are evicted. `SIM_SEED` sets the first seed, and
+//! `SIM_RUNS` their number.
+
+use muster_router::testing::cache::{Options, run_with_expiry};
+
+use crate::runner::number;
+
+#[test]
+fn no_schedule_returns_an_expired_or_replaced_record() {
+    let (first, runs) = (number("SIM_SEED").unwrap_or(1), number("SIM_RUNS").unwrap_or(8));
+    let (mut read, mut expired, mut evicted) = (0, 0, 0);
+    for seed in first..first + runs {
+        let tally = run_with_expiry(&Options::of_seed(seed).steps(400))
+            .unwrap_or_else(|violation| panic!("{violation}\nreplay with SIM_SEED={seed} SIM_RUNS=1"));
+        (read, expired, evicted) = (read + tally.read, expired + tally.expired, evicted + tally.evicted);
+    }
+    println!("records read before their deadline {read}, expired {expired}, evicted {evicted}");
+    // Guard against a vacuous pass.
+    assert!(runs < 8 || (read > 0 && expired > 0 && evicted > 0));
+}
