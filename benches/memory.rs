@@ -2,10 +2,19 @@
 //! asserts bounds on the same measurements.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, reason = "a bench")]
 
+#[cfg(feature = "cache")]
+#[path = "memory/cache.rs"]
+mod cache;
+#[cfg(feature = "cache")]
+#[path = "memory/cache_rows.rs"]
+mod cache_rows;
 #[path = "memory/pair.rs"]
 mod pair;
 #[path = "support/mod.rs"]
 mod support;
+#[cfg(feature = "cache")]
+#[path = "memory/traces.rs"]
+mod traces;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -103,6 +112,11 @@ fn counts(report: &mut Report) {
 
 fn main() {
     let mut report = Report::new("memory");
+    // First, because it measures the growth of the resident set, which freed memory would hide.
+    #[cfg(feature = "cache")]
+    if support::selected("cache") {
+        cache_rows::report(&mut report);
+    }
     if support::selected("memory") {
         memory(&mut report);
     }
