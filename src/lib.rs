@@ -87,6 +87,7 @@ pub mod cache;
 mod config;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
+mod delivery;
 mod driver;
 mod error;
 pub mod guide;
@@ -106,14 +107,14 @@ mod wire;
 
 pub use builder::MusterBuilder;
 pub use config::{Config, ConfigError};
+pub use delivery::{ClosedReason, Gap, GapCause, MailboxOptions, Message, Overflow, Received};
 pub use driver::ScopeState;
 pub use driver::counting::{FloodCause, MemberCount};
 pub use driver::events::{Event, Events};
-pub use driver::mailbox::{ClosedReason, MailboxOptions, Overflow};
 pub use driver::member::Member;
-pub use driver::message::{Delivered, Message, Subscriber};
 pub use driver::readiness::Reason;
 pub use driver::stats::Counters;
+pub use driver::subscriber::{Delivered, Subscriber};
 pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError, TryBroadcastError};
 pub use muster::{
     BroadcastOptions, Decision, Delivery, FirstHop, LocalMembers, MAX_HEADERS_LEN, MemberRef, Membership,

@@ -5,6 +5,7 @@ mod cache;
 mod cases;
 mod faults;
 mod harness;
+mod isolation;
 mod node;
 #[path = "../../examples/support/process.rs"]
 mod process;
@@ -34,6 +35,7 @@ fn run_controller() {
     cases::broadcasts(&mut report, &sockets);
     cases::latency(&mut report, &sockets);
     cases::fan_out(&mut report, &sockets);
+    isolation::rows(&mut report);
     cases::rebalance(&mut report, &sockets, 100_000);
     if crate::support::full() {
         cases::rebalance(&mut report, &sockets, 1_000_000);

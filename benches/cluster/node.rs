@@ -11,7 +11,9 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use muster_router::cache::Cache;
 use muster_router::transport::tcp::TcpTransport;
-use muster_router::{Group, Membership, Message, Muster, Status, TryBroadcastError};
+use muster_router::{
+    Group, MailboxOptions, Membership, Message, Muster, Overflow, Status, Subscription, TryBroadcastError,
+};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -62,6 +64,7 @@ pub(crate) struct Instance {
 struct Node {
     instance: Option<Instance>,
     members: Vec<Membership>,
+    subscriptions: Vec<Subscription>,
     cache: Option<Cache>,
     pace: Option<BackgroundTask<(u64, u64)>>,
     probe: Option<BackgroundTask<ProbeStats>>,
@@ -107,9 +110,31 @@ impl Node {
                 self.members.extend(join(&instance, names, members, callers, kind).await?);
                 Ok(Response::Took { count, nanos: now() - began })
             }
-            Request::LeaveAll => {
-                self.members = Vec::new();
+            Request::Subscribe { groups, members } => {
+                let options = MailboxOptions::default().capacity(16).overflow(Overflow::DropOldest);
+                for group in
+                    group_names(&instance, &groups).iter().flat_map(|group| vec![group.clone(); members])
+                {
+                    self.subscriptions
+                        .push(instance.muster.subscribe_with(group, options).await.map_err(text)?);
+                }
                 Ok(Response::Done)
+            }
+            Request::LeaveAll => {
+                (self.members, self.subscriptions) = Default::default();
+                Ok(Response::Done)
+            }
+            Request::Burst { groups, count } => {
+                for group in
+                    group_names(&instance, &groups).iter().flat_map(|group| vec![group.clone(); count])
+                {
+                    instance.muster.try_broadcast(group, Bytes::from_static(&[b'.'; 100])).map_err(text)?;
+                }
+                Ok(Response::Done)
+            }
+            Request::TimeReceipts { groups, millis } => {
+                let group = group_names(&instance, &groups).pop().ok_or("no group")?;
+                time_receipts(&instance.muster, group, now() + millis * 1_000_000).await
             }
             Request::Saturate { groups, callers, size, millis } => {
                 let until = now() + millis * 1_000_000;
@@ -229,6 +254,9 @@ async fn member(instance: &Instance, group: Group, kind: MemberKind) -> Result<M
             };
             instance.muster.join_fn(group, note).await
         }
+        MemberKind::Sleeps => {
+            instance.muster.join_fn(group, |_: &Message| std::thread::sleep(Duration::from_millis(8))).await
+        }
         MemberKind::Reads => {
             let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
             tokio::spawn(async move {
@@ -296,6 +324,17 @@ async fn saturate(
         all += count.map_err(text)??;
     }
     Ok(all)
+}
+
+async fn time_receipts(muster: &Muster, group: Group, until: Nanos) -> Result<Response, String> {
+    let (mut count, mut slowest) = (0, 0);
+    while count == 0 || now() < until {
+        let began = now();
+        muster.broadcast(group.clone(), Bytes::from_static(&[b'.'; 100])).await.map_err(text)?;
+        (count, slowest) = (count + 1, slowest.max(now() - began));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    Ok(Response::Took { count, nanos: slowest })
 }
 
 struct Pace {

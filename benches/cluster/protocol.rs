@@ -42,6 +42,8 @@ pub(crate) enum MemberKind {
     Reads,
     /// Records the arrival time of a broadcast from [`Request::Pace`].
     Notes,
+    /// Blocks the delivering thread for 8 ms.
+    Sleeps,
 }
 
 /// The path of a frame through the processes of the relay baseline.
@@ -72,7 +74,22 @@ pub(crate) enum Request {
         callers: usize,
         kind: MemberKind,
     },
+    /// Gives each group `members` small mailboxes, which are never read and drop their oldest message.
+    Subscribe {
+        groups: Groups,
+        members: usize,
+    },
     LeaveAll,
+    /// Starts `count` broadcasts to each group without waiting for their receipts.
+    Burst {
+        groups: Groups,
+        count: usize,
+    },
+    /// Awaits one broadcast per millisecond for `millis`, and at least one. The response has the slowest.
+    TimeReceipts {
+        groups: Groups,
+        millis: u64,
+    },
     /// Closed-loop load for `millis`: each of `callers` tasks awaits a receipt before its next broadcast.
     Saturate {
         groups: Groups,

@@ -1,90 +1,144 @@
-//! Delivers a message to the members on this node.
+//! Calls the local members on behalf of the fan-out, and removes those that have ended.
 
-use std::sync::Arc;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use tokio::runtime::RuntimeFlavor;
 
 use super::events::Event;
 use super::member::Member;
-use super::message::{self, Message};
-use super::{Driver, nesting};
-use crate::node::LocalMembers;
+use super::{Driver, reentry};
+use crate::delivery::{Gap, GapCause, Message, Offer, ReaderWait, Recipients};
+use crate::node::{MemberRef, Node, Time};
 use crate::types::Group;
 
-/// How many members are looked at before each of them gets its message.
-const AHEAD: usize = 16;
+/// The time that one unit of work stands for.
+const NANOS_PER_WORK: u128 = 100;
+/// A subscriber that takes longer is charged by time, so that a slow one cannot prolong a turn.
+const CHARGE_BY_TIME_ABOVE: Duration = Duration::from_micros(2);
+
+/// The fan-out's access to the members, for one frame, broadcast or turn.
+pub(super) struct Members<'a> {
+    driver: &'a Driver,
+    wait: ReaderWait,
+    /// The end of the previous timed delivery, so that consecutive ones read the clock once each.
+    clock: Option<Instant>,
+    accepted: u64,
+    dropped: u64,
+    ended: Vec<Member>,
+}
+
+impl<'a> Members<'a> {
+    pub(super) fn new(driver: &'a Driver, now: Time, has_yielded: bool) -> Self {
+        // A reader on another thread can lose its processor for a while. On the only thread it cannot.
+        let micros = if driver.runtime.runtime_flavor() == RuntimeFlavor::CurrentThread { 25 } else { 200 };
+        let wait = ReaderWait { now, per_message: Duration::from_micros(micros), has_yielded };
+        Self { driver, wait, clock: None, accepted: 0, dropped: 0, ended: Vec::new() }
+    }
+
+    /// Converts the time since the last charge into work. Uses Tokio's clock, so that turns are deterministic in
+    /// virtual time.
+    #[cold]
+    fn charge_elapsed(&mut self) -> usize {
+        let before = std::mem::replace(&mut self.wait.now, self.driver.now());
+        let work = self.wait.now.saturating_sub(before).as_nanos() / NANOS_PER_WORK;
+        work.clamp(1, 1 << 24) as usize
+    }
+
+    /// Records the result of a delivery.
+    ///
+    /// # Errors
+    /// The deadline of an [`Offer::Wait`].
+    #[inline]
+    pub(super) fn record(&mut self, member: &Member, offer: Offer) -> Result<(), Time> {
+        match offer {
+            Offer::Accepted => self.accepted += 1,
+            Offer::Dropped(count) => self.dropped += count,
+            Offer::Disconnected | Offer::Closed => {
+                self.dropped += u64::from(offer == Offer::Disconnected);
+                self.ended.push(member.clone());
+            }
+            Offer::Wait(deadline) => return Err(deadline),
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) {
+        self.driver.stats.delivered.add(std::mem::take(&mut self.accepted));
+        self.driver.stats.dropped.add(std::mem::take(&mut self.dropped));
+        while let Some(member) = self.ended.pop() {
+            self.clock = None;
+            self.driver.contain("leave", || self.driver.end_member(&member));
+        }
+    }
+}
+
+impl Drop for Members<'_> {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+impl Recipients for Members<'_> {
+    type Member = Member;
+
+    fn node(&self) -> &Node<Member> {
+        &self.driver.node
+    }
+
+    fn now(&self) -> Time {
+        self.wait.now
+    }
+
+    #[inline]
+    fn prefetch(&self, member: &Member) {
+        member.prefetch();
+    }
+
+    #[inline]
+    fn offer(&mut self, member: &MemberRef<Member>, message: &Message) -> Result<usize, Time> {
+        let (offer, took) = member.handle.offer(message, Some(&self.wait), &mut self.clock);
+        self.record(&member.handle, offer)?;
+        Ok(if took.is_some_and(|took| took > CHARGE_BY_TIME_ABOVE) { self.charge_elapsed() } else { 1 })
+    }
+
+    fn tell(&mut self, member: &MemberRef<Member>, gap: &Gap, generations: &Range<u64>) {
+        if generations.contains(&member.handle.generation()) {
+            self.clock = None;
+            self.dropped += if gap.cause() == GapCause::Overflow { gap.missed() } else { 0 };
+            if !member.handle.tell(gap) {
+                self.ended.push(member.handle.clone());
+            }
+        }
+    }
+
+    fn end_message(&mut self) -> usize {
+        self.flush();
+        // After each message, because a burst may cause more answers than the admission queue holds.
+        let caused = reentry::release_deferred();
+        self.clock = self.clock.filter(|_| caused == 0);
+        caused
+    }
+}
 
 impl Driver {
-    /// Gives a message to the members of its group on this node; how many have been addressed.
-    pub(crate) fn deliver_local(self: &Arc<Self>, message: &Message, except: Option<u64>) -> usize {
-        self.deliver_next(message, except, &mut None)
-    }
-
-    /// The same behind another one; `last` is when that one's last delivery ended.
-    pub(crate) fn deliver_next(
-        self: &Arc<Self>,
-        message: &Message,
-        except: Option<u64>,
-        last: &mut Option<std::time::Instant>,
-    ) -> usize {
-        let members = self.node.local_members(message.group().as_bytes());
-        self.deliver_to(&members, message, except, last)
-    }
-
-    /// The same to these.
-    pub(crate) fn deliver_to(
-        self: &Arc<Self>,
-        members: &LocalMembers<Member>,
-        message: &Message,
-        except: Option<u64>,
-        last: &mut Option<std::time::Instant>,
-    ) -> usize {
-        let mut closed: Vec<Member> = Vec::new();
-        let (mut accepted, mut dropped, mut addressed) = (0, 0, 0);
-        nesting::inside(|| {
-            for some in members.slices().flat_map(|members| members.chunks(AHEAD)) {
-                some.iter().for_each(|member| member.handle.prefetch());
-                for member in some.iter().filter(|member| Some(member.number) != except) {
-                    addressed += 1;
-                    match member.handle.give(message, last) {
-                        message::Delivered::Accepted => accepted += 1,
-                        message::Delivered::Dropped => dropped += 1,
-                        message::Delivered::Closed => closed.push(member.handle.clone()),
-                    }
-                }
+    /// Removes a member whose subscriber has closed or panicked.
+    fn end_member(&self, member: &Member) {
+        self.update(|node, _| {
+            let leave = || node.leave(member.group().as_bytes(), member.id().number, self.now());
+            if self.registry.end(member, leave) {
+                self.stats.closed_members.add(1);
+                let (member, group) = (member.id().clone(), member.group().clone());
+                self.events.publish(Event::MemberEnded { member, group });
             }
         });
-        self.stats.delivered.add(accepted);
-        self.stats.dropped.add(dropped);
-        for member in closed {
-            self.end_member(&member);
-        }
-        addressed
     }
 
-    /// Frames and calls that wait for their turn with the members here.
-    pub(crate) fn backlog(&self) -> usize {
-        self.crowd.len() + self.callers.len()
-    }
-
-    /// Removes a member that takes no more.
-    pub(crate) fn end_member(&self, member: &Member) {
-        let leave = || self.node.leave(member.group().as_bytes(), member.id().number, self.now());
-        if self.registry.end(member, leave) {
-            self.stats.closed_members.add(1);
-            self.events
-                .publish(Event::MemberEnded { member: member.id().clone(), group: member.group().clone() });
-            self.pump();
-        }
-    }
-
-    /// Gives up one guard of a membership; the last one leaves. Never waits, never spawns.
+    /// Drops one guard of a membership, and leaves the group if it was the last. Neither waits nor spawns.
     pub(crate) fn release(&self, group: &Group, number: u64, generation: u64) {
-        let leave = || self.node.leave(group.as_bytes(), number, self.now());
-        self.registry.release(group, number, generation, leave);
-        self.pump();
-    }
-
-    /// Runs the broadcasts that deliveries on this thread have queued.
-    pub(crate) fn run_queued(&self) {
-        nesting::run_queued();
+        self.update(|node, _| {
+            self.registry
+                .release(group, number, generation, || node.leave(group.as_bytes(), number, self.now()));
+        });
     }
 }

@@ -276,7 +276,7 @@ mod tests {
             let member = driver.node.leave(b"room", number, driver.now()).unwrap();
             driver.node.join("room".into(), number, member, driver.next_ticket(), driver.now());
         }
-        driver.pump();
+        driver.update(|_, _| ());
         assert_eq!(events.try_recv(), Some(Event::Lagged(5000 - CAPACITY as u64)));
     }
 

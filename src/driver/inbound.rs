@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::casts::Out;
-use super::{Driver, session};
+use super::{Driver, Out, session};
 use crate::node::Time;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
@@ -13,24 +12,21 @@ use crate::wire::{self, CacheHead};
 
 impl Driver {
     pub(super) fn peer_up(self: &Arc<Self>, peer: Peer) {
-        // the senders first: the node may owe it something at once
+        // The session comes first, because the node may have a message for the peer at once.
         let session = self.open_session(&peer);
-        self.node.handle_peer_up(peer.clone(), &mut Out(self), self.now());
-        self.pump();
+        self.update(|node, wire| node.handle_peer_up(peer.clone(), wire, self.now()));
         self.extensions().for_each(|extension| extension.peer_up(self, &session));
         // Last, so that the node and the extensions know the session before they learn its capabilities.
         session.spawn(self, "session calls", session::make_calls);
     }
 
     pub(super) fn peer_suspect(&self, peer: &Peer) {
-        self.node.handle_peer_suspect(peer, &mut Out(self), self.now());
-        self.pump();
+        self.update(|node, wire| node.handle_peer_suspect(peer, wire, self.now()));
         self.extensions().for_each(|extension| extension.suspicion_changed(self));
     }
 
     pub(super) fn peer_resumed(&self, peer: &Peer) {
-        self.node.handle_peer_resumed(peer, &mut Out(self), self.now());
-        self.pump();
+        self.update(|node, wire| node.handle_peer_resumed(peer, wire, self.now()));
         self.extensions().for_each(|extension| extension.suspicion_changed(self));
     }
 
@@ -39,79 +35,62 @@ impl Driver {
     }
 
     pub(super) fn peer_down(&self, peer: &Peer) {
-        // the senders first: what they have not taken by now is the next session's
+        // The session ends first, so that its senders take no message that is meant for the next one.
         self.close_session(peer);
-        self.node.handle_peer_down(peer, &mut Out(self), self.now());
+        self.update(|node, wire| node.handle_peer_down(peer, wire, self.now()));
         self.calls.peer_down(peer);
-        self.pump();
         self.extensions().for_each(|extension| extension.peer_down(self, peer));
     }
 
     pub(super) fn discovery_settled(&self) {
-        self.node.handle_discovery_settled(self.now());
-        self.pump();
+        self.update(|node, _| node.handle_discovery_settled(self.now()));
     }
 
     pub(super) fn handle_timeout(&self) {
-        self.node.handle_timeout(&mut Out(self), self.now());
         self.calls.handle_timeout(self.now());
-        self.pump();
-        // nobody who waits depends on having been woken at the right moment
+        self.update(|node, wire| node.handle_timeout(wire, self.now()));
+        // A transport does not report that a full queue has space again.
+        self.retry_broadcasts();
+        self.joins.trim();
+        self.broadcasts.receipts.trim();
         self.pulse.notify_waiters();
-        self.casts.room.notify_waiters();
     }
 
-    pub(super) fn frame(self: &Arc<Self>, peer: &Peer, frame: Frame) {
-        self.stats.frames_in.add(1);
-        self.stats.bytes_in.add(frame.len() as u64);
-        let mut cache_frames = Vec::new();
-        if let Some(hop) = self.input(peer, frame, self.now(), &mut cache_frames) {
-            self.node.delivered(peer, hop);
-        }
-        self.pump();
+    /// Handles a batch of frames. Their effects are carried out once, which makes a burst cheap.
+    pub(super) fn frames(self: &Arc<Self>, peer: &Peer, frames: impl IntoIterator<Item = Frame>) {
+        let (now, mut cache_frames, mut count, mut bytes) = (self.now(), Vec::new(), 0, 0);
+        self.update(|_, _| {
+            for frame in frames {
+                (count, bytes) = (count + 1, bytes + frame.len() as u64);
+                if wire::is_groups(&frame) {
+                    self.queue_chunk(peer, frame);
+                } else if frame.lane == Lane::Data {
+                    self.data_frame(peer, frame, now);
+                } else {
+                    self.dispatch(peer, frame, now, &mut cache_frames);
+                }
+            }
+            self.stats.frames_in.add(count);
+            self.stats.bytes_in.add(bytes);
+        });
         self.cache_frames(peer, cache_frames);
-        self.run_queued();
     }
 
-    /// What follows from all of them is carried out once: that is what makes a burst cheap.
-    pub(super) fn frames(self: &Arc<Self>, peer: &Peer, frames: Vec<Frame>) {
-        self.stats.frames_in.add(frames.len() as u64);
-        self.stats.bytes_in.add(frames.iter().map(|frame| frame.len() as u64).sum());
-        let (now, mut cache_frames, mut delivered) = (self.now(), Vec::new(), None);
-        for frame in frames {
-            delivered = self.input(peer, frame, now, &mut cache_frames).or(delivered);
+    fn data_frame(&self, peer: &Peer, frame: Frame, now: Time) {
+        match wire::decode(&frame) {
+            Ok(wire::Incoming::Data(message)) => self.receive_broadcasts(peer, message, frame.body, now),
+            // Other kinds are valid on the other lanes only.
+            Ok(_) => {}
+            Err(error) => {
+                self.undecodable_broadcast(peer, error);
+                // The frame had a number, and the frames behind it must not wait for it.
+                self.node.skip_data_frame(peer);
+            }
         }
-        // acknowledged only now: the members have all of them
-        if let Some(hop) = delivered {
-            self.node.delivered(peer, hop);
-        }
-        self.pump();
-        self.cache_frames(peer, cache_frames);
-        self.run_queued();
     }
 
-    /// What follows from it is the caller's to carry out, and to tell the node of the last hop whose broadcast the
-    /// members here have; it comes back.
-    fn input(
-        self: &Arc<Self>,
-        peer: &Peer,
-        frame: Frame,
-        now: Time,
-        cache_frames: &mut Vec<(CacheHead, Bytes)>,
-    ) -> Option<u64> {
-        if wire::is_groups(&frame) {
-            self.arrived(peer, frame);
-            return None;
-        }
-        if frame.lane == Lane::Data {
-            return self.data(peer, frame, now);
-        }
-        self.take_in(peer, frame, now, cache_frames);
-        None
-    }
-
-    /// What a peer says besides broadcasts.
-    pub(super) fn take_in(
+    /// Handles a frame of the control or bulk lane. Must be called from [`Driver::update`].
+    pub(super) fn dispatch(
         self: &Arc<Self>,
         peer: &Peer,
         frame: Frame,
@@ -119,7 +98,7 @@ impl Driver {
         cache_frames: &mut Vec<(CacheHead, Bytes)>,
     ) {
         match wire::decode(&frame) {
-            // on their own lane only
+            // Valid on the data lane only.
             Ok(wire::Incoming::Data(_)) => {}
             Ok(wire::Incoming::Control(message)) => {
                 self.node.handle_message(peer, message, &mut Out(self), now);
@@ -131,14 +110,10 @@ impl Driver {
         }
     }
 
-    /// So many broadcasts of this peer came before there was a node, and more than could be kept: they count as
-    /// handled, since nobody here had joined a group.
+    /// Acknowledges the data frames that overflowed the start-up buffer. This node had no members then.
     pub(super) fn missed_data(&self, peer: &Peer, count: u64) {
         self.stats.frames_in.add(count);
-        for _ in 0..count {
-            self.node.skip_data_frame(peer);
-        }
-        self.pump();
+        self.update(|node, _| (0..count).for_each(|_| node.skip_data_frame(peer)));
     }
 
     /// Returns the peers whose links are up but make no progress.
@@ -149,13 +124,13 @@ impl Driver {
         })
     }
 
-    /// The connection with this peer, by the number that only this one has. `None` for this node itself, too.
+    /// Returns a number that identifies the current session with `peer`, or `None` if there is none.
     pub(crate) fn connection_number(&self, peer: &Peer) -> Option<u32> {
         self.node.with_published(|p| p.connection(peer).map(|c| c.slot))
     }
 
-    /// Whether a peer that was sent something over this connection has it: that one is up, or resumes. Another
-    /// connection with the same life of the peer is none: what was on its way is lost then.
+    /// Waits while the session `connection` is suspect, and returns `true` if it is still up. A later session with
+    /// the same incarnation does not count, because the frames in flight were lost.
     pub(crate) async fn still_there(&self, peer: &Peer, connection: Option<u32>) -> bool {
         loop {
             let pulse = self.pulse.notified();
@@ -189,7 +164,7 @@ impl Driver {
         let frame = Frame::new(Lane::Control, head, Bytes::new());
         if let Err(SendError::Busy(frame)) = self.try_send(peer, frame) {
             let (driver, peer) = (self.clone(), peer.clone());
-            // a peer that is gone need not know
+            // Fails only if the peer is gone.
             self.spawn_reply(async move { drop(driver.send(&peer, frame).await) });
         }
     }
@@ -209,5 +184,5 @@ impl Driver {
     }
 }
 
-/// Sorts of ignored frames that are logged.
+/// The number of distinct decoding errors that are logged.
 const MAX_LOGGED: usize = 32;

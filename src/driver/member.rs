@@ -6,43 +6,71 @@
 use std::any::Any;
 use std::fmt;
 use std::hint::black_box;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use super::Driver;
-use super::mailbox::Mailbox;
-use super::message::{Delivered, Message, Subscriber};
-use super::nesting;
+use super::deliver::Members;
+use super::subscriber::{Delivered, Subscriber};
+use super::{Driver, reentry};
+use crate::delivery::{Gap, Mailbox, Message, Offer, ReaderWait};
 use crate::panics::{Panicked, catch};
 use crate::types::{Group, MemberId};
 
-/// A delivery that takes longer is counted and logged: it holds up the thread that brings messages.
-pub(crate) const SLOW_DELIVERY: Duration = Duration::from_millis(10);
+/// A delivery that takes longer is counted and logged, because it delays the thread that brings the messages.
+const SLOW_DELIVERY: Duration = Duration::from_millis(10);
 
-/// Where messages go.
+/// The destination of a member's messages.
 pub(crate) enum Target {
-    /// A subscription of ours: never blocks and never panics, so it is neither timed nor guarded.
+    /// A subscription. It neither blocks nor panics, so it is not timed or guarded.
     Mailbox(Arc<Mailbox>),
-    /// A bounded channel, as most subscribers of users are: here and not behind a pointer, since a large group costs what
-    /// its places in memory do.
-    Channel(mpsc::Sender<Message>),
-    /// Somebody's code.
+    /// A bounded channel, the most common subscriber. It is stored inline, because fan-out to a large group is
+    /// limited by cache misses.
+    Channel(mpsc::Sender<Message>, PendingGap),
+    /// Any other subscriber.
     User {
         subscriber: Box<dyn Subscriber>,
         /// See [`Subscriber::is_prompt`].
         prompt: bool,
+        gap: PendingGap,
     },
 }
 
 impl Target {
-    /// Asks the subscriber's code, so it must not be called under a lock.
+    /// Calls the subscriber, so the caller must hold no lock.
     pub(crate) fn user(subscriber: impl Subscriber) -> Self {
+        let gap = PendingGap::default();
         if let Some(channel) = (&subscriber as &dyn Any).downcast_ref::<mpsc::Sender<Message>>() {
-            return Target::Channel(channel.clone());
+            return Target::Channel(channel.clone(), gap);
         }
-        Target::User { prompt: subscriber.is_prompt(), subscriber: Box::new(subscriber) }
+        Target::User { prompt: subscriber.is_prompt(), subscriber: Box::new(subscriber), gap }
+    }
+}
+
+/// The gap that a subscriber's next message will report: 0 if there is none, or else 1 plus the messages missed.
+#[derive(Default)]
+pub(crate) struct PendingGap(AtomicU32);
+
+impl PendingGap {
+    #[cold]
+    fn add(&self, missed: u64) {
+        let missed = u32::try_from(missed).unwrap_or(u32::MAX);
+        let add = |gap: u32| Some(gap.max(1).saturating_add(missed));
+        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+    }
+
+    /// Moves the gap into a copy of `message`, if there is one.
+    #[inline]
+    fn take(&self, message: &Message) -> Option<Message> {
+        if self.0.load(Ordering::Relaxed) == 0 {
+            return None;
+        }
+        let missed = self.0.swap(0, Ordering::Relaxed).checked_sub(1)?;
+        let mut message = message.clone();
+        message.set_gap(u64::from(missed));
+        Some(message)
     }
 }
 
@@ -56,9 +84,9 @@ pub struct Member(Arc<Inner>);
 struct Inner {
     id: MemberId,
     group: Group,
-    /// Tells two memberships of one member in one group apart.
+    /// Numbers the node's memberships in the order in which they began.
     generation: u64,
-    /// `None` while it is dropped.
+    /// `None` only during the drop.
     target: Option<Target>,
     driver: Weak<Driver>,
 }
@@ -87,16 +115,21 @@ impl Member {
     /// Delivers `message` to the member's subscriber on the calling thread.
     ///
     /// The member is removed from its group if the subscriber returns [`Delivered::Closed`] or panics. A
-    /// panic is caught and reported as `Closed`. This method does not deduplicate messages.
+    /// panic is caught and reported as `Closed`. This method does not deduplicate messages, and does not
+    /// wait for the reader of a full mailbox.
     pub fn deliver(&self, message: &Message) -> Delivered {
-        let delivered = nesting::inside(|| self.give(message, &mut None));
-        if let Some(driver) = self.0.driver.upgrade() {
-            driver.stats.count(delivered, 1);
-            self.settle(&driver, delivered);
-        }
-        // also if the scope is gone: what the subscriber has sent into another one was accepted
-        nesting::run_queued();
-        delivered
+        // Also if the scope is gone, because the subscriber may broadcast into another one.
+        reentry::delivering(|| {
+            let (offer, _) = self.offer(message, None, &mut None);
+            if let Some(driver) = self.0.driver.upgrade() {
+                let _ = Members::new(&driver, Duration::ZERO, false).record(self, offer);
+            }
+            match offer {
+                Offer::Accepted => Delivered::Accepted,
+                Offer::Dropped(_) | Offer::Wait(_) => Delivered::Dropped,
+                Offer::Disconnected | Offer::Closed => Delivered::Closed,
+            }
+        })
     }
 
     pub(crate) fn generation(&self) -> u64 {
@@ -107,46 +140,66 @@ impl Member {
         self.0.target.as_ref()
     }
 
-    /// Looks at what a delivery will need first. One takes a lock, and no processor reads ahead over that: in a large group
-    /// it would wait for the memory of one member after the other.
+    /// Loads the memory that a delivery needs. A delivery takes a lock, which stops the processor from reading ahead
+    /// to the next member.
     #[inline]
-    pub(crate) fn prefetch(&self) {
+    pub(super) fn prefetch(&self) {
         let seen = match &self.0.target {
             Some(Target::Mailbox(mailbox)) => mailbox.prefetch(),
-            Some(Target::Channel(channel)) => channel.capacity(),
+            Some(Target::Channel(channel, _)) => channel.capacity(),
             Some(Target::User { .. }) | None => 0,
         };
         black_box(seen);
     }
 
-    /// The delivery itself. `last` is when the previous one ended, so that a row of deliveries reads the clock
-    /// once each.
+    /// Delivers a message, and returns the time taken if the subscriber is timed. `clock` is the end of the previous
+    /// delivery if that was timed too.
     #[inline]
-    pub(crate) fn give(&self, message: &Message, last: &mut Option<Instant>) -> Delivered {
-        match &self.0.target {
-            Some(Target::Mailbox(mailbox)) => mailbox.deliver(message),
-            Some(Target::Channel(channel)) => {
-                *last = None;
-                self.guarded(channel, message)
+    pub(super) fn offer(
+        &self,
+        message: &Message,
+        wait: Option<&ReaderWait>,
+        clock: &mut Option<Instant>,
+    ) -> (Offer, Option<Duration>) {
+        let offer = match &self.0.target {
+            Some(Target::Mailbox(mailbox)) => mailbox.offer(message, wait),
+            Some(Target::Channel(channel, gap)) => self.call(channel, gap, message),
+            Some(Target::User { subscriber, prompt: true, gap }) => self.call(&**subscriber, gap, message),
+            Some(Target::User { subscriber, prompt: false, gap }) => {
+                return self.call_timed(&**subscriber, gap, message, clock);
             }
-            Some(Target::User { subscriber, prompt: false }) => self.timed(&**subscriber, message, last),
-            Some(Target::User { subscriber, prompt: true }) => {
-                // what came before is not this one's time, nor the next one's
-                *last = None;
-                self.guarded(&**subscriber, message)
-            }
-            None => Delivered::Closed,
-        }
+            None => Offer::Closed,
+        };
+        *clock = None;
+        (offer, None)
     }
 
-    // apart, as what follows a panic is: the loop over a group's channels is to stay short
+    /// Delivers a gap. Returns `false` if the subscriber panicked.
+    pub(super) fn tell(&self, gap: &Gap) -> bool {
+        match &self.0.target {
+            Some(Target::Mailbox(mailbox)) => mailbox.push_gap(gap),
+            Some(Target::Channel(_, pending)) => pending.add(gap.missed()),
+            Some(Target::User { subscriber, gap: pending, .. }) => {
+                pending.add(gap.missed());
+                return catch(|| subscriber.on_gap(gap)).map_err(|panicked| self.report(panicked)).is_ok();
+            }
+            None => {}
+        }
+        true
+    }
+
+    // Not inlined, to keep the loop over a group's mailboxes and channels short.
     #[inline(never)]
-    fn timed(&self, subscriber: &dyn Subscriber, message: &Message, last: &mut Option<Instant>) -> Delivered {
-        let start = last.unwrap_or_else(Instant::now);
-        let delivered = self.guarded(subscriber, message);
-        let end = Instant::now();
-        *last = Some(end);
-        let took = end.saturating_duration_since(start);
+    fn call_timed(
+        &self,
+        subscriber: &dyn Subscriber,
+        gap: &PendingGap,
+        message: &Message,
+        clock: &mut Option<Instant>,
+    ) -> (Offer, Option<Duration>) {
+        let start = clock.unwrap_or_else(Instant::now);
+        let offer = self.call(subscriber, gap, message);
+        let took = clock.insert(Instant::now()).saturating_duration_since(start);
         if took > SLOW_DELIVERY {
             if let Some(driver) = self.0.driver.upgrade() {
                 driver.stats.slow_deliveries.add(1);
@@ -156,34 +209,45 @@ impl Member {
                 "slow subscriber is delaying deliveries"
             );
         }
-        delivered
+        (offer, Some(took))
     }
 
     #[inline]
-    fn guarded(&self, subscriber: &(impl Subscriber + ?Sized), message: &Message) -> Delivered {
-        catch(|| subscriber.deliver(message)).unwrap_or_else(|panicked| self.end_by(panicked))
+    fn call(&self, subscriber: &(impl Subscriber + ?Sized), gap: &PendingGap, message: &Message) -> Offer {
+        let marked = gap.take(message);
+        match catch(|| subscriber.deliver(marked.as_ref().unwrap_or(message))) {
+            Ok(Delivered::Accepted) => Offer::Accepted,
+            Ok(Delivered::Dropped) => {
+                gap.add(1 + marked.map_or(0, |message| message.missed()));
+                Offer::Dropped(1)
+            }
+            Ok(Delivered::Closed) => Offer::Closed,
+            Err(panicked) => {
+                self.report(panicked);
+                Offer::Closed
+            }
+        }
     }
 
     #[cold]
-    fn end_by(&self, panicked: Panicked) -> Delivered {
+    fn report(&self, panicked: Panicked) {
         tracing::error!(
             member = %self.0.id, group = %self.0.group,
             "subscriber panicked; removing the member"
         );
         report_panic(self.0.driver.upgrade().as_deref(), "deliver", panicked);
-        Delivered::Closed
-    }
-
-    /// What follows from a delivery, when nothing is borrowed any more.
-    pub(crate) fn settle(&self, driver: &Arc<Driver>, delivered: Delivered) {
-        match delivered {
-            Delivered::Accepted | Delivered::Dropped => {}
-            Delivered::Closed => driver.end_member(self),
-        }
     }
 }
 
-/// Counts and logs a panic of somebody's code.
+impl Driver {
+    /// Runs code that may reach a waker or a payload's destructor. Returns `None` if it panics.
+    #[inline]
+    pub(super) fn contain<R>(&self, place: &'static str, act: impl FnOnce() -> R) -> Option<R> {
+        catch(act).map_err(|panicked| report_panic(Some(self), place, panicked)).ok()
+    }
+}
+
+/// Counts and logs a panic in application code.
 pub(super) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicked(text): Panicked) {
     tracing::error!(place, panic = text, "caught a panic");
     if let Some(driver) = driver {
@@ -191,7 +255,7 @@ pub(super) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicke
     }
 }
 
-/// Drops somebody's subscriber; its panic is caught. Called under no lock.
+/// Drops a subscriber and catches its panic. The caller must hold no lock.
 pub(crate) fn drop_guarded(target: &mut Option<Target>, driver: &Driver) {
     let target = target.take();
     if let Err(panicked) = catch(move || drop(target)) {

@@ -1,38 +1,37 @@
-//! Drives a node on tokio: the only place that spawns, sleeps or reads a clock.
+//! Runs a node on Tokio: the tasks, timers and threads around the sans-IO cores.
 //!
 //! ```text
-//!   transport ──▶ Port (Receiver) ──▶ Driver ──▶ Node ──▶ effects ──▶ pump ─┬─▶ senders: one task a peer and lane
-//!                                       ▲                                   ├─▶ work task, watchers, events
-//!   Muster ─────────────────────────────┘   timer task ──▶ handle_timeout   └─▶ joins that wait
+//!   transport ──▶ Port ──▶ inbound ──┐                    ┌─▶ a sender task per peer and lane
+//!   Muster ──▶ broadcasts, joins ────┼─▶ update ─▶ Node ──┼─▶ waiting joins and receipts
+//!   timer task ──────────────────────┘                    └─▶ watchers, events, the work task
 //! ```
 //!
-//! Whoever brings an input (a transport's thread, a caller, the timer) also carries out what follows from it
-//! ([`Driver::pump`]), so an input has taken effect when the call returns. Only what has to wait for room goes to a task, and
-//! what takes long: the data of a peer's groups, and broadcasts to many members. No lock is held across an await or while a
-//! user's code runs, except that the relay's is while a transport takes a frame: its `try_send` must not call the scope.
+//! The thread that brings an input also carries out its effects ([`Driver::update`]), so an input has taken effect
+//! when the call returns. Tasks do only the work that must wait for capacity or that takes long: queued broadcasts
+//! and deliveries, and row transfers. No lock is held across an await or a call to a subscriber. The relay's lock is
+//! held while the transport takes a frame, so `try_send` must not call the scope.
 
-mod arrived;
-mod callers;
+mod broadcasts;
 pub(crate) mod calls;
 mod capabilities;
 mod carrier;
-pub(crate) mod casts;
 pub(crate) mod counting;
-mod crowd;
 mod deliver;
+mod effects;
 pub(crate) mod events;
 pub(crate) mod extension;
+mod fanout;
 mod inbound;
-pub(crate) mod mailbox;
 pub(crate) mod member;
-pub(crate) mod message;
-mod nesting;
 mod port;
 pub(crate) mod readiness;
+mod reentry;
 pub(crate) mod registry;
 pub(crate) mod session;
 pub(crate) mod stats;
+pub(crate) mod subscriber;
 mod tasks;
+mod transfers;
 mod undecodable;
 mod waiting;
 
@@ -46,19 +45,22 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::delivery::ClosedReason;
 use crate::error::StartError;
-use crate::node::{Effect, JoinRefused, Node, NodeEvent, Published, Settings, Status, Ticket, Time};
+use crate::node::{JoinRefused, Node, Published, Settings, Status, Ticket, Time};
 use crate::sync::Mutex;
 use crate::transport::{Inbound, Terms, Transport, TransportError};
 use crate::types::Peer;
 use crate::view::{View, ViewHash};
 use crate::wire;
 
+use broadcasts::Broadcasts;
 use calls::Calls;
 use carrier::Carrier;
-use casts::Casts;
-use events::{Event, EventHub};
+use effects::Out;
+use events::EventHub;
 use extension::Extension;
+use fanout::Deliveries;
 use member::{Member, Target};
 use port::Port;
 use registry::Registry;
@@ -132,10 +134,9 @@ pub(crate) struct Driver {
     pub(crate) state: watch::Sender<ScopeState>,
     pub(crate) registry: Registry,
     pub(crate) joins: Waiting<Ticket, Result<(), JoinRefused>>,
-    pub(crate) casts: Casts,
     pub(crate) calls: Calls,
-    callers: callers::Callers,
-    crowd: crowd::Crowd,
+    broadcasts: Broadcasts,
+    deliveries: Deliveries,
     extensions: Vec<Box<dyn Extension>>,
     pub(crate) carrier: Carrier,
     gate: readiness::Gate,
@@ -190,6 +191,8 @@ impl Driver {
         let start = Instant::now();
         let node = Node::new(me, settings, Time::ZERO);
         let state = watch::Sender::new(ScopeState::of(&node.published()));
+        let seed = random_seed();
+        let deliveries = Deliveries::new(&config, seed);
         let driver = Arc::new(Self {
             node,
             config,
@@ -197,12 +200,11 @@ impl Driver {
             stats: Stats::default(),
             events: EventHub::default(),
             state,
-            registry: Registry::new(),
+            registry: Registry::new(seed),
             joins: Waiting::new(),
-            casts: Casts::new(),
             calls: Calls::new(),
-            callers: callers::Callers::default(),
-            crowd: crowd::Crowd::default(),
+            broadcasts: Broadcasts::new(),
+            deliveries,
             extensions,
             carrier: Carrier::new(transport, max_frame),
             gate: readiness::Gate::default(),
@@ -249,18 +251,18 @@ impl Driver {
     /// Fails every waiting call and removes every member. The transport has already stopped.
     fn close(&self) {
         self.joins.close();
-        self.casts.close();
-        self.callers.close();
-        self.crowd.close();
+        self.close_admission();
+        self.broadcasts.receipts.close();
+        self.deliveries.close();
         self.calls.close();
-        self.close_members(mailbox::ClosedReason::Stopped);
+        self.close_members(ClosedReason::Stopped);
         self.events.close();
         self.state.send_modify(|state| state.stopped = true);
         self.pulse.notify_waiters();
     }
 
     /// Removes every member and refuses later joins.
-    fn close_members(&self, reason: mailbox::ClosedReason) {
+    fn close_members(&self, reason: ClosedReason) {
         let members = self.registry.close();
         let now = self.now();
         for member in &members {
@@ -299,86 +301,6 @@ impl Driver {
     /// Returns the incarnation that has taken over this node's name, if any.
     pub(crate) fn superseded_by(&self) -> Option<&Peer> {
         self.superseded_by.get()
-    }
-}
-
-// Effects.
-impl Driver {
-    /// Carries out what the node asks for. Called after every input, by whoever brought it.
-    pub(crate) fn pump(&self) {
-        let mut effects = Vec::new();
-        loop {
-            let events = self.node.poll_actions(&mut effects);
-            let more = !effects.is_empty();
-            effects.drain(..).for_each(|effect| self.carry_out(effect));
-            if events {
-                self.publish_events();
-            }
-            if !more {
-                return;
-            }
-        }
-    }
-
-    fn carry_out(&self, effect: Effect) {
-        match effect {
-            Effect::Transmit(peer) => self.wake_senders(&peer),
-            Effect::Work => self.work.notify_one(),
-            Effect::Joined { ticket, result } => self.joins.answer(&ticket, result),
-            Effect::Changed => self.publish_change(),
-            // fetched by `publish_events`
-            Effect::Event(_) => {}
-            Effect::Settled(receipt) => self.settle(receipt),
-            Effect::Release => self.casts.held.notify_one(),
-            Effect::Room => self.casts.room.notify_waiters(),
-        }
-    }
-
-    fn wake_senders(&self, peer: &Peer) {
-        if let Some(session) = self.session(peer) {
-            session.wake_senders();
-        }
-    }
-
-    /// Reads the node's state under the watch channel's lock, so that a slower thread cannot publish an older one.
-    fn publish_change(&self) {
-        let mut views = None;
-        self.state.send_if_modified(|state| {
-            let published = self.node.published();
-            let status = self.status_of(&published);
-            let now = ScopeState { stopped: state.stopped, status, ..ScopeState::of(&published) };
-            let before = std::mem::replace(state, now);
-            let changed = before != *state;
-            views = (before.view != state.view).then(|| (before.view, state.view.clone()));
-            changed
-        });
-        if let Some((before, after)) = views {
-            self.log_view_change(&before, &after);
-        }
-        self.events.publish_status(|| self.node.with_published(|p| (self.status_of(p), p.hash)));
-        self.extensions().for_each(|extension| extension.view_changed(self));
-        self.pulse.notify_waiters();
-        self.casts.room.notify_waiters();
-    }
-
-    /// Lock order: the event hub, then the node's effects.
-    fn publish_events(&self) {
-        let mut partitioned = Vec::new();
-        self.events.publish_all(|| {
-            let (lost, events) = self.node.poll_events();
-            for event in &events {
-                if let NodeEvent::Superseded { by } = event {
-                    let _ = self.superseded_by.set(by.clone());
-                }
-                if let NodeEvent::Partitioned { peer, missing } = event {
-                    partitioned.push((peer.clone(), missing.clone()));
-                }
-            }
-            (lost > 0).then_some(Event::Lagged(lost)).into_iter().chain(events.into_iter().map(Event::from))
-        });
-        for (peer, missing) in partitioned {
-            tracing::warn!(%peer, %missing, "a node in a peer's view is unreachable; flooding broadcasts");
-        }
     }
 }
 

@@ -129,7 +129,7 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Refused => driver.stats.links_refused.add(1),
         Input::Discovering => driver.gate.expect_discovery(),
         Input::Settled => driver.discovery_settled(),
-        Input::Frame(peer, frame) => driver.frame(&peer, frame),
+        Input::Frame(peer, frame) => driver.frames(&peer, [frame]),
         Input::Missed(peer, count) => driver.missed_data(&peer, count),
     }
 }
@@ -173,7 +173,7 @@ impl Receiver for Port {
 
     fn frame(&self, peer: &Peer, frame: Frame) {
         match self.driver.get().and_then(Weak::upgrade) {
-            Some(driver) => driver.frame(peer, frame),
+            Some(driver) => driver.frames(peer, [frame]),
             None => self.take(Input::Frame(peer.clone(), frame)),
         }
     }

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::Driver;
-use super::casts::Out;
-use super::mailbox::ClosedReason;
+use crate::delivery::ClosedReason;
 use crate::node::{Published, Status};
 use crate::sync::Mutex;
 use crate::transport::Problem;
@@ -145,8 +144,7 @@ impl Driver {
             // The core yields only to a later incarnation, but the transport may have chosen an earlier one.
             let me = self.node.me();
             let by = Peer::new(me.node.clone(), by.incarnation.max(me.incarnation.next()));
-            self.node.handle_peer_up(by, &mut Out(self), self.now());
-            self.pump();
+            self.update(|node, wire| node.handle_peer_up(by, wire, self.now()));
             return;
         }
         let previous = std::mem::replace(&mut self.gate.0.lock().problem, problem.clone());
@@ -176,7 +174,6 @@ pub(super) async fn close_members_if_superseded(driver: Arc<Driver>) {
     if driver.state.subscribe().wait_for(|state| state.superseded).await.is_ok() {
         let node = driver.node.me();
         tracing::error!(scope = driver.scope, %node, "another process has taken over this node's name");
-        driver.close_members(ClosedReason::Superseded);
-        driver.pump();
+        driver.update(|_, _| driver.close_members(ClosedReason::Superseded));
     }
 }

@@ -1,50 +1,52 @@
-//! The memberships of this node: who holds a guard of what.
+//! This node's memberships and the number of guards that each has.
 //!
 //! ```text
 //!   (none) ── join ──▶ Joining ── answered ──▶ Joined{guards} ── last guard, Closed, panic ──▶ (none)
 //!                         └── refused, cancelled ──▶ (none)
 //! ```
 //!
-//! The registry keeps a handle of every member for as long as the node might have one, so that the user's
-//! subscriber is never dropped inside the node, under one of its locks.
+//! The registry keeps a handle to every member for as long as the node might have one, so that a subscriber is never
+//! dropped under one of the node's locks. All memberships of a group are in one shard.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use tokio::sync::watch;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::member::Member;
+use crate::delivery::{SHARDS, shard_of};
 use crate::sync::Mutex;
 use crate::types::Group;
 
-const SHARDS: usize = 32;
+/// A shard's table does not shrink below this many buckets.
+const MIN_BUCKETS: usize = 16;
 
 pub(crate) struct Registry {
     shards: Box<[Mutex<Shard>]>,
-    /// Random, so that nobody outside can choose groups that all meet in one bucket.
+    /// Random, so that clients cannot choose group names that collide.
     seed: u64,
     generations: AtomicU64,
+    /// The members whose joins wait for a router or for discovery, by generation.
+    waiting: Mutex<BTreeMap<u64, Member>>,
 }
 
-/// A membership is found by its member's group and number: a key beside it would say the same again.
+/// Slots are keyed by their member's group and number.
 #[derive(Default)]
 struct Shard {
     closed: bool,
     slots: HashTable<Slot>,
-    /// For those who wait to share a membership whose first join is under way, by its generation: dropped when
-    /// that is decided. A map of its own, since hardly any membership is ever waited for.
-    deciding: HashMap<u64, watch::Sender<()>>,
+    /// Dropped when the first join of that generation ends, which wakes the joins that want to share it. Separate
+    /// from the slots, because that is rare.
+    deciding: BTreeMap<u64, watch::Sender<()>>,
 }
 
 struct Slot {
     member: Member,
-    /// 0 while the join is under way.
+    /// 0 while the join is in progress.
     guards: u32,
-    /// It ended (closed, panicked) before its join had returned.
+    /// True if the subscriber closed or panicked before its join returned.
     ended: bool,
 }
 
@@ -54,23 +56,43 @@ impl Slot {
     }
 }
 
-/// How a join finds the registry.
+/// The result of [`Registry::begin`].
 pub(crate) enum Begin {
-    /// Nobody has this membership: go and join.
+    /// The membership is new, and the caller must join the node.
     New(Member),
-    /// It is there; here is one more guard of this generation.
+    /// The membership exists, and the caller has another guard of this generation.
     Shared(u64),
-    /// Its first join is under way: wait until the sender is gone, then look again.
+    /// The first join is in progress. Try again when the channel closes.
     Wait(watch::Receiver<()>),
-    /// The scope is stopped.
+    /// The scope has stopped or is superseded.
     Closed,
 }
 
-/// What is taken out under a shard's lock and dropped after it.
+/// Values that are removed under a shard's lock and must be dropped after it.
 type Removed = (Option<Slot>, Option<watch::Sender<()>>);
 
+/// Returns the hash of a membership and its shard.
+fn locate(seed: u64, group: &Group, number: u64) -> (u64, usize) {
+    let (hash, shard) = shard_of(seed, group);
+    // Numbers come from this node's counter, so mixing their bits is enough.
+    let mixed = (hash ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed ^ (mixed >> 32), shard)
+}
+
+fn rehash(seed: u64) -> impl Fn(&Slot) -> u64 {
+    move |slot| locate(seed, slot.member.group(), slot.member.id().number).0
+}
+
 impl Shard {
-    /// The slot of exactly this membership.
+    /// Frees the table's memory once seven eighths of it are unused.
+    fn trim(&mut self, seed: u64) {
+        let buckets = self.slots.num_buckets();
+        if buckets > MIN_BUCKETS && self.slots.len() < buckets / 8 {
+            self.slots.shrink_to(2 * self.slots.len(), rehash(seed));
+        }
+    }
+
+    /// Returns the slot of `member`, if it has the same generation.
     fn slot(&mut self, hash: u64, member: &Member) -> Option<&mut Slot> {
         let (generation, number) = (member.generation(), member.id().number);
         self.slots
@@ -78,42 +100,70 @@ impl Shard {
             .filter(|slot| slot.member.generation() == generation)
     }
 
-    /// Takes exactly this membership out.
-    fn remove(&mut self, hash: u64, member: &Member) -> Removed {
+    /// Removes the slot of `member`, if it has the same generation.
+    fn remove(&mut self, seed: u64, hash: u64, member: &Member) -> Removed {
         let (generation, number) = (member.generation(), member.id().number);
         let own = |slot: &Slot| slot.is(member.group(), number) && slot.member.generation() == generation;
         let slot = self.slots.find_entry(hash, own).ok().map(|entry| entry.remove().0);
+        self.trim(seed);
         (slot, self.deciding.remove(&generation))
     }
 }
 
 impl Registry {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self {
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
-            seed: RandomState::new().hash_one(0u64),
+            seed,
             generations: AtomicU64::new(1),
+            waiting: Mutex::default(),
         }
     }
 
-    fn hash(&self, group: &Group, number: u64) -> u64 {
-        // numbers are counted up here: mixing is enough for them
-        xxh3_64_with_seed(group.as_bytes(), self.seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    /// Returns a number above the generations of all memberships so far, and not above that of any later one.
+    pub(crate) fn next_generation(&self) -> u64 {
+        self.generations.load(Ordering::Relaxed)
     }
 
-    /// The hash and its shard. The table uses the lowest and the highest bits of the hash.
+    /// Returns the groups with a membership in one shard.
+    pub(crate) fn groups_in_shard(&self, shard: usize) -> BTreeSet<Group> {
+        let Some(shard) = self.shards.get(shard) else { return BTreeSet::new() };
+        let mut groups: Vec<Group> = Vec::new();
+        for slot in shard.lock().slots.iter() {
+            // Skips most repeats of a large group.
+            if groups.last() != Some(slot.member.group()) {
+                groups.push(slot.member.group().clone());
+            }
+        }
+        groups.into_iter().collect()
+    }
+
+    /// Records whether the join of `member` is waiting. The caller must hold another handle to it.
+    pub(crate) fn set_waiting(&self, member: &Member, waiting: bool) {
+        if waiting {
+            self.waiting.lock().insert(member.generation(), member.clone());
+        } else {
+            self.waiting.lock().remove(&member.generation());
+        }
+    }
+
+    /// Returns the members whose joins are waiting. The node does not list them as local members yet.
+    pub(crate) fn waiting_joins(&self) -> Vec<Member> {
+        self.waiting.lock().values().cloned().collect()
+    }
+
     #[allow(clippy::indexing_slicing, reason = "the index is a remainder of the number of shards")]
     fn shard(&self, group: &Group, number: u64) -> (u64, &Mutex<Shard>) {
-        let hash = self.hash(group, number);
-        (hash, &self.shards[(hash >> 32) as usize % SHARDS])
+        let (hash, shard) = locate(self.seed, group, number);
+        (hash, &self.shards[shard])
     }
 
     fn shard_of(&self, member: &Member) -> (u64, &Mutex<Shard>) {
         self.shard(member.group(), member.id().number)
     }
 
-    /// Takes the place of a membership, or shares it. `make` is given the generation; it is called at most
-    /// once, under the registry's lock, so it must not call anybody's code.
+    /// Reserves the slot of a membership, or shares it. `make` receives the generation. It runs under the shard's
+    /// lock, so it must not call application code.
     pub(crate) fn begin(&self, group: &Group, number: u64, make: impl FnOnce(u64) -> Member) -> Begin {
         let (hash, shard) = self.shard(group, number);
         let mut shard = shard.lock();
@@ -121,8 +171,7 @@ impl Registry {
         if shard.closed {
             return Begin::Closed;
         }
-        let rehash = |slot: &Slot| self.hash(slot.member.group(), slot.member.id().number);
-        match shard.slots.entry(hash, |slot| slot.is(group, number), rehash) {
+        match shard.slots.entry(hash, |slot| slot.is(group, number), rehash(self.seed)) {
             Entry::Vacant(place) => {
                 let member = make(self.generations.fetch_add(1, Ordering::Relaxed));
                 place.insert(Slot { member: member.clone(), guards: 0, ended: false });
@@ -140,7 +189,7 @@ impl Registry {
         }
     }
 
-    /// The join succeeded: it has its first guard. `false` if the scope was stopped meanwhile.
+    /// Gives a successful join its first guard. Returns `false` if the registry was closed meanwhile.
     pub(crate) fn joined(&self, member: &Member) -> bool {
         let (hash, shard) = self.shard_of(member);
         let removed: Removed;
@@ -149,7 +198,7 @@ impl Registry {
             let Some(slot) = shard.slot(hash, member) else { return false };
             slot.guards = 1;
             removed = if slot.ended {
-                shard.remove(hash, member)
+                shard.remove(self.seed, hash, member)
             } else {
                 (None, shard.deciding.remove(&member.generation()))
             };
@@ -158,39 +207,41 @@ impl Registry {
         true
     }
 
-    /// The join failed or was given up.
+    /// Frees the slot of a join that failed or was cancelled.
     pub(crate) fn abandon(&self, member: &Member) {
         let (hash, shard) = self.shard_of(member);
-        let removed = shard.lock().remove(hash, member);
+        let removed = shard.lock().remove(self.seed, hash, member);
         drop(removed);
     }
 
-    /// One guard is dropped; the last one leaves. `leave` runs under the lock, so that a new join of the same
-    /// member cannot come between and be undone; what it returns is dropped after.
+    /// Drops one guard, and calls `leave` if it was the last. `leave` runs under the lock, so that it cannot undo a
+    /// new join of the same member. Its result is dropped after the lock.
     pub(crate) fn release<R>(&self, group: &Group, number: u64, generation: u64, leave: impl FnOnce() -> R) {
         let (hash, shard) = self.shard(group, number);
         let removed = {
             let mut shard = shard.lock();
-            match shard.slots.find_entry(hash, |slot| slot.is(group, number)) {
+            let removed = match shard.slots.find_entry(hash, |slot| slot.is(group, number)) {
                 Ok(mut entry) if entry.get().member.generation() == generation => {
                     let slot = entry.get_mut();
                     slot.guards = slot.guards.saturating_sub(1);
                     if slot.guards == 0 { Some((entry.remove().0, leave())) } else { None }
                 }
                 Ok(_) | Err(_) => None,
-            }
+            };
+            shard.trim(self.seed);
+            removed
         };
         drop(removed);
     }
 
-    /// The member takes no more. `true` if this call ended it.
+    /// Ends a membership regardless of its guards. Returns `false` if it had ended already.
     pub(crate) fn end<R>(&self, member: &Member, leave: impl FnOnce() -> R) -> bool {
         let (hash, shard) = self.shard_of(member);
         let removed = {
             let mut shard = shard.lock();
             let Some(slot) = shard.slot(hash, member).filter(|slot| !slot.ended) else { return false };
             if slot.guards > 0 {
-                (shard.remove(hash, member), leave())
+                (shard.remove(self.seed, hash, member), leave())
             } else {
                 slot.ended = true;
                 ((None, None), leave())
@@ -200,7 +251,7 @@ impl Registry {
         true
     }
 
-    /// Takes every membership out and lets nobody in any more.
+    /// Removes all memberships and refuses further ones.
     pub(crate) fn close(&self) -> Vec<Member> {
         let mut all = Vec::new();
         for shard in &self.shards {
@@ -215,8 +266,37 @@ impl Registry {
         all
     }
 
-    /// How many memberships there are.
+    /// Returns the number of memberships.
     pub(crate) fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().slots.len()).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Incarnation, MemberId, NodeId, Peer};
+
+    // Catches: tables that keep their peak size
+    #[test]
+    fn the_registry_frees_its_memory_when_groups_leave() {
+        let (registry, me) = (Registry::new(1), Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN));
+        let bytes =
+            || registry.shards.iter().map(|shard| shard.lock().slots.allocation_size()).sum::<usize>();
+        for _ in 0..3 {
+            let join = |number: u64| {
+                let (group, id) = (Group::from(format!("g{number}")), MemberId::new(me.clone(), number));
+                let make = |generation| Member::new(id, group.clone(), generation, None, Default::default());
+                let Begin::New(member) = registry.begin(&group, number, make) else { panic!("not new") };
+                assert!(registry.joined(&member));
+                member
+            };
+            let members: Vec<Member> = (0..20_000).map(join).collect();
+            let peak = bytes();
+            for member in members {
+                registry.release(member.group(), member.id().number, member.generation(), || ());
+            }
+            assert!(registry.len() == 0 && bytes() < peak / 10, "{} of {peak} bytes", bytes());
+        }
     }
 }

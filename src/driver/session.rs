@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use super::Driver;
-use super::arrived::{Arrived, take_in};
+use super::transfers::{Transfers, apply_transfers};
 use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
@@ -27,7 +27,7 @@ const LINK_RETRY: Duration = Duration::from_millis(10);
 /// One session with a peer, from `peer_up` to `peer_down`.
 pub(crate) struct Session {
     pub(crate) peer: Peer,
-    pub(super) arrived: Arc<Arrived>,
+    pub(super) transfers: Transfers,
     capabilities: OnceLock<Capabilities>,
     /// Notified for each broadcast frame of the peer that cannot be decoded.
     pub(super) undecodable: Notify,
@@ -110,7 +110,7 @@ impl Session {
     }
 
     fn end(&self) {
-        self.arrived.end();
+        self.transfers.end();
         *self.control.ended.lock() = true;
         *self.bulk.ended.lock() = true;
         let tasks = self.tasks.lock().take();
@@ -132,7 +132,7 @@ impl Driver {
     pub(super) fn open_session(self: &Arc<Self>, peer: &Peer) -> Arc<Session> {
         let session = Arc::new(Session {
             peer: peer.clone(),
-            arrived: Arc::default(),
+            transfers: Transfers::default(),
             capabilities: OnceLock::new(),
             undecodable: Notify::new(),
             control: LaneState::default(),
@@ -142,7 +142,7 @@ impl Driver {
         if let Some(earlier) = self.sessions.insert(peer.clone(), session.clone()) {
             earlier.end();
         }
-        session.spawn(self, "table transfer", take_in);
+        session.spawn(self, "table transfer", apply_transfers);
         for lane in [Lane::Control, Lane::Bulk] {
             session.spawn(self, "sender", move |driver, session| send_messages(driver, session, lane));
         }
@@ -183,7 +183,6 @@ async fn send_messages(driver: Arc<Driver>, session: Arc<Session>, lane: Lane) {
                 return;
             }
         }
-        driver.pump();
     }
 }
 

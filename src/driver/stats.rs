@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use super::message::Delivered;
-use crate::node::relay::Drops;
+use super::Driver;
 
 /// A monotonic counter.
 #[derive(Debug, Default)]
@@ -44,7 +43,7 @@ macro_rules! counters {
         }
 
         impl Stats {
-            pub(crate) fn read(&self) -> Counters {
+            fn read(&self) -> Counters {
                 Counters { $($name: self.$name.get(),)* }
             }
         }
@@ -60,9 +59,11 @@ counters! {
     flooded,
     /// Broadcasts rejected because a queue was full.
     busy,
+    /// Queued broadcasts that had not started when the scope stopped.
+    broadcasts_discarded,
     /// Messages accepted by local members.
     delivered,
-    /// Messages dropped because a local member had no capacity.
+    /// Messages dropped because a local member or the delivery queue had no capacity, once per member.
     dropped,
     /// Members removed because their subscriber closed or panicked.
     closed_members,
@@ -96,22 +97,16 @@ counters! {
     forwards_dropped,
 }
 
-impl Counters {
-    /// Adds the counts that the relay keeps.
-    pub(crate) fn with_drops(mut self, drops: Drops) -> Self {
-        self.at_most_once_dropped += drops.at_most_once;
-        self.unconfirmed += drops.given_up;
-        self.forwards_dropped += drops.orphaned;
-        self
-    }
-}
-
-impl Stats {
-    pub(crate) fn count(&self, delivered: Delivered, times: u64) {
-        match delivered {
-            Delivered::Accepted => self.delivered.add(times),
-            Delivered::Dropped => self.dropped.add(times),
-            Delivered::Closed => {}
-        }
+impl Driver {
+    /// Returns the driver's counters together with those that the relay keeps.
+    pub(crate) fn counters(&self) -> Counters {
+        let (drops, (targeted, flooded)) = (self.node.drops(), self.node.reach_counts());
+        let mut counters = self.stats.read();
+        counters.targeted += targeted;
+        counters.flooded += flooded;
+        counters.at_most_once_dropped += drops.at_most_once;
+        counters.unconfirmed += drops.given_up;
+        counters.forwards_dropped += drops.orphaned;
+        counters
     }
 }

@@ -7,8 +7,7 @@
 
 use tokio::sync::Notify;
 
-use super::Driver;
-use super::casts::Out;
+use super::{Driver, Out};
 use crate::types::Peer;
 use crate::wire::WireError;
 use crate::wire::calls::Service;

@@ -1,22 +1,33 @@
-//! Calls that wait for an answer that comes from elsewhere.
+//! The callers that wait for a result from the node, by ticket.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use dashmap::DashMap;
 use tokio::sync::oneshot;
 
-use crate::sync::Mutex;
+/// The unused slots that a map keeps.
+const SPARE_SLOTS: usize = 4096;
 
-/// Callers by what they wait for. Closed once, it refuses and drops all of them.
-pub(crate) struct Waiting<K, V>(Mutex<Option<Map<K, V>>>);
+/// A map of waiting callers. Once it is closed, every wait ends without a result.
+pub(crate) struct Waiting<K, V> {
+    callers: DashMap<K, oneshot::Sender<V>, BuildHasherDefault<CounterHasher>>,
+    closed: AtomicBool,
+}
 
-type Map<K, V> = HashMap<K, oneshot::Sender<V>, BuildHasherDefault<Counted>>;
+/// One caller's registration, which is removed on drop.
+pub(crate) struct Waiter<'a, K: Eq + Hash, V> {
+    map: &'a Waiting<K, V>,
+    /// `None` once the entry is gone.
+    key: Option<K>,
+    result: oneshot::Receiver<V>,
+}
 
-/// For keys that this node has counted up itself: nobody outside chooses them, so mixing their bits is enough.
+/// A fast hasher for keys from this node's own counters, which no peer can choose.
 #[derive(Default)]
-struct Counted(u64);
+struct CounterHasher(u64);
 
-impl Hasher for Counted {
+impl Hasher for CounterHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -33,37 +44,78 @@ impl Hasher for Counted {
     }
 }
 
-impl<K: Eq + Hash, V> Waiting<K, V> {
+impl<K: Copy + Eq + Hash, V> Waiting<K, V> {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(Some(HashMap::default())))
+        Self { callers: DashMap::default(), closed: AtomicBool::new(false) }
     }
 
-    /// `None` if it is closed.
-    pub(crate) fn wait_for(&self, key: K) -> Option<oneshot::Receiver<V>> {
-        let (sender, receiver) = oneshot::channel();
-        self.0.lock().as_mut()?.insert(key, sender);
-        Some(receiver)
+    pub(crate) fn register(&self, key: K) -> Waiter<'_, K, V> {
+        let (sender, result) = oneshot::channel();
+        self.callers.insert(key, sender);
+        // Checked after the insertion: `close` either sees the entry or has set the flag before.
+        if self.closed.load(Ordering::Acquire) {
+            self.callers.remove(&key);
+        }
+        Waiter { map: self, key: Some(key), result }
     }
 
-    pub(crate) fn answer(&self, key: &K, value: V) {
-        let sender = self.0.lock().as_mut().and_then(|all| all.remove(key));
-        if let Some(sender) = sender {
-            // nobody waits any more: then nobody need be told
+    pub(crate) fn answer(&self, key: K, value: V) {
+        if let Some((_, sender)) = self.callers.remove(&key) {
+            // The caller may have been cancelled.
             let _ = sender.send(value);
         }
     }
 
-    pub(crate) fn forget(&self, key: &K) {
-        let sender = self.0.lock().as_mut().and_then(|all| all.remove(key));
-        drop(sender);
+    /// Frees the memory that a past burst of callers has left behind.
+    pub(crate) fn trim(&self) {
+        if self.callers.capacity() > 4 * self.callers.len() + SPARE_SLOTS {
+            self.callers.shrink_to_fit();
+        }
     }
 
     pub(crate) fn close(&self) {
-        let all = self.0.lock().take();
-        drop(all);
+        self.closed.store(true, Ordering::Release);
+        // One at a time, because dropping a sender runs a waker, which must not run under a shard's lock.
+        let keys: Vec<K> = self.callers.iter().map(|entry| *entry.key()).collect();
+        keys.iter().for_each(|key| drop(self.callers.remove(key)));
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.lock().as_ref().map_or(0, HashMap::len)
+        self.callers.len()
+    }
+}
+
+impl<K: Eq + Hash, V> Waiter<'_, K, V> {
+    /// Waits for the result. Returns `None` if the map is closed first.
+    pub(crate) async fn wait(mut self) -> Option<V> {
+        let result = (&mut self.result).await;
+        self.key = None;
+        result.ok()
+    }
+}
+
+impl<K: Eq + Hash, V> Drop for Waiter<'_, K, V> {
+    fn drop(&mut self) {
+        if let Some(key) = &self.key {
+            self.map.callers.remove(key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Catches: a map that keeps its peak size; a caller that registers after the close and waits for ever
+    #[tokio::test]
+    async fn a_map_shrinks_after_a_burst_and_refuses_callers_once_closed() {
+        let map = Waiting::<u64, ()>::new();
+        let waiters: Vec<_> = (0..50_000).map(|key| map.register(key)).collect();
+        drop(waiters);
+        let early = map.register(1);
+        map.trim();
+        assert!(map.len() == 1 && map.callers.capacity() < 100);
+        map.close();
+        assert_eq!((early.wait().await, map.register(2).wait().await), (None, None));
     }
 }

@@ -10,7 +10,7 @@ use super::Muster;
 use super::membership::superseded;
 use crate::driver::Driver;
 use crate::error::{BroadcastError, TryBroadcastError};
-use crate::node::relay::{Audience, NewCast, Reach, Settled};
+use crate::node::relay::{Audience, Confirmed, NewCast, Reach};
 use crate::types::{BroadcastId, Group, MemberId, NodeId};
 
 /// The maximum total size of a broadcast's header names and values, in bytes.
@@ -117,18 +117,22 @@ pub struct Receipt {
     /// The number of target nodes: the group's holders for a targeted broadcast, or this node plus all that
     /// acknowledged for a flooded one. `None` with [`Delivery::AtMostOnce`].
     pub nodes: Option<usize>,
+    /// The nodes that may hold the group but had not acknowledged, because they were suspect, disconnected or
+    /// unreachable. Sorted, and empty with [`Delivery::AtMostOnce`].
+    pub skipped: Vec<NodeId>,
 }
 
 impl Receipt {
-    fn of(id: BroadcastId, settled: Option<Settled>) -> Self {
-        match settled {
-            None => Self { id, decision: Decision::Unknown, nodes: None },
-            Some(settled) => {
+    fn of(id: BroadcastId, confirmed: Option<Confirmed>) -> Self {
+        match confirmed {
+            None => Self { id, decision: Decision::Unknown, nodes: None, skipped: Vec::new() },
+            Some(Confirmed { settled, skipped }) => {
                 let decision = match settled.reach {
                     Reach::Targeted => Decision::Targeted,
                     Reach::Flooded => Decision::Flooded,
                 };
-                Self { id, decision, nodes: Some(settled.nodes) }
+                let skipped = skipped.peers().iter().map(|peer| peer.node.clone()).collect();
+                Self { id, decision, nodes: Some(settled.nodes), skipped }
             }
         }
     }
@@ -176,8 +180,8 @@ impl Muster {
     /// form: a broadcast made before this node has connected to its peers succeeds and reaches local members
     /// only.
     ///
-    /// The call applies backpressure. It waits while send queues are full, and while earlier broadcasts to
-    /// large groups on this node are being delivered (see the [growth guide](crate::guide::growth)).
+    /// The call applies backpressure. It waits while a node that the group involves is behind, and while this
+    /// node's own members of the group are (see the [growth guide](crate::guide::growth)).
     ///
     /// The library may drop the last reference to `payload`. If it was made with [`Bytes::from_owner`], the
     /// owner's destructor must not call into this scope.
@@ -244,17 +248,18 @@ impl Muster {
     ) -> Result<Receipt, BroadcastError> {
         let driver = self.driver();
         let request = prepare_broadcast(driver, group.into(), payload.into(), options)?;
-        let (id, settled) = driver.cast(request).await?;
-        Ok(Receipt::of(id, settled))
+        let (id, confirmed) = driver.broadcast(request).await?;
+        Ok(Receipt::of(id, confirmed))
     }
 
     /// Starts a broadcast to `group` without waiting for capacity or for a receipt.
     ///
     /// Delivery is still acknowledged and retried in the background. When called from a
     /// [`Subscriber`](crate::Subscriber), the broadcast is queued and starts after the current delivery. It
-    /// is also queued behind earlier broadcasts that are waiting to be delivered to the same large group.
-    /// Queued broadcasts are discarded when the scope stops, so use [`Muster::broadcast`] for a final message
-    /// before shutdown.
+    /// is also queued behind earlier broadcasts to the same group that have not started. [`Muster::drain`] waits
+    /// for accepted broadcasts; a shutdown without it may discard queued ones.
+    ///
+    /// After `Busy`, let other tasks run before you try again: they may be the readers that free the capacity.
     ///
     /// # Errors
     /// Returns [`TryBroadcastError::Busy`] if there is no capacity now, or another [`TryBroadcastError`] if
@@ -296,7 +301,7 @@ impl Muster {
     ) -> Result<(), TryBroadcastError> {
         let driver = self.driver();
         let request = prepare_broadcast(driver, group.into(), payload.into(), options)?;
-        if driver.try_cast(request) { Ok(()) } else { Err(TryBroadcastError::Busy) }
+        if driver.try_broadcast(request) { Ok(()) } else { Err(TryBroadcastError::Busy) }
     }
 
     /// Delivers `payload` to the members of `group` on this node only, and returns how many there are.
@@ -305,9 +310,9 @@ impl Muster {
     /// superseded or stopped. The [id](crate::Message::id) of these messages has sequence number 0.
     ///
     /// Delivery runs on the calling thread and does not yield. If many tasks send to a very large group, use
-    /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between. When called
-    /// from a [`Subscriber`](crate::Subscriber), the message is queued until the current delivery ends; the
-    /// result is 0 if that queue is full.
+    /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between. The message is
+    /// queued instead if the caller is a [`Subscriber`](crate::Subscriber), if earlier messages to the group are
+    /// queued, or if a full mailbox waits for its reader. The result is 0 if that queue is full.
     ///
     /// # Examples
     /// ```
@@ -325,7 +330,7 @@ impl Muster {
     pub fn broadcast_local(&self, group: impl Into<Group>, payload: impl Into<Bytes>) -> usize {
         let driver = self.driver();
         match prepare_broadcast(driver, group.into(), payload.into(), BroadcastOptions::default()) {
-            Ok(request) => driver.cast_local(request),
+            Ok(request) => driver.broadcast_local(request),
             Err(_) => 0,
         }
     }
@@ -380,7 +385,7 @@ impl Muster {
         };
         let connection = driver.connection_number(&peer);
         request.audience = Audience::Node(peer.clone());
-        driver.cast(request).await?;
+        driver.broadcast(request).await?;
         if driver.still_there(&peer, connection).await {
             Ok(())
         } else {

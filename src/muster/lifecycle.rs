@@ -53,8 +53,8 @@ impl Muster {
         if driver.is_stopped() {
             return Ok(());
         }
-        driver.node.drain(driver.now());
-        driver.pump();
+        let mut barrier = driver.broadcast_barrier();
+        driver.update(|node, _| node.drain(driver.now()));
         driver.extensions().for_each(|extension| extension.drain(driver));
         let deadline = Instant::now() + timeout.min(FOREVER);
         let mut last = None;
@@ -66,7 +66,7 @@ impl Muster {
             let mut left = DrainTimeout::new(driver.node.drain_waiting_for())
                 .with_caches(pending)
                 .with_nobody_for(without_taker);
-            left.broadcasts = driver.node.in_flight().0;
+            left.broadcasts = driver.unfinished_before(&mut barrier);
             // Checked last, because a stopping scope discards the state that was read above.
             if driver.is_stopped() {
                 return Err(last.unwrap_or(left).with_stopped());

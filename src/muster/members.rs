@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::{LocalMembers, Membership, Muster, Subscription, membership};
+use crate::delivery::{Mailbox, MailboxOptions, Message};
 use crate::driver::counting::MemberCount;
-use crate::driver::mailbox::{Mailbox, MailboxOptions};
 use crate::driver::member::Target;
-use crate::driver::message::{Delivered, FnSubscriber, Message, Subscriber};
+use crate::driver::subscriber::{Delivered, FnSubscriber, Subscriber};
 use crate::error::{CountError, JoinError};
 use crate::types::{Group, MemberId};
 
@@ -143,8 +143,8 @@ impl Muster {
 
     /// Joins `group` and returns a stream of its messages.
     ///
-    /// The mailbox holds 1024 messages. While it is full, new messages are dropped, and the next message that
-    /// fits reports the gap in [`Message::missed`]. Use [`Muster::subscribe_with`] to change this.
+    /// The mailbox holds 1024 messages or 16 MiB. If its reader stops or falls behind, new messages are dropped and
+    /// reported as a [`Gap`](crate::Gap); see [`Subscription`]. Use [`Muster::subscribe_with`] to change this.
     ///
     /// # Errors
     /// Returns the same errors as [`Muster::join`].
@@ -155,7 +155,7 @@ impl Muster {
         self.subscribe_with(group, MailboxOptions::default()).await
     }
 
-    /// Joins `group` and returns a stream of its messages, with the given mailbox capacity and overflow
+    /// Joins `group` and returns a stream of its messages, with the given mailbox limits and overflow
     /// policy.
     ///
     /// # Errors

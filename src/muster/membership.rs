@@ -64,6 +64,14 @@ impl Membership {
     /// Does nothing if the member has already been removed or the scope has stopped.
     pub fn leave(self) {}
 
+    /// Continues the group's deliveries, which were waiting for this member's reader.
+    #[cold]
+    pub(super) fn resume_deliveries(&self) {
+        if let Some(driver) = self.driver.upgrade() {
+            driver.resume_deliveries(&self.group);
+        }
+    }
+
     pub(super) fn release(&mut self) {
         if std::mem::replace(&mut self.released, true) {
             return;
@@ -91,23 +99,35 @@ struct PendingJoin<'a> {
     driver: &'a Arc<Driver>,
     member: Member,
     ticket: Option<Ticket>,
+    /// True if the registry lists the join as waiting.
+    waited: bool,
     done: bool,
+}
+
+impl PendingJoin<'_> {
+    fn note_waiting(&mut self) {
+        self.waited = true;
+        self.driver.registry.set_waiting(&self.member, true);
+    }
 }
 
 impl Drop for PendingJoin<'_> {
     fn drop(&mut self) {
+        if self.waited {
+            self.driver.registry.set_waiting(&self.member, false);
+        }
         if self.done {
             return;
         }
         let (group, number) = (self.member.group().as_bytes(), self.member.id().number);
-        if let Some(ticket) = self.ticket {
-            self.driver.joins.forget(&ticket);
-            drop(self.driver.node.cancel_join(group, ticket));
-        }
-        // the node may already have admitted the member, with the result still unread
-        drop(self.driver.node.leave(group, number, self.driver.now()));
-        self.driver.registry.abandon(&self.member);
-        self.driver.pump();
+        self.driver.update(|node, _| {
+            if let Some(ticket) = self.ticket {
+                drop(node.cancel_join(group, ticket));
+            }
+            // the node may already have admitted the member, with the result still unread
+            drop(node.leave(group, number, self.driver.now()));
+            self.driver.registry.abandon(&self.member);
+        });
     }
 }
 
@@ -150,7 +170,7 @@ pub(super) async fn join(
         match begin {
             Begin::Closed => return Err(closed(driver, &group)),
             Begin::New(member) => {
-                let mut pending = PendingJoin { driver, member, ticket: None, done: false };
+                let mut pending = PendingJoin { driver, member, ticket: None, waited: false, done: false };
                 register_member(&mut pending, now, deadline).await?;
                 if !driver.registry.joined(&pending.member) {
                     return Err(closed(driver, &group)); // dropping `pending` removes the member
@@ -189,35 +209,34 @@ async fn register_member(
         if driver.is_stopped() {
             return Err(JoinError::Stopped);
         }
-        let mut wait = None;
+        let mut answer = None;
         let (member, since) = (pending.member.clone(), driver.since(now));
         // most joins complete immediately, so allocate a ticket and a channel only on demand
         let ticket = || {
             let ticket = driver.next_ticket();
-            wait = Some((ticket, driver.joins.wait_for(ticket)));
+            pending.ticket = Some(ticket);
+            pending.note_waiting();
+            answer = Some(driver.joins.register(ticket));
             ticket
         };
-        let start = driver.node.join_with(group.clone(), number, member, ticket, since);
-        let (ticket, answer) = wait.unzip();
-        pending.ticket = ticket;
-        driver.pump();
-        match start {
+        match driver.update(|node, _| node.join_with(group.clone(), number, member, ticket, since)) {
             JoinStart::Joined | JoinStart::AlreadyMember => return Ok(()),
             JoinStart::Refused(refused) => return Err(join_error(driver, &group, refused)),
             JoinStart::Waiting => {
-                let answer = answer.flatten().ok_or(JoinError::Stopped)?;
+                let answer = answer.ok_or(JoinError::Stopped)?;
                 // the node times the claim out itself; this backstop is for a join that used up part of its
                 // timeout before the claim started
                 let backstop = deadline + driver.node.settings().tick() * 4;
-                return match timeout_at(backstop, answer).await {
-                    Ok(Ok(Ok(()))) => Ok(()),
-                    Ok(Ok(Err(refused))) => Err(join_error(driver, &group, refused)),
-                    Ok(Err(_)) => Err(JoinError::Stopped),
+                return match timeout_at(backstop, answer.wait()).await {
+                    Ok(Some(Ok(()))) => Ok(()),
+                    Ok(Some(Err(refused))) => Err(join_error(driver, &group, refused)),
+                    Ok(None) => Err(JoinError::Stopped),
                     Err(_) => Err(router_unreachable(driver, &group)),
                 };
             }
             JoinStart::Unsettled(handle) => {
                 drop(handle);
+                pending.note_waiting();
                 // `wait_for` checks the current value first, so a change since `join_with` is not missed
                 let mut state = driver.state.subscribe();
                 let ready = state.wait_for(|s| s.settled || s.draining || s.superseded || s.stopped);

@@ -31,7 +31,7 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn of(driver: &Driver) -> Self {
-        let (health, counters, counts) = (health(driver), driver.stats.read(), driver.node.counts());
+        let (health, counters, counts) = (health(driver), driver.counters(), driver.node.counts());
         let numbers = [
             ("groups", counts.groups as u64),
             ("members", counts.members as u64),

@@ -139,7 +139,7 @@ impl Muster {
             backlog: driver.backlog(),
             tasks: driver.task_count(),
             violations: driver.node.violations(),
-            counters: driver.stats.read().with_drops(driver.node.drops()),
+            counters: driver.counters(),
             #[cfg(feature = "cache")]
             caches: self
                 .open_caches()

@@ -9,6 +9,7 @@ mod handle;
 mod hazard_index;
 mod health;
 mod hops;
+mod isolation;
 mod large_group;
 mod lifecycle;
 #[cfg(feature = "prometheus")]

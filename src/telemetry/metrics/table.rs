@@ -86,7 +86,7 @@ fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
 }
 
 fn traffic(table: &mut Table, driver: &Driver) {
-    let (counters, (open, relayed)) = (driver.stats.read(), driver.node.in_flight());
+    let (counters, (open, relayed)) = (driver.counters(), driver.node.in_flight());
     table.one("muster_broadcasts_started_total", "Broadcasts started on this node.", counters.broadcasts);
     let decisions = [("targeted", counters.targeted), ("flooded", counters.flooded)];
     table.by(

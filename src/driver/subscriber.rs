@@ -1,121 +1,8 @@
-//! The [`Message`] that members receive, and the [`Subscriber`] trait that receives it.
-//!
-//! All local recipients of a broadcast share one reference-counted allocation. Only the `missed` count is
-//! specific to a recipient.
+//! The [`Subscriber`] trait, and its implementations for channels and closures.
 
-use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use crate::types::{BroadcastId, Group, NodeId};
-
-/// A broadcast as a member receives it. Cloning a message does not copy its payload.
-///
-/// # Examples
-/// ```
-/// # use muster_router::{BroadcastId, Group, Incarnation, Message, NodeId, Peer};
-/// # let origin = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
-/// let message = Message::new("room:42", "hello", BroadcastId::new(origin, 1), Vec::new());
-/// assert_eq!(message.payload(), "hello");
-/// assert_eq!(message.payload(), b"hello".as_slice());
-/// assert_eq!(message.group().as_bytes(), b"room:42");
-/// assert_eq!(message.missed(), 0);
-/// ```
-#[derive(Clone)]
-pub struct Message {
-    shared: Arc<Shared>,
-    missed: u64,
-}
-
-struct Shared {
-    group: Group,
-    payload: Bytes,
-    id: BroadcastId,
-    headers: Vec<(String, Bytes)>,
-}
-
-impl Message {
-    /// Creates a message, for applications that route messages themselves and deliver them to
-    /// [`Muster::local_members`](crate::Muster::local_members).
-    pub fn new(
-        group: impl Into<Group>,
-        payload: impl Into<Bytes>,
-        id: BroadcastId,
-        headers: Vec<(String, Bytes)>,
-    ) -> Self {
-        let shared = Shared { group: group.into(), payload: payload.into(), id, headers };
-        Self { shared: Arc::new(shared), missed: 0 }
-    }
-
-    /// Returns the group that the message was sent to.
-    pub fn group(&self) -> &Group {
-        &self.shared.group
-    }
-
-    /// Returns the payload, which can be compared directly with `str` and `[u8]`.
-    pub fn payload(&self) -> &Bytes {
-        &self.shared.payload
-    }
-
-    /// Returns the name of the node that sent the message.
-    pub fn origin(&self) -> &NodeId {
-        &self.shared.id.origin.node
-    }
-
-    /// Returns the broadcast's cluster-wide id.
-    ///
-    /// The sequence numbers of one origin increase in the order of sending, so a member can detect reordering
-    /// after a view change. They are shared by all groups, so a gap does not indicate loss. Messages from
-    /// [`Muster::broadcast_local`](crate::Muster::broadcast_local) all have number 0.
-    pub fn id(&self) -> &BroadcastId {
-        &self.shared.id
-    }
-
-    /// Returns the headers, in the order in which the sender added them.
-    pub fn headers(&self) -> &[(String, Bytes)] {
-        &self.shared.headers
-    }
-
-    /// Returns the value of the first header named `name`. Names are case-sensitive.
-    pub fn header(&self, name: &str) -> Option<&Bytes> {
-        self.shared.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value)
-    }
-
-    /// Returns the number of messages that the full mailbox dropped between the previous message and this
-    /// one.
-    ///
-    /// This is always 0 outside a [`Subscription`](crate::Subscription). It does not count messages that were
-    /// lost because a link went down.
-    pub fn missed(&self) -> u64 {
-        self.missed
-    }
-
-    pub(crate) fn add_missed(&mut self, count: u64) {
-        self.missed = self.missed.saturating_add(count);
-    }
-}
-
-impl PartialEq for Message {
-    fn eq(&self, other: &Self) -> bool {
-        let (a, b) = (&*self.shared, &*other.shared);
-        a.id == b.id && a.group == b.group && a.payload == b.payload && a.headers == b.headers
-    }
-}
-
-impl Eq for Message {}
-
-impl fmt::Debug for Message {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Message")
-            .field("group", self.group())
-            .field("id", self.id())
-            .field("payload", self.payload())
-            .field("headers", &self.headers().len())
-            .field("missed", &self.missed)
-            .finish()
-    }
-}
+use crate::delivery::{Gap, Message};
 
 /// The result of [`Subscriber::deliver`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -155,7 +42,7 @@ impl From<()> for Delivered {
 /// link is suspect. Broadcasts from different callers may be delivered concurrently on different threads.
 ///
 /// # Panics
-/// With `panic = "unwind"`, a panic in `deliver` is caught and counted, and removes only that member.
+/// With `panic = "unwind"`, a panic in `deliver` or `on_gap` is caught and counted, and removes only that member.
 ///
 /// # Examples
 /// ```
@@ -175,6 +62,12 @@ pub trait Subscriber: Send + Sync + 'static {
     /// Handles one message. Must not block; see the [trait documentation](Subscriber).
     fn deliver(&self, message: &Message) -> Delivered;
 
+    /// Handles a gap in the group's stream, in order with the messages. Must not block.
+    ///
+    /// The default does nothing. Either way, the next message reports the gap in [`Message::follows_gap`] and
+    /// [`Message::missed`]. Messages for which `deliver` returned [`Delivered::Dropped`] are reported only there.
+    fn on_gap(&self, _gap: &Gap) {}
+
     /// Returns `true` if `deliver` always returns immediately, as a channel send does. Defaults to `false`.
     ///
     /// Deliveries to such a subscriber are not timed, which saves about half the work for a group of a
@@ -188,6 +81,9 @@ impl<S: Subscriber + ?Sized> Subscriber for Arc<S> {
     fn deliver(&self, message: &Message) -> Delivered {
         (**self).deliver(message)
     }
+    fn on_gap(&self, gap: &Gap) {
+        (**self).on_gap(gap);
+    }
     fn is_prompt(&self) -> bool {
         (**self).is_prompt()
     }
@@ -197,12 +93,16 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
     fn deliver(&self, message: &Message) -> Delivered {
         (**self).deliver(message)
     }
+    fn on_gap(&self, gap: &Gap) {
+        (**self).on_gap(gap);
+    }
     fn is_prompt(&self) -> bool {
         (**self).is_prompt()
     }
 }
 
-/// Drops the message if the channel is full, and removes the member if the receiver is closed.
+/// Drops the message if the channel is full, and reports that in [`Message::missed`] of the next one that fits.
+/// Removes the member if the receiver is closed.
 impl Subscriber for tokio::sync::mpsc::Sender<Message> {
     #[inline]
     fn deliver(&self, message: &Message) -> Delivered {

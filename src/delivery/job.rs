@@ -1,0 +1,350 @@
+//! The delivery of broadcasts and gaps to the members of one group, in steps that can be interrupted.
+//!
+//! An interrupted delivery remembers the number of the next member, not a snapshot of the group. Members are
+//! visited in ascending order of number, so none is visited twice, and one that leaves meanwhile is not visited.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::{Gap, Message, OVERHEAD};
+use crate::node::relay::{FrameId, Places, Received};
+use crate::node::{LocalMembers, MemberRef, Mutation, Node, Time};
+use crate::types::{BroadcastId, Group, MemberId};
+
+/// The number of members that are prefetched together.
+const PREFETCH: usize = 16;
+/// A shorter payload is copied out of its frame. As a slice it would keep a whole batch or read buffer, typically
+/// 64 KiB, alive for as long as any member holds the message.
+const COPY_BELOW: usize = 16 << 10;
+
+/// The local members, as the fan-out reaches them.
+pub(crate) trait Recipients {
+    type Member: Clone;
+
+    fn node(&self) -> &Node<Self::Member>;
+
+    fn now(&self) -> Time;
+
+    /// Hints that `member` is about to be offered a message.
+    fn prefetch(&self, _member: &Self::Member) {}
+
+    /// Delivers a message and returns the work that it took, which is 1 for an ordinary delivery.
+    ///
+    /// # Errors
+    /// The time until which the fan-out should wait for the member's reader. Nothing was delivered.
+    fn offer(&mut self, member: &MemberRef<Self::Member>, message: &Message) -> Result<usize, Time>;
+
+    /// Delivers a gap if the member's generation is in `generations`.
+    fn tell(&mut self, member: &MemberRef<Self::Member>, gap: &Gap, generations: &Range<u64>);
+
+    /// Called when all members have a message or gap. Returns the work that their own broadcasts have caused.
+    fn end_message(&mut self) -> usize {
+        0
+    }
+}
+
+/// The work of one turn, in ordinary deliveries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Work {
+    /// The turn ends when `done` and `caused` add up to this.
+    limit: usize,
+    pub(crate) done: usize,
+    /// See [`Recipients::end_message`]. A group that feeds a larger one must not outrun it.
+    caused: usize,
+}
+
+impl Work {
+    pub(crate) fn up_to(limit: usize) -> Self {
+        Self { limit, done: 0, caused: 0 }
+    }
+
+    /// Returns the work beyond the limit.
+    pub(super) fn excess(&self) -> usize {
+        (self.done + self.caused).saturating_sub(self.limit)
+    }
+
+    #[inline]
+    fn check(&self) -> Result<(), Pause> {
+        if self.done + self.caused < self.limit { Ok(()) } else { Err(Pause::TurnOver) }
+    }
+}
+
+/// The reason why a delivery was interrupted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pause {
+    TurnOver,
+    /// A mailbox is full, and its reader has until this time to make space.
+    Reader(Time),
+}
+
+/// Calls `each` for the members from number `next` on. Leaves `next` at the member to resume with, or at 0.
+#[inline]
+fn visit<R: Recipients>(
+    members: &LocalMembers<R::Member>,
+    next: &mut u64,
+    work: &mut Work,
+    recipients: &mut R,
+    mut each: impl FnMut(&mut R, &MemberRef<R::Member>) -> Result<usize, Time>,
+) -> Result<(), Pause> {
+    let mut first = std::mem::take(next);
+    if recipients.node().settings().rules.breaks(Mutation::TurnRestartsDelivery) {
+        first = 0;
+    }
+    for slice in members.slices().filter(|slice| slice.last().is_some_and(|last| last.number >= first)) {
+        let skip = if first == 0 { 0 } else { slice.partition_point(|member| member.number < first) };
+        for chunk in slice.get(skip..).unwrap_or_default().chunks(PREFETCH) {
+            chunk.iter().for_each(|member| recipients.prefetch(&member.handle));
+            for member in chunk {
+                match work.check().and_then(|()| each(recipients, member).map_err(Pause::Reader)) {
+                    Ok(cost) => work.done += cost,
+                    Err(pause) => {
+                        *next = member.number;
+                        return Err(pause);
+                    }
+                }
+            }
+        }
+    }
+    work.caused += recipients.end_message();
+    Ok(())
+}
+
+/// The position of a delivery within its group.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Cursor {
+    /// The number of the member that the sender has excluded.
+    except: Option<u64>,
+    next_member: u64,
+}
+
+impl Cursor {
+    fn new<M: Clone>(node: &Node<M>, except: Option<&MemberId>) -> Self {
+        let except = except.filter(|member| member.peer == *node.me()).map(|member| member.number);
+        Self { except, next_member: 0 }
+    }
+
+    fn deliver<R: Recipients>(
+        &mut self,
+        members: &LocalMembers<R::Member>,
+        message: &Message,
+        work: &mut Work,
+        recipients: &mut R,
+    ) -> Result<(), Pause> {
+        let except = self.except;
+        visit(members, &mut self.next_member, work, recipients, |recipients, member| {
+            if Some(member.number) == except { Ok(1) } else { recipients.offer(member, message) }
+        })
+    }
+}
+
+/// One of this node's own broadcasts on its way to the local members.
+#[derive(Debug)]
+pub(crate) struct OwnDelivery {
+    pub(super) message: Message,
+    pub(super) cursor: Cursor,
+    pub(super) pause: Option<Pause>,
+}
+
+impl OwnDelivery {
+    pub(crate) fn new<M: Clone>(node: &Node<M>, message: Message, except: Option<&MemberId>) -> Self {
+        Self { message, cursor: Cursor::new(node, except), pause: None }
+    }
+
+    pub(crate) fn group(&self) -> &Group {
+        self.message.group()
+    }
+
+    /// Delivers on the calling thread. Returns `false` if the rest must be queued.
+    pub(crate) fn run<R: Recipients>(
+        &mut self,
+        members: &LocalMembers<R::Member>,
+        work: &mut Work,
+        recipients: &mut R,
+    ) -> bool {
+        self.pause = self.cursor.deliver(members, &self.message, work, recipients).err();
+        self.pause.is_none()
+    }
+}
+
+/// The part of a frame that [`deliver_frame`] has not delivered.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Remainder {
+    place: usize,
+    cursor: Cursor,
+    pub(super) pause: Pause,
+}
+
+impl Remainder {
+    pub(super) fn whole<M: Clone>(node: &Node<M>, frame: &Received) -> Self {
+        Self { place: 0, cursor: Cursor::new(node, frame.cast.except.as_ref()), pause: Pause::TurnOver }
+    }
+}
+
+fn detach(payload: Bytes) -> Bytes {
+    if payload.len() < COPY_BELOW { Bytes::copy_from_slice(&payload) } else { payload }
+}
+
+fn message_of(frame: &Received, seq: u64, group: &Group, payload: Bytes) -> Message {
+    let id = BroadcastId::new(frame.cast.id.origin.clone(), seq);
+    Message::new(group.clone(), detach(payload), id, frame.cast.headers.clone())
+}
+
+/// Delivers a frame for which [`FanOut::receive`](super::FanOut::receive) allowed it, and completes the part that was
+/// delivered.
+pub(crate) fn deliver_frame<R: Recipients>(
+    frame: &Received,
+    work: &mut Work,
+    recipients: &mut R,
+) -> Option<Remainder> {
+    let mut cursor = Cursor::new(recipients.node(), frame.cast.except.as_ref());
+    let (mut previous, mut vacant) = (None::<Message>, None);
+    for (place, (seq, group, payload)) in frame.cast.payloads(&frame.body).enumerate() {
+        if frame.duplicates.contains(place) || vacant == Some(group) {
+            continue;
+        }
+        let members = recipients.node().local_members(group.as_bytes());
+        if members.is_empty() {
+            report_vacant(frame, group, recipients);
+            vacant = Some(group);
+            continue;
+        }
+        let message = match &mut previous {
+            Some(message) => {
+                message.advance(group, detach(payload), seq);
+                message
+            }
+            none => none.insert(message_of(frame, seq, group, payload)),
+        };
+        if let Err(pause) = cursor.deliver(&members, message, work, recipients) {
+            recipients.node().complete(&frame.frame, Places::range(0..place));
+            return Some(Remainder { place, cursor, pause });
+        }
+    }
+    recipients.node().complete(&frame.frame, Places::ALL);
+    None
+}
+
+/// Tells the router that its table wrongly lists this node for `group`.
+fn report_vacant<R: Recipients>(frame: &Received, group: &Group, recipients: &R) {
+    if frame.targeted {
+        recipients.node().tell_not_held(frame.frame.peer(), group, recipients.now());
+    }
+}
+
+/// A queued delivery. `T` identifies one of this node's own broadcasts to its caller.
+#[derive(Clone, Debug)]
+pub(super) struct Job<T> {
+    pub(super) content: Content,
+    pub(super) source: Source<T>,
+    cursor: Cursor,
+    /// The memory that the job keeps alive, approximately.
+    pub(super) bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Content {
+    /// Consecutive broadcasts, last first. Duplicates are left out, so a job of duplicates only waits for its turn.
+    Messages(SmallVec<[Message; 1]>),
+    Gap(Gap, Range<u64>),
+}
+
+/// What to acknowledge when a job is done.
+#[derive(Clone, Debug)]
+pub(super) enum Source<T> {
+    Frame(FrameId, Places),
+    Own(T),
+    None,
+}
+
+impl<T> Job<T> {
+    pub(super) fn own(delivery: OwnDelivery, caller: T) -> Self {
+        let OwnDelivery { message, cursor, .. } = delivery;
+        let bytes = OVERHEAD + message.size();
+        Self { content: Content::Messages([message].into()), source: Source::Own(caller), cursor, bytes }
+    }
+
+    pub(super) fn gap(gap: Gap, generations: Range<u64>) -> Self {
+        let content = Content::Gap(gap, generations);
+        Self { content, source: Source::None, cursor: Cursor::default(), bytes: OVERHEAD }
+    }
+
+    /// Splits the remainder of a frame into one job for each run of broadcasts to one group. Completes the runs of
+    /// groups without local members instead.
+    pub(super) fn split<R: Recipients>(
+        frame: &Received,
+        rest: Remainder,
+        recipients: &R,
+    ) -> Vec<(Group, Self)> {
+        let mut items = frame.cast.payloads(&frame.body).enumerate().skip(rest.place).peekable();
+        let (mut jobs, mut vacant) = (Vec::new(), Places::NONE);
+        while let Some(&(first, (_, group, _))) = items.peek() {
+            let held = recipients.node().holds(group.as_bytes());
+            let (mut messages, mut places) = (SmallVec::<[Message; 1]>::new(), Places::NONE);
+            while let Some((place, (seq, _, payload))) = items.next_if(|(_, (_, next, _))| *next == group) {
+                places.insert(place);
+                if held && !frame.duplicates.contains(place) {
+                    messages.push(message_of(frame, seq, group, payload));
+                }
+            }
+            if !held {
+                report_vacant(frame, group, recipients);
+                vacant = vacant | places;
+                continue;
+            }
+            messages.reverse();
+            let bytes = messages.iter().map(|message| OVERHEAD + message.size()).sum::<usize>().max(OVERHEAD);
+            let next_member = if first == rest.place { rest.cursor.next_member } else { 0 };
+            let (content, source) = (Content::Messages(messages), Source::Frame(frame.frame.clone(), places));
+            jobs.push((
+                group.clone(),
+                Self { content, source, cursor: Cursor { next_member, ..rest.cursor }, bytes },
+            ));
+        }
+        if !vacant.is_empty() {
+            recipients.node().complete(&frame.frame, vacant);
+        }
+        jobs
+    }
+
+    /// Merges `gap` into this job if that is a gap for the same members which none of them has been told yet.
+    pub(super) fn absorb(&mut self, gap: &Gap, generations: &Range<u64>) -> bool {
+        match &mut self.content {
+            Content::Gap(earlier, same) if same == generations && self.cursor.next_member == 0 => {
+                earlier.merge(gap);
+                true
+            }
+            Content::Gap(..) | Content::Messages(_) => false,
+        }
+    }
+
+    /// Continues the job until it is done or interrupted.
+    pub(super) fn run<R: Recipients>(
+        &mut self,
+        group: &Group,
+        work: &mut Work,
+        recipients: &mut R,
+    ) -> Result<(), Pause> {
+        work.check()?;
+        let before = work.done;
+        match &mut self.content {
+            Content::Messages(messages) => {
+                while let Some(message) = messages.last() {
+                    let members = recipients.node().local_members(group.as_bytes());
+                    self.cursor.deliver(&members, message, work, recipients)?;
+                    messages.pop();
+                }
+            }
+            Content::Gap(gap, generations) => {
+                let members = recipients.node().local_members(group.as_bytes());
+                visit(&members, &mut self.cursor.next_member, work, recipients, |recipients, member| {
+                    recipients.tell(member, gap, generations);
+                    Ok(1)
+                })?;
+            }
+        }
+        work.done = work.done.max(before + 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,41 @@
+//! The queues between callers, the relay and local members, as sans-IO state machines.
+//!
+//! ```text
+//!   caller ──▶ Admission ──▶ relay ──▶ network ──▶ relay ──▶ FanOut ──▶ Mailbox or Subscriber
+//!                              └──────── local members ───────▲
+//! ```
+//!
+//! A broadcast waits in one place on the way out and in one on the way in. Both keep a FIFO queue per group and
+//! serve the groups in turn, so a busy group or a slow node delays only the groups involved. Both are empty on a
+//! node that keeps up, where a broadcast is sent and delivered on the thread that brings it.
+
+mod admission;
+mod fanout;
+mod gap;
+mod job;
+mod mailbox;
+mod message;
+mod options;
+mod sweep;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use admission::{Admission, Mode, Refusal};
+pub(crate) use fanout::{FanOut, Next};
+pub use gap::{Gap, GapCause, Received};
+pub(crate) use job::{OwnDelivery, Recipients, Work, deliver_frame};
+pub(crate) use mailbox::{Mailbox, Offer, ReaderWait};
+pub use message::Message;
+pub use options::{ClosedReason, MailboxOptions, Overflow};
+pub(crate) use sweep::{SHARDS, shard_of};
+
+/// The approximate memory of a queued broadcast apart from its name, payload and headers, in bytes.
+const OVERHEAD: usize = 256;
+
+/// True if a queue that holds `bytes` must refuse more for one group.
+///
+/// A group with nothing queued may use a reserve as large as the limit, so that the groups that filled the queue
+/// cannot lock out the others.
+fn is_over_limit(bytes: usize, limit: usize, group_has_backlog: bool) -> bool {
+    bytes >= if group_has_backlog { limit } else { limit.saturating_mul(2) }
+}

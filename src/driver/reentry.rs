@@ -1,0 +1,72 @@
+//! Defers the broadcasts that subscribers make during a delivery, so that deliveries never recurse.
+//!
+//! Such a broadcast goes into its scope's admission queue, and is held there until the thread's outermost delivery
+//! has ended. The thread keeps only a list of the entries to release.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::Driver;
+use crate::types::Group;
+
+/// The number of deferred broadcasts that the thread starts itself. The delivery task starts the rest, so that
+/// subscribers that answer each other for ever do not keep the thread.
+const MAX_STARTED_INLINE: usize = 64;
+
+thread_local! {
+    /// The number of nested [`delivering`] calls.
+    static DEPTH: Cell<usize> = const { Cell::new(0) };
+    static DEFERRED: RefCell<VecDeque<(Arc<Driver>, Group, u64)>> = const { RefCell::new(VecDeque::new()) };
+}
+
+/// One level of [`DEPTH`]. Leaving the outermost level releases the deferred broadcasts.
+struct Level;
+
+impl Drop for Level {
+    fn drop(&mut self) {
+        release_deferred();
+        DEPTH.set(DEPTH.get() - 1);
+    }
+}
+
+/// Runs `deliver`, which may call subscribers, and then the broadcasts that they have made.
+pub(super) fn delivering<R>(deliver: impl FnOnce() -> R) -> R {
+    DEPTH.set(DEPTH.get() + 1);
+    let _level = Level;
+    deliver()
+}
+
+/// True if the caller was called by a subscriber.
+pub(super) fn is_delivering() -> bool {
+    DEPTH.get() > 0
+}
+
+/// Remembers a held entry of the admission queue.
+pub(super) fn defer(driver: &Arc<Driver>, group: Group, id: u64) {
+    if DEFERRED
+        .try_with(|deferred| deferred.borrow_mut().push_back((driver.clone(), group.clone(), id)))
+        .is_err()
+    {
+        // The thread is exiting.
+        driver.release_broadcast(&group, id, false);
+    }
+}
+
+/// Releases the deferred broadcasts, unless an outer delivery is still in progress. Returns the number of
+/// deliveries that they cause on this node. Must be called from [`delivering`], between two messages.
+#[inline]
+pub(super) fn release_deferred() -> usize {
+    if DEPTH.get() != 1 {
+        return 0;
+    }
+    let (mut released, mut caused) = (0, 0);
+    // The borrow ends before the broadcast starts, because its subscribers may defer more.
+    while let Some((driver, group, id)) = DEFERRED.try_with(|all| all.borrow_mut().pop_front()).ok().flatten()
+    {
+        caused += driver.node.local_members(group.as_bytes()).len().max(1);
+        driver.release_broadcast(&group, id, released < MAX_STARTED_INLINE);
+        released += 1;
+    }
+    caused
+}
