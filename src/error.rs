@@ -247,8 +247,8 @@ impl BroadcastError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TryBroadcastError {
-    /// There is no capacity now: a send queue is full, too many broadcasts are unacknowledged, or the group
-    /// is large and this node has made a million deliveries without yielding to its other tasks.
+    /// There is no capacity now: a send queue is full, too many broadcasts are unacknowledged, or the
+    /// group's members on this node are behind.
     #[error("nothing was sent: a queue is full; try again later, or use broadcast, which waits")]
     Busy,
     /// The scope has stopped.

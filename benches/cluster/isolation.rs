@@ -1,6 +1,8 @@
-//! The latency of a quiet group while another group is busy or one node is slow, beside that of the idle cluster.
+//! The latency of a quiet group while another group is busy or one node is slow, beside that of the idle
+//! cluster.
 //!
-//! Each row is the slowest of the receipts for one broadcast per millisecond. A receipt includes the delivery.
+//! Each row is the slowest of the receipts for one broadcast per millisecond. A receipt includes the
+//! delivery.
 
 use super::harness::{Cluster, group_routed_by, sleep_millis};
 use super::protocol::*;
@@ -18,7 +20,8 @@ pub(crate) fn rows(report: &mut Report) {
     }
 }
 
-/// Returns the slowest receipt of each sender's broadcasts to its group, in seconds. The senders run concurrently.
+/// Returns the slowest receipt of each sender's broadcasts to its group, in seconds. The senders run
+/// concurrently.
 fn slowest<const N: usize>(cluster: &mut Cluster, probes: [(&str, &Groups); N], millis: usize) -> [f64; N] {
     for (sender, groups) in probes {
         cluster.node(sender).send(&Request::TimeReceipts { groups: groups.clone(), millis: millis as u64 });
@@ -29,8 +32,8 @@ fn slowest<const N: usize>(cluster: &mut Cluster, probes: [(&str, &Groups); N], 
     })
 }
 
-/// `a` sends a burst to the mailboxes on `b`. Meanwhile `c` sends to a quiet group on `b`, and `a` to a group that
-/// `b` only routes.
+/// `a` sends a burst to the mailboxes on `b`. Meanwhile `c` sends to a quiet group on `b`, and `a` to a group
+/// that `b` only routes.
 fn large_group(report: &mut Report) {
     let (members, burst, millis) = (scaled(50_000, 500), scaled(1000, 20), scaled(1000, 50));
     let mut cluster = Cluster::launch(&["a", "b", "c"]);
@@ -58,8 +61,8 @@ fn large_group(report: &mut Report) {
     }
 }
 
-/// `a` sends `c` four times as much as it can take, and also sends to a group with the same router and no member
-/// on `c`.
+/// `a` sends `c` four times as much as it can take, and also sends to a group with the same router and no
+/// member on `c`.
 fn slow_node(report: &mut Report) {
     let mut cluster = Cluster::launch(&["a", "b", "c"]);
     let [slow, other] = ["slow", "other"].map(|prefix| group_routed_by(prefix, "b"));

@@ -1,14 +1,14 @@
 //! The queue of this node's broadcasts that have not started yet.
 //!
-//! A broadcast waits here if the relay or the fan-out has refused it, if it was made during a delivery, or if an
-//! earlier one to its group waits. Each group has a FIFO *lane*, and lanes take turns one broadcast at a time.
-//! Lanes that the relay refused are filed under the exhausted budget, so that a retry costs one attempt for each
-//! budget that is still exhausted, however many groups wait for it.
+//! A broadcast waits here if the relay or the fan-out has refused it, if it was made during a delivery, or if
+//! an earlier one to its group waits. Each group has a FIFO *lane*, and lanes take turns one broadcast at a
+//! time. Lanes that the relay refused are filed under the exhausted budget, so that a retry costs one attempt
+//! for each budget that is still exhausted, however many groups wait for it.
 //!
 //! # Invariants
 //!
-//! * The broadcasts of a group start in the order in which they were queued. A lane exists until its last one has
-//!   started, so a caller that checks [`Admission::contains`] cannot overtake it.
+//! * The broadcasts of a group start in the order in which they were queued. A lane exists until its last one
+//!   has started, so a caller that checks [`Admission::contains`] cannot overtake it.
 //! * No retry is lost: a refusal counts only if no capacity was freed during the attempt.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -31,7 +31,8 @@ pub(crate) enum Mode {
     Waiting,
     /// The caller moves on. Refused if the queue is full or the group is under backpressure.
     Detached,
-    /// The caller is a subscriber. The broadcast is held until [`Admission::release`]. Refused if the queue is full.
+    /// The caller is a subscriber. The broadcast is held until [`Admission::release`]. Refused if the queue
+    /// is full.
     Deferred,
 }
 
@@ -58,7 +59,8 @@ pub(crate) struct Entry<T> {
 struct Lane<T> {
     queue: VecDeque<(Entry<T>, NewCast)>,
     state: State,
-    /// The lane's last refusal. It stays after a success, so that the lane shares freed capacity with the others.
+    /// The lane's last refusal. It stays after a success, so that the lane shares freed capacity with the
+    /// others.
     refusal: Option<Refusal>,
 }
 
@@ -235,7 +237,8 @@ impl<T> Admission<T> {
 
 // Attempts.
 impl<T> Admission<T> {
-    /// Takes the next broadcast to attempt. Report the result to [`Admission::done`] or [`Admission::refused`].
+    /// Takes the next broadcast to attempt. Report the result to [`Admission::done`] or
+    /// [`Admission::refused`].
     pub(crate) fn take(&mut self) -> Option<(Entry<T>, NewCast)> {
         let runnable = self.classes.values().filter(|class| class.runnable);
         let group = runnable.filter_map(|class| class.lanes.first_key_value()).min()?.1.clone();
@@ -285,7 +288,8 @@ impl<T> Admission<T> {
 
 // Internal helpers.
 impl<T> Admission<T> {
-    /// Puts an unfiled lane at the back of its class if its first entry is not held. Removes it if it is empty.
+    /// Puts an unfiled lane at the back of its class if its first entry is not held. Removes it if it is
+    /// empty.
     fn file(&mut self, group: &Group) {
         let Some(lane) = self.lanes.get_mut(group).filter(|lane| lane.state == State::Unfiled) else {
             return;

@@ -1,8 +1,8 @@
 //! The queue of deliveries to local members: FIFO within a group, deficit round robin between groups.
 //!
-//! While the queue is empty, a frame is delivered *inline* by the thread that received it. The queue takes over
-//! when that thread has done its share of work, or when a mailbox asks it to wait. A group then has a *lane* until
-//! its backlog is gone.
+//! While the queue is empty, a frame is delivered *inline* by the thread that received it. The queue takes
+//! over when that thread has done its share of work, or when a mailbox asks it to wait. A group then has a
+//! *lane* until its backlog is gone.
 //!
 //! ```text
 //!   (no lane) ──▶ Ready ──▶ Running ──▶ Ready, or (no lane)
@@ -14,8 +14,8 @@
 //!
 //! # Invariants
 //!
-//! * The broadcasts that a group receives from peers are delivered in order of arrival, one at a time. No turn
-//!   begins during an inline frame, and no inline frame begins while there is a lane.
+//! * The broadcasts that a group receives from peers are delivered in order of arrival, one at a time. No
+//!   turn begins during an inline frame, and no inline frame begins while there is a lane.
 //! * A broadcast is acknowledged when its own delivery ends. A duplicate waits in its group's lane, so it is
 //!   acknowledged after its first copy.
 //! * A broadcast that exceeds the memory limit is replaced by a gap.
@@ -30,8 +30,8 @@ use crate::node::relay::Received;
 use crate::node::{Mutation, Time};
 use crate::types::Group;
 
-/// The limit on the weight of a lane's own broadcasts. A broadcast weighs as much as the deliveries that it takes,
-/// so this is about 0.1 s of work.
+/// The limit on the weight of a lane's own broadcasts. A broadcast weighs as much as the deliveries that it
+/// takes, so this is about 0.1 s of work.
 const MAX_OWN_WEIGHT: usize = 1_000_000;
 /// The minimum weights of a broadcast, which also limit a lane to about 4,000 of them and to 16 MB.
 const MIN_WEIGHT: usize = 256;
@@ -56,8 +56,8 @@ pub(crate) struct FanOut<T> {
     next_own_id: u64,
     /// The work of one turn, in deliveries.
     quantum: usize,
-    /// The memory limit for at-most-once broadcasts. Each peer may add as much again in acknowledged ones, which is
-    /// more than its own budget lets it send.
+    /// The memory limit for at-most-once broadcasts. Each peer may add as much again in acknowledged ones,
+    /// which is more than its own budget lets it send.
     max_bytes: usize,
     /// The seed for [`shard_of`](super::shard_of).
     seed: u64,
@@ -173,7 +173,8 @@ impl<T> FanOut<T> {
         self.lanes.contains_key(group) || self.sweeps.iter().any(|sweep| sweep.owes(self.seed, group))
     }
 
-    /// True if this node may start another broadcast to `group`. `recent_work` counts against the lane's limit.
+    /// True if this node may start another broadcast to `group`. `recent_work` counts against the lane's
+    /// limit.
     ///
     /// A refusal always has an own broadcast in the lane, so a turn that finishes one is the signal to retry.
     pub(crate) fn accepts_own(&self, group: &Group, recent_work: usize) -> bool {
@@ -204,8 +205,8 @@ impl<T> FanOut<T> {
 impl<T> FanOut<T> {
     /// Accepts a frame. Frames must be passed in the order in which the relay deduplicated them.
     ///
-    /// Returns `true` if the caller must pass the frame to [`deliver_frame`](super::deliver_frame) and then to
-    /// [`FanOut::end_inline`]. No member is called here.
+    /// Returns `true` if the caller must pass the frame to [`deliver_frame`](super::deliver_frame) and then
+    /// to [`FanOut::end_inline`]. No member is called here.
     pub(crate) fn receive(
         &mut self,
         frame: &Received,
@@ -314,7 +315,8 @@ impl<T> FanOut<T> {
         }
     }
 
-    /// Removes all jobs and returns them, for the caller to drop. A turn in progress is discarded when it ends.
+    /// Removes all jobs and returns them, for the caller to drop. A turn in progress is discarded when it
+    /// ends.
     pub(crate) fn clear(&mut self) -> Self {
         std::mem::replace(self, Self::new(self.quantum, self.max_bytes, self.seed))
     }

@@ -1,7 +1,8 @@
 //! The delivery of broadcasts and gaps to the members of one group, in steps that can be interrupted.
 //!
 //! An interrupted delivery remembers the number of the next member, not a snapshot of the group. Members are
-//! visited in ascending order of number, so none is visited twice, and one that leaves meanwhile is not visited.
+//! visited in ascending order of number, so none is visited twice, and one that leaves meanwhile is not
+//! visited.
 
 use std::ops::Range;
 
@@ -15,8 +16,8 @@ use crate::types::{BroadcastId, Group, MemberId};
 
 /// The number of members that are prefetched together.
 const PREFETCH: usize = 16;
-/// A shorter payload is copied out of its frame. As a slice it would keep a whole batch or read buffer, typically
-/// 64 KiB, alive for as long as any member holds the message.
+/// A shorter payload is copied out of its frame. As a slice it would keep a whole batch or read buffer,
+/// typically 64 KiB, alive for as long as any member holds the message.
 const COPY_BELOW: usize = 16 << 10;
 
 /// The local members, as the fan-out reaches them.
@@ -191,8 +192,8 @@ fn message_of(frame: &Received, seq: u64, group: &Group, payload: Bytes) -> Mess
     Message::new(group.clone(), detach(payload), id, frame.cast.headers.clone())
 }
 
-/// Delivers a frame for which [`FanOut::receive`](super::FanOut::receive) allowed it, and completes the part that was
-/// delivered.
+/// Delivers a frame for which [`FanOut::receive`](super::FanOut::receive) allowed it, and completes the part
+/// that was delivered.
 pub(crate) fn deliver_frame<R: Recipients>(
     frame: &Received,
     work: &mut Work,
@@ -245,7 +246,8 @@ pub(super) struct Job<T> {
 
 #[derive(Clone, Debug)]
 pub(super) enum Content {
-    /// Consecutive broadcasts, last first. Duplicates are left out, so a job of duplicates only waits for its turn.
+    /// Consecutive broadcasts, last first. Duplicates are left out, so a job of duplicates only waits for its
+    /// turn.
     Messages(SmallVec<[Message; 1]>),
     Gap(Gap, Range<u64>),
 }
@@ -270,8 +272,8 @@ impl<T> Job<T> {
         Self { content, source: Source::None, cursor: Cursor::default(), bytes: OVERHEAD }
     }
 
-    /// Splits the remainder of a frame into one job for each run of broadcasts to one group. Completes the runs of
-    /// groups without local members instead.
+    /// Splits the remainder of a frame into one job for each run of broadcasts to one group. Completes the
+    /// runs of groups without local members instead.
     pub(super) fn split<R: Recipients>(
         frame: &Received,
         rest: Remainder,

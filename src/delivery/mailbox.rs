@@ -1,7 +1,8 @@
 //! The bounded multi-producer, single-consumer queue behind a subscription.
 //!
-//! A burst can fill a mailbox before its reader is even scheduled. So a full mailbox asks the fan-out to wait if
-//! the reader was keeping up, and applies its overflow policy only if the reader has stopped or is too slow.
+//! A burst can fill a mailbox before its reader is even scheduled. So a full mailbox asks the fan-out to wait
+//! if the reader was keeping up, and applies its overflow policy only if the reader has stopped or is too
+//! slow.
 //!
 //! ```text
 //!             waits for a message          reads
@@ -10,8 +11,8 @@
 //!      └─────────────────────────────┴────────────────┘  full after the deadline
 //! ```
 //!
-//! The deadline runs from the first delivery in each state, not from the moment at which the mailbox is full. A
-//! reader that stopped long ago therefore delays nothing, and the waits for several readers overlap.
+//! The deadline runs from the first delivery in each state, not from the moment at which the mailbox is full.
+//! A reader that stopped long ago therefore delays nothing, and the waits for several readers overlap.
 //!
 //! Gaps take no capacity: there is at most one before each message and one at the end. Wakers and payload
 //! destructors can run user code, so they run outside the lock.
@@ -34,8 +35,8 @@ const KEPT_WHEN_IDLE: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReaderWait {
     pub(crate) now: Time,
-    /// The time that a running reader has to catch up, per message of its mailbox's capacity. A slower reader loses
-    /// messages instead of slowing its group down.
+    /// The time that a running reader has to catch up, per message of its mailbox's capacity. A slower reader
+    /// loses messages instead of slowing its group down.
     pub(crate) per_message: Time,
     /// True if other tasks have run since the deadline. Until they have, a woken reader is not given up: the
     /// delivering thread may be the very reason why it was not scheduled.

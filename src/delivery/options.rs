@@ -20,8 +20,8 @@ pub enum Overflow {
 /// The limits and the overflow policy of a subscription's mailbox. See
 /// [`Muster::subscribe_with`](crate::Muster::subscribe_with).
 ///
-/// By default a mailbox holds 1024 messages or 16 MiB, whichever it reaches first. Setting the capacity removes
-/// the default byte limit, so that the mailbox really holds that many messages.
+/// By default a mailbox holds 1024 messages or 16 MiB, whichever it reaches first. Setting the capacity
+/// removes the default byte limit, so that the mailbox really holds that many messages.
 ///
 /// # Examples
 /// ```

@@ -1,7 +1,7 @@
 //! A gap for all groups, queued one shard of groups at a time.
 //!
-//! The gap must precede every later broadcast. So a group that gets one before the sweep has reached it is told
-//! first, and is then skipped by the sweep.
+//! The gap must precede every later broadcast. So a group that gets one before the sweep has reached it is
+//! told first, and is then skipped by the sweep.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -144,13 +144,17 @@ fn queued(groups: &[&str]) -> Admission<usize> {
     queue
 }
 
-/// Attempts broadcasts until none is runnable. `capacity` of them succeed. Returns the callers of all attempts.
+/// Attempts broadcasts until none is runnable. `capacity` of them succeed. Returns the callers of all
+/// attempts.
 fn attempt_all(queue: &mut Admission<usize>, mut capacity: usize) -> Vec<usize> {
     let mut attempts = Vec::new();
     while let Some((entry, cast)) = queue.take() {
         attempts.push(entry.caller);
         match capacity.checked_sub(1) {
-            Some(left) => (capacity, ()) = (left, queue.done(&cast.group)),
+            Some(left) => {
+                capacity = left;
+                queue.done(&cast.group);
+            }
             None => queue.refused(entry, cast, Refusal::Relay(Some(Blocker::Window))),
         }
     }

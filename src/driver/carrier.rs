@@ -1,7 +1,7 @@
 //! Calls the transport, and contains its panics.
 //!
-//! A panic must not end one of the scope's tasks or leave the relay half updated. The frame then counts as not
-//! accepted, and is sent again.
+//! A panic must not end one of the scope's tasks or leave the relay half updated. The frame then counts as
+//! not accepted, and is sent again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,8 @@ impl Carrier {
 }
 
 impl Driver {
-    /// Calls [`Transport::try_send`], and returns `None` if it panics. For callers that can rebuild the frame.
+    /// Calls [`Transport::try_send`], and returns `None` if it panics. For callers that can rebuild the
+    /// frame.
     pub(super) fn offer(&self, to: &Peer, frame: Frame) -> Option<Result<(), SendError>> {
         let bytes = frame.len() as u64;
         catch(|| self.carrier.transport.try_send(to, frame).inspect(|()| self.stats.bytes_out.add(bytes)))

@@ -44,7 +44,8 @@ pub struct MemberCount {
     pub missing: Vec<NodeId>,
 }
 
-/// The reason why a broadcast would go to every connected node. See [`Muster::explain`](crate::Muster::explain).
+/// The reason why a broadcast would go to every connected node. See
+/// [`Muster::explain`](crate::Muster::explain).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

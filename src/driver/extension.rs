@@ -1,7 +1,8 @@
 //! The interface through which the layers above the router, such as the cache, take part in a scope.
 //!
-//! The set of extensions is fixed when the scope starts, so each one sees every session from its start. The driver
-//! holds none of its locks during a callback. A callback must not wait, and must not run application code.
+//! The set of extensions is fixed when the scope starts, so each one sees every session from its start. The
+//! driver holds none of its locks during a callback. A callback must not wait, and must not run application
+//! code.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// A session has begun. No frame of it has been delivered yet.
     fn peer_up(&self, _driver: &Arc<Driver>, _session: &Arc<Session>) {}
 
-    /// The peer has answered the request for its capabilities. Called at most once per session, from a task, so
-    /// the session may have ended meanwhile.
+    /// The peer has answered the request for its capabilities. Called at most once per session, from a task,
+    /// so the session may have ended meanwhile.
     fn capabilities_learned(&self, _driver: &Arc<Driver>, _session: &Arc<Session>, _learned: Capabilities) {}
 
     /// The peer has shut down in order, and all its frames were delivered. `peer_down` follows.

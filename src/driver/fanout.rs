@@ -1,7 +1,8 @@
 //! Runs the [`FanOut`]: inline on the thread that brings a broadcast, and in the delivery task.
 //!
-//! All of them share a budget of one [`SLICE`] of work, which only the delivery task renews, after it has yielded.
-//! So the transport and the application's tasks get to run between slices, however many threads bring broadcasts.
+//! All of them share a budget of one [`SLICE`] of work, which only the delivery task renews, after it has
+//! yielded. So the transport and the application's tasks get to run between slices, however many threads
+//! bring broadcasts.
 //!
 //! The queue's lock comes before the node's locks. No member is called under it.
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout_at;
 
 use super::deliver::Members;
 use super::{Driver, Out, reentry};
@@ -142,8 +144,8 @@ impl Driver {
         self.deliveries.remaining() == 0 && self.node.local_members(group.as_bytes()).len() >= LARGE_GROUP
     }
 
-    /// Delivers an own broadcast to `members`, and queues the part that must wait. Returns the signal for the end
-    /// of that part, if it is [`Local::Awaited`].
+    /// Delivers an own broadcast to `members`, and queues the part that must wait. Returns the signal for the
+    /// end of that part, if it is [`Local::Awaited`].
     pub(super) fn deliver_own(
         &self,
         members: &LocalMembers<super::Member>,
@@ -169,8 +171,9 @@ impl Driver {
         })
     }
 
-    /// Tells the members whose generation is in `generations` of a gap, after the broadcasts that are queued for
-    /// them and before all later ones. `None` stands for all groups, and includes the joins that are waiting.
+    /// Tells the members whose generation is in `generations` of a gap, after the broadcasts that are queued
+    /// for them and before all later ones. `None` stands for all groups, and includes the joins that are
+    /// waiting.
     ///
     /// May call subscribers, so the caller must hold no lock.
     pub(crate) fn raise_gap(&self, group: Option<&Group>, gap: Gap, generations: Range<u64>) {
@@ -273,11 +276,10 @@ pub(super) async fn run(driver: Arc<Driver>) {
         driver.run_slice();
         if deliveries.remaining() > 0 {
             let deadline = deliveries.queue.lock().deadline();
+            let woken = deliveries.wake.notified();
             match deadline {
-                Some(deadline) => {
-                    drop(tokio::time::timeout_at(driver.start + deadline, deliveries.wake.notified()).await)
-                }
-                None => deliveries.wake.notified().await,
+                Some(deadline) => timeout_at(driver.start + deadline, woken).await.unwrap_or_default(),
+                None => woken.await,
             }
         }
     }

@@ -26,8 +26,8 @@ const SLOW_DELIVERY: Duration = Duration::from_millis(10);
 pub(crate) enum Target {
     /// A subscription. It neither blocks nor panics, so it is not timed or guarded.
     Mailbox(Arc<Mailbox>),
-    /// A bounded channel, the most common subscriber. It is stored inline, because fan-out to a large group is
-    /// limited by cache misses.
+    /// A bounded channel, the most common subscriber. It is stored inline, because fan-out to a large group
+    /// is limited by cache misses.
     Channel(mpsc::Sender<Message>, PendingGap),
     /// Any other subscriber.
     User {
@@ -49,7 +49,8 @@ impl Target {
     }
 }
 
-/// The gap that a subscriber's next message will report: 0 if there is none, or else 1 plus the messages missed.
+/// The gap that a subscriber's next message will report: 0 if there is none, or else 1 plus the messages
+/// missed.
 #[derive(Default)]
 pub(crate) struct PendingGap(AtomicU32);
 
@@ -140,8 +141,8 @@ impl Member {
         self.0.target.as_ref()
     }
 
-    /// Loads the memory that a delivery needs. A delivery takes a lock, which stops the processor from reading ahead
-    /// to the next member.
+    /// Loads the memory that a delivery needs. A delivery takes a lock, which stops the processor from
+    /// reading ahead to the next member.
     #[inline]
     pub(super) fn prefetch(&self) {
         let seen = match &self.0.target {
@@ -152,8 +153,8 @@ impl Member {
         black_box(seen);
     }
 
-    /// Delivers a message, and returns the time taken if the subscriber is timed. `clock` is the end of the previous
-    /// delivery if that was timed too.
+    /// Delivers a message, and returns the time taken if the subscriber is timed. `clock` is the end of the
+    /// previous delivery if that was timed too.
     #[inline]
     pub(super) fn offer(
         &self,

@@ -1,7 +1,7 @@
 //! The [`Receiver`] to which the transport reports.
 //!
-//! The node can be created only after the transport has started and chosen an incarnation. Reports made before
-//! then are buffered, within a byte limit, and replayed in order.
+//! The node can be created only after the transport has started and chosen an incarnation. Reports made
+//! before then are buffered, within a byte limit, and replayed in order.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,8 +27,8 @@ enum Input {
     Missed(Peer, u64),
 }
 
-/// The buffer's limit for broadcasts, in bytes. Further ones are acknowledged and dropped. That loses nothing,
-/// because this node has no members yet and is not a router in any view.
+/// The buffer's limit for broadcasts, in bytes. Further ones are acknowledged and dropped. That loses
+/// nothing, because this node has no members yet and is not a router in any view.
 const EARLY_DATA: usize = 4 << 20;
 /// The limit for all other frames, in bytes. Correct peers send little before they get a response, and never
 /// reach it.

@@ -1,8 +1,8 @@
 //! The conditions outside the routing protocol that keep a node from being ready.
 //!
-//! The routing core is `Ready` as soon as its view agrees, even if that view has one member because every peer
-//! refused the link. This gate reports such a node as `Converging` to the application. It never affects the core,
-//! so joins and broadcasts keep working.
+//! The routing core is `Ready` as soon as its view agrees, even if that view has one member because every
+//! peer refused the link. This gate reports such a node as `Converging` to the application. It never affects
+//! the core, so joins and broadcasts keep working.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ use crate::view::{Standing, View};
 
 /// A reason why a node is not ready, or why a check of [`Health`](crate::Health) fails.
 ///
-/// `Display` gives a sentence for an operator. The serialized form has the variant's name in the field `reason`.
+/// `Display` gives a sentence for an operator. The serialized form has the variant's name in the field
+/// `reason`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
 #[serde(tag = "reason", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -92,8 +93,9 @@ struct GateState {
     problem: Option<Problem>,
     /// True once the node has been ready. From then on the size of the cluster no longer matters.
     started: bool,
-    /// True if the transport has promised to report the end of discovery. The node is not ready before then: two
-    /// nodes that start together could otherwise agree on a view before either has met the running cluster.
+    /// True if the transport has promised to report the end of discovery. The node is not ready before then:
+    /// two nodes that start together could otherwise agree on a view before either has met the running
+    /// cluster.
     expects_discovery: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Defers the broadcasts that subscribers make during a delivery, so that deliveries never recurse.
 //!
-//! Such a broadcast goes into its scope's admission queue, and is held there until the thread's outermost delivery
-//! has ended. The thread keeps only a list of the entries to release.
+//! Such a broadcast goes into its scope's admission queue, and is held there until the thread's outermost
+//! delivery has ended. The thread keeps only a list of the entries to release.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use super::Driver;
 use crate::types::Group;
 
-/// The number of deferred broadcasts that the thread starts itself. The delivery task starts the rest, so that
-/// subscribers that answer each other for ever do not keep the thread.
+/// The number of deferred broadcasts that the thread starts itself. The delivery task starts the rest, so
+/// that subscribers that answer each other for ever do not keep the thread.
 const MAX_STARTED_INLINE: usize = 64;
 
 thread_local! {

@@ -5,8 +5,8 @@
 //!                         └── refused, cancelled ──▶ (none)
 //! ```
 //!
-//! The registry keeps a handle to every member for as long as the node might have one, so that a subscriber is never
-//! dropped under one of the node's locks. All memberships of a group are in one shard.
+//! The registry keeps a handle to every member for as long as the node might have one, so that a subscriber
+//! is never dropped under one of the node's locks. All memberships of a group are in one shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,8 +37,8 @@ pub(crate) struct Registry {
 struct Shard {
     closed: bool,
     slots: HashTable<Slot>,
-    /// Dropped when the first join of that generation ends, which wakes the joins that want to share it. Separate
-    /// from the slots, because that is rare.
+    /// Dropped when the first join of that generation ends, which wakes the joins that want to share it.
+    /// Separate from the slots, because that is rare.
     deciding: BTreeMap<u64, watch::Sender<()>>,
 }
 
@@ -162,8 +162,8 @@ impl Registry {
         self.shard(member.group(), member.id().number)
     }
 
-    /// Reserves the slot of a membership, or shares it. `make` receives the generation. It runs under the shard's
-    /// lock, so it must not call application code.
+    /// Reserves the slot of a membership, or shares it. `make` receives the generation. It runs under the
+    /// shard's lock, so it must not call application code.
     pub(crate) fn begin(&self, group: &Group, number: u64, make: impl FnOnce(u64) -> Member) -> Begin {
         let (hash, shard) = self.shard(group, number);
         let mut shard = shard.lock();
@@ -214,8 +214,8 @@ impl Registry {
         drop(removed);
     }
 
-    /// Drops one guard, and calls `leave` if it was the last. `leave` runs under the lock, so that it cannot undo a
-    /// new join of the same member. Its result is dropped after the lock.
+    /// Drops one guard, and calls `leave` if it was the last. `leave` runs under the lock, so that it cannot
+    /// undo a new join of the same member. Its result is dropped after the lock.
     pub(crate) fn release<R>(&self, group: &Group, number: u64, generation: u64, leave: impl FnOnce() -> R) {
         let (hash, shard) = self.shard(group, number);
         let removed = {

@@ -42,7 +42,8 @@ impl From<()> for Delivered {
 /// link is suspect. Broadcasts from different callers may be delivered concurrently on different threads.
 ///
 /// # Panics
-/// With `panic = "unwind"`, a panic in `deliver` or `on_gap` is caught and counted, and removes only that member.
+/// With `panic = "unwind"`, a panic in `deliver` or `on_gap` is caught and counted, and removes only that
+/// member.
 ///
 /// # Examples
 /// ```
@@ -65,7 +66,8 @@ pub trait Subscriber: Send + Sync + 'static {
     /// Handles a gap in the group's stream, in order with the messages. Must not block.
     ///
     /// The default does nothing. Either way, the next message reports the gap in [`Message::follows_gap`] and
-    /// [`Message::missed`]. Messages for which `deliver` returned [`Delivered::Dropped`] are reported only there.
+    /// [`Message::missed`]. Messages for which `deliver` returned [`Delivered::Dropped`] are reported only
+    /// there.
     fn on_gap(&self, _gap: &Gap) {}
 
     /// Returns `true` if `deliver` always returns immediately, as a channel send does. Defaults to `false`.
@@ -101,8 +103,8 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
     }
 }
 
-/// Drops the message if the channel is full, and reports that in [`Message::missed`] of the next one that fits.
-/// Removes the member if the receiver is closed.
+/// Drops the message if the channel is full, and reports that in [`Message::missed`] of the next one that
+/// fits. Removes the member if the receiver is closed.
 impl Subscriber for tokio::sync::mpsc::Sender<Message> {
     #[inline]
     fn deliver(&self, message: &Message) -> Delivered {

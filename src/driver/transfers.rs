@@ -1,7 +1,8 @@
 //! Applies the chunks of a peer's row transfers to the routing table.
 //!
-//! A node with a million groups sends hundreds of chunks, and each takes a millisecond or more. The frames behind
-//! them may be urgent, such as a broadcast's acknowledgement. So a task applies the chunks, and yields between them.
+//! A node with a million groups sends hundreds of chunks, and each takes a millisecond or more. The frames
+//! behind them may be urgent, such as a broadcast's acknowledgement. So a task applies the chunks, and yields
+//! between them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::sync::Mutex;
 use crate::transport::Frame;
 use crate::types::Peer;
 
-/// The limit on queued chunks, which is more than a transfer has in flight. Above it, the producer applies one.
+/// The limit on queued chunks, which is more than a transfer has in flight. Above it, the producer applies
+/// one.
 const MAX_QUEUED: usize = 64;
 
 /// The chunks received in one session.
@@ -22,8 +24,8 @@ const MAX_QUEUED: usize = 64;
 pub(super) struct Transfers {
     chunks: Mutex<VecDeque<Frame>>,
     wake: Notify,
-    /// True once the session has ended. Held while a chunk is applied, so that chunks keep their order and none is
-    /// applied after the end.
+    /// True once the session has ended. Held while a chunk is applied, so that chunks keep their order and
+    /// none is applied after the end.
     ended: Mutex<bool>,
 }
 

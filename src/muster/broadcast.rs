@@ -256,10 +256,11 @@ impl Muster {
     ///
     /// Delivery is still acknowledged and retried in the background. When called from a
     /// [`Subscriber`](crate::Subscriber), the broadcast is queued and starts after the current delivery. It
-    /// is also queued behind earlier broadcasts to the same group that have not started. [`Muster::drain`] waits
-    /// for accepted broadcasts; a shutdown without it may discard queued ones.
+    /// is also queued behind earlier broadcasts to the same group that have not started. [`Muster::drain`]
+    /// waits for accepted broadcasts; a shutdown without it may discard queued ones.
     ///
-    /// After `Busy`, let other tasks run before you try again: they may be the readers that free the capacity.
+    /// After `Busy`, let other tasks run before you try again: they may be the readers that free the
+    /// capacity.
     ///
     /// # Errors
     /// Returns [`TryBroadcastError::Busy`] if there is no capacity now, or another [`TryBroadcastError`] if
@@ -310,9 +311,9 @@ impl Muster {
     /// superseded or stopped. The [id](crate::Message::id) of these messages has sequence number 0.
     ///
     /// Delivery runs on the calling thread and does not yield. If many tasks send to a very large group, use
-    /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between. The message is
-    /// queued instead if the caller is a [`Subscriber`](crate::Subscriber), if earlier messages to the group are
-    /// queued, or if a full mailbox waits for its reader. The result is 0 if that queue is full.
+    /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between. The message
+    /// is queued instead if the caller is a [`Subscriber`](crate::Subscriber), if earlier messages to the
+    /// group are queued, or if a full mailbox waits for its reader. The result is 0 if that queue is full.
     ///
     /// # Examples
     /// ```

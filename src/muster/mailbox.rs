@@ -16,18 +16,19 @@ use crate::types::{Group, MemberId};
 /// Created by [`Muster::subscribe`](crate::Muster::subscribe). Dropping the subscription leaves the group.
 ///
 /// # Bursts and slow readers
-/// A reader that keeps up loses nothing to a burst. If the mailbox fills while its reader was waiting for a message,
-/// the group's deliveries on this node pause until the reader has caught up, and senders see backpressure. The
-/// reader has 500 ms to get scheduled. It then has 200 µs per message of the mailbox's capacity to empty it (25 µs
-/// on a current-thread runtime), at most 500 ms.
+/// A reader that keeps up loses nothing to a burst. If the mailbox fills while its reader was waiting for a
+/// message, the group's deliveries on this node pause until the reader has caught up, and senders see
+/// backpressure. The reader has 500 ms to get scheduled. It then has 200 µs per message of the mailbox's
+/// capacity to empty it (25 µs on a current-thread runtime), at most 500 ms.
 ///
-/// A reader that misses those limits, has never waited for a message, or only calls `try_recv`, does not delay
-/// senders. Its [`Overflow`](crate::Overflow) policy drops messages or closes the subscription, until the reader
-/// next waits on an empty mailbox.
+/// A reader that misses those limits, has never waited for a message, or only calls `try_recv`, does not
+/// delay senders. Its [`Overflow`](crate::Overflow) policy drops messages or closes the subscription, until
+/// the reader next waits on an empty mailbox.
 ///
 /// # Gaps
-/// [`Subscription::recv_or_gap`] returns each [`Gap`](crate::Gap) in its place in the stream, as soon as it occurs.
-/// [`Subscription::recv`] and the `Stream` report it with the next message, in [`Message::follows_gap`].
+/// [`Subscription::recv_or_gap`] returns each [`Gap`](crate::Gap) in its place in the stream, as soon as it
+/// occurs. [`Subscription::recv`] and the `Stream` report it with the next message, in
+/// [`Message::follows_gap`].
 ///
 /// # Examples
 /// ```
@@ -66,8 +67,8 @@ impl Subscription {
 
     /// Receives the next message or gap, in order of arrival.
     ///
-    /// A gap wakes the caller even if no message follows it. Returns `None` once the subscription is closed and
-    /// everything has been read.
+    /// A gap wakes the caller even if no message follows it. Returns `None` once the subscription is closed
+    /// and everything has been read.
     ///
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped before it completes, nothing was removed from the

@@ -143,8 +143,9 @@ impl Muster {
 
     /// Joins `group` and returns a stream of its messages.
     ///
-    /// The mailbox holds 1024 messages or 16 MiB. If its reader stops or falls behind, new messages are dropped and
-    /// reported as a [`Gap`](crate::Gap); see [`Subscription`]. Use [`Muster::subscribe_with`] to change this.
+    /// The mailbox holds 1024 messages or 16 MiB. If its reader stops or falls behind, new messages are
+    /// dropped and reported as a [`Gap`](crate::Gap); see [`Subscription`]. Use [`Muster::subscribe_with`] to
+    /// change this.
     ///
     /// # Errors
     /// Returns the same errors as [`Muster::join`].

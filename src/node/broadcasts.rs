@@ -19,12 +19,6 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.try_broadcast(cast, self, wire))
     }
 
-    /// Like [`Node::broadcast`], but also returns whether the relay has pending effects.
-    pub(crate) fn broadcast_with_effects(&self, cast: NewCast, wire: &mut impl Wire) -> (Begun, bool) {
-        let attempt = self.try_broadcast(cast, wire);
-        (attempt.begun, attempt.effects)
-    }
-
     /// Sends the broadcasts that were held for batching. Call it in response to [`Effect::Release`](super::Effect).
     pub fn release(&self, wire: &mut impl Wire) {
         self.relay.with(|relay| relay.release(wire));
@@ -119,28 +113,6 @@ impl<M: Clone> Node<M> {
         now: Time,
     ) -> Option<LocalDelivery> {
         self.relay.with(|relay| relay.handle_data(from, message, body, self, wire, now))
-    }
-
-    /// The first phase of [`Node::handle_data_frame`], for a driver that queues deliveries; see
-    /// `Relay::receive`.
-    pub(crate) fn receive_data_frame(
-        &self,
-        from: &Peer,
-        message: DataMessage,
-        body: Bytes,
-        wire: &mut impl Wire,
-    ) -> Option<LocalDelivery> {
-        self.relay.with(|relay| relay.receive(from, message, body, self, wire))
-    }
-
-    /// The second phase of [`Node::handle_data_frame`]; see `Relay::dedupe`.
-    pub(crate) fn dedupe(&self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
-        self.relay.with(|relay| relay.dedupe(received, now))
-    }
-
-    /// See `Relay::receive_unreadable`.
-    pub(crate) fn receive_unreadable(&self, from: &Peer) -> Option<u64> {
-        self.relay.with(|relay| relay.receive_unreadable(from))
     }
 
     /// Acknowledges and drops a data-lane frame that could not be decoded, such as one of a newer kind.

@@ -165,6 +165,12 @@ impl Mutation {
         Mutation::RecordNotKept,
         Mutation::FarewellIgnored,
         Mutation::RecordSentOnce,
+        Mutation::DuplicateAckedEarly,
+        Mutation::FrameAckedEarly,
+        Mutation::TurnRestartsDelivery,
+        Mutation::FanOutOvertakes,
+        Mutation::AdmissionOvertakes,
+        Mutation::AdmissionNotRetried,
     ];
 }
 

@@ -1,6 +1,7 @@
 //! A busy group, a slow node or a stopped reader delays no other traffic, and a burst loses nothing.
 //!
-//! On the paused clock, work takes no time. Latency is therefore counted in deliveries: 10,000 take about 1 ms.
+//! On the paused clock, work takes no time. Latency is therefore counted in deliveries: 10,000 take about 1
+//! ms.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -175,9 +176,8 @@ async fn a_stopped_reader_loses_messages_and_is_told() {
     assert_eq!(start.elapsed(), Duration::ZERO);
     for inbox in [&mut never_read, &mut stopped] {
         let last = std::iter::from_fn(|| inbox.try_recv_or_gap()).nth(1024);
-        assert!(
-            matches!(last, Some(Received::Gap(gap)) if gap.cause() == GapCause::Overflow && gap.missed() == 1976)
-        );
+        let Some(Received::Gap(gap)) = last else { panic!("{last:?}") };
+        assert_eq!((gap.cause(), gap.missed()), (GapCause::Overflow, 1976));
     }
     assert_eq!(a.summary().counters.dropped, 2 * 1976);
 }

@@ -60,6 +60,12 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::HotOvertakes, 4),
     (Mutation::RecordNotKept, 1),
     (Mutation::RecordSentOnce, 1),
+    (Mutation::DuplicateAckedEarly, 10),
+    (Mutation::FrameAckedEarly, 10),
+    (Mutation::TurnRestartsDelivery, 10),
+    (Mutation::FanOutOvertakes, 10),
+    (Mutation::AdmissionOvertakes, 10),
+    (Mutation::AdmissionNotRetried, 10),
 ];
 
 /// A seed that is known to catch each link mutation, in a run with link layers.

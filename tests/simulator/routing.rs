@@ -45,6 +45,13 @@ fn check_gaps(runs: Vec<(Report, GapTally)>) -> Vec<Report> {
     runs.into_iter().map(|(report, _)| report).collect()
 }
 
+/// In every tenth seed, the nodes queue their deliveries and their refused broadcasts.
+#[test]
+fn no_schedule_with_queued_deliveries_violates_a_guarantee() {
+    let name = "routing::no_schedule_with_queued";
+    check_gaps(runner::sweep(name, sized(60_000, 250_000), 1, |seed| options(10 * seed)));
+}
+
 #[test]
 fn no_schedule_violates_a_guarantee() {
     let reports =

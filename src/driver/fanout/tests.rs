@@ -86,7 +86,8 @@ impl LargeGroup {
         Self { muster, network, received, _members: members }
     }
 
-    /// Another thread brings a batch of 50, and blocks in its first delivery until the returned closure is called.
+    /// Another thread brings a batch of 50, and blocks in its first delivery until the returned closure is
+    /// called.
     async fn blocked() -> (Self, impl FnOnce()) {
         let ((arrived, middle), (unblock, held)) = (channel(), channel());
         let held = Mutex::new(held);
@@ -319,7 +320,8 @@ fn stream(inbox: &mut Subscription) -> Vec<u64> {
     std::iter::from_fn(|| inbox.try_recv_or_gap()).map(number).collect()
 }
 
-// Catches: a gap that overtakes queued broadcasts or is overtaken by later ones; a sweep that tells a group twice
+// Catches: a gap that overtakes queued broadcasts or is overtaken by later ones; a sweep that tells a group
+// twice
 #[tokio::test(start_paused = true)]
 async fn a_gap_keeps_its_place_in_the_stream() {
     for group in [Some(Group::from("hall")), None] {
@@ -371,7 +373,8 @@ async fn a_barrier_counts_the_unfinished_broadcasts_before_it() {
     assert!((100..1100).contains(&fixture.received().len()));
 }
 
-/// Feeds 2000 broadcasts to one member, which forwards each to the large group, and the first one `first` times.
+/// Feeds 2000 broadcasts to one member, which forwards each to the large group, and the first one `first`
+/// times.
 async fn forward(fixture: &LargeGroup, first: usize) -> Membership {
     // A join would wait for these peers, which never answer.
     let (muster, driver) = (fixture.muster.clone(), fixture.muster.driver());

@@ -145,9 +145,6 @@ pub struct Relay {
     sessions: u64,
     /// The deduplication window of each origin.
     windows: BTreeMap<Peer, Window>,
-    /// Number of frames between [`Relay::receive`] and [`Relay::dedupe`]. Any of them may be a duplicate, so
-    /// no window expires while this is non-zero.
-    awaiting_dedupe: usize,
     settled: VecDeque<Confirmed>,
     /// Peers for which an acknowledgement is pending.
     wake: BTreeSet<Peer>,
@@ -183,7 +180,6 @@ impl Relay {
             links: Links::default(),
             sessions: 0,
             windows: BTreeMap::new(),
-            awaiting_dedupe: 0,
             settled: VecDeque::new(),
             wake: BTreeSet::new(),
             capacity_freed: false,
@@ -350,11 +346,9 @@ impl Relay {
         self.evict_hot_groups();
         self.expire_lookups();
         let (links, ttl) = (&self.links, self.window_ttl);
-        if self.awaiting_dedupe == 0 {
-            self.windows.retain(|origin, window| {
-                links.get(origin).is_some() || window.last_used.saturating_add(ttl) > now
-            });
-        }
+        self.windows.retain(|origin, window| {
+            links.get(origin).is_some() || window.last_used.saturating_add(ttl) > now
+        });
         let waiting = self.links.iter().filter(|link| !link.unsent.is_empty() || !link.forwards.is_empty());
         let waiting: Vec<Peer> = waiting.map(|link| link.peer.clone()).collect();
         waiting.iter().for_each(|peer| self.handle_room(peer, wire));

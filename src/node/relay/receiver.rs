@@ -140,33 +140,6 @@ impl Relay {
         Some(Received { frame, cast, body, targeted, duplicates })
     }
 
-    /// The first phase of [`Relay::handle_data`]. The result must be passed to [`Relay::dedupe`].
-    pub(in crate::node) fn receive(
-        &mut self,
-        from: &Peer,
-        message: DataMessage,
-        body: Bytes,
-        world: &impl World,
-        wire: &mut impl Wire,
-    ) -> Option<LocalDelivery> {
-        let (frame, cast, targeted) = self.accept(from, message, &body, world, wire)?;
-        self.awaiting_dedupe += 1;
-        Some(LocalDelivery { cast, body, targeted, hop: frame.hop })
-    }
-
-    /// The second phase of [`Relay::handle_data`]. It must see the frames of all peers in order of arrival.
-    pub(in crate::node) fn dedupe(&mut self, received: LocalDelivery, now: Time) -> Option<LocalDelivery> {
-        self.awaiting_dedupe = self.awaiting_dedupe.saturating_sub(1);
-        let duplicates = self.find_duplicates(&received.cast, now);
-        let (cast, body) = without(received.cast, received.body, duplicates)?;
-        Some(LocalDelivery { cast, body, ..received })
-    }
-
-    /// Like [`Relay::skip`], but returns the frame number instead of acknowledging it.
-    pub(in crate::node) fn receive_unreadable(&mut self, from: &Peer) -> Option<u64> {
-        self.link_mut(from).map(|link| link.inbox.push(1))
-    }
-
     /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames
     /// are accepted.
     pub fn skip(&mut self, from: &Peer) {

@@ -104,15 +104,16 @@ fn an_unreadable_frame_counts_as_handled_and_holds_nothing_back() {
 
 // Guards against a window that expires while a duplicate waits in the delivery queue.
 #[test]
-fn a_duplicate_is_dropped_however_late_it_arrives() {
+fn a_duplicate_stays_marked_however_late_it_is_completed() {
     let settings = Settings::from(&Config::default());
     let (mut relay, world, b) = (Relay::new(peer("a"), &settings), UnreadyWorld(peer("a")), peer("b"));
     relay.handle_peer_up(&b, &mut NoLinks);
     relay.handle_data(&b, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
-    let second = relay.receive(&b, deliver(2, 1, "c"), Bytes::new(), &world, &mut NoLinks).unwrap();
+    let second =
+        relay.receive_frame(&b, deliver(2, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
     let late = 2 * settings.tombstone_ttl;
     relay.handle_timeout(&mut NoLinks, late);
-    assert_eq!(relay.dedupe(second, late), None);
+    assert!(second.duplicates.contains(0));
     relay.delivered(&b, 2);
     relay.handle_timeout(&mut NoLinks, 2 * late);
     assert_eq!(relay.footprint(), 0, "the window must expire afterwards");

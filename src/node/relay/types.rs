@@ -139,7 +139,6 @@ pub struct LocalDelivery {
 pub(crate) struct Attempt {
     pub(crate) begun: Begun,
     /// The limit that caused a [`Begun::Busy`].
-    #[allow(dead_code, reason = "for the admission queue")]
     pub(crate) blocker: Option<Blocker>,
     /// True if the relay has pending effects. It usually has none, and the caller can skip polling.
     pub(crate) effects: bool,

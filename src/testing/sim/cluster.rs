@@ -9,6 +9,7 @@ mod frames;
 mod gaps;
 mod members;
 mod order;
+mod queues;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -49,6 +50,7 @@ pub(super) struct Slot {
     id: NodeId,
     incarnation: u64,
     pub(super) node: Option<Node<u64>>,
+    queues: queues::Queues,
     work: bool,
     settled: bool,
     status: Status,
@@ -86,6 +88,8 @@ pub struct Cluster {
     calm: bool,
     /// The capacity of a data lane, in frames.
     lane_capacity: usize,
+    /// See [`Cluster::defer_deliveries`].
+    deferring: bool,
     /// Broadcasts whose receipt is awaited.
     receipts: BTreeMap<Ticket, CastId>,
     /// Broadcasts that were refused because a queue was full.
@@ -119,6 +123,7 @@ impl Cluster {
             id,
             incarnation: 0,
             node: None,
+            queues: queues::Queues::new(&settings),
             work: false,
             settled: false,
             status: Status::Converging,
@@ -127,6 +132,7 @@ impl Cluster {
             superseded: false,
             drained: false,
         };
+        let slots: Vec<Slot> = ids.iter().cloned().map(slot).collect();
         Self {
             oracle: Oracle::of_hot_groups(settings.hot_from < usize::MAX),
             gaps: vec![gaps::GapLayer::new(&settings); ids.len()],
@@ -134,7 +140,7 @@ impl Cluster {
             settings,
             net: Network::new(ids.len(), Link::default()),
             linked: None,
-            slots: ids.into_iter().map(slot).collect(),
+            slots,
             names: Arc::new(index),
             groups: Vec::new(),
             group_index: BTreeMap::new(),
@@ -145,6 +151,7 @@ impl Cluster {
             calm_is_stale: true,
             calm: false,
             lane_capacity: usize::MAX,
+            deferring: false,
             receipts: BTreeMap::new(),
             refused: 0,
             view_changed: 0,

@@ -173,6 +173,8 @@ struct Setup {
     profile: Profile,
     /// The capacity of a data lane, in frames.
     lane_capacity: usize,
+    /// See [`Cluster::defer_deliveries`].
+    deferring: bool,
     /// The configuration and rules of the link layers, and the capacity of a raw connection in frames.
     links: Option<(LinkConfig, LinkRules, usize)>,
 }
@@ -193,7 +195,9 @@ impl Setup {
             let (config, connection_capacity) = link_config(random, lane_capacity);
             (config, rules, connection_capacity)
         });
-        Self { nodes, groups, settings, ready, profile, lane_capacity, links }
+        // Not drawn, for the same reason.
+        let deferring = options.seed.is_multiple_of(10);
+        Self { nodes, groups, settings, ready, profile, lane_capacity, deferring, links }
     }
 
     fn build(&self) -> Result<Cluster, Violation> {
@@ -204,6 +208,9 @@ impl Setup {
         cluster.start_all(0..self.ready)?;
         cluster.run()?;
         cluster.set_room(self.lane_capacity);
+        if self.deferring {
+            cluster.defer_deliveries();
+        }
         Ok(cluster)
     }
 }

@@ -147,6 +147,12 @@ impl Cluster {
                 let what = format!("{} still has {:?} broadcasts in flight", node.me(), node.in_flight());
                 return Err(Violation::new("P6", what));
             }
+            if let queued @ 1.. = self.slots[place].queues.len() {
+                return Err(Violation::new(
+                    "P6",
+                    format!("{} still has {queued} broadcasts queued", node.me()),
+                ));
+            }
             if node.violations() > 0 {
                 let what = format!("{} counts {} violations", node.me(), node.violations());
                 return Err(Violation::new("contract", what));

@@ -1,7 +1,9 @@
 //! Frames and broadcasts. Every frame is encoded and decoded, and the oracle checks every routing decision
 //! and every delivery.
 
+use super::queues::{Call, Outcome};
 use super::*;
+use crate::delivery::{self, Refusal};
 use crate::node::message::SelectiveProgress;
 
 impl Cluster {
@@ -92,16 +94,22 @@ impl Cluster {
     }
 
     /// Begins a broadcast. Returns `None` if no node is running here, the group is unknown or a queue is
-    /// full.
+    /// full. After [`Cluster::defer_deliveries`], the broadcast then begins when there is capacity.
     ///
     /// # Errors
     /// As [`Cluster::apply`].
     pub fn cast(&mut self, place: usize, group: usize, kind: CastKind) -> Result<Option<CastId>, Violation> {
-        let Some(name) = self.groups.get(group).cloned() else { return Ok(None) };
-        if self.node(place).is_none() {
+        if group >= self.groups.len() || self.node(place).is_none() {
             return Ok(None);
         }
         self.check_router_query(place, group)?;
+        self.next_ticket += 1;
+        self.admit(place, Call { number: self.next_ticket, group, kind })
+    }
+
+    /// Builds the request for a call, and describes it for the oracle, apart from its sequence number.
+    pub(super) fn request(&self, place: usize, call: Call) -> (NewCast, oracle::NewCast) {
+        let Call { number, group, kind } = call;
         let origin = self.life(place);
         let members = self.oracle.members(group);
         let except = match kind {
@@ -113,26 +121,38 @@ impl Cluster {
             CastKind::OneNode => members.iter().map(|m| m.at).find(|at| *at != origin),
             _ => None,
         };
-        self.next_ticket += 1;
-        let ticket = Ticket(self.next_ticket);
         let at_most_once = kind == CastKind::AtMostOnce;
         let new = NewCast {
-            group: name.clone(),
+            group: self.groups[group].clone(),
             body: Bytes::copy_from_slice(&(self.oracle.tally().broadcasts).to_le_bytes()),
             except: except.map(|m| MemberId::new(self.peer(m.at.place), m.number)),
             headers: Vec::new(),
             at_most_once,
             audience: only.map_or(Audience::Group, |only| Audience::Node(self.peer(only.place))),
-            ticket: (!at_most_once).then_some(ticket),
+            ticket: (!at_most_once).then_some(Ticket(number)),
         };
-        let mut begun = None;
-        let sent = self.act(place, |node, wire| begun = Some(node.broadcast(new, wire)));
-        let Some(Begun::Sent { id, deliver_here }) = begun else {
-            self.refused += 1;
-            self.collect(place)?;
-            return Ok(None);
+        (new, oracle::NewCast { origin, seq: 0, group, except, only, at_most_once })
+    }
+
+    /// Passes a call to the relay and to the local members, unless one of them refuses it.
+    pub(super) fn attempt(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
+        let (request, mut new) = self.request(place, call);
+        if !self.slots[place].queues.accepts_own(&request.group) {
+            return Ok(Outcome::Refused(Box::new(request), Refusal::FanOut));
+        }
+        let mut attempt = None;
+        let sent = self.act(place, |node, wire| attempt = Some(node.try_broadcast(request.clone(), wire)));
+        let (id, deliver_here) = match attempt.map(|attempt| (attempt.begun, attempt.blocker)) {
+            Some((Begun::Sent { id, deliver_here }, _)) => (id, deliver_here),
+            refused => {
+                self.refused += 1;
+                self.collect(place)?;
+                let Some((Begun::Busy(cast), blocker)) = refused else { return Ok(Outcome::Failed) };
+                return Ok(Outcome::Refused(cast, Refusal::Relay(blocker)));
+            }
         };
-        let new = oracle::NewCast { origin, seq: id.seq, group, except, only, at_most_once };
+        new.seq = id.seq;
+        let oracle::NewCast { origin, only, at_most_once, .. } = new;
         let mut oracle = std::mem::take(&mut self.oracle);
         let cast = oracle.began(new, |life| {
             if life == origin {
@@ -147,14 +167,15 @@ impl Cluster {
             self.order_exempts(cast);
         }
         if !at_most_once {
-            self.receipts.insert(ticket, cast);
+            self.receipts.insert(Ticket(call.number), cast);
         }
         self.count_payload(place, sent)?;
         if deliver_here {
-            self.deliver_here(place, origin, id.seq, group)?;
+            let message = delivery::Message::new(request.group, request.body, id, request.headers);
+            self.fan_out_own(place, cast, message, request.except.as_ref())?;
         }
         self.collect(place)?;
-        Ok(Some(cast))
+        Ok(Outcome::Started(cast))
     }
 
     /// Checks P1 for a caller that asks the router for the targets and sends to them itself. The question
@@ -184,28 +205,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Delivers a broadcast to the members on this node. Returns true if the group has any here.
-    fn deliver_here(
-        &mut self,
-        place: usize,
-        origin: Life,
-        seq: u64,
-        group: usize,
-    ) -> Result<bool, Violation> {
-        let Some(node) = &self.slots[place].node else { return Ok(false) };
-        let members = node.local_members(self.groups[group].as_bytes());
-        let at = self.life(place);
-        let except = self.oracle.find(origin, seq).and_then(|cast| self.oracle.except(cast));
-        for member in members.iter() {
-            let joined = Joined { at, number: member.number };
-            if except != Some(joined) {
-                self.check_order(origin, seq, group, joined)?;
-                self.oracle.delivered(origin, seq, group, joined)?;
-            }
-        }
-        Ok(!members.is_empty())
-    }
-
     fn deliver_data(
         &mut self,
         from: usize,
@@ -228,33 +227,10 @@ impl Cluster {
             }
         }
         let now = self.now;
-        let mut delivery = None;
-        self.input(to, |node, wire| delivery = node.handle_data_frame(peer, message, body, wire, now))?;
-        let Some(delivery) = delivery else { return Ok(()) };
-        let name = &delivery.cast.id.origin;
-        let Some(place) = self.names.get(&name.node).copied() else {
-            return Err(Violation::new("unknown", format!("{delivery:?} has an unknown origin")));
-        };
-        let origin = Life { place, life: name.incarnation.get() };
-        for (seq, group, payload) in delivery.cast.payloads(&delivery.body) {
-            let Some(index) = self.group_index.get(group).copied() else {
-                return Err(Violation::new("unknown", format!("{delivery:?} is for an unknown group")));
-            };
-            let number = self.oracle.find(origin, seq).map_or(u64::MAX, |cast| cast.0 as u64);
-            if *payload != number.to_le_bytes() {
-                return Err(Violation::new(
-                    "payload",
-                    format!("{name}:{seq} arrived with the wrong payload"),
-                ));
-            }
-            let some = self.deliver_here(to, origin, seq, index)?;
-            if let Some(node) = self.slots[to].node.as_ref().filter(|_| !some && delivery.targeted) {
-                node.tell_not_held(peer, group, now);
-            }
-        }
-        if let Some(node) = &self.slots[to].node {
-            node.delivered(peer, delivery.hop);
-        }
+        let mut received = None;
+        self.input(to, |node, wire| received = node.receive_frame(peer, message, body, wire, now))?;
+        let Some(frame) = received else { return Ok(()) };
+        self.fan_out_frame(to, &frame)?;
         self.collect(to)
     }
 
@@ -266,10 +242,13 @@ impl Cluster {
                 format!("n{place}: {settled:?} has no outstanding receipt"),
             ));
         };
+        // The caller also waits for the local delivery, which the final judgement checks.
+        let undelivered = self.slots[place].queues.undelivered.contains(&cast);
         let mut oracle = std::mem::take(&mut self.oracle);
         let outcome = oracle.settled(cast, |origin, at, session| {
             // A suspect peer receives the broadcast when it resumes.
             self.session_kept(origin, at, session)
+                && !(origin == at && undelivered)
                 && (origin == at || {
                     let (link, side) = self.net.link(origin.place, at.place);
                     !link.suspect[side]

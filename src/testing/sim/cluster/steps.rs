@@ -92,6 +92,7 @@ impl Cluster {
         slot.settled = false;
         slot.superseded = false;
         slot.drained = false;
+        slot.queues = queues::Queues::new(&settings);
         let me = self.peer(place);
         if let Some(linked) = self.linked.as_mut() {
             linked.start(me.clone(), place);
@@ -135,6 +136,7 @@ impl Cluster {
         self.receipts.retain(|_, cast| self.oracle.origin(*cast) != Some(dead));
         let slot = &mut self.slots[place];
         slot.waiting.clear();
+        slot.queues = queues::Queues::new(&self.settings);
         slot.work = false;
         for other in 0..self.slots.len() {
             if other == place {
@@ -298,6 +300,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::apply`].
     pub fn timers(&mut self, place: usize) -> Checked {
+        self.retry_broadcasts(place);
         let now = self.now;
         self.input(place, |node, wire| node.handle_timeout(wire, now))?;
         self.gap_timers(place)
@@ -316,7 +319,7 @@ impl Cluster {
             more = node.work(now);
         })?;
         self.slots[place].work |= more;
-        Ok(())
+        self.advance_queues(place)
     }
 
     /// Gives an input to the node and carries out its effects.
@@ -414,13 +417,14 @@ impl Cluster {
                     let judged = self.settled(place, &settled);
                     outcome = outcome.and(judged);
                 }
-                Effect::Room => {}
+                Effect::Room => self.retry_broadcasts(place),
                 Effect::Event(NodeEvent::Superseded { .. }) => self.slots[place].superseded = true,
                 Effect::Event(NodeEvent::PeerUp(peer)) => self.negotiate(place, &peer),
                 Effect::Event(event) => self.order_sees_event(&event),
             }
         }
         if changed {
+            self.retry_broadcasts(place);
             let now = self.node(place).map(|node| node.with_published(|p| (p.status, p.hash)));
             let slot = &mut self.slots[place];
             let (status, hash) = now.unwrap_or((Status::Converging, ViewHash::UNSETTLED));
