@@ -33,31 +33,26 @@ const RUNS: u64 = sized(40, 3_000);
 
 /// A seed that is known to catch each routing mutation.
 const KNOWN_SEEDS: &[(Mutation, u64)] = &[
-    (Mutation::NoPrepareGrow, 158),
     (Mutation::NoPrepareShrink, 89),
     (Mutation::UnreadySenderTrusted, 221),
-    (Mutation::AnnounceOwed, 29),
-    (Mutation::NoWatermark, 36),
+    (Mutation::NoWatermark, 10),
     (Mutation::ForgetLost, 5),
-    (Mutation::QuietCancel, 151),
-    (Mutation::OmitClaiming, 12),
+    (Mutation::OmitClaiming, 14),
     (Mutation::GatherCut, 3),
     (Mutation::DeltaAlways, 5),
     (Mutation::AckWithoutMark, 251),
-    (Mutation::NoHashCheck, 8),
-    (Mutation::UnreadyRouterDecides, 3),
+    (Mutation::NoHashCheck, 13),
+    (Mutation::UnreadyRouterDecides, 8),
     (Mutation::SelfLeftOut, 1),
     (Mutation::AnswerBeforeAck, 3),
-    (Mutation::StaleRetractAck, 12),
     (Mutation::ForgetCooldown, 4),
     (Mutation::NotHeldWhileHeld, 4),
     (Mutation::NoFloodOnDeadRouter, 5),
     (Mutation::NoDedupe, 4),
-    (Mutation::FailedNotResent, 5),
+    (Mutation::FailedNotResent, 4),
     (Mutation::FloorRunsAhead, 3),
     (Mutation::DeltaRemoves, 3),
     (Mutation::HotNotChecked, 1),
-    (Mutation::HotOvertakes, 4),
     (Mutation::RecordNotKept, 1),
     (Mutation::RecordSentOnce, 1),
     (Mutation::DuplicateAckedEarly, 10),
@@ -197,7 +192,10 @@ fn without_faults(mutation: Mutation) -> Option<String> {
 
 /// Catches the mutations that reorder a group, under rolling restarts.
 fn by_restarts(mutation: Mutation) -> Option<String> {
-    if !matches!(mutation, Mutation::PathChangeOvertakes | Mutation::FullQueueSkipsHolder) {
+    if !matches!(
+        mutation,
+        Mutation::PathChangeOvertakes | Mutation::FullQueueSkipsHolder | Mutation::HotOvertakes
+    ) {
         return None;
     }
     (0..RUNS).find_map(|seed| {
@@ -216,7 +214,10 @@ fn by_script(mutation: Mutation) -> Option<String> {
         Mutation::OldRoundApplied => (late_snapshot, 4, 2),
         Mutation::DeleteInsteadOfTombstone | Mutation::ClaimAlwaysWins => (late_claim, 2, 2),
         Mutation::StaleLeavingAck => (late_leaving_ack, 3, 2),
-        Mutation::CommitOnFirstAck => (second_ack_missing, 4, 3),
+        Mutation::CommitOnFirstAck | Mutation::NoPrepareGrow => (second_ack_missing, 4, 3),
+        Mutation::AnnounceOwed => (announcement_overtakes_snapshot, 3, 2),
+        Mutation::QuietCancel => (cancelled_round, 3, 2),
+        Mutation::StaleRetractAck => (late_retract_ack, 2, 2),
         Mutation::DrainOutsideHash => (source_lags_behind_drain, 3, 3),
         Mutation::SnapshotKeepsOlder => (row_older_than_a_snapshot, 4, 3),
         Mutation::RepairsIgnored => (lost_row, 2, 2),
@@ -373,6 +374,52 @@ fn late_leaving_ack(c: &mut Cluster) -> Result<(), Violation> {
     c.connect(1, 2)?;
     c.run()?;
     c.check_quiet()
+}
+
+/// A group moves to the new node 2, and the snapshot with its row is delayed on the bulk lane.
+fn announcement_overtakes_snapshot(c: &mut Cluster) -> Result<(), Violation> {
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1, 2], 2));
+    c.join(1, g)?;
+    c.run()?;
+    c.start_all([2])?;
+    c.hold(1, 2, Lane::Bulk, true);
+    c.run()?;
+    c.cast(0, g, CastKind::All)?;
+    c.run()?;
+    c.hold(1, 2, Lane::Bulk, false);
+    c.run()?;
+    c.judge()
+}
+
+/// Node 0 begins a round for node 2, which dies before the round commits. Node 1 has already left `Ready`.
+fn cancelled_round(c: &mut Cluster) -> Result<(), Violation> {
+    c.start(2)?;
+    c.tell_up(0, 2)?;
+    c.apply(Step::Send(0, 1))?;
+    c.deliver(0, 1, Lane::Control)?;
+    c.kill(2)?;
+    c.run()?;
+    c.check_quiet()
+}
+
+/// A group is joined again while its retraction is in flight, and the router acknowledges the new claim first.
+fn late_retract_ack(c: &mut Cluster) -> Result<(), Violation> {
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1], 0));
+    let member = c.join(1, g)?.unwrap();
+    c.run()?;
+    c.leave(1, g, member)?;
+    c.hold(1, 0, Lane::Control, true);
+    c.pass_time(2 * SECOND)?;
+    c.join(1, g)?;
+    c.run()?;
+    c.hold(1, 0, Lane::Control, false);
+    for _ in c.on_the_way(1, 0, Lane::Control) {
+        c.deliver(1, 0, Lane::Control)?;
+    }
+    c.run()?;
+    c.cast(0, g, CastKind::All)?;
+    c.run()?;
+    c.judge()
 }
 
 /// Runs `a` and `b` and delivers the messages between them, but no others.
