@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_router::cache::{Cache, CacheConfig, CacheError, CacheEvent, LossPolicy};
+use muster_router::cache::{Cache, CacheConfig, CacheError, CacheEvent, LossPolicy, Table};
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, record};
 use tokio::time::{Instant, sleep};
@@ -51,7 +51,8 @@ async fn five_nodes(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cache>) 
 pub(crate) async fn placed(all: &[Cache]) {
     let sorted = |peers: &[_]| peers.iter().cloned().collect::<BTreeSet<muster_router::Peer>>();
     let is_placed = |cache| {
-        partitions(cache).all(|p| sorted(&p.owners) == sorted(&p.wanted) && p.owners.first() == p.wanted.first())
+        partitions(cache)
+            .all(|p| sorted(&p.owners) == sorted(&p.wanted) && p.owners.first() == p.wanted.first())
     };
     eventually("the end of rebalancing", || all.iter().all(is_placed)).await;
     ready(all).await;
@@ -139,7 +140,8 @@ async fn after_the_grace_period_only_the_majority_side_of_a_split_continues() {
 
 #[tokio::test(start_paused = true)]
 async fn any_side_lets_a_minority_continue() {
-    let (network, nodes, all) = three_nodes(&config().loss_policy(LossPolicy::AnySide).loss_grace(GRACE)).await;
+    let (network, nodes, all) =
+        three_nodes(&config().loss_policy(LossPolicy::AnySide).loss_grace(GRACE)).await;
     placed(&all).await;
     split(&network, &nodes, &["a"], &["b", "c"]).await;
     ready(&all[..1]).await;
@@ -151,11 +153,8 @@ async fn any_side_lets_a_minority_continue() {
 // forgotten when its node learns the partition's owners.
 #[tokio::test(start_paused = true)]
 async fn a_cache_that_waits_resumes_after_one_call_on_any_node() {
-    let configs = [
-        config().loss_policy(LossPolicy::Wait),
-        config().min_copies(2),
-        config().expected_nodes(Some(3)),
-    ];
+    let configs =
+        [config().loss_policy(LossPolicy::Wait), config().min_copies(2), config().expected_nodes(Some(3))];
     for (operator, config) in configs.into_iter().enumerate() {
         let config = config.loss_grace(GRACE);
         let (network, mut nodes, mut all) = three_nodes(&config).await;
@@ -172,11 +171,12 @@ async fn a_cache_that_waits_resumes_after_one_call_on_any_node() {
     }
 }
 
-// Catches: counting only the owners that have confirmed the newest epoch towards `min_copies`.
+// Catches: counting only the owners that have confirmed the newest epoch towards `min_copies`; a joining node
+// that deposes a primary, which fails the puts that cannot be repeated.
 #[tokio::test(start_paused = true)]
 async fn no_put_fails_while_a_healthy_node_joins() {
-    for min_copies in [2, 3] {
-        let config = config().partitions(8).replicas(3).min_copies(min_copies);
+    for (min_copies, table) in [(2, Table::DuplicateBag), (3, Table::Set)] {
+        let config = config().table(table).partitions(8).replicas(3).min_copies(min_copies);
         let (network, mut nodes, mut all) = three_nodes(&config).await;
         placed(&all).await;
         for (from, to) in ["a", "b", "c", "d"].iter().flat_map(|a| ["a", "b", "c", "d"].map(|b| (*a, b))) {
@@ -227,7 +227,8 @@ async fn a_node_with_wrong_options_learns_all_of_them_and_can_reopen_the_cache()
     let wrong = open(&nodes[2], &config().partitions(4).replicas(3)).await;
     wrong.until(WATCHDOG, |readiness| readiness.differs.len() == 2).await.unwrap();
     let text = wrong.get_key("k").await.unwrap_err().to_string();
-    for part in ["partitions is 4 on this node and 8", "replicas is 3 on this node and 2", "a new cache name"] {
+    for part in ["partitions is 4 on this node and 8", "replicas is 3 on this node and 2", "a new cache name"]
+    {
         assert!(text.contains(part), "{text}");
     }
     wrong.close();

@@ -94,6 +94,7 @@ impl Replica {
         }
         let epoch = args.config.epoch.clone();
         self.highest_counter = self.highest_counter.max(epoch.counter);
+        self.retract_creation();
         let promised = self.promised.as_ref();
         let allowed = promised == Some(&epoch) || promised <= Some(&args.since);
         if !allowed && !ctx.rules.breaks(Mutation::NoEpochCheck) {

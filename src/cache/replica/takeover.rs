@@ -64,6 +64,8 @@ const NOMINATION_TTL: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct Inquiry {
     attempt: Epoch,
+    /// The candidate's promise before this attempt.
+    promised_before: Option<Epoch>,
     asked: BTreeSet<Peer>,
     /// The reports of the members that have promised, including the candidate.
     answers: BTreeMap<Peer, Report>,
@@ -280,9 +282,9 @@ impl Replica {
         let Some(counter) = next_counter(self.highest_counter.max(promised)) else { return };
         let attempt = Epoch::new(counter, ctx.me.clone());
         self.highest_counter = counter;
-        self.promised = Some(attempt.clone());
+        let promised_before = self.promised.replace(attempt.clone());
         let answers = BTreeMap::from([(ctx.me.clone(), self.report())]);
-        self.inquiry = Some(Box::new(Inquiry { attempt, asked: BTreeSet::new(), answers }));
+        self.inquiry = Some(Box::new(Inquiry { attempt, promised_before, asked: BTreeSet::new(), answers }));
     }
 
     fn report(&self) -> Report {
@@ -388,6 +390,9 @@ impl Replica {
         let leads =
             |config: &Config| config.epoch.primary == *from && promised.as_ref() == Some(&config.epoch);
         if ours {
+            if config.is_some() {
+                self.retract_creation();
+            }
             // The refusal comes from an effective primary, so no takeover is needed, even on nomination.
             if effective && config.as_ref().is_some_and(leads) {
                 self.nominated = None;
@@ -398,10 +403,20 @@ impl Replica {
         self.observe_config(config, effective, ctx);
     }
 
+    /// Ends this node's attempt to create a partition that turns out to exist, and takes back its promise to
+    /// itself. Only that attempt relied on the promise. Kept, it would make every joining node depose the
+    /// primaries of the partitions that it is to receive.
+    pub(super) fn retract_creation(&mut self) {
+        if let Some(inquiry) = self.inquiry.take_if(|_| self.known.is_none()) {
+            self.promised = inquiry.promised_before;
+        }
+    }
+
     /// Records a config learned outside a stream. A newer one than was known ends this node's inquiry,
     /// nomination and leadership.
     pub(super) fn observe_config(&mut self, config: Option<Config>, effective: bool, ctx: Context<'_>) {
         let Some(config) = config.filter(Config::is_sound) else { return };
+        self.retract_creation();
         let overtaken = self.config().is_none_or(|known| known.epoch < config.epoch);
         let epoch = config.epoch.clone();
         if self.learn(config, effective) && overtaken {
