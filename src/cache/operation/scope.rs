@@ -167,22 +167,33 @@ pub(super) fn matches(
     store: &Store,
     config: &CacheConfig,
 ) -> Result<Vec<Record>, CacheError> {
+    let mut found = store.match_object(pattern)?;
     if !has_stored_form(config) {
-        return Ok(store.match_object(pattern)?);
+        return Ok(found);
     }
-    let mut found = match (pattern.exact(config.key_field), pattern.exact(config.partition_field)) {
-        (Some(key), scope @ Some(_)) => Key { key, scope }.find(store, config),
-        _ => {
-            let moved = [config.key_field, config.partition_field];
-            let relax = |(index, field): (usize, &Pattern)| match moved.contains(&index) {
-                true => Pattern::Any,
-                false => field.clone(),
-            };
-            store.match_object(&RecordPattern::new(pattern.fields().iter().enumerate().map(relax))?)?
+    found.retain(|record| record.get(config.key_field).and_then(split).is_none());
+    let stored = stored_pattern(pattern, config)?;
+    match (pattern.exact(config.key_field), pattern.exact(config.partition_field)) {
+        // The stored forms of one key are adjacent, among the tuples that start with it.
+        (Some(key), None) => {
+            let starts_with_key = |record: &Record| matches!(record.get(config.key_field), Some(Term::Tuple(items)) if items.first() == Some(&key));
+            let first = Term::Tuple(vec![key.clone()]);
+            let candidates = store.records_from(Some(&first)).take_while(starts_with_key);
+            found.extend(candidates.filter(|record| stored.fits(record)));
         }
-    };
-    found.retain(|record| pattern.fits(&user_form(record.clone(), config)));
+        _ => found.extend(store.match_object(&stored)?),
+    }
     Ok(found)
+}
+
+/// Converts a pattern for user forms into the equivalent one for stored forms.
+fn stored_pattern(pattern: &RecordPattern, config: &CacheConfig) -> Result<RecordPattern, CacheError> {
+    let mut fields = pattern.fields().to_vec();
+    if let Ok([key, scope]) = fields.get_disjoint_mut([config.key_field, config.partition_field]) {
+        let take = |field: &mut Pattern| std::mem::replace(field, Pattern::Any);
+        *key = Pattern::Tuple(vec![take(key), take(scope), Bytes::from_static(MARKER).into()]);
+    }
+    Ok(RecordPattern::new(fields)?)
 }
 
 /// Executes a read of release 0.1.0 against records in either form.
