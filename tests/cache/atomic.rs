@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, KeyValue, Record, Table};
+use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, CallOptions, KeyValue, Record, Table};
 use muster_router::record;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -136,6 +136,30 @@ async fn each_partition_value_has_its_own_counter() {
         let found = all[2].get_or_load_by_key_partition("hits", tenant, load).await;
         assert_eq!(found, Ok(record!["hits", tenant, 20 + 2 * tenant]));
     }
+}
+
+// Catches: an increment that extends its window, an update that clears the expiry, and a time to live that an
+// atomic write ignores.
+#[tokio::test(start_paused = true)]
+async fn atomic_operations_carry_and_keep_a_time_to_live() {
+    let (_network, _nodes, all) = three_nodes(&config()).await;
+    let brief = all[0].with(CallOptions::new().ttl(MS * 1000));
+    brief.increment("counted", 1).await.unwrap();
+    brief.get_or_load("loaded", || async { Ok::<_, CacheError>(record!["loaded", 1]) }).await.unwrap();
+    for key in ["updated", "renewed"] {
+        assert_eq!(brief.put_if_absent(record![key, 1]).await, Ok(true));
+    }
+    sleep(MS * 600).await;
+    assert_eq!(brief.increment("counted", 1).await, Ok(2));
+    all[1].update("updated", |_| Some(record!["updated", 2])).await.unwrap();
+    assert_eq!(brief.compare_and_set(&record!["renewed", 1], record!["renewed", 2]).await, Ok(true));
+    assert_eq!(all[2].count().await, Ok(4));
+    sleep(MS * 600).await;
+    assert_eq!(
+        (all[2].count().await, all[2].get_key("renewed").await),
+        (Ok(1), Ok(vec![record!["renewed", 2]]))
+    );
+    assert_eq!(brief.increment("counted", 1).await, Ok(1));
 }
 
 /// Starts a caller whose load counts itself, takes `time` and then returns `result`.

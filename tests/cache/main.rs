@@ -2,15 +2,19 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
+mod atomic;
 mod bad_input;
 mod cluster;
 mod expiry;
 mod faults;
 mod golden;
 mod healing;
+#[cfg(feature = "consensus")]
+mod linearizable;
 mod operations;
 mod splits;
 #[cfg(feature = "consensus")]
 mod strong;
 #[path = "../support/mod.rs"]
 mod support;
+mod values;

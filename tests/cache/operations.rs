@@ -503,11 +503,3 @@ async fn one_call_may_exceed_the_send_queue() {
     assert_eq!(found.len(), 75);
     assert_eq!(all[0].stats().busy, 0, "Busy must not reach the caller");
 }
-
-#[path = "atomic.rs"]
-mod atomic;
-#[cfg(feature = "consensus")]
-#[path = "linearizable.rs"]
-mod linearizable;
-#[path = "values.rs"]
-mod values;
