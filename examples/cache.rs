@@ -7,7 +7,8 @@
 //!
 //! The first command writes a few keys, carries a read-your-writes session from one node to another, crashes
 //! a node and reads the keys again. The second writes 100,000 keys with two replicas, then crashes a node,
-//! adds one and drains one, and reads every key after each step. See `muster_router::guide::cache`.
+//! adds one and drains one, and reads every key after each step. It goes on to check expiry, eviction, a rate
+//! limiter, and a restart of two nodes at once. See `muster_router::guide::cache`.
 
 use std::error::Error;
 use std::fmt;
@@ -51,7 +52,7 @@ fn main() -> ExitCode {
 
 fn command() -> Command {
     let check = "Write many keys, then kill, add and drain a node, reading all keys after each step.\n\
-                 Exits with 1 if a key is missing";
+                 Also check expiry, eviction, a rate limiter and a double restart. Exits with 1 if a check fails";
     let keys = "Number of keys that --check writes [default: 100000]";
     Command::new("cache")
         .about("A replicated cache on three nodes. Without --check, prints a short walkthrough.")
@@ -87,6 +88,15 @@ impl fmt::Display for Node {
     }
 }
 
+/// Starts the nodes a, b and c on a new network, and waits until they are ready.
+async fn three_nodes(config: &CacheConfig) -> Result<(Network, [Node; 3]), Failure> {
+    let network = Network::new();
+    let start = |name| Node::start(&network, name, config);
+    let nodes = [start("a").await?, start("b").await?, start("c").await?];
+    until_settled(&nodes).await?;
+    Ok((network, nodes))
+}
+
 /// Waits until the view consists of these nodes only, and every partition has both replicas.
 async fn until_settled(nodes: &[Node]) -> Result<(), Failure> {
     for node in nodes {
@@ -100,15 +110,25 @@ async fn until_settled(nodes: &[Node]) -> Result<(), Failure> {
 
 // ---- the check (`--check`)
 
-/// Writes `keys` keys, then verifies all of them during and after each change of the cluster.
 async fn run_check(keys: usize) -> Result<(), Failure> {
-    let network = Network::new();
+    check_membership_changes(keys).await?;
+    check_expiry().await?;
+    check_eviction().await?;
+    check_rate_limiter().await?;
+    check_double_restart().await?;
+    println!("check passed: {keys} of {keys} readable after each step");
+    Ok(())
+}
+
+fn ensure(holds: bool, failure: &str) -> Result<(), Failure> {
+    if holds { Ok(()) } else { Err(format!("check failed: {failure}").into()) }
+}
+
+/// Writes `keys` keys, then verifies all of them during and after each change of the cluster.
+async fn check_membership_changes(keys: usize) -> Result<(), Failure> {
     let config = CacheConfig::new("check").replicas(2).operation_timeout(Duration::from_secs(30));
-    let mut nodes = Vec::new();
-    for name in ["a", "b", "c"] {
-        nodes.push(Node::start(&network, name, &config).await?);
-    }
-    until_settled(&nodes).await?;
+    let (network, nodes) = three_nodes(&config).await?;
+    let mut nodes = Vec::from(nodes);
 
     let start = Instant::now();
     let mut written = 0;
@@ -138,12 +158,102 @@ async fn run_check(keys: usize) -> Result<(), Failure> {
     until_settled(&nodes).await?;
     min_readable = min_readable.min(read_all("replicas restored", &nodes, keys).await?);
 
-    if min_readable == keys {
-        println!("check passed: {min_readable} of {keys} readable after each step");
-        Ok(())
-    } else {
-        Err(format!("check failed: only {min_readable} of {keys} were readable after some step").into())
+    ensure(min_readable == keys, &format!("only {min_readable} of {keys} were readable after some step"))
+}
+
+/// Writes keys with a time to live, extends one, and counts them before and after that time.
+async fn check_expiry() -> Result<(), Failure> {
+    let ttl = Duration::from_secs(2);
+    let (_network, [a, b, c]) =
+        three_nodes(&CacheConfig::new("logins").partitions(32).ttl(Some(ttl))).await?;
+    a.cache.put_batch((0..100).map(|i| record![key(i), "token"])).await?;
+    b.cache.touch(key(0), TIMEOUT).await?;
+    let before = c.cache.count().await?;
+    tokio::time::sleep(ttl + ttl / 10).await;
+    let after = c.cache.count().await?;
+    println!(
+        "expiry: {before} keys with a time to live of {ttl:?}; after that time, {after} that was touched"
+    );
+    ensure((before, after) == (100, 1), "the keys did not expire on time")
+}
+
+/// Writes ten times as much as fits in memory, while it keeps reading one key.
+async fn check_eviction() -> Result<(), Failure> {
+    const LIMIT: u64 = 2 << 20;
+    const PAGES: usize = 30_000;
+    let config = CacheConfig::new("pages").partitions(32).max_memory(Some(LIMIT));
+    let (_network, nodes) = three_nodes(&config).await?;
+    let [a, b, _] = &nodes;
+    let (page, mut hot_misses) = ("x".repeat(1000), 0);
+    for first in (0..PAGES).step_by(100) {
+        a.cache.put_batch((first..first + 100).map(|i| record![key(i), &page])).await?;
+        hot_misses += usize::from(b.cache.get_key(key(0)).await?.is_empty());
     }
+    let largest = nodes.iter().map(|node| node.cache.stats().memory_bytes).max().unwrap_or(0);
+    let kept = a.cache.count().await?;
+    println!(
+        "eviction: {kept} of {PAGES} pages kept, in at most {} KiB per node under a limit of {} KiB; the hot page \
+         missed {hot_misses} times",
+        largest >> 10,
+        LIMIT >> 10
+    );
+    ensure(
+        largest <= LIMIT * 13 / 10 && kept > 0 && hot_misses == 0,
+        "eviction kept the wrong amount or pages",
+    )
+}
+
+/// Requests that a client may make per [`WINDOW`].
+const RATE: i64 = 10;
+const WINDOW: Duration = Duration::from_secs(2);
+
+/// A fixed-window rate limiter. The first request creates a counter that expires with the window.
+async fn admit(cache: Cache, client: &str) -> Result<bool, CacheError> {
+    Ok(cache.with(CallOptions::new().ttl(WINDOW)).increment(client, 1).await? <= RATE)
+}
+
+/// Sends one client's requests through all nodes at once, in two windows.
+async fn check_rate_limiter() -> Result<(), Failure> {
+    let (_network, nodes) = three_nodes(&CacheConfig::new("limits").partitions(32)).await?;
+    for window in 1..=2 {
+        if window > 1 {
+            tokio::time::sleep(WINDOW + WINDOW / 10).await;
+        }
+        let requests =
+            nodes.iter().cycle().take(90).map(|node| tokio::spawn(admit(node.cache.clone(), "ada")));
+        let mut admitted = 0;
+        for request in requests.collect::<Vec<_>>() {
+            admitted += i64::from(request.await??);
+        }
+        println!(
+            "rate limiter, window {window}: admitted {admitted} of 90 requests through 3 nodes, limit {RATE}"
+        );
+        ensure(admitted == RATE, "the rate limiter miscounted")?;
+    }
+    Ok(())
+}
+
+/// Restarts two of three nodes together. The partitions that only they held continue empty, without an operator.
+async fn check_double_restart() -> Result<(), Failure> {
+    const KEYS: usize = 1000;
+    let config = CacheConfig::new("profiles").partitions(32);
+    let (network, [a, _b, _c]) = three_nodes(&config).await?;
+    a.cache.put_batch((0..KEYS).map(|i| record![key(i), i as i64])).await?;
+    let start = Instant::now();
+    network.crash("b");
+    network.crash("c");
+    let (b, c) = tokio::try_join!(Node::start(&network, "b", &config), Node::start(&network, "c", &config))?;
+    let mut hits = 0;
+    for i in 0..KEYS {
+        hits += usize::from(a.cache.get_key(key(i)).await? == [record![key(i), i as i64]]);
+    }
+    let answered = start.elapsed();
+    until_settled(&[a, b, c]).await?;
+    println!(
+        "double restart: {hits} hits and {} misses in {answered:.1?}, no errors; all nodes ready",
+        KEYS - hits
+    );
+    ensure(hits > 0, "the surviving node lost its keys")
 }
 
 fn key(i: usize) -> String {
@@ -189,17 +299,10 @@ async fn read_part(caches: Vec<Cache>, reader: usize, keys: usize) -> (usize, Op
 // ---- the walkthrough
 
 async fn walkthrough() -> Result<(), Failure> {
-    let network = Network::new();
     let config = CacheConfig::new("baskets");
-    let mut nodes = Vec::new();
-    for name in ["a", "b", "c"] {
-        nodes.push(Node::start(&network, name, &config).await?);
-    }
-    until_settled(&nodes).await?;
+    let (network, [a, b, c]) = three_nodes(&config).await?;
     println!("three nodes, {} partitions, two replicas of each", config.partitions);
 
-    let [a, b, c] = [0, 1, 2].map(|i: usize| nodes.get(i).cloned());
-    let (Some(a), Some(b), Some(c)) = (a, b, c) else { return Err("expected three nodes".into()) };
     let baskets: KeyValue<String, Vec<String>> = a.cache.keyvalue("basket")?;
     for user in ["ada", "bob", "eve"] {
         baskets.put(&user.into(), &vec!["apple".into()]).await?;
@@ -221,7 +324,6 @@ async fn walkthrough() -> Result<(), Failure> {
     println!("crashing b");
     network.crash("b");
     drop(b);
-    nodes.retain(|node| node.to_string() != "b");
     for user in ["ada", "bob", "eve"] {
         let basket = elsewhere.get(&user.into()).await?;
         println!("  {user} still has {basket:?}");
@@ -229,7 +331,7 @@ async fn walkthrough() -> Result<(), Failure> {
             return Err(format!("the basket of {user} is lost").into());
         }
     }
-    until_settled(&nodes).await?;
+    until_settled(&[a.clone(), c]).await?;
     let readiness = a.cache.readiness();
     println!("{} of {} partitions have two replicas again", readiness.complete, readiness.partitions);
     Ok(())
