@@ -13,26 +13,23 @@ use std::time::{Duration, Instant};
 use crate::process::{Process, WATCHDOG};
 use crate::run_permit::RunPermit;
 
-/// Builds the example with this test's features and returns its path. Cargo reuses an up-to-date build.
-fn example() -> PathBuf {
-    let features = [("tcp", cfg!(feature = "tcp")), ("gossip", cfg!(feature = "gossip"))]
-        .into_iter()
-        .chain([("nats", cfg!(feature = "nats")), ("cache", cfg!(feature = "cache"))])
-        .chain([("consensus", cfg!(feature = "consensus")), ("testing", cfg!(feature = "testing"))]);
-    let features: Vec<&str> = features.filter(|(_, on)| *on).map(|(name, _)| name).collect();
+/// Builds an example and returns its path. With all features, Cargo reuses the library of this test's build.
+pub(crate) fn example(name: &str) -> PathBuf {
+    let all = cfg!(all(feature = "prometheus", feature = "testing", feature = "consensus"));
+    let features = if cfg!(feature = "prometheus") { "--features=tcp,prometheus" } else { "--features=tcp" };
     // The test binary is `target/PROFILE/deps/processes-HASH`.
     let own = std::env::current_exe().unwrap();
     let folder =
         own.parent().and_then(|deps| deps.parent()).expect("the test binary is not in a profile directory");
     let target = folder.parent().expect("the profile directory has no parent");
     let mut build = Command::new(env!("CARGO"));
-    build.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--quiet", "--example", "node"]);
-    build.arg("--features").arg(features.join(",")).arg("--target-dir").arg(target);
+    build.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--quiet", "--example", name]);
+    build.arg(if all { "--all-features" } else { features }).arg("--target-dir").arg(target);
     if folder.ends_with("release") {
         build.arg("--release");
     }
     assert!(build.status().unwrap().success(), "{build:?}");
-    folder.join("examples/node")
+    folder.join("examples").join(name)
 }
 
 fn start(binary: &Path, name: &str, seed: Option<&str>) -> Process {
@@ -64,7 +61,7 @@ fn until_connected(node: &mut Process, peers: usize) {
 #[test]
 fn processes_find_each_other_talk_and_leave() {
     let _permit = RunPermit::shared();
-    let binary = example();
+    let binary = example("node");
     let mut a = start(&binary, "a", None);
     let listens = a.recv_containing("listens on ").unwrap();
     let address = listens.rsplit(' ').next().unwrap();

@@ -5,6 +5,7 @@
 mod agent;
 mod delay_proxy;
 mod example_node;
+mod example_server;
 mod harness;
 #[path = "../../examples/support/logging.rs"]
 mod logging;

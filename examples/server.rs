@@ -1,0 +1,121 @@
+//! A websocket server to copy: rooms over a TCP mesh, with probes, a graceful stop and gap handling.
+//!
+//! ```sh
+//! NODE=a MESH=127.0.0.1:7001 HTTP=127.0.0.1:8001 cargo run --features tcp --example server
+//! NODE=b MESH=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --features tcp --example server
+//! ```
+//!
+//! A client connects to `/rooms/NAME`, and each text that it sends goes to everyone in that room. `SECRET_FILE`
+//! is required unless `MESH` is a loopback address. `MIN_NODES` delays serving until the cluster has that size.
+//! With the feature `prometheus`, the server also serves `/metrics`.
+
+use std::env::var;
+use std::time::Duration;
+
+use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Router, routing::get};
+use muster_router::transport::tcp::{Secret, TcpTransport};
+use muster_router::{Check, Muster, Received};
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+#[tokio::main]
+async fn main() -> Result<(), Failure> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let mut terminate = signal(SignalKind::terminate())?;
+    #[cfg(feature = "prometheus")]
+    let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
+
+    let required = |name| var(name).map_err(|error| format!("{name}: {error}"));
+    let mut mesh = TcpTransport::builder(required("NODE")?).listen(required("MESH")?).seeds(var("SEEDS"));
+    if let Ok(file) = var("SECRET_FILE") {
+        mesh = mesh.secret(Secret::from_file(file)?);
+    }
+    let min_nodes =
+        var("MIN_NODES").map_or(Ok(1), |text| text.parse().map_err(|e| format!("MIN_NODES: {e}")))?;
+    let muster = Muster::builder("rooms").transport(mesh.build()?).min_nodes(min_nodes).start().await?;
+
+    let stopping = watch::Sender::new(false);
+    let app = Router::new()
+        .route("/rooms/{room}", get(connect))
+        .route("/live", get(async |State((muster, _)): App| probe(muster.health().live)))
+        .route("/serving", get(async |State((muster, _)): App| probe(muster.health().serving)))
+        .route(
+            "/safe-to-restart",
+            get(async |State((muster, _)): App| probe(muster.health().safe_to_restart)),
+        );
+    #[cfg(feature = "prometheus")]
+    let app = app.route("/metrics", get(move || std::future::ready(metrics.render())));
+    let listener = tokio::net::TcpListener::bind(required("HTTP")?).await?;
+    tokio::select! {
+        served = axum::serve(listener, app.with_state((muster.clone(), stopping.clone()))) => served?,
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
+    }
+
+    // The listener is closed. Disconnect the clients, which reconnect to other nodes, then hand over and stop.
+    stopping.send_replace(true);
+    let _slow_clients = tokio::time::timeout(Duration::from_secs(5), stopping.closed()).await;
+    muster.graceful_shutdown(Duration::from_secs(20)).await?;
+    Ok(())
+}
+
+/// The scope, and a flag that is set when the server stops.
+type App = State<(Muster, watch::Sender<bool>)>;
+
+fn probe(check: Check) -> Response {
+    let status = if check.ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, format!("{check}\n")).into_response()
+}
+
+async fn connect(
+    State((muster, stopping)): App,
+    Path(room): Path<String>,
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    let serving = muster.health().serving;
+    if !serving.ok {
+        return probe(serving);
+    }
+    let stopping = stopping.subscribe();
+    upgrade.max_message_size(64 << 10).on_upgrade(async move |mut socket| {
+        if let Err(error) = relay(&mut socket, &muster, &room, stopping).await {
+            tracing::debug!(%error, "client disconnected");
+        }
+        let _gone = socket.send(Message::Close(None)).await;
+    })
+}
+
+async fn relay(
+    socket: &mut WebSocket,
+    muster: &Muster,
+    room: &str,
+    mut stopping: watch::Receiver<bool>,
+) -> Result<(), Failure> {
+    let mut inbox = muster.subscribe(room).await?;
+    socket.send(Message::text(json!({ "joined": room }).to_string())).await?;
+    while !*stopping.borrow() {
+        let event = tokio::select! {
+            received = inbox.recv_or_gap() => match received.ok_or("the subscription closed")? {
+                Received::Message(message) => json!({ "text": String::from_utf8_lossy(message.payload()) }),
+                // After a known gap, a client should reload the room from your database. After a possible one,
+                // it can first compare its last message with the room's.
+                Received::Gap(gap) => json!({ "gap": { "known": gap.is_known(), "missed": gap.missed() } }),
+            },
+            incoming = socket.recv() => match incoming.transpose()? {
+                Some(Message::Text(text)) => json!({ "sent": muster.broadcast(room, text).await?.id.seq }),
+                Some(Message::Close(_)) | None => break,
+                Some(_) => continue,
+            },
+            _ = stopping.changed() => break,
+        };
+        socket.send(Message::text(event.to_string())).await?;
+    }
+    Ok(())
+}

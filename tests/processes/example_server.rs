@@ -1,0 +1,171 @@
+//! Rolls `examples/server.rs` under load, as an orchestrator would.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a panic in a helper fails the test"
+)]
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tokio_tungstenite::tungstenite::{self, Message, WebSocket};
+
+use crate::example_node::example;
+use crate::process::{Process, WATCHDOG};
+use crate::run_permit::RunPermit;
+
+struct Deployment {
+    binary: PathBuf,
+    /// Each node's mesh and HTTP address.
+    addresses: Vec<[String; 2]>,
+}
+
+impl Deployment {
+    fn new(nodes: usize) -> Self {
+        // A loopback address of its own, so that no outgoing connection takes a port while its node restarts.
+        let ports: Vec<TcpListener> =
+            (0..2 * nodes).map(|_| TcpListener::bind("127.0.9.1:0").unwrap()).collect();
+        let address = |index: usize| ports[index].local_addr().unwrap().to_string();
+        Self {
+            binary: example("server"),
+            addresses: (0..nodes).map(|n| [address(2 * n), address(2 * n + 1)]).collect(),
+        }
+    }
+
+    fn start(&self, node: usize, secret: Option<&Path>) -> Process {
+        let seeds: Vec<&str> = self.addresses.iter().map(|[mesh, _]| mesh.as_str()).collect();
+        let ([mesh, http], name) = (&self.addresses[node], format!("n{node}"));
+        let mut command = Command::new(&self.binary);
+        command.envs([("NODE", &name), ("MESH", mesh), ("HTTP", http), ("SEEDS", &seeds.join(","))]);
+        command.env("MIN_NODES", "2").envs(secret.map(|file| ("SECRET_FILE", file))).stderr(Stdio::null());
+        Process::spawn(&name, &mut command).unwrap()
+    }
+
+    /// Polls `path` until the response contains `expected`.
+    fn until(&self, node: usize, path: &str, expected: &str) {
+        let deadline = Instant::now() + WATCHDOG;
+        loop {
+            let mut response = String::new();
+            let _not_listening = TcpStream::connect(&self.addresses[node][1]).and_then(|mut stream| {
+                stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+                stream.read_to_string(&mut response)
+            });
+            if response.contains(expected) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "n{node}{path}: expected {expected:?}, got {response:?}");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn join(&self, node: usize) -> Client {
+        let address = &self.addresses[node][1];
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(WATCHDOG)).unwrap();
+        stream.set_nodelay(true).unwrap();
+        let mut client =
+            Client(tungstenite::client(format!("ws://{address}/rooms/lobby"), stream).unwrap().0);
+        assert_eq!(client.next().unwrap()["joined"], "lobby");
+        client
+    }
+}
+
+struct Client(WebSocket<TcpStream>);
+
+impl Client {
+    /// Returns the next event, or `None` if the server has closed the socket in order.
+    fn next(&mut self) -> Option<Value> {
+        match self.0.read().unwrap() {
+            Message::Close(_) => None,
+            message => Some(serde_json::from_str(message.to_text().unwrap()).unwrap()),
+        }
+    }
+
+    fn say(&mut self, text: &str) {
+        self.0.send(Message::text(text)).unwrap();
+        while self.next().unwrap().get("sent").is_none() {}
+    }
+}
+
+/// Restarts `node` while a client on one of the other nodes talks to a client on the third. Returns the number
+/// of messages.
+fn restart_under_load(deployment: &Deployment, process: &mut Process, node: usize) -> u64 {
+    let [mut sender, mut reader, mut evicted] = [1, 2, 0].map(|offset| deployment.join((node + offset) % 3));
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let sent = scope.spawn(|| {
+            let (mut sent, deadline) = (0, Instant::now() + WATCHDOG);
+            while !done.load(Ordering::Relaxed) && Instant::now() < deadline {
+                sender.say(&sent.to_string());
+                sent += 1;
+            }
+            sender.say("end");
+            sent
+        });
+        let received = scope.spawn(|| {
+            let events = std::iter::from_fn(|| reader.next()).take_while(|event| event["text"] != "end");
+            // A gap fails this too.
+            events
+                .zip(0u64..)
+                .inspect(|(event, n)| assert_eq!(event["text"], n.to_string(), "{event}"))
+                .count()
+        });
+        for _ in 0..20 {
+            evicted.next().unwrap();
+        }
+        process.signal("TERM").unwrap();
+        while evicted.next().is_some() {}
+        assert!(process.wait().unwrap().success());
+        *process = deployment.start(node, None);
+        deployment.until(node, "/safe-to-restart", "200 OK");
+        assert!(deployment.join(node).next().unwrap().get("text").is_some());
+        done.store(true, Ordering::Relaxed);
+        let sent: u64 = sent.join().unwrap();
+        assert_eq!(received.join().unwrap() as u64, sent);
+        sent
+    })
+}
+
+#[test]
+fn a_rollout_loses_nothing_and_a_crash_is_reported() {
+    let _permit = RunPermit::exclusive();
+    let deployment = Deployment::new(3);
+    let mut nodes = vec![deployment.start(0, None)];
+    deployment.until(0, "/live", "200 OK");
+    deployment.until(0, "/serving", "1 of the 2 nodes");
+    nodes.extend([1, 2].map(|node| deployment.start(node, None)));
+    (0..3).for_each(|node| deployment.until(node, "/safe-to-restart", "200 OK"));
+
+    let sent: u64 = (0..3).map(|node| restart_under_load(&deployment, &mut nodes[node], node)).sum();
+    println!("rollout: {sent} of {sent} messages, in order, no gap");
+    if cfg!(feature = "prometheus") {
+        deployment.until(0, "/metrics", r#"muster_nodes{scope="rooms",node="n0"} 3"#);
+    }
+
+    let mut reader = deployment.join(0);
+    deployment.join(2).say("last words");
+    assert_eq!(reader.next().unwrap()["text"], "last words");
+    nodes[2].kill().unwrap();
+    assert_eq!(reader.next().unwrap()["gap"]["known"], false);
+    deployment.until(0, "/serving", "200 OK");
+
+    // A rollout with a wrong secret stops at its first node.
+    let secret = std::env::temp_dir().join(format!("muster-server-secret-{}", std::process::id()));
+    std::fs::write(&secret, "a secret that the others do not have").unwrap();
+    nodes[2] = deployment.start(2, Some(&secret));
+    deployment.until(2, "/serving", "refused");
+    deployment.until(2, "/live", "200 OK");
+    std::fs::remove_file(secret).unwrap();
+
+    drop(reader);
+    for node in &mut nodes {
+        node.signal("TERM").unwrap();
+        assert!(node.wait().unwrap().success(), "{}", node.name());
+    }
+}
