@@ -37,13 +37,13 @@
 //!
 //! # Guarantees
 //!
-//! With the default [`Delivery`], a member receives every broadcast that begins after its join has returned,
-//! provided that it stays in the group and that its node and the sender stay up and connected. It never
-//! receives a broadcast twice. In a stable cluster, one caller's broadcasts to a group arrive in order.
+//! With the default [`Delivery`], when a broadcast returns `Ok`, each member that had joined receives it or is
+//! told of a [`Gap`]. A member never receives a broadcast twice. One caller's broadcasts to a group arrive in
+//! order, also while nodes join or drain.
 //!
-//! Nothing is stored. A node whose link is down for longer than the reconnect grace misses broadcasts, and a
-//! full mailbox drops them. Order can break during a membership change. [`guide::protocol`] has the exact
-//! conditions.
+//! Nothing is stored, so a gap follows a crash, a link that is down for longer than the reconnect grace, or a
+//! full mailbox. Orderly restarts cause none. [`guide::gaps`] shows how to resynchronize, and
+//! [`guide::protocol`] has the exact conditions.
 //!
 //! # Overview
 //!

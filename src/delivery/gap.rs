@@ -5,8 +5,9 @@ use crate::types::NodeId;
 
 /// A place in a member's stream at which messages are or may be missing.
 ///
-/// A *known* gap has lost at least [`Gap::missed`] messages of this group. A *possible* gap may have lost none.
-/// Gaps with no message between them merge into one while they are unread.
+/// A *known* gap counts messages of this group in [`Gap::missed`]. A *possible* gap may have lost none.
+/// Gaps with no message between them merge into one while they are unread. See
+/// [`guide::gaps`](crate::guide::gaps) for the causes and for how to resynchronize.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Gap {
     cause: GapCause,
@@ -20,6 +21,21 @@ pub struct Gap {
 pub enum GapCause {
     /// The member's mailbox or this node's delivery queue was full. Always a known gap.
     Overflow,
+    /// A peer that has returned or is shutting down reports broadcasts to this group that this node had not
+    /// confirmed. Always a known gap; all causes below are possible gaps.
+    Disconnected,
+    /// A peer vanished without an orderly shutdown. Its broadcasts may be missing until it returns.
+    PeerLost,
+    /// A lost peer came back as a new process, which has no record of the earlier one's broadcasts.
+    PeerRestarted,
+    /// A peer cannot list the broadcasts that this node may lack: its record is full or has expired, or it runs
+    /// release 0.1.0.
+    NoRecord,
+    /// This node has met a peer that had already broadcast, or that runs release 0.1.0. Only members that
+    /// joined before the meeting are told.
+    FirstMeeting,
+    /// A broadcast frame from a peer could not be decoded.
+    Undecodable,
 }
 
 /// An item of a subscription's stream. See [`Subscription::recv_or_gap`](crate::Subscription::recv_or_gap).
@@ -50,12 +66,13 @@ impl Gap {
         self.node.as_ref()
     }
 
-    /// Returns the number of messages that are known to be missing. This is 0 for a possible gap.
+    /// Returns the number of missing messages, or 0 for a possible gap. For [`GapCause::Disconnected`], it
+    /// includes broadcasts that arrived but whose confirmation was lost.
     pub fn missed(&self) -> u64 {
         self.missed
     }
 
-    /// Returns `true` if messages are certainly missing, and `false` if they only may be.
+    /// Returns `true` if the gap concerns messages of this group, and `false` if it only may.
     pub fn is_known(&self) -> bool {
         self.missed > 0
     }

@@ -31,6 +31,7 @@
 //!
 //! Members are selected by *generation*, a number that the node assigns to joins in ascending order.
 
+mod receiver;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use super::GapCause;
 use crate::node::{Mutation, Rules, Settings, Time};
 use crate::types::{Group, Peer};
 
@@ -48,21 +50,6 @@ use record::{Record, Unlisted};
 const MAX_ABSENT: usize = 1024;
 /// How long an origin records broadcasts for an absent peer.
 const RECORD_TTL: Time = Time::from_secs(3600);
-/// If the cluster takes longer than this to agree that a peer is gone, the peer outlived its session here.
-const AGREEMENT_TIME: Time = Time::from_secs(2);
-/// The shortest interval between two gaps for undecodable frames, each of which visits every member.
-const UNDECODABLE_INTERVAL: Time = Time::from_secs(1);
-
-/// The reason for a gap.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum GapCause {
-    Disconnected,
-    PeerLost,
-    PeerRestarted,
-    NoRecord,
-    FirstMeeting,
-    Undecodable,
-}
 
 /// The bounds on a node's records.
 #[derive(Clone, Copy, Debug)]
@@ -345,59 +332,6 @@ impl Gaps {
     }
 }
 
-// Inputs as a receiver.
-impl Gaps {
-    /// Handles a peer's report. Confirm it only after the resulting notices have been passed on.
-    pub(crate) fn handle_report(&mut self, peer: &Peer, report: Report, now: Now) {
-        if let Some(connected) = self.connected.get_mut(peer).filter(|_| report.last) {
-            connected.farewell = Farewell::LastReport;
-        }
-        for known in report.groups {
-            let (cause, generations) = (GapCause::Disconnected, 0..now.generation);
-            self.raise(Notice { cause, peer: peer.clone(), known: Some(known), generations });
-        }
-        match report.unlisted {
-            Unlisted::None => {}
-            Unlisted::BeforeSession => self.unlisted_before_session(peer, now),
-            Unlisted::Any => self.possible(GapCause::NoRecord, peer, 0..now.generation),
-        }
-    }
-
-    /// Handles a broadcast frame from `peer` that could not be decoded, and whose groups are therefore unknown.
-    pub(crate) fn handle_undecodable(&mut self, peer: &Peer, now: Now) {
-        self.undecodable = Some(peer.clone());
-        self.tell_undecodable(now);
-    }
-
-    /// Runs the timers. `ready` is true if the node is `Ready`, so that no connected peer has an absent one.
-    pub(crate) fn handle_timeout(&mut self, ready: bool, now: Now) {
-        self.tell_undecodable(now);
-        let mut due = Vec::new();
-        for (peer, absent) in &mut self.absent {
-            let age = now.time.saturating_sub(absent.since);
-            if ready && absent.agreed_at.is_none() {
-                absent.agreed_at = Some(now.time);
-                absent.outlived |= age > AGREEMENT_TIME;
-            }
-            // Members resynchronize when they are told, so tell them again once the peer has really gone.
-            if ready && std::mem::take(&mut absent.outlived) {
-                absent.told = now.generation;
-                due.push((peer.clone(), 0..now.generation));
-            }
-            if age >= self.presume_dead_after && !std::mem::replace(&mut absent.presumed_dead, true) {
-                due.push((peer.clone(), std::mem::replace(&mut absent.told, now.generation)..now.generation));
-            }
-            if age >= RECORD_TTL {
-                absent.stop_recording();
-            }
-        }
-        if !self.absent.values().any(|absent| absent.recording) {
-            self.shared = Record::default();
-        }
-        due.into_iter().for_each(|(peer, generations)| self.possible(GapCause::PeerLost, &peer, generations));
-    }
-}
-
 // Outputs.
 impl Gaps {
     /// Returns the next gap to pass to the local members.
@@ -454,33 +388,6 @@ impl Gaps {
             && !absent.presumed_dead
         {
             self.possible(GapCause::PeerLost, &peer, absent.told..now.generation);
-        }
-    }
-
-    /// Tells the members that predate the session that they may lack any of the peer's earlier broadcasts.
-    fn unlisted_before_session(&mut self, peer: &Peer, now: Now) {
-        let connected = self.connected.get(peer);
-        let returned = connected.is_some_and(|connected| connected.returned);
-        let cause = if returned { GapCause::NoRecord } else { GapCause::FirstMeeting };
-        let end = connected.and_then(|connected| connected.heard_at).unwrap_or(now.generation);
-        self.possible(cause, peer, 0..end);
-    }
-
-    fn tell_undecodable(&mut self, now: Now) {
-        if let Some(peer) = self.undecodable.take_if(|_| now.time >= self.next_undecodable_at) {
-            self.next_undecodable_at = now.time.saturating_add(UNDECODABLE_INTERVAL);
-            self.possible(GapCause::Undecodable, &peer, 0..now.generation);
-        }
-    }
-
-    fn possible(&mut self, cause: GapCause, peer: &Peer, generations: Range<u64>) {
-        self.raise(Notice { cause, peer: peer.clone(), known: None, generations });
-    }
-
-    fn raise(&mut self, notice: Notice) {
-        // A node that shuts down loses all its peers, and closes its subscriptions with a reason instead.
-        if self.leaving.is_none() && !notice.generations.is_empty() {
-            self.notices.push_back(notice);
         }
     }
 }

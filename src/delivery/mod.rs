@@ -12,6 +12,7 @@
 mod admission;
 mod fanout;
 mod gap;
+pub(crate) mod gaps;
 mod job;
 mod mailbox;
 mod message;

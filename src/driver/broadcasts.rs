@@ -145,6 +145,9 @@ impl Driver {
                 }
             }
         };
+        if self.gaps.is_closed() {
+            return Err(BroadcastError::Interrupted);
+        }
         if let Some(delivered) = started.delivered {
             delivered.await.map_err(|_| BroadcastError::Interrupted)?;
         }

@@ -121,12 +121,17 @@ impl Driver {
         }
     }
 
-    /// Repeats a request without a body until the peer answers it. Returns `None` if the peer has no such service.
+    /// Repeats a request until the peer answers it. Returns `None` if the peer has no such service.
     /// The caller drops the future when the session ends.
-    pub(super) async fn call_until_answered(&self, to: &Peer, service: Service) -> Option<Bytes> {
+    pub(super) async fn call_until_answered(
+        &self,
+        to: &Peer,
+        service: Service,
+        request: Bytes,
+    ) -> Option<Bytes> {
         const RETRY_DELAY: Duration = Duration::from_secs(1);
         loop {
-            match self.call(to, service, Bytes::new(), self.config.rpc_timeout).await {
+            match self.call(to, service, request.clone(), self.config.rpc_timeout).await {
                 Ok(answer) => return Some(answer),
                 Err(CallError::Declined(Declined::Unknown)) => return None,
                 Err(error) => tracing::debug!(peer = %to, ?service, %error, "request failed; retrying"),
@@ -182,6 +187,10 @@ impl Driver {
         let answer = match Service::of(service) {
             Some(Service::Members) => counting::serve(&self.node, request).ok_or(Declined::Malformed),
             Some(Service::Capabilities) => Ok(Capabilities::current().encode()),
+            Some(Service::Gaps) => {
+                self.serve_gap_report(from, request);
+                Ok(Bytes::new())
+            }
             Some(Service::Flood) => {
                 self.serve_flood_request(from);
                 Ok(Bytes::new())

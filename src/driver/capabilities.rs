@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::Driver;
 use crate::types::{NodeId, Peer};
 use crate::wire::calls::Service;
@@ -11,7 +13,7 @@ impl Driver {
     /// Waits for the peer's answer, however long: a paused or overloaded peer must not be mistaken for an old one.
     /// Passes the answer on to the node, so it must be polled only while the peer's session is open.
     pub(super) async fn ask_capabilities(&self, peer: &Peer) -> Capabilities {
-        let answer = self.call_until_answered(peer, Service::Capabilities).await;
+        let answer = self.call_until_answered(peer, Service::Capabilities, Bytes::new()).await;
         let learned = answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default();
         if learned.has(Capability::SelectiveAcks) {
             self.node.enable_selective_acks(peer);

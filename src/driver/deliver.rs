@@ -106,6 +106,7 @@ impl Recipients for Members<'_> {
         if generations.contains(&member.handle.generation()) {
             self.clock = None;
             self.dropped += if gap.cause() == GapCause::Overflow { gap.missed() } else { 0 };
+            self.driver.stats.count_gap(gap.cause());
             if !member.handle.tell(gap) {
                 self.ended.push(member.handle.clone());
             }

@@ -11,7 +11,7 @@ use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Sent, Wire};
 use crate::node::{Action, Effect, Node, NodeEvent};
 use crate::transport::{Frame, Lane, SendError};
-use crate::types::Peer;
+use crate::types::{Group, Peer};
 use crate::wire;
 
 /// Passes the relay's data frames straight to the transport.
@@ -32,6 +32,14 @@ impl Wire for Out<'_> {
                 Sent::NoLink
             }
         }
+    }
+
+    fn broadcast_accepted(&mut self, group: &Group) {
+        self.0.gaps.broadcast_accepted(group);
+    }
+
+    fn broadcast_abandoned(&mut self, peer: &Peer, cast: &Cast) {
+        self.0.gaps.broadcast_abandoned(peer, cast);
     }
 }
 

@@ -15,6 +15,7 @@ impl Driver {
         // The session comes first, because the node may have a message for the peer at once.
         let session = self.open_session(&peer);
         self.update(|node, wire| node.handle_peer_up(peer.clone(), wire, self.now()));
+        self.update_gaps(|gaps, now| gaps.handle_peer_up(&peer, now));
         self.extensions().for_each(|extension| extension.peer_up(self, &session));
         // Last, so that the node and the extensions know the session before they learn its capabilities.
         session.spawn(self, "session calls", session::make_calls);
@@ -30,13 +31,15 @@ impl Driver {
         self.extensions().for_each(|extension| extension.suspicion_changed(self));
     }
 
-    pub(super) fn peer_left(&self, peer: &Peer) {
+    pub(super) fn peer_left(self: &Arc<Self>, peer: &Peer) {
+        self.update_gaps(|gaps, _| gaps.handle_goodbye(peer));
         self.extensions().for_each(|extension| extension.peer_left(self, peer));
     }
 
-    pub(super) fn peer_down(&self, peer: &Peer) {
+    pub(super) fn peer_down(self: &Arc<Self>, peer: &Peer) {
         // The session ends first, so that its senders take no message that is meant for the next one.
         self.close_session(peer);
+        self.lost_session(peer);
         self.update(|node, wire| node.handle_peer_down(peer, wire, self.now()));
         self.calls.peer_down(peer);
         self.extensions().for_each(|extension| extension.peer_down(self, peer));
@@ -46,9 +49,10 @@ impl Driver {
         self.update(|node, _| node.handle_discovery_settled(self.now()));
     }
 
-    pub(super) fn handle_timeout(&self) {
+    pub(super) fn handle_timeout(self: &Arc<Self>) {
         self.calls.handle_timeout(self.now());
         self.update(|node, wire| node.handle_timeout(wire, self.now()));
+        self.gap_timers();
         // A transport does not report that a full queue has space again.
         self.retry_broadcasts();
         self.joins.trim();
@@ -76,7 +80,7 @@ impl Driver {
         self.cache_frames(peer, cache_frames);
     }
 
-    fn data_frame(&self, peer: &Peer, frame: Frame, now: Time) {
+    fn data_frame(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) {
         match wire::decode(&frame) {
             Ok(wire::Incoming::Data(message)) => self.receive_broadcasts(peer, message, frame.body, now),
             // Other kinds are valid on the other lanes only.
@@ -97,6 +101,7 @@ impl Driver {
         now: Time,
         cache_frames: &mut Vec<(CacheHead, Bytes)>,
     ) {
+        self.heard_from(peer);
         match wire::decode(&frame) {
             // Valid on the data lane only.
             Ok(wire::Incoming::Data(_)) => {}

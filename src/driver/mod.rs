@@ -21,6 +21,7 @@ mod effects;
 pub(crate) mod events;
 pub(crate) mod extension;
 mod fanout;
+mod gaps;
 mod inbound;
 pub(crate) mod member;
 mod port;
@@ -137,6 +138,7 @@ pub(crate) struct Driver {
     pub(crate) calls: Calls,
     broadcasts: Broadcasts,
     deliveries: Deliveries,
+    gaps: gaps::GapTracker,
     extensions: Vec<Box<dyn Extension>>,
     pub(crate) carrier: Carrier,
     gate: readiness::Gate,
@@ -189,6 +191,7 @@ impl Driver {
         settings.hash_seed = random_seed();
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
         let start = Instant::now();
+        let gaps = gaps::GapTracker::new(&settings, max_frame);
         let node = Node::new(me, settings, Time::ZERO);
         let state = watch::Sender::new(ScopeState::of(&node.published()));
         let seed = random_seed();
@@ -205,6 +208,7 @@ impl Driver {
             calls: Calls::new(),
             broadcasts: Broadcasts::new(),
             deliveries,
+            gaps,
             extensions,
             carrier: Carrier::new(transport, max_frame),
             gate: readiness::Gate::default(),

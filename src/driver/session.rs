@@ -192,6 +192,9 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
     let Some(learned) = session.while_open(Lane::Bulk, driver.ask_capabilities(peer)).await else { return };
     if session.capabilities.set(learned).is_ok() {
         tracing::debug!(%peer, capabilities = ?learned, "learned the peer's capabilities");
+        driver.update_gaps(|gaps, now| {
+            gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now)
+        });
         driver.extensions().for_each(|extension| extension.capabilities_learned(&driver, &session, learned));
     }
     if learned.has(Capability::FloodsOnRequest) {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 
 use super::Driver;
+use crate::delivery::GapCause;
 
 /// A monotonic counter.
 #[derive(Debug, Default)]
@@ -95,6 +96,33 @@ counters! {
     /// Broadcasts that this node had queued as router and discarded because the link to their origin went down.
     /// An origin that is still running sends them to the holders itself.
     forwards_dropped,
+    /// Gaps with the cause [`Disconnected`](crate::GapCause::Disconnected). Like the other gap counters, it counts
+    /// once per member told. Overflow is counted in `dropped`.
+    gaps_disconnected,
+    /// Gaps with the cause [`PeerLost`](crate::GapCause::PeerLost).
+    gaps_peer_lost,
+    /// Gaps with the cause [`PeerRestarted`](crate::GapCause::PeerRestarted).
+    gaps_peer_restarted,
+    /// Gaps with the cause [`NoRecord`](crate::GapCause::NoRecord).
+    gaps_no_record,
+    /// Gaps with the cause [`FirstMeeting`](crate::GapCause::FirstMeeting).
+    gaps_first_meeting,
+    /// Gaps with the cause [`Undecodable`](crate::GapCause::Undecodable).
+    gaps_undecodable,
+}
+
+impl Stats {
+    pub(super) fn count_gap(&self, cause: GapCause) {
+        match cause {
+            GapCause::Overflow => {}
+            GapCause::Disconnected => self.gaps_disconnected.add(1),
+            GapCause::PeerLost => self.gaps_peer_lost.add(1),
+            GapCause::PeerRestarted => self.gaps_peer_restarted.add(1),
+            GapCause::NoRecord => self.gaps_no_record.add(1),
+            GapCause::FirstMeeting => self.gaps_first_meeting.add(1),
+            GapCause::Undecodable => self.gaps_undecodable.add(1),
+        }
+    }
 }
 
 impl Driver {

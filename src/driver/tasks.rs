@@ -115,7 +115,7 @@ async fn keep(guard: StopOnDrop, port: Arc<Port>) {
     // Before the transport stops, so that the extensions can tell their peers.
     driver.extensions().for_each(|extension| extension.close(driver));
     driver.update(|node, wire| node.release(wire));
-    driver.close_admission();
+    driver.send_last_reports().await;
     driver.leave_network().await;
     driver.finish_own_deliveries().await;
     driver.sessions.clear();

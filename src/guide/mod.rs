@@ -1,6 +1,7 @@
 //! The manual, one topic per page. Its examples are doc tests.
 //!
 //! * [`protocol`]: how broadcasts are routed while the cluster changes, and the exact guarantees.
+//! * [`gaps`]: how members learn that they have missed broadcasts, and how to resynchronize.
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
 //! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]
@@ -34,6 +35,10 @@ pub mod dependencies {
 
 pub mod discovery {
     #![doc = include_str!("discovery.md")]
+}
+
+pub mod gaps {
+    #![doc = include_str!("gaps.md")]
 }
 
 pub mod growth {

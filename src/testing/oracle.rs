@@ -3,7 +3,7 @@
 //!
 //! The caller reports every successful join, leave, crash, broadcast and delivery. The oracle returns the
 //! first violation, numbered as in the protocol guide: P1 no missed delivery, P2 at most once, P3 order,
-//! P4 precision and P8 delivered or told.
+//! P4 precision and P9 delivered or told.
 //!
 //! A member must receive a broadcast if it had joined when the broadcast began, has not left, and its node
 //! has stayed connected to the origin in one session. Without that session it must still receive the broadcast
@@ -459,7 +459,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks P8 for all broadcasts so far.
+    /// Checks P9 for all broadcasts so far.
     pub(super) fn judge_gaps(&mut self, healed: &Healed<'_>) -> Result<(), Violation> {
         self.gaps.judge(&self.members, healed)
     }
@@ -587,8 +587,4 @@ mod tests {
         assert!(late(true).is_ok());
         assert_eq!(late(false).unwrap_err().promise, "P3");
     }
-}
-#[path = "../delivery"]
-pub(crate) mod delivery {
-    pub(crate) mod gaps;
 }

@@ -31,6 +31,8 @@ pub(crate) enum Service {
     Capabilities,
     /// Floods the broadcasts that wait for the caller as their router. Needs the capability `FloodsOnRequest`.
     Flood,
+    /// An origin's report of the broadcasts that the peer may lack. Needs the capability `GapReports`.
+    Gaps,
     /// The peer's health and counters, for the status page. Release 0.1.0 declines it as unknown.
     Status,
 }
@@ -72,6 +74,7 @@ impl Service {
             Service::Members => 0,
             Service::Capabilities => 1,
             Service::Flood => 2,
+            Service::Gaps => 5,
             Service::Status => 7,
         }
     }
@@ -82,6 +85,7 @@ impl Service {
             0 => Some(Service::Members),
             1 => Some(Service::Capabilities),
             2 => Some(Service::Flood),
+            5 => Some(Service::Gaps),
             7 => Some(Service::Status),
             _ => None,
         }

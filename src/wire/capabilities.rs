@@ -26,6 +26,8 @@ pub(crate) enum Capability {
     FloodsOnRequest = 1,
     /// The node accepts selective acknowledgements, interim routing results and holder lookups.
     SelectiveAcks = 2,
+    /// The node sends and accepts reports of the broadcasts that a peer may have missed.
+    GapReports = 5,
     /// The node applies the cache's loss policy, replaces lost Raft groups and accepts other size limits.
     CacheHeals = 7,
     /// The node reads a record's deadline, and tells a peer its clock.
@@ -37,10 +39,11 @@ pub(crate) enum Capability {
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 7] = [
+const ALL: [(Capability, &str); 8] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
+    (Capability::GapReports, "gap-reports"),
     (Capability::CacheHeals, "cache-heals"),
     (Capability::CacheExpiry, "cache-expiry"),
     (Capability::CacheEviction, "cache-eviction"),
@@ -110,10 +113,10 @@ mod tests {
     /// A bit that is set here stays set: peers of this release rely on it.
     #[test]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [135, 14, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [167, 14, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","cache-heals","cache-expiry","cache-eviction","cache-commands"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands"]"#
         );
     }
 

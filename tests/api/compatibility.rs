@@ -130,6 +130,7 @@ async fn a_busy_or_silent_peer_is_asked_again() {
 #[tokio::test(start_paused = true)]
 async fn an_undecodable_broadcast_is_counted() {
     let (a, b) = Scripted::start().await;
+    let mut inbox = a.subscribe(crate::support::group_routed_by(&a, "a", "room").as_str()).await.unwrap();
     let (unknown_kind, newer_minor, truncated) = ([1, 0, 1, 9], [1, 1, 1, 0], [1, 0, 1, 0]);
     for head in [unknown_kind, newer_minor, truncated] {
         b.receive(Lane::Data, &head, b"payload").await;
@@ -137,6 +138,8 @@ async fn an_undecodable_broadcast_is_counted() {
     b.receive(Lane::Control, &[1, 0, 0, 99], &[]).await;
     let counters = a.summary().counters;
     assert_eq!((counters.broadcasts_undecodable, counters.frames_ignored), (3, 4));
+    let Some(muster_router::Received::Gap(gap)) = inbox.try_recv_or_gap() else { panic!("no gap") };
+    assert_eq!((gap.cause(), gap.is_known()), (muster_router::GapCause::Undecodable, false));
 }
 
 /// Gives the first broadcast frame that it sends a kind that no release knows.

@@ -5,6 +5,7 @@
 mod bad_input;
 mod compatibility;
 mod explain;
+mod gaps;
 mod handle;
 mod hazard_index;
 mod health;

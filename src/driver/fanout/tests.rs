@@ -23,6 +23,14 @@ fn peer(name: &str) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
 }
 
+/// Ends the sessions with b and c after an empty last report from each, so that no member gets a gap.
+fn shut_down_peers(driver: &Arc<Driver>) {
+    for peer in [peer("b"), peer("c")] {
+        driver.serve_gap_report(&peer, &Bytes::from_static(&[1, 0, 0]));
+        driver.peer_down(&peer);
+    }
+}
+
 /// A transport that records the frames sent.
 struct Recorder {
     me: Peer,
@@ -110,7 +118,7 @@ impl LargeGroup {
     /// Subscribes while the peers are down, because they would never acknowledge a claim.
     async fn subscribe(&self, group: &str) -> Subscription {
         let driver = self.muster.driver();
-        ["b", "c"].iter().for_each(|name| driver.peer_down(&peer(name)));
+        shut_down_peers(driver);
         let subscription = self.muster.subscribe(group).await.unwrap();
         ["b", "c"].iter().for_each(|name| driver.peer_up(peer(name)));
         subscription
@@ -362,7 +370,7 @@ async fn a_waiting_join_is_told_of_a_gap_for_all_groups() {
 async fn a_barrier_counts_the_unfinished_broadcasts_before_it() {
     let fixture = LargeGroup::open().await;
     let driver = fixture.muster.driver();
-    ["b", "c"].iter().for_each(|name| driver.peer_down(&peer(name)));
+    shut_down_peers(driver);
     (0..100).for_each(|_| fixture.muster.try_broadcast("hall", "").unwrap());
     let mut barrier = driver.broadcast_barrier();
     (0..1000).for_each(|_| fixture.muster.try_broadcast("hall", "").unwrap());
@@ -378,7 +386,7 @@ async fn a_barrier_counts_the_unfinished_broadcasts_before_it() {
 async fn forward(fixture: &LargeGroup, first: usize) -> Membership {
     // A join would wait for these peers, which never answer.
     let (muster, driver) = (fixture.muster.clone(), fixture.muster.driver());
-    ["b", "c"].iter().for_each(|name| driver.peer_down(&peer(name)));
+    shut_down_peers(driver);
     let pass_on = move |message: &Message| {
         for _ in 0..if message.id().seq == 1 { first } else { 1 } {
             muster.broadcast_local("hall", "");

@@ -1,4 +1,4 @@
-//! Checks P8, "delivered or told": a member receives every acknowledged broadcast that began after it joined,
+//! Checks P9, "delivered or told": a member receives every acknowledged broadcast that began after it joined,
 //! or is told of a gap that names the origin. No crash and no lost link excuses a surviving member.
 //!
 //! * The gap must follow the broadcast, so that a resynchronization covers it. If the origin is never seen
@@ -30,8 +30,11 @@ pub struct GapTally {
     pub told_possible: u64,
     /// Missed deliveries whose member was not told.
     pub silent: u64,
-    /// Deliveries outside the guarantee, from an origin that the member's node never met or met again.
+    /// Missed deliveries outside the guarantee, from an origin that the member's node never met.
     pub unmet: u64,
+    /// Missed deliveries outside the guarantee, from an origin that the member's node had presumed dead before
+    /// the join, and never saw again.
+    pub presumed_dead: u64,
     /// Gaps that members were told of.
     pub gaps: u64,
 }
@@ -45,18 +48,21 @@ impl GapTally {
         self.told_possible += other.told_possible;
         self.silent += other.silent;
         self.unmet += other.unmet;
+        self.presumed_dead += other.presumed_dead;
         self.gaps += other.gaps;
     }
 }
 
 impl fmt::Display for GapTally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { expected, delivered, told_known, told_possible, silent, unmet, gaps } = self;
+        let Self { expected, delivered, told_known, told_possible, silent, unmet, presumed_dead, gaps } =
+            self;
         let told = told_known + told_possible;
         write!(
             f,
             "expected = delivered + told: {expected} = {delivered} + {told} ({told_known} known, \
-             {told_possible} possible); {silent} silent; {gaps} gaps raised; {unmet} from origins never met"
+             {told_possible} possible); {silent} silent; {gaps} gaps raised; not covered: {unmet} from \
+             origins never met, {presumed_dead} from origins presumed dead"
         )
     }
 }
@@ -183,7 +189,7 @@ impl GapOracle {
         told.known = if known { event } else { told.known };
         self.tally.gaps += 1;
         if self.fault_free {
-            return Err(Violation::new("P8", format!("{member:?} got a gap for {origin} without a fault")));
+            return Err(Violation::new("P9", format!("{member:?} got a gap for {origin} without a fault")));
         }
         Ok(())
     }
@@ -204,12 +210,15 @@ impl GapOracle {
                 let Joined { at, number } = member;
                 let group = owed.group;
                 Violation::new(
-                    "P8",
+                    "P9",
                     format!("{what}: member {number} of group {group} on {at} missed {origin}:{seq}"),
                 )
             };
             if told.any < since && !covered {
-                self.tally.unmet += 1;
+                match self.sessions(member.at, origin).met {
+                    true => self.tally.presumed_dead += 1,
+                    false => self.tally.unmet += 1,
+                }
                 continue;
             }
             self.tally.expected += 1;

@@ -17,7 +17,7 @@ use crate::testing::oracle::{GapTally, Violation};
 /// [`Options::shorten`]: removing a step from such a schedule would introduce a fault.
 ///
 /// # Errors
-/// Returns the first violation, which is P8 for a gap.
+/// Returns the first violation, which is P9 for a gap.
 pub fn run_fault_free(options: &Options) -> Result<GapTally, Violation> {
     let mut random = Random::new(options.seed);
     let mut setup = Setup::draw(options, &mut random);

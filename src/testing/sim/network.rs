@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
+use crate::delivery::gaps::Gaps;
 use crate::node::Time;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Sent, Wire};
 use crate::testing::kit::{End, Mesh};
-use crate::testing::oracle::delivery::gaps::Gaps;
 use crate::transport::link::Links;
 use crate::transport::{self, Lane, SendError};
 use crate::types::{Group, NodeId, Peer};

@@ -4,7 +4,7 @@
 //! seed. Each one arrives with one of the next few control frames of its session, or is lost with the session.
 
 use super::*;
-use crate::testing::oracle::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report};
+use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report};
 use crate::testing::oracle::{GapTally, Healed};
 
 /// The most control frames that overtake a report or a confirmation.
@@ -73,7 +73,7 @@ impl Cluster {
     /// when the cluster has been healed for `tombstone_ttl`.
     ///
     /// # Errors
-    /// Returns a P8 violation.
+    /// Returns a P9 violation.
     pub fn judge_gaps(&mut self) -> Checked {
         for place in self.running().collect::<Vec<_>>() {
             self.exchange_reports(place)?;

@@ -1,0 +1,381 @@
+//! "Delivered or told": members receive every acknowledged broadcast or get a gap, and get none without a fault.
+
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use muster_router::transport::link::LinkConfig;
+use muster_router::transport::memory::{Fault, MemoryTransport, Network};
+use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Transport, TransportError};
+use muster_router::{
+    Delivered, Gap, GapCause, Membership, Message, Muster, NodeId, Peer, Received, Subscriber, Subscription,
+};
+use tokio::time::sleep;
+
+use crate::support::{GatedTransport, WATCHDOG, cluster, eventually, group_routed_by, settle, start};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Longer than the reconnect grace and the ping timeout, so that both ends of a cut link see it down.
+const OUTAGE: Duration = Duration::from_secs(6);
+/// Longer than the time after which a lost peer is presumed dead.
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Empties the mailbox, and returns the number of messages and the gaps.
+fn read(inbox: &mut Subscription) -> (u64, Vec<Gap>) {
+    let (mut messages, mut gaps) = (0, Vec::new());
+    while let Some(received) = inbox.try_recv_or_gap() {
+        match received {
+            Received::Message(_) => messages += 1,
+            Received::Gap(gap) => gaps.push(gap),
+        }
+    }
+    (messages, gaps)
+}
+
+/// Records each gap as "cause node missed". Unlike a mailbox, it does not merge them.
+#[derive(Clone, Default)]
+struct GapLog(Arc<Mutex<Vec<String>>>);
+
+impl GapLog {
+    fn take(&self) -> Vec<String> {
+        std::mem::take(&mut self.0.lock().unwrap())
+    }
+}
+
+impl Subscriber for GapLog {
+    fn deliver(&self, _: &Message) -> Delivered {
+        Delivered::Accepted
+    }
+
+    fn on_gap(&self, gap: &Gap) {
+        self.0.lock().unwrap().push(format!("{:?} {} {}", gap.cause(), gap.node().unwrap(), gap.missed()));
+    }
+}
+
+async fn watch(muster: &Muster, group: &str) -> (GapLog, Membership) {
+    let log = GapLog::default();
+    (log.clone(), muster.join(group, log).await.unwrap())
+}
+
+async fn start_ready(network: &Network, name: &str) -> Muster {
+    let muster = start(network, name).await;
+    muster.until_ready(WATCHDOG).await.unwrap();
+    muster
+}
+
+// Catches: 25 `Ok`, 25 lost and `missed()` 0; a known gap on a group that was idle during the cut
+#[tokio::test(start_paused = true)]
+async fn broadcasts_during_a_cut_are_a_known_gap_on_their_group_only() {
+    for router in ["a", "b", "c"] {
+        let network = Network::new();
+        let all = cluster(&network, ["a", "b", "c"]).await;
+        let [a, b, _] = &all;
+        let room = group_routed_by(a, router, "room");
+        let mut inbox = b.subscribe(room.as_str()).await.unwrap();
+        let mut idle = b.subscribe("idle").await.unwrap();
+        a.broadcast("idle", "before the cut").await.unwrap();
+
+        network.cut("a", "b");
+        network.cut("b", "c");
+        let mut receipts = tokio::task::JoinSet::new();
+        for _ in 0..25 {
+            let (a, room) = (a.clone(), room.clone());
+            receipts.spawn(async move { a.broadcast(room.as_str(), "lost").await });
+            sleep(SECOND / 10).await;
+        }
+        assert!(receipts.join_all().await.iter().all(Result::is_ok));
+        network.heal_all();
+        sleep(SECOND).await;
+        settle(&all).await;
+        a.broadcast(room.as_str(), "after").await.unwrap();
+
+        let Some(Received::Gap(gap)) = inbox.recv_or_gap().await else { panic!("the gap must come first") };
+        assert_eq!(
+            (gap.cause(), gap.is_known(), gap.missed()),
+            (GapCause::Disconnected, true, 25),
+            "{router}"
+        );
+        assert_eq!((read(&mut inbox), inbox.missed()), ((1, vec![]), 25));
+        let (messages, gaps) = read(&mut idle);
+        assert!(messages == 1 && !gaps.iter().any(Gap::is_known) && idle.missed() == 0, "{gaps:?}");
+        assert_eq!(b.summary().counters.gaps_disconnected, 1);
+    }
+}
+
+// Catches: a crash that members never learn of, a reader that is not woken, and gaps long after the crash
+#[tokio::test(start_paused = true)]
+async fn a_crash_is_one_possible_gap_and_the_restart_another() {
+    let network = Network::new();
+    let [_a, b, _c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut inbox = b.subscribe("room").await.unwrap();
+    let (log, _member) = watch(&b, "room").await;
+    network.crash("c");
+    let Some(Received::Gap(gap)) = inbox.recv_or_gap().await else { panic!("no gap") };
+    assert_eq!((gap.cause(), gap.is_known(), inbox.missed()), (GapCause::PeerLost, false, 0));
+    sleep(MINUTE).await;
+    let (later, _member) = watch(&b, "room").await;
+    sleep(MINUTE).await;
+    assert_eq!((log.take(), later.take()), (vec!["PeerLost c 0".to_owned()], vec![]));
+
+    let _c = start_ready(&network, "c").await;
+    sleep(SECOND).await;
+    assert_eq!(log.take(), ["PeerRestarted c 0"]);
+    let counters = b.summary().counters;
+    assert_eq!((counters.gaps_peer_lost, counters.gaps_peer_restarted), (2, 3));
+}
+
+// Catches: gaps from planned changes, among them broadcasts that are in flight when their origin shuts down
+#[tokio::test(start_paused = true)]
+async fn rolling_restarts_and_scale_out_raise_no_gap() {
+    let network = Network::new();
+    network.rule("*", "*", Fault::Delay(SECOND / 1000..SECOND / 200));
+    let [stays, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut inbox = stays.subscribe("room").await.unwrap();
+    let mut sent = 0;
+    let mut nodes = Vec::new();
+    for (old, drains) in [(b, true), (c, false)] {
+        if drains {
+            old.drain(WATCHDOG).await.unwrap();
+        }
+        for _ in 0..20 {
+            old.try_broadcast("room", "in flight at the shutdown").unwrap();
+        }
+        old.shutdown().await;
+        // Two nodes start together, and each is used as soon as it is ready.
+        let serve = async |name: String| {
+            let muster = start_ready(&network, &name).await;
+            let member = watch(&muster, "room").await;
+            muster.broadcast("room", "hello").await.unwrap();
+            (muster, member)
+        };
+        let (restarted, added) = tokio::join!(serve(old.node().to_string()), serve(format!("new{sent}")));
+        nodes.extend([restarted, added]);
+        sent += 22;
+    }
+    sleep(MINUTE).await;
+    assert_eq!(read(&mut inbox), (sent, vec![]));
+    for (muster, (log, _)) in &nodes {
+        assert_eq!(log.take(), [""; 0], "on {}", muster.node());
+    }
+}
+
+// Catches: a record that grows without bound, or that overflows in silence
+#[tokio::test(start_paused = true)]
+async fn a_record_that_overflows_becomes_a_possible_gap() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let name = |number: usize| format!("{number:0250}");
+    let (first, _member) = watch(&b, &name(0)).await;
+    let (last, _member) = watch(&b, &name(3_999)).await;
+    network.cut("a", "b");
+    sleep(OUTAGE).await;
+    for number in 0..4_000 {
+        a.broadcast(name(number).as_str(), "lost").await.unwrap();
+    }
+    network.heal_all();
+    sleep(SECOND).await;
+    assert_eq!(first.take(), ["PeerLost a 0", "Disconnected a 1", "NoRecord a 0"]);
+    assert_eq!(last.take(), ["PeerLost a 0", "NoRecord a 0"]);
+}
+
+// Catches: a node that believes it is alone and broadcasts; gaps on members that joined after the meeting
+#[tokio::test(start_paused = true)]
+async fn a_first_meeting_concerns_only_older_members_and_only_if_the_peer_has_broadcast() {
+    let network = Network::new();
+    network.cut("a", "b");
+    let (a, b) = (start_ready(&network, "a").await, start_ready(&network, "b").await);
+    let (on_a, _member) = watch(&a, "room").await;
+    let (older, _member) = watch(&b, "room").await;
+    a.broadcast("room", "unseen on b").await.unwrap();
+    network.heal_all();
+    settle(&[b.clone(), a]).await;
+    let (newer, _member) = watch(&b, "room").await;
+    sleep(MINUTE).await;
+    assert_eq!(older.take(), ["FirstMeeting a 0"]);
+    assert_eq!((newer.take(), on_a.take()), (vec![], vec![]));
+}
+
+// Catches: a record that is discarded when it is sent
+#[tokio::test(start_paused = true)]
+async fn a_record_survives_a_second_cut_before_it_arrives() {
+    let network = Network::new();
+    let (transport, gates) = GatedTransport::new(&network, "a");
+    let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
+    let b = start(&network, "b").await;
+    settle(&[a.clone(), b.clone()]).await;
+    let inbox = b.subscribe("room").await.unwrap();
+    sleep(SECOND).await;
+    gates.block("b", Lane::Control);
+    for _ in 0..2 {
+        network.cut("a", "b");
+        sleep(OUTAGE).await;
+        a.broadcast("room", "lost").await.unwrap();
+        assert_eq!(inbox.missed(), 0);
+        network.heal_all();
+        eventually("a reconnects", || a.summary().connected.len() == 1).await;
+    }
+    gates.unblock("b", Lane::Control);
+    sleep(SECOND).await;
+    assert_eq!(inbox.missed(), 2);
+}
+
+// Catches: a member that joins after its node lost the origin, while the origin still routes by the old view
+#[tokio::test(start_paused = true)]
+async fn a_member_that_joins_before_the_origin_notices_a_cut_is_told() {
+    let network =
+        Network::builder().link(LinkConfig { reconnect_grace: SECOND / 100, ..Default::default() }).build();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let room = group_routed_by(&a, "a", "room");
+    network.cut_seen_by("b", "a");
+    settle(std::slice::from_ref(&b)).await;
+    let (log, _member) = watch(&b, &room).await;
+    assert_eq!(a.broadcast(room.as_str(), "to no holder").await.unwrap().nodes, Some(0));
+    sleep(OUTAGE).await;
+    network.heal_all();
+    sleep(SECOND).await;
+    assert_eq!(log.take(), ["PeerLost a 0"]);
+}
+
+// Catches: a record that leaves with its origin, after the members have already resynchronized
+#[tokio::test(start_paused = true)]
+async fn an_origin_that_drains_away_during_a_cut_is_a_gap_after_the_cut() {
+    let network = Network::new();
+    let [a, b, _c] = cluster(&network, ["a", "b", "c"]).await;
+    network.cut("a", "b");
+    network.cut("b", "c");
+    sleep(MINUTE).await;
+    let (log, _member) = watch(&b, "room").await;
+    a.broadcast("room", "lost").await.unwrap();
+    a.drain(WATCHDOG).await.unwrap();
+    a.shutdown().await;
+    network.heal_all();
+    sleep(OUTAGE).await;
+    assert_eq!(log.take(), ["PeerLost c 0", "PeerLost a 0"]);
+}
+
+// Catches: treating a holder that only the router has lost as cut from the origin too
+#[tokio::test(start_paused = true)]
+async fn a_holder_that_is_cut_from_the_router_only_receives_everything() {
+    let network = Network::new();
+    let [a, b, _c] = cluster(&network, ["a", "b", "c"]).await;
+    let room = group_routed_by(&a, "c", "room");
+    let mut inbox = b.subscribe(room.as_str()).await.unwrap();
+    network.cut("b", "c");
+    for _ in 0..25 {
+        a.broadcast(room.as_str(), "arrives").await.unwrap();
+        sleep(SECOND / 5).await;
+    }
+    network.heal_all();
+    sleep(SECOND).await;
+    assert_eq!((read(&mut inbox).0, inbox.missed()), (25, 0));
+}
+
+// Catches: a goodbye that hides broadcasts which never left the origin's queue
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_reports_the_broadcasts_that_it_could_not_send() {
+    let network = Network::new();
+    let (transport, gates) = GatedTransport::new(&network, "a");
+    let a = Muster::builder("rooms").transport(transport).start().await.unwrap();
+    let b = start(&network, "b").await;
+    settle(&[a.clone(), b.clone()]).await;
+    let room = group_routed_by(&a, "a", "room");
+    let (log, _member) = watch(&b, &room).await;
+    let (idle, _member) = watch(&b, "idle").await;
+    gates.block("b", Lane::Data);
+    (0..3).for_each(|_| a.try_broadcast(room.as_str(), "stuck").unwrap());
+    a.shutdown().await;
+    sleep(MINUTE).await;
+    assert_eq!((log.take(), idle.take()), (vec!["Disconnected a 3".to_owned()], vec![]));
+}
+
+/// A transport of a cluster with nodes of release 0.1.0, which have no capabilities and mark no shutdown.
+struct Mixed {
+    inner: MemoryTransport,
+    old: bool,
+    receiver: OnceLock<Arc<WithoutGoodbye>>,
+}
+
+/// Forwards every report except `peer_left`.
+struct WithoutGoodbye(Inbound);
+
+impl Receiver for WithoutGoodbye {
+    fn peer_up(&self, peer: Peer) {
+        self.0.peer_up(peer);
+    }
+    fn peer_suspect(&self, peer: &Peer) {
+        self.0.peer_suspect(peer);
+    }
+    fn peer_resumed(&self, peer: &Peer) {
+        self.0.peer_resumed(peer);
+    }
+    fn peer_down(&self, peer: &Peer) {
+        self.0.peer_down(peer);
+    }
+    fn discovery_settled(&self) {
+        self.0.discovery_settled();
+    }
+    fn frame(&self, peer: &Peer, frame: Frame) {
+        self.0.frame(peer, frame);
+    }
+}
+
+impl Mixed {
+    async fn start(network: &Network, name: &str, old: bool) -> Muster {
+        let transport = Self { inner: network.node(name), old, receiver: OnceLock::new() };
+        let muster = Muster::builder("rooms").transport(transport).start().await.unwrap();
+        muster.until_ready(WATCHDOG).await.unwrap();
+        muster
+    }
+
+    /// Makes an old node's responses empty, and addresses its gap reports to a service that does not exist.
+    fn downgrade(&self, frame: Frame) -> Frame {
+        match frame.head[..] {
+            [1, 0, 2, 1, _] if self.old => Frame::new(frame.lane, frame.head.clone(), ""),
+            [1, 0, 2, 0, call, 5] if self.old => Frame::new(frame.lane, vec![1, 0, 2, 0, call, 99], ""),
+            _ => frame,
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl Transport for Mixed {
+    fn node(&self) -> &NodeId {
+        self.inner.node()
+    }
+    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
+        let receiver = self.receiver.get_or_init(|| Arc::new(WithoutGoodbye(inbound.clone())));
+        self.inner.start(crate::support::inbound(receiver, inbound.terms().clone())).await
+    }
+    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.inner.send(to, self.downgrade(frame)).await
+    }
+    fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.inner.try_send(to, self.downgrade(frame))
+    }
+    fn max_frame(&self) -> usize {
+        self.inner.max_frame()
+    }
+    async fn shutdown(&self) {
+        self.inner.shutdown().await;
+    }
+}
+
+// Catches: a gap for each old node that an upgrade replaces; no gap when an old node returns from a cut
+#[tokio::test(start_paused = true)]
+async fn an_old_node_raises_no_gap_when_it_drains_and_leaves_but_one_when_it_returns() {
+    let network = Network::new();
+    let b = Mixed::start(&network, "b", true).await;
+    b.broadcast("room", "before the upgrade").await.unwrap();
+    let a = Mixed::start(&network, "a", false).await;
+    let (log, _member) = watch(&a, "room").await;
+    network.cut("a", "b");
+    sleep(OUTAGE).await;
+    network.heal_all();
+    sleep(SECOND).await;
+    assert_eq!(log.take(), ["PeerLost b 0", "NoRecord b 0"]);
+
+    b.drain(WATCHDOG).await.unwrap();
+    b.shutdown().await;
+    let _b = Mixed::start(&network, "b", false).await;
+    sleep(MINUTE).await;
+    assert_eq!(log.take(), [""; 0]);
+}
