@@ -160,14 +160,8 @@ pub struct Config {
     ///
     /// Until then `until_ready` waits and the node is not serving, but joins and broadcasts work. Once the
     /// node has been ready, a smaller cluster does not make it unready.
-    #[serde(skip_serializing_if = "is_one")]
     #[serde(deserialize_with = "input::number")]
     pub min_nodes: usize,
-}
-
-/// Release 0.1.0 rejects unknown fields, so an option at its default is not written.
-fn is_one(value: &usize) -> bool {
-    *value == 1
 }
 
 impl Default for Config {

@@ -125,6 +125,20 @@ impl Stats {
     }
 }
 
+impl Counters {
+    /// Returns the gap counters with the names of their causes.
+    pub(crate) fn gaps(&self) -> [(&'static str, u64); 6] {
+        [
+            ("disconnected", self.gaps_disconnected),
+            ("peer_lost", self.gaps_peer_lost),
+            ("peer_restarted", self.gaps_peer_restarted),
+            ("no_record", self.gaps_no_record),
+            ("first_meeting", self.gaps_first_meeting),
+            ("undecodable", self.gaps_undecodable),
+        ]
+    }
+}
+
 impl Driver {
     /// Returns the driver's counters together with those that the relay keeps.
     pub(crate) fn counters(&self) -> Counters {

@@ -39,7 +39,8 @@ impl Report {
             ("broadcasts", counters.broadcasts),
             ("flooded", counters.flooded),
             ("delivered", counters.delivered),
-            ("dropped", counters.dropped),
+            ("dropped", counters.dropped + counters.at_most_once_dropped),
+            ("gaps", counters.gaps().iter().map(|(_, count)| count).sum()),
             ("bytes_out", counters.bytes_out),
         ];
         Self {

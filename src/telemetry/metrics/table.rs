@@ -102,8 +102,13 @@ fn traffic(table: &mut Table, driver: &Driver) {
         ("member_full", counters.dropped),
         ("undecodable", counters.broadcasts_undecodable),
         ("frame_too_large", counters.frames_too_large),
+        ("at_most_once", counters.at_most_once_dropped),
+        ("unconfirmed", counters.unconfirmed),
+        ("origin_lost", counters.forwards_dropped),
+        ("discarded", counters.broadcasts_discarded),
     ];
     table.by("muster_drops_total", "Messages and frames dropped on this node.", "cause", &drops);
+    table.by("muster_gaps_total", "Gaps that peers caused for local members.", "cause", &counters.gaps());
     let queues =
         [("delivery", driver.backlog() as u64), ("unacknowledged", open as u64), ("relayed", relayed as u64)];
     table.by("muster_queue_depth", "Broadcasts in each queue.", "queue", &queues);
@@ -125,6 +130,12 @@ fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hoste
         "applied",
         &errors,
     );
+    let lookups = [("hit", stats.hits), ("miss", stats.misses)];
+    table.by("muster_cache_lookups_total", "Reads of a key, by result.", "result", &lookups);
+    let removals = [("evicted", stats.evictions), ("expired", stats.expirations)];
+    table.by("muster_cache_removals_total", "Records that the cache removed by itself.", "cause", &removals);
+    table.one("muster_cache_memory_bytes", "The heap that max_memory limits.", stats.memory_bytes);
+    table.one("muster_cache_data_losses_total", "Partitions that continued after a loss.", stats.data_losses);
     table.one("muster_cache_conflicts_total", "Writes discarded by a merge.", stats.conflicts);
     table.one(
         "muster_cache_records",

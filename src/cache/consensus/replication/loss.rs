@@ -78,7 +78,9 @@ impl StrongReplica {
     /// Reports a loss if this node is to lead `next` after a restart, or without an owner of an inherited
     /// config. That owner may have committed writes under a later config that no founder knew.
     pub(super) fn report_if_lossy(&mut self, next: &Decided, ctx: StrongContext<'_>) {
-        let Some(current) = self.config.as_ref().filter(|_| next.epoch.primary == *ctx.base.me) else { return };
+        let Some(current) = self.config.as_ref().filter(|_| next.epoch.primary == *ctx.base.me) else {
+            return;
+        };
         let missing: Vec<_> = current.owners.iter().filter(|owner| !next.has(owner)).cloned().collect();
         let lost_owner = current.is_inherited() && missing.iter().any(|o| ctx.base.members.has_ended(o));
         if next.born == next.epoch.counter || lost_owner {
