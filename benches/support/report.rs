@@ -134,9 +134,7 @@ impl Unit {
         match self {
             Unit::Seconds => scaled(&[(1.0, "s"), (1e-3, "ms"), (1e-6, "us"), (1e-9, "ns")]),
             Unit::PerSecond => scaled(&[(1e6, "M/s"), (1e3, "k/s"), (1.0, "/s")]),
-            Unit::Bytes => {
-                scaled(&[(1_048_576.0, "MiB"), (10_240.0, "KiB"), (1.0, "B")]).replace("1024 B", "1 KiB")
-            }
+            Unit::Bytes => scaled(&[(1_048_576.0, "MiB"), (1_024.0, "KiB"), (1.0, "B")]),
             Unit::Count => digits(value),
         }
     }

@@ -93,11 +93,22 @@ impl Credentials {
         };
         let within = now.max(self.own.not_before).min(self.own.not_after);
         let at = UnixTime::since_unix_epoch(Duration::from_secs(within.try_into().unwrap_or(0)));
-        self.verify_server(leaf, intermediates, at)
-            .map_err(|error| self.explain(error, "serverAuth", now))?;
-        let client = self.clients.verify_client_cert(leaf, intermediates, at);
-        client.map_err(|error| self.explain(error, "clientAuth", now))?;
+        let server = self.verify_server(leaf, intermediates, at);
+        let client = self.clients.verify_client_cert(leaf, intermediates, at).map(|_| ());
+        for (verified, usage) in [(server, "serverAuth"), (client, "clientAuth")] {
+            match verified {
+                // Nothing is missing from a chain that includes its root. Peers may trust a root that this node
+                // does not, as when each node lists only the self-signed certificates of the others.
+                Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) if self.includes_root() => {}
+                verified => verified.map_err(|error| self.explain(error, usage, now))?,
+            }
+        }
         self.own.check_time(now)
+    }
+
+    fn includes_root(&self) -> bool {
+        let mut chain = self.key.cert.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+        chain.any(|(_, x509)| x509.subject() == x509.issuer())
     }
 
     /// Checks that the certificate entitles this node to the name `node`.

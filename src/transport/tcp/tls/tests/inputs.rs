@@ -186,6 +186,17 @@ async fn a_certificate_that_peers_would_refuse_fails_to_load_and_to_reload() {
     }
 }
 
+// Catches: refusing a node that trusts only its peers' authority, although its own chain is complete
+#[tokio::test]
+async fn a_complete_chain_needs_no_trust_in_its_own_root() {
+    let (of_a, of_b) = (authority("of a"), authority("of b"));
+    let [a, b] = [("a", &of_a, &of_b), ("b", &of_b, &of_a)].map(|(name, own, trusted)| {
+        let (cert, key) = with_name(own, dns(name));
+        TlsOptions::from_pem(trusted.pem(), cert + &own.pem(), key).unwrap()
+    });
+    link(&a, &b).await;
+}
+
 // Catches: refusing one certificate for all pods, accepting it without the opt-in, or admitting another
 // workload of the same authority.
 #[tokio::test]
