@@ -158,7 +158,7 @@ async fn a_reader_is_not_given_up_before_it_could_run() {
     let _ = futures_util::poll!(Box::pin(tokio::time::advance(Duration::from_secs(2))));
     let accepted = 1 + (0..5000).filter(|_| a.try_broadcast("g", "x").is_ok()).count();
     a.broadcast("g", "end").await.unwrap();
-    assert_eq!(reader.await.unwrap(), (accepted, 0));
+    assert_eq!(tokio::time::timeout(WATCHDOG, reader).await.unwrap().unwrap(), (accepted, 0));
 }
 
 // Catches: a wait for a reader that has stopped, or one wait for each message.
