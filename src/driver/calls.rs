@@ -1,4 +1,4 @@
-//! Requests over frames, carried: the table is in `wire/calls.rs`.
+//! Sends requests to peers and serves theirs. The table of open calls is in `wire/calls.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ pub(crate) enum CallError {
     /// The peer is not connected, or went down before it answered.
     #[error("peer is unreachable")]
     Unreachable,
-    /// It made no progress for as long as the call allows.
+    /// The peer made no progress within the call's timeout.
     #[error("call timed out")]
     TimedOut,
-    /// Too many calls to it are open.
+    /// Too many calls to the peer are open.
     #[error("too many open calls to the peer")]
     Busy,
-    /// It said no.
+    /// The peer declined the request.
     #[error("peer declined the request: {0}")]
     Declined(Declined),
     /// The transport cannot carry the request.
@@ -49,10 +49,10 @@ impl Calls {
         self.0.lock().as_mut().map(act)
     }
 
-    /// Ends what `act` gives back, outside the lock: wakers run there.
+    /// Completes the calls that `act` returns, outside the lock because wakers run.
     fn end(&self, answer: Answer, act: impl FnOnce(&mut Table) -> Vec<oneshot::Sender<Answer>>) {
         for waiter in self.with(act).unwrap_or_default() {
-            // whoever waited may have gone
+            // The caller may have been cancelled.
             let _ = waiter.send(answer.clone());
         }
     }
@@ -72,13 +72,13 @@ impl Calls {
         }
     }
 
-    /// How many wait for an answer.
+    /// Returns the number of open calls.
     pub(crate) fn len(&self) -> usize {
         self.with(|table| table.len()).unwrap_or_default()
     }
 }
 
-/// Takes a call out of the table when its caller goes.
+/// Removes a call from the table when its caller is dropped.
 struct Entry<'a> {
     calls: &'a Calls,
     call: u64,
@@ -93,23 +93,23 @@ impl Drop for Entry<'_> {
 
 // Calling.
 impl Driver {
-    /// Asks `to` and waits, as long as it makes progress every `patience`. Dropped, the call may still be carried
-    /// out there.
+    /// Sends a request, and waits for the response while the peer makes progress every `idle_timeout`. If the
+    /// future is dropped, the peer may still execute the request.
     pub(crate) async fn call(
         &self,
         to: &Peer,
         service: Service,
         request: Bytes,
-        patience: Duration,
+        idle_timeout: Duration,
     ) -> Answer {
         let (waiter, answer) = oneshot::channel();
-        let begun = self.calls.with(|table| table.begin(to, waiter, patience, self.now()));
+        let begun = self.calls.with(|table| table.begin(to, waiter, idle_timeout, self.now()));
         let call = begun.ok_or(CallError::Unreachable)?.map_err(|_| CallError::Busy)?;
         let _entry = Entry { calls: &self.calls, call };
         let message = CallMessage::Request { call, service: service.number() };
         let sent = async {
             match self.send_call(to, &message, request).await {
-                // the answer, or the end of the peer, comes by the table
+                // The table completes the call, on a response or when the peer goes down.
                 Ok(()) => std::future::pending().await,
                 Err(error) => error,
             }
@@ -180,7 +180,7 @@ impl Driver {
 
     fn serve(self: &Arc<Self>, from: &Peer, call: u64, service: u8, request: &Bytes) {
         if self.calls.with(|table| table.serve(from)) != Some(true) {
-            // not queued: who asks more than may wait is told so only if there is room
+            // The refusal is not queued, so that a peer above its limit cannot use more memory.
             self.try_answer(from, &CallMessage::Declined { call, why: Declined::Busy }, Bytes::new());
             return;
         }
@@ -209,7 +209,7 @@ impl Driver {
         self.answer(from, message, body);
     }
 
-    /// Without a task if there is room, which there nearly always is.
+    /// Sends a response. Spawns a task only if the transport's queue is full.
     fn answer(self: &Arc<Self>, from: &Peer, message: CallMessage, body: Bytes) {
         if self.try_answer(from, &message, body.clone()) {
             self.calls.with(|table| table.served(from));
@@ -217,13 +217,13 @@ impl Driver {
         }
         let (driver, from) = (self.clone(), from.clone());
         self.spawn_reply(async move {
-            // a peer that is gone wants no answer
+            // The peer may have gone down.
             let _ = driver.send_call(&from, &message, body).await;
             driver.calls.with(|table| table.served(&from));
         });
     }
 
-    /// Whether that is done with: sent, or not to be sent at all.
+    /// Returns false if the transport's queue is full, and true if the frame was sent or never can be.
     fn try_answer(&self, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
         let Some(frame) = call_frame(message, body) else { return true };
         match self.try_send(to, frame) {

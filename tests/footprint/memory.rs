@@ -372,8 +372,9 @@ fn tables_shrink_when_their_groups_leave() {
         assert_eq!(cluster.nodes[0].counts().groups, count as usize);
         peak = peak.max(kept + joined.bytes_current);
         let left = measure(|| {
-            (0..count)
-                .for_each(|number| drop(cluster.nodes[0].leave(name(number).as_bytes(), 1, cluster.now)));
+            for number in 0..count {
+                cluster.nodes[0].leave(name(number).as_bytes(), 1, cluster.now);
+            }
             // Long enough for the cooldown, the retractions and the tombstones.
             for _ in 0..24 {
                 cluster.now += Time::from_secs(5);

@@ -25,6 +25,7 @@ const INHERITANCE: u8 = 69;
 
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "nearly every message is `Base`, which a box would only slow")]
 pub(crate) enum Message {
     /// A message that release 0.1.0 knows.
     Base(CacheMessage),

@@ -319,14 +319,13 @@ impl State {
     }
 }
 
+/// The task of a node that is starting, and the nodes for which its start waits.
+type Starting = (TaskGuard, BTreeSet<NodeId>);
+
 impl Shared {
     /// Adds a new incarnation of `node` and connects it to all other nodes. Also returns the nodes for which
     /// its start must wait, which are those not cut off from it.
-    fn add(
-        &self,
-        node: &NodeId,
-        inbound: Inbound,
-    ) -> Result<(Arc<NodeState>, (TaskGuard, BTreeSet<NodeId>)), TransportError> {
+    fn add(&self, node: &NodeId, inbound: Inbound) -> Result<(Arc<NodeState>, Starting), TransportError> {
         let mut state = self.state.lock();
         if let Some(live) = state.nodes.get(node) {
             return Err(TransportError::Superseded { node: node.clone(), live: live.peer.incarnation });

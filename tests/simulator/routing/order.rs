@@ -73,7 +73,7 @@ impl Load {
 }
 
 /// Restarts nodes 1 to 3 in turn. The seed also chooses batching, hot groups and the queue capacity.
-pub fn rolling_restarts(seed: u64, restarts: usize, rules: Rules) -> Result<Tally, Violation> {
+pub(crate) fn rolling_restarts(seed: u64, restarts: usize, rules: Rules) -> Result<Tally, Violation> {
     let mut settings = Settings::from(&Config::default());
     (settings.shards, settings.ring.vnodes, settings.rules, settings.hash_seed) = (1, 4, rules, seed);
     settings.run_from = [0, 2, usize::MAX][(seed % 3) as usize];
