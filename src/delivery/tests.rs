@@ -99,7 +99,10 @@ fn a_full_mailbox_waits_only_for_a_reader_that_keeps_up() {
     let offer = |now, has_yielded| {
         mailbox.offer(&message("g", 1, 1), Some(&ReaderWait { now, per_message, has_yielded }))
     };
-    let fill = |now| (0..3).map(|_| offer(now, false)).last().unwrap();
+    let fill = |now| {
+        let [.., last] = [(); 3].map(|()| offer(now, false));
+        last
+    };
     let wait = || {
         read(&mailbox);
         assert!(mailbox.poll_message(Some(Waker::noop())).0.is_pending());
@@ -285,7 +288,7 @@ fn another_group_gets_a_turn_inside_one_delivery() {
     let large = |numbers: Range<u64>| numbers.map(|number| (number, 1));
     let expected = large(1..101).chain([(301, 2)]).chain(large(101..200)).chain(large(201..301));
     assert_eq!(members.received, expected.collect::<Vec<_>>());
-    assert!(queue.is_empty() && queue.len() == 0);
+    assert_eq!((queue.is_empty(), queue.len()), (true, 0));
 }
 
 // Catches: a wait for a reader that stops other groups, or a resume that is lost during the turn

@@ -155,7 +155,7 @@ impl Muster {
     /// Returns the hash to send along with a manually routed message, for [`Muster::targets`].
     ///
     /// This is the view hash while this node is [`Status::Ready`]. Otherwise it is [`ViewHash::UNSETTLED`],
-    /// which every router answers with [`Flood`].
+    /// which every router answers with [`Flood`](crate::Flood).
     pub fn sender_hash(&self) -> ViewHash {
         self.read(Published::sender_hash).unwrap_or(ViewHash::UNSETTLED)
     }

@@ -68,7 +68,7 @@ impl Muster {
     /// the group.
     ///
     /// # Errors
-    /// Returns [`Flood`] if this node is not [`Status::Ready`], has a different view than the sender, is not
+    /// Returns [`Flood`] if this node is not `Ready`, has a different view than the sender, is not
     /// the group's router, or changed its view during the call. The message must then go to
     /// [`Muster::flood_targets`].
     ///
@@ -91,7 +91,7 @@ impl Muster {
         self.running().ok_or(Flood)?.node.targets(group.as_ref(), sender)
     }
 
-    /// Returns `true` if this node is [`Status::Ready`] and its view hash is `sender`, which
+    /// Returns `true` if this node is `Ready` and its view hash is `sender`, which
     /// [`Muster::targets`] requires.
     pub fn can_decide(&self, sender: ViewHash) -> bool {
         self.running().is_some_and(|driver| driver.node.can_decide(sender))

@@ -309,5 +309,6 @@ impl fmt::Debug for TlsOptions {
     }
 }
 
-#[cfg(all(test, feature = "tcp"))]
+#[cfg(test)]
+#[cfg(feature = "tcp")]
 mod tests;
