@@ -68,6 +68,8 @@ impl Exporter {
                     }
                     Kind::Gauge => {
                         recorder.describe_gauge(name.into(), None, help.into());
+                        // The series outlives the scope, and must not keep its last value.
+                        let value = if driver.is_stopped() { 0 } else { value };
                         recorder.register_gauge(&key, &METADATA).set(value as f64);
                     }
                 }

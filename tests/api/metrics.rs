@@ -68,6 +68,7 @@ async fn view_changes_and_restarts_are_followed() {
     assert_eq!(sum(&handle, "muster_broadcasts_started_total", &[r#"node="b""#]), 2);
     assert_eq!(sum(&handle, "muster_status", &[r#"status="ready""#, r#"node="a""#]), 1);
     assert_eq!(sum(&handle, "muster_status", &[r#"node="b""#]), 0);
+    assert_eq!(sum(&handle, "muster_nodes", &[r#"node="b""#]), 0);
 }
 
 #[cfg(feature = "cache")]

@@ -84,6 +84,7 @@ async fn scope(transport: impl Transport, config: Config) -> Muster {
 }
 
 /// Returns the transport's problem, as the health check states it.
+#[cfg_attr(not(any(feature = "tcp", feature = "nats")), allow(dead_code, reason = "only their tests use it"))]
 fn problem(muster: &Muster) -> Option<Problem> {
     muster.health().serving.reasons.into_iter().find_map(|reason| match reason {
         Reason::Transport { problem } => Some(problem),

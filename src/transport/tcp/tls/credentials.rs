@@ -93,22 +93,33 @@ impl Credentials {
         };
         let within = now.max(self.own.not_before).min(self.own.not_after);
         let at = UnixTime::since_unix_epoch(Duration::from_secs(within.try_into().unwrap_or(0)));
-        let server = self.verify_server(leaf, intermediates, at);
-        let client = self.clients.verify_client_cert(leaf, intermediates, at).map(|_| ());
-        for (verified, usage) in [(server, "serverAuth"), (client, "clientAuth")] {
-            match verified {
-                // Nothing is missing from a chain that includes its root. Peers may trust a root that this node
-                // does not, as when each node lists only the self-signed certificates of the others.
-                Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) if self.includes_root() => {}
-                verified => verified.map_err(|error| self.explain(error, usage, now))?,
-            }
-        }
+        let roots = self.roots_of_own_chain();
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        ParsedCertificate::try_from(leaf)
+            .and_then(|leaf| {
+                verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, at, algorithms)
+            })
+            .map_err(|error| self.explain(error, "serverAuth", now))?;
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
+        let client = clients.build().map_err(|error| pem_error("ca", error))?.verify_client_cert(
+            leaf,
+            intermediates,
+            at,
+        );
+        client.map_err(|error| self.explain(error, "clientAuth", now))?;
         self.own.check_time(now)
     }
 
-    fn includes_root(&self) -> bool {
-        let mut chain = self.key.cert.iter().filter_map(|der| X509Certificate::from_der(der).ok());
-        chain.any(|(_, x509)| x509.subject() == x509.issuer())
+    /// Returns the trusted authorities and any root in this node's own chain, for checking that chain only.
+    ///
+    /// Peers may trust a root that this node does not, as when each node lists only the authorities of the others.
+    fn roots_of_own_chain(&self) -> RootCertStore {
+        let is_root = |der: &&CertificateDer<'static>| {
+            X509Certificate::from_der(der).is_ok_and(|(_, x509)| x509.subject() == x509.issuer())
+        };
+        let mut roots = RootCertStore::clone(&self.roots);
+        roots.add_parsable_certificates(self.key.cert.iter().filter(is_root).cloned());
+        roots
     }
 
     /// Checks that the certificate entitles this node to the name `node`.

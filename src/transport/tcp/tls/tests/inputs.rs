@@ -162,10 +162,12 @@ async fn a_certificate_that_peers_would_refuse_fails_to_load_and_to_reload() {
     let directory = Directory::new("unusable");
     let a = TlsOptions::from_dir(directory.write(KUBERNETES, &root, with_name(&root, dns("a")))).unwrap();
     let b = named_dns(&root, "b");
+    let (without_issuer, its_key) = with_name(&issuer, dns("a"));
     for (unusable, cause) in [
         (only(ExtendedKeyUsagePurpose::ServerAuth), "lacks the extended key usage clientAuth"),
         (only(ExtendedKeyUsagePurpose::ClientAuth), "lacks the extended key usage serverAuth"),
         (with_name(&issuer, dns("a")), "missing intermediate"),
+        ((without_issuer + &root.pem(), its_key), "missing intermediate"),
         (with_name(&authority("other"), dns("a")), "issued by \"CN=other\""),
     ] {
         let path = directory.write(KUBERNETES, &root, unusable);
