@@ -90,11 +90,18 @@ impl<T: AsRef<LinkDriver>> Slot<T> {
     }
 }
 
-impl<T: AsRef<LinkDriver>> Drop for Slot<T> {
-    fn drop(&mut self) {
+impl<T: AsRef<LinkDriver>> Slot<T> {
+    /// Starts an orderly shutdown of the latest incarnation, without waiting for it.
+    pub(crate) fn begin_shutdown(&self) {
         if let Some(latest) = self.latest() {
             T::as_ref(&latest).stop(Stop::Graceful);
         }
+    }
+}
+
+impl<T: AsRef<LinkDriver>> Drop for Slot<T> {
+    fn drop(&mut self) {
+        self.begin_shutdown();
     }
 }
 

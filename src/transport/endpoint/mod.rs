@@ -49,6 +49,13 @@ pub struct Endpoint {
     slot: Slot<Shared>,
 }
 
+// The slot would do this too, but the impl is part of the released API.
+impl Drop for Endpoint {
+    fn drop(&mut self) {
+        self.slot.begin_shutdown();
+    }
+}
+
 impl Endpoint {
     /// Creates a stopped endpoint for `node`.
     ///

@@ -98,6 +98,13 @@ pub struct TcpTransport {
     slot: Slot<Mesh>,
 }
 
+// The slot would do this too, but the impl is part of the released API.
+impl Drop for TcpTransport {
+    fn drop(&mut self) {
+        self.slot.begin_shutdown();
+    }
+}
+
 impl TcpTransport {
     /// Creates a builder for the node named `node`. The name is validated by [`TcpBuilder::build`].
     pub fn builder(node: impl Into<String>) -> TcpBuilder {
