@@ -177,8 +177,16 @@ impl Site {
                 }
                 sleep(Duration::from_millis(5)).await;
             }
-            // A barrier: this message is ordered after the queued ones, and the call waits for it.
-            muster.send_to_node(to.to_string(), "\0after-the-cut", Bytes::new()).await?;
+        }
+        // A broadcast stays open until the peers that its receipt skipped have it. Groups do not wait for each
+        // other, so a message to another group would be no barrier.
+        for muster in self.nodes.values().map(|running| &running.node.muster) {
+            while muster.summary().broadcasts_open > 0 {
+                if Instant::now() > deadline {
+                    return Err(format!("the broadcasts of {} did not complete", muster.node()).into());
+                }
+                sleep(Duration::from_millis(1)).await;
+            }
         }
         drop(leave_lock);
         Ok(())
