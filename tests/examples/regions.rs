@@ -111,8 +111,8 @@ async fn cut_between_two_broadcasts(bug: Bug) -> Vec<Bytes> {
     assert!(!received.lock().contains(&Bytes::from("kept back")));
     us.heal(x.as_str(), v.muster.node().as_str());
     until("the link to resume", || !suspects(here, v)).await;
-    // A barrier: this message is ordered after the queued one, and the call waits for it.
-    here.muster.send_to_node(v.muster.node().as_str(), "\0after", Bytes::new()).await.unwrap();
+    // A broadcast stays open until the peers that its receipt skipped have it.
+    until("the queued broadcast", || here.muster.summary().broadcasts_open == 0).await;
     let all = received.lock().clone();
     for node in nodes.iter().chain([&origin]) {
         node.stop().await;
