@@ -26,6 +26,7 @@
 //! * Every member that exists while a peer is absent gets a possible gap for it, unless it joins after the
 //!   peer is presumed dead and the peer never returns. The record cannot replace that gap: the origin may be
 //!   the last to notice the end of a session, and until then it records nothing.
+//! * For the same reason, a member whose join completed without the peer is told again when the peer returns.
 //! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed groups of one peer and
 //!   one shared record.
 //!
@@ -128,6 +129,9 @@ struct Absent {
     since: Time,
     record: Record,
     recording: bool,
+    /// The first generation whose join may have completed without the peer. Until the peer notices the end of
+    /// the session, it neither delivers to such a member nor records the broadcast.
+    unknown_to_peer: u64,
     /// Members below this generation have been told of the absence.
     told: u64,
     presumed_dead: bool,
@@ -236,12 +240,12 @@ impl Gaps {
     pub(crate) fn handle_peer_up(&mut self, peer: &Peer, now: Now) {
         let earlier = |other: &&Peer| other.node == peer.node && other.incarnation <= peer.incarnation;
         for other in self.connected.keys().filter(earlier).cloned().collect::<Vec<_>>() {
-            self.handle_peer_down(&other, now);
+            self.handle_peer_down(&other, 0, now);
         }
         self.update_records();
         let mut connected = Connected::default();
         if let Some(absent) = self.absent.remove(peer) {
-            self.possible(GapCause::PeerLost, peer, absent.told..now.generation);
+            self.possible(GapCause::PeerLost, peer, absent.unknown_to_peer..now.generation);
             // The network was partitioned, so peers that were lost in the meantime may not have died then.
             for other in self.absent.values_mut() {
                 other.outlived |= other.agreed_at.is_none_or(|agreed_at| absent.since <= agreed_at);
@@ -294,7 +298,8 @@ impl Gaps {
     }
 
     /// Handles the end of a session. Call it before the node handles it, so that no broadcast goes unrecorded.
-    pub(crate) fn handle_peer_down(&mut self, peer: &Peer, now: Now) {
+    /// All joins below generation `oldest_pending` have ended.
+    pub(crate) fn handle_peer_down(&mut self, peer: &Peer, oldest_pending: u64, now: Now) {
         let Some(connected) = self.connected.remove(peer) else { return };
         let Connected { reports, returned, heard_at, farewell, unsent: mut record, in_flight, .. } =
             connected;
@@ -317,6 +322,7 @@ impl Gaps {
             since: now.time,
             record,
             recording: true,
+            unknown_to_peer: oldest_pending,
             told: now.generation,
             presumed_dead: false,
             agreed_at: None,

@@ -179,7 +179,7 @@ impl Driver {
     pub(crate) fn raise_gap(&self, group: Option<&Group>, gap: Gap, generations: Range<u64>) {
         let Some(group) = group else {
             // A join that completes after the sweep has passed its group would not be told otherwise.
-            let waiting = self.registry.waiting_joins();
+            let waiting = self.registry.pending_joins();
             self.deliveries.with(|queue| queue.start_sweep(gap.clone(), generations.clone()));
             return reentry::delivering(|| {
                 let mut members = Members::new(self, self.now(), false);

@@ -63,7 +63,7 @@ impl Driver {
     pub(super) fn update_gaps(self: &Arc<Self>, input: impl FnOnce(&mut Gaps, Now)) {
         let (notices, reports) = {
             let mut core = self.gaps.core.lock();
-            input(&mut core, Now { time: self.now(), generation: self.registry.next_generation() });
+            input(&mut core, self.gaps_now());
             self.gaps.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
             self.gaps.needs_frames.store(core.needs_frames(), Ordering::Release);
             (std::iter::from_fn(|| core.poll_notice()).collect::<Vec<_>>(), core.poll_reports())
@@ -79,11 +79,15 @@ impl Driver {
         }
     }
 
+    fn gaps_now(&self) -> Now {
+        Now { time: self.now(), generation: self.registry.next_generation() }
+    }
+
     /// Notes a control or bulk frame, before the node handles it.
     pub(super) fn heard_from(&self, peer: &Peer) {
         if self.gaps.needs_frames.load(Ordering::Acquire) {
             let mut core = self.gaps.core.lock();
-            core.handle_heard(peer, Now { time: self.now(), generation: self.registry.next_generation() });
+            core.handle_heard(peer, self.gaps_now());
             self.gaps.needs_frames.store(core.needs_frames(), Ordering::Release);
         }
     }
@@ -94,11 +98,12 @@ impl Driver {
         let drained = self.node.with_published(|published| {
             published.serves(peer) && published.view.standing(peer) == Some(Standing::Draining)
         });
+        let oldest_pending = self.registry.oldest_pending();
         self.update_gaps(|gaps, now| {
             if drained {
                 gaps.handle_drained_exit(peer);
             }
-            gaps.handle_peer_down(peer, now);
+            gaps.handle_peer_down(peer, oldest_pending, now);
         });
     }
 

@@ -28,8 +28,6 @@ pub(crate) struct Registry {
     /// Random, so that clients cannot choose group names that collide.
     seed: u64,
     generations: AtomicU64,
-    /// The members whose joins wait for a router or for discovery, by generation.
-    waiting: Mutex<BTreeMap<u64, Member>>,
 }
 
 /// Slots are keyed by their member's group and number.
@@ -37,6 +35,8 @@ pub(crate) struct Registry {
 struct Shard {
     closed: bool,
     slots: HashTable<Slot>,
+    /// The members of the slots whose join is in progress, by generation.
+    joining: BTreeMap<u64, Member>,
     /// Dropped when the first join of that generation ends, which wakes the joins that want to share it.
     /// Separate from the slots, because that is rare.
     deciding: BTreeMap<u64, watch::Sender<()>>,
@@ -105,6 +105,7 @@ impl Shard {
         let (generation, number) = (member.generation(), member.id().number);
         let own = |slot: &Slot| slot.is(member.group(), number) && slot.member.generation() == generation;
         let slot = self.slots.find_entry(hash, own).ok().map(|entry| entry.remove().0);
+        self.joining.remove(&generation);
         self.trim(seed);
         (slot, self.deciding.remove(&generation))
     }
@@ -112,12 +113,7 @@ impl Shard {
 
 impl Registry {
     pub(crate) fn new(seed: u64) -> Self {
-        Self {
-            shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
-            seed,
-            generations: AtomicU64::new(1),
-            waiting: Mutex::default(),
-        }
+        Self { shards: (0..SHARDS).map(|_| Mutex::default()).collect(), seed, generations: AtomicU64::new(1) }
     }
 
     /// Returns a number above the generations of all memberships so far, and not above that of any later one.
@@ -138,18 +134,20 @@ impl Registry {
         groups.into_iter().collect()
     }
 
-    /// Records whether the join of `member` is waiting. The caller must hold another handle to it.
-    pub(crate) fn set_waiting(&self, member: &Member, waiting: bool) {
-        if waiting {
-            self.waiting.lock().insert(member.generation(), member.clone());
-        } else {
-            self.waiting.lock().remove(&member.generation());
-        }
+    /// Returns the members whose joins are in progress. The node may not list them as local members yet.
+    pub(crate) fn pending_joins(&self) -> Vec<Member> {
+        let of_shard = |shard: &Mutex<Shard>| shard.lock().joining.values().cloned().collect::<Vec<_>>();
+        self.shards.iter().flat_map(of_shard).collect()
     }
 
-    /// Returns the members whose joins are waiting. The node does not list them as local members yet.
-    pub(crate) fn waiting_joins(&self) -> Vec<Member> {
-        self.waiting.lock().values().cloned().collect()
+    /// Returns a generation below which every join has ended.
+    pub(crate) fn oldest_pending(&self) -> u64 {
+        // Read first: a join that the scan misses has a later generation.
+        let next = self.next_generation();
+        self.shards
+            .iter()
+            .filter_map(|shard| shard.lock().joining.keys().next().copied())
+            .fold(next, u64::min)
     }
 
     #[allow(clippy::indexing_slicing, reason = "the index is a remainder of the number of shards")]
@@ -175,6 +173,7 @@ impl Registry {
             Entry::Vacant(place) => {
                 let member = make(self.generations.fetch_add(1, Ordering::Relaxed));
                 place.insert(Slot { member: member.clone(), guards: 0, ended: false });
+                shard.joining.insert(member.generation(), member.clone());
                 Begin::New(member)
             }
             Entry::Occupied(mut slot) => {
@@ -200,6 +199,7 @@ impl Registry {
             removed = if slot.ended {
                 shard.remove(self.seed, hash, member)
             } else {
+                shard.joining.remove(&member.generation());
                 (None, shard.deciding.remove(&member.generation()))
             };
         }
@@ -258,6 +258,7 @@ impl Registry {
             let (slots, deciding) = {
                 let mut shard = shard.lock();
                 shard.closed = true;
+                shard.joining.clear();
                 (std::mem::take(&mut shard.slots), std::mem::take(&mut shard.deciding))
             };
             all.extend(slots.into_iter().map(|slot| slot.member));

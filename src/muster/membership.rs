@@ -99,23 +99,11 @@ struct PendingJoin<'a> {
     driver: &'a Arc<Driver>,
     member: Member,
     ticket: Option<Ticket>,
-    /// True if the registry lists the join as waiting.
-    waited: bool,
     done: bool,
-}
-
-impl PendingJoin<'_> {
-    fn note_waiting(&mut self) {
-        self.waited = true;
-        self.driver.registry.set_waiting(&self.member, true);
-    }
 }
 
 impl Drop for PendingJoin<'_> {
     fn drop(&mut self) {
-        if self.waited {
-            self.driver.registry.set_waiting(&self.member, false);
-        }
         if self.done {
             return;
         }
@@ -170,7 +158,7 @@ pub(super) async fn join(
         match begin {
             Begin::Closed => return Err(closed(driver, &group)),
             Begin::New(member) => {
-                let mut pending = PendingJoin { driver, member, ticket: None, waited: false, done: false };
+                let mut pending = PendingJoin { driver, member, ticket: None, done: false };
                 register_member(&mut pending, now, deadline).await?;
                 if !driver.registry.joined(&pending.member) {
                     return Err(closed(driver, &group)); // dropping `pending` removes the member
@@ -215,7 +203,6 @@ async fn register_member(
         let ticket = || {
             let ticket = driver.next_ticket();
             pending.ticket = Some(ticket);
-            pending.note_waiting();
             answer = Some(driver.joins.register(ticket));
             ticket
         };
@@ -236,7 +223,6 @@ async fn register_member(
             }
             JoinStart::Unsettled(handle) => {
                 drop(handle);
-                pending.note_waiting();
                 // `wait_for` checks the current value first, so a change since `join_with` is not missed
                 let mut state = driver.state.subscribe();
                 let ready = state.wait_for(|s| s.settled || s.draining || s.superseded || s.stopped);

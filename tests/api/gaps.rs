@@ -235,6 +235,28 @@ async fn a_member_that_joins_before_the_origin_notices_a_cut_is_told() {
     assert_eq!(log.take(), ["PeerLost a 0"]);
 }
 
+// Catches: an origin that wakes from a pause and routes by its old view, past a member that was told before:
+// one whose join was pending when the session ended, or one that was told when the origin was presumed dead
+#[tokio::test(start_paused = true)]
+async fn a_member_that_a_paused_origin_never_heard_of_is_told_when_the_origin_returns() {
+    for (before_join, after_join) in [(Duration::ZERO, SECOND), (OUTAGE, MINUTE)] {
+        let network = Network::new();
+        let [a, b] = cluster(&network, ["a", "b"]).await;
+        let room = group_routed_by(&a, "a", "room");
+        let (old, _old) = watch(&b, "idle").await;
+        network.freeze("a");
+        sleep(before_join).await;
+        let (log, _member) = watch(&b, &room).await;
+        sleep(after_join).await;
+        assert_eq!(log.take(), ["PeerLost a 0"]);
+        old.take();
+        assert_eq!(a.broadcast(room.as_str(), "to no holder").await.unwrap().nodes, Some(0));
+        network.thaw("a");
+        sleep(MINUTE).await;
+        assert_eq!((log.take(), old.take()), (vec!["PeerLost a 0".to_owned()], vec![]), "{before_join:?}");
+    }
+}
+
 // Catches: a record that leaves with its origin, after the members have already resynchronized
 #[tokio::test(start_paused = true)]
 async fn an_origin_that_drains_away_during_a_cut_is_a_gap_after_the_cut() {

@@ -57,11 +57,11 @@ fn an_older_release_raises_gaps_only_where_a_broadcast_may_be_missing() {
     let mut gaps = gaps();
     meet(&mut gaps, "old", false, at(0, 0));
     gaps.handle_drained_exit(&peer("old"));
-    gaps.handle_peer_down(&peer("old"), at(1, 5));
+    gaps.handle_peer_down(&peer("old"), 5, at(1, 5));
     assert_eq!(notices(&mut gaps), []);
 
     meet(&mut gaps, "other", false, at(2, 5));
-    gaps.handle_peer_down(&peer("other"), at(3, 6));
+    gaps.handle_peer_down(&peer("other"), 6, at(3, 6));
     gaps.handle_broadcast(&Group::from("room"));
     assert!(!gaps.needs_broadcasts(), "an older release cannot read a record");
     meet(&mut gaps, "other", false, at(4, 6));
@@ -77,7 +77,7 @@ fn a_goodbye_without_a_last_report_is_a_possible_gap_but_no_absence() {
     let mut gaps = gaps();
     meet(&mut gaps, "b", true, at(0, 1));
     gaps.handle_goodbye(&peer("b"));
-    gaps.handle_peer_down(&peer("b"), at(1, 2));
+    gaps.handle_peer_down(&peer("b"), 2, at(1, 2));
     gaps.handle_timeout(true, at(100, 9));
     assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..2)]);
 }
@@ -89,7 +89,7 @@ fn a_record_survives_until_its_own_report_is_confirmed() {
     meet(&mut gaps, "b", true, at(0, 0));
     let mut numbers = Vec::new();
     for count in 1..4 {
-        gaps.handle_peer_down(&b, at(1, 0));
+        gaps.handle_peer_down(&b, 0, at(1, 0));
         gaps.handle_broadcast(&room);
         gaps.handle_peer_up(&b, at(2, 0));
         let sent = gaps.poll_reports().remove(0);
@@ -99,7 +99,7 @@ fn a_record_survives_until_its_own_report_is_confirmed() {
     }
     gaps.handle_confirmed(&b, numbers[2]);
     assert!(!gaps.needs_broadcasts());
-    gaps.handle_peer_down(&b, at(3, 0));
+    gaps.handle_peer_down(&b, 0, at(3, 0));
     gaps.handle_peer_up(&b, at(4, 0));
     assert_eq!(reports(&mut gaps), []);
 }
@@ -110,7 +110,7 @@ fn records_are_bounded_in_bytes_time_and_number() {
     for number in 0..MAX_ABSENT + 10 {
         let name = format!("n{number}");
         meet(&mut gaps, &name, true, at(0, 0));
-        gaps.handle_peer_down(&peer(&name), at(0, 0));
+        gaps.handle_peer_down(&peer(&name), 0, at(0, 0));
         gaps.handle_broadcast(&Group::from(&name));
     }
     assert_eq!(gaps.absent.len(), MAX_ABSENT);
@@ -127,7 +127,7 @@ fn records_are_bounded_in_bytes_time_and_number() {
 fn members_that_join_before_a_peer_is_presumed_dead_are_told_once() {
     let mut gaps = gaps();
     meet(&mut gaps, "b", true, at(0, 1));
-    gaps.handle_peer_down(&peer("b"), at(1, 3));
+    gaps.handle_peer_down(&peer("b"), 3, at(1, 3));
     for second in 1..100 {
         gaps.handle_timeout(true, at(second, 3 + second));
     }
@@ -139,7 +139,7 @@ fn members_that_join_before_a_peer_is_presumed_dead_are_told_once() {
 fn a_peer_that_outlives_its_session_is_reported_again_when_the_cluster_drops_it() {
     let mut gaps = gaps();
     meet(&mut gaps, "b", true, at(0, 1));
-    gaps.handle_peer_down(&peer("b"), at(1, 3));
+    gaps.handle_peer_down(&peer("b"), 3, at(1, 3));
     gaps.handle_timeout(false, at(5, 3));
     assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..3)]);
     (6..100).for_each(|second| gaps.handle_timeout(true, at(second, 4)));

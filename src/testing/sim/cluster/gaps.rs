@@ -100,7 +100,9 @@ impl Cluster {
         let now = self.now;
         self.oracle.gaps.session_ended(self.life(place), self.life_of(peer), now);
         self.gaps[place].unheard.retain(|other| other != peer);
-        self.gap_input(place, |core, now| core.handle_peer_down(peer, now))?;
+        let pending = self.slots[place].waiting.iter().map(|join| join.number);
+        let oldest_pending = pending.fold(self.gaps[place].generation, u64::min);
+        self.gap_input(place, |core, now| core.handle_peer_down(peer, oldest_pending, now))?;
         self.input(place, |node, wire| node.handle_peer_down(peer, wire, now))
     }
 
