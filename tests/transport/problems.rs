@@ -139,7 +139,7 @@ async fn a_node_with_other_vnodes_is_not_ready_and_says_why() {
     let [a] = cluster(&network, ["a"]).await;
     let x = scope(network.node("x"), Config::default().vnodes(64)).await;
     let error = x.until_ready(Duration::from_secs(30)).await.unwrap_err().to_string();
-    assert!(error.contains("`vnodes` mismatch"), "{error}");
+    assert!(error.contains("`vnodes` mismatch: this node has 64, the peer 128"), "{error}");
     x.subscribe("room").await.expect("a refusal does not hold up joins");
     assert!(a.health().serving.ok);
 }

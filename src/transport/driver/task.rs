@@ -245,12 +245,13 @@ impl<I: Io> Task<I> {
                 driver.inbound.link_refused();
                 let sought = self.io.handle_refused(raw, node.as_ref(), &refusal);
                 let node = node.as_ref().map_or("?", NodeId::as_str);
+                let reason = driver.links(|links| links.describe(&refusal));
                 if self.refusal_log.should_log(sought, node, &refusal) {
-                    tracing::warn!(me = %driver.node, node, %refusal, "link refused");
+                    tracing::warn!(me = %driver.node, node, refusal = %reason, "link refused");
                 }
                 // These two are about an incarnation, not about the configuration.
                 if sought && !matches!(refusal, Refusal::Known { .. } | Refusal::Superseded { .. }) {
-                    self.startup.handle_refused(node.to_owned(), refusal.to_string());
+                    self.startup.handle_refused(node.to_owned(), reason);
                 }
             }
             Event::DialRefused { peer, reason } => self.startup.handle_refused(peer, reason),

@@ -99,6 +99,23 @@ impl Links {
         None
     }
 
+    /// Describes a refusal from this node's side. Either end may be the one that refused.
+    pub(crate) fn describe(&self, refusal: &Refusal) -> String {
+        fn differs<T: PartialEq + std::fmt::Debug>(option: &str, own: &T, both: [&T; 2]) -> String {
+            let other = if both[0] == own { both[1] } else { both[0] };
+            format!("{option} mismatch: this node has {own:?}, the peer {other:?}")
+        }
+        match refusal {
+            Refusal::Scope { theirs, ours } => differs("scope", &self.terms.scope, [theirs, ours]),
+            Refusal::Vnodes { theirs, ours } => differs("`vnodes`", &self.terms.vnodes, [theirs, ours]),
+            Refusal::MaxFrame { theirs, ours } => differs("`max_frame`", &self.max_frame(), [theirs, ours]),
+            Refusal::Protocol { .. }
+            | Refusal::LinkVersion { .. }
+            | Refusal::Superseded { .. }
+            | Refusal::Known { .. } => refusal.to_string(),
+        }
+    }
+
     /// Handles a `Hello` that carries the local node's own name. The higher incarnation keeps the name.
     fn on_own_name(&mut self, raw: RawId, theirs: Incarnation) {
         let ours = self.me.incarnation;
