@@ -16,6 +16,7 @@ pub(super) struct CertificateInfo {
     /// The URIs of other schemes, such as SPIFFE IDs.
     uris: Vec<String>,
     pub(super) issuer: String,
+    pub(super) is_authority: bool,
     pub(super) not_before: i64,
     pub(super) not_after: i64,
 }
@@ -55,6 +56,7 @@ impl CertificateInfo {
             dns,
             uris,
             issuer: x509.issuer().to_string(),
+            is_authority: x509.is_ca(),
             not_before: validity.not_before.timestamp(),
             not_after: validity.not_after.timestamp(),
         })

@@ -21,6 +21,8 @@ use super::pem::{self, pem_error};
 use crate::transport::tcp::auth::Identity;
 use crate::types::NodeId;
 
+const PORTABLE_KEYS: &str = "ECDSA P-256 and P-384, Ed25519, and RSA of 2,048 to 4,096 bits";
+
 /// A parsed set of certificates whose key matches.
 pub(super) struct Credentials {
     pub(super) provider: Arc<CryptoProvider>,
@@ -52,7 +54,8 @@ impl Credentials {
             .map_err(|error| pem_error("ca", error))?;
         let mut chain = pem::certificates("cert", cert)?;
         let key = provider.key_provider.load_private_key(pem::private_key(key)?);
-        let key = key.map_err(|error| pem_error("key", error))?;
+        let key = key
+            .map_err(|error| pem_error("key", format!("{error}; every provider supports {PORTABLE_KEYS}")))?;
         // Some tools write the chain from the root down. The order of the intermediates does not matter.
         let leaf = chain.iter().position(|der| check_key(der, &key).is_ok());
         chain.swap(0, leaf.unwrap_or(0));
@@ -161,6 +164,10 @@ impl Credentials {
                  missing intermediate certificate to it, or add its authority to the trusted ones",
                 self.own.issuer, self.trusted
             ),
+            _ if self.own.is_authority => {
+                "it is an authority's certificate (CA:TRUE); issue one for the node with that authority"
+                    .into()
+            }
             error => error.to_string(),
         };
         TlsError::Chain { names, reason }

@@ -53,6 +53,18 @@ fn expire(params: &mut CertificateParams) {
     (params.not_before, params.not_after) = (date_time_ymd(2001, 1, 1), date_time_ymd(2002, 1, 1));
 }
 
+// Catches: a message with only the verifier's name for the error.
+#[test]
+fn an_authority_used_as_a_node_certificate_is_named_as_the_cause() {
+    let ca = authority("cluster");
+    let (cert, key) = leaf(&ca, |params| {
+        params.subject_alt_names.push(dns("a"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    });
+    let error = TlsOptions::from_pem(ca.pem(), cert, key).unwrap_err().to_string();
+    assert!(error.contains("it is an authority's certificate (CA:TRUE)"), "{error}");
+}
+
 // Catches: refusing the file names of a Kubernetes secret, or preferring them to the released ones.
 #[test]
 fn a_directory_loads_under_each_usual_set_of_names() {
