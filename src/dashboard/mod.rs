@@ -12,7 +12,9 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
-//! let app: axum::Router = axum::Router::new().nest("/muster", muster_router::dashboard::router(&muster));
+//! // Unlike `nest`, `nest_service` also matches the path with a trailing slash.
+//! let page: axum::Router = muster_router::dashboard::router(&muster);
+//! let app: axum::Router = axum::Router::new().nest_service("/muster", page);
 //! # Ok(())
 //! # }
 //! ```
@@ -37,12 +39,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::driver::Driver;
+use crate::error::CountError;
 use crate::muster::Muster;
 use crate::telemetry::explain::explain;
 use crate::types::Group;
 
 /// The age up to which a snapshot is reused.
 const SNAPSHOT_TTL: Duration = Duration::from_millis(500);
+const STOPPED: &str = "the scope has stopped";
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
@@ -80,10 +84,11 @@ impl Page {
             ("muster-status", Some(driver)) => response(StatusCode::OK, JSON, self.snapshot(&driver).await),
             ("muster-group", Some(driver)) => match explain(&driver, Group::from(value)).await {
                 Ok(explanation) => response(StatusCode::OK, TEXT, explanation.to_string()),
-                Err(error) => response(StatusCode::BAD_REQUEST, TEXT, error.to_string()),
+                Err(CountError::Name(error)) => response(StatusCode::BAD_REQUEST, TEXT, error.to_string()),
+                Err(CountError::Stopped) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, STOPPED),
             },
             (_, Some(_)) => response(StatusCode::NOT_FOUND, TEXT, "unknown query parameter"),
-            (_, None) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, "the scope has stopped"),
+            (_, None) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, STOPPED),
         }
     }
 

@@ -35,7 +35,7 @@ pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>
         .route("/chat.js", get(async || page("text/javascript; charset=utf-8", SCRIPT)))
         .route("/ws", get(websocket));
     #[cfg(feature = "dashboard")]
-    let app = app.nest("/muster", muster_router::dashboard::router(&node.muster));
+    let app = app.nest_service("/muster", muster_router::dashboard::router::<()>(&node.muster));
     let app = app.with_state((node, cluster));
     let ended = async move {
         // An error means that the node was dropped, which also stops the server.
