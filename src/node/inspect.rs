@@ -113,4 +113,10 @@ impl<M: Clone> Node<M> {
         let outboxes: usize = self.outboxes.with(|all| all.values().map(Outbox::footprint).sum());
         claims + rows + outboxes + self.relay.with(|relay| relay.footprint())
     }
+
+    /// Returns the part of the footprint that is in deduplication windows, and the size of the largest window.
+    #[cfg(feature = "testing")]
+    pub(crate) fn window_entries(&self) -> (usize, usize) {
+        self.relay.with(|relay| relay.window_entries())
+    }
 }

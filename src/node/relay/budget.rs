@@ -33,7 +33,7 @@ const SLOW_DIVISOR: usize = 16;
 /// time.
 const MAX_SLOW_BYTES: usize = 1 << 20;
 /// How far the sequence numbers may run ahead of the low watermark, in multiples of `dedupe_window`.
-const DISTANCE_FACTOR: u64 = 32;
+pub(crate) const DISTANCE_FACTOR: u64 = 32;
 
 /// An amount of broadcasts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -140,17 +140,6 @@ pub(crate) enum Blocker {
     Queue(Peer),
     /// The at-most-once window of the link to the router.
     AtMostOnce(Peer),
-}
-
-impl Blocker {
-    /// Returns the peer that lacks capacity, if the limit belongs to one.
-    #[allow(dead_code, reason = "for diagnostics")]
-    pub(crate) fn peer(&self) -> Option<&Peer> {
-        match self {
-            Self::Peer { peer, .. } | Self::Queue(peer) | Self::AtMostOnce(peer) => Some(peer),
-            Self::Deferred { .. } | Self::Total { .. } | Self::Window | Self::Lookup(_) => None,
-        }
-    }
 }
 
 impl Relay {

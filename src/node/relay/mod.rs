@@ -101,8 +101,9 @@ use streams::Streams;
 use window::Window;
 
 pub use super::places::Places;
-#[allow(unused_imports, reason = "for the admission queue")]
 pub(crate) use budget::Blocker;
+#[cfg(feature = "testing")]
+pub(crate) use budget::DISTANCE_FACTOR;
 pub(crate) use types::{Attempt, Confirmed, Drops, Skipped};
 pub use types::{
     Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
@@ -238,6 +239,13 @@ impl Relay {
             + self.links.iter().map(Link::footprint).sum::<usize>()
             + self.settled.len()
             + self.hot.values().map(|hot| 1 + hot.holders.len()).sum::<usize>()
+    }
+
+    /// Returns the entries of all deduplication windows, and of the largest one.
+    #[cfg(feature = "testing")]
+    pub(super) fn window_entries(&self) -> (usize, usize) {
+        let lengths = self.windows.values().map(Window::len);
+        (lengths.clone().sum(), lengths.max().unwrap_or(0))
     }
 
     fn link(&self, peer: &Peer) -> Option<&Link> {

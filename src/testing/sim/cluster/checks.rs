@@ -2,6 +2,7 @@
 //! bounded state (P7). None of them changes the cluster.
 
 use super::*;
+use crate::node::relay::DISTANCE_FACTOR;
 
 impl Cluster {
     /// Checks that the routing tables are exact: each held group has a row at its router, unless the holder
@@ -171,9 +172,10 @@ impl Cluster {
             let Some(node) = self.node(place) else { continue };
             let counts = node.counts();
             // A node keeps a deduplication window for each connected origin.
-            let windows = self.slots.len() as u64 * self.settings.dedupe_window;
+            let (windows, largest) = node.window_entries();
             if counts != crate::node::Counts::default()
-                || node.footprint() as u64 > windows
+                || node.footprint() > windows
+                || largest as u64 > DISTANCE_FACTOR * self.settings.dedupe_window
                 || self.net.in_flight() > 0
             {
                 let what = format!(
