@@ -48,7 +48,8 @@
 //! # Overview
 //!
 //! * [`Muster`] is the handle of one node in one *scope* (a named cluster). [`subscribe`](Muster::subscribe)
-//!   and [`join`](Muster::join) add members, and [`broadcast`](Muster::broadcast) sends to them.
+//!   and [`join`](Muster::join) add members, and [`broadcast`](Muster::broadcast) sends to them. A
+//!   [`Publisher`] sends many broadcasts without waiting for each.
 //! * A [`Subscription`] is a bounded mailbox that counts the messages it drops. A [`Subscriber`] is any other
 //!   recipient: a channel, a closure or your own type.
 //! * [`Config`] holds the options of a scope.
@@ -117,8 +118,8 @@ pub use driver::stats::Counters;
 pub use driver::subscriber::{Delivered, Subscriber};
 pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError, TryBroadcastError};
 pub use muster::{
-    BroadcastOptions, Decision, Delivery, FirstHop, LocalMembers, MAX_HEADERS_LEN, MemberRef, Membership,
-    Muster, NotReady, Receipt, ShutdownReport, Subscription,
+    BroadcastOptions, Decision, Delivery, FirstHop, Flushed, LocalMembers, MAX_HEADERS_LEN, MemberRef,
+    Membership, Muster, NotReady, Publisher, Receipt, ShutdownReport, Subscription,
 };
 #[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};

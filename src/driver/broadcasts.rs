@@ -3,12 +3,15 @@
 //! A broadcast starts on the calling thread if it can. Otherwise it waits in the [`Admission`] queue, and the
 //! delivery task starts it. The task does that, not the caller, so a future that is no longer polled delays nothing.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 
 use tokio::sync::{Notify, oneshot};
 
 use super::fanout::{Deliveries, Local};
+use super::pipeline::Tallies;
 use super::waiting::Waiting;
 use super::{Driver, reentry};
 use crate::delivery::{Admission, Message, Mode, OwnDelivery, Refusal};
@@ -25,6 +28,7 @@ pub(super) struct Broadcasts {
     /// The length of the queue, which lets callers skip the lock while it is empty.
     queued: AtomicUsize,
     pub(super) receipts: Waiting<Ticket, Confirmed>,
+    pub(super) tallies: Tallies,
     /// Wakes the task that sends the batches that the relay holds.
     pub(super) release_due: Notify,
     /// True once a [`Barrier`] exists.
@@ -42,7 +46,7 @@ pub(super) enum Caller {
 pub(super) struct Started {
     id: BroadcastId,
     /// Signals the end of the delivery to local members, unless that has ended already.
-    delivered: Option<oneshot::Receiver<()>>,
+    pub(super) delivered: Option<oneshot::Receiver<()>>,
 }
 
 /// The reason why a broadcast did not start. Nothing was sent.
@@ -65,6 +69,7 @@ impl Broadcasts {
             queue: Mutex::new(Some(Admission::new(Rules::all()))),
             queued: AtomicUsize::new(0),
             receipts: Waiting::new(),
+            tallies: Tallies::default(),
             release_due: Notify::new(),
             watched: AtomicBool::new(false),
         }
@@ -97,14 +102,29 @@ impl Broadcasts {
     }
 }
 
-/// Withdraws a queued broadcast if its caller is cancelled.
-struct Queued<'a> {
-    driver: &'a Driver,
-    group: Group,
-    id: u64,
+/// The result of [`Driver::begin_broadcast`].
+pub(super) enum Beginning {
+    Started(Started),
+    Queued(Queued),
 }
 
-impl Drop for Queued<'_> {
+/// Waits for a queued broadcast to start, and withdraws it on drop.
+pub(super) struct Queued {
+    driver: Arc<Driver>,
+    group: Group,
+    id: u64,
+    started: oneshot::Receiver<Result<Started, BroadcastError>>,
+}
+
+impl Future for Queued {
+    type Output = Result<Started, BroadcastError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.started).poll(cx).map(|started| started.unwrap_or(Err(BroadcastError::Stopped)))
+    }
+}
+
+impl Drop for Queued {
     fn drop(&mut self) {
         drop(self.driver.with_admission(|queue| queue.cancel(&self.group, self.id)));
     }
@@ -130,20 +150,9 @@ impl Driver {
     ) -> Result<(BroadcastId, Option<Confirmed>), BroadcastError> {
         cast.ticket = (!cast.at_most_once).then(|| self.next_ticket());
         let receipt = cast.ticket.map(|ticket| self.broadcasts.receipts.register(ticket));
-        let group = &cast.group;
-        let must_queue =
-            reentry::is_delivering() || self.broadcasts.has_queued(group) || self.should_yield_for(group);
-        let started = if must_queue {
-            Box::pin(self.start_in_turn(cast)).await?
-        } else {
-            match self.start_broadcast(cast, Local::Awaited) {
-                Ok(started) => started,
-                Err(NotStarted::Failed(error)) => return Err(error),
-                Err(NotStarted::Refused(cast, _)) => {
-                    self.stats.busy.add(1);
-                    Box::pin(self.start_in_turn(*cast)).await?
-                }
-            }
+        let started = match self.begin_broadcast(cast)? {
+            Beginning::Started(started) => started,
+            Beginning::Queued(queued) => queued.await?,
         };
         if self.gaps.is_closed() {
             return Err(BroadcastError::Interrupted);
@@ -179,11 +188,20 @@ impl Driver {
             && self.with_admission(|queue| queue.any_in(group, is_local)) == Some(true)
     }
 
-    async fn start_in_turn(self: &Arc<Self>, cast: NewCast) -> Result<Started, BroadcastError> {
+    /// Starts a broadcast of a caller that can wait, or queues it.
+    pub(super) fn begin_broadcast(self: &Arc<Self>, mut cast: NewCast) -> Result<Beginning, BroadcastError> {
+        let group = &cast.group;
+        if !reentry::is_delivering() && !self.broadcasts.has_queued(group) && !self.should_yield_for(group) {
+            match self.start_broadcast(cast, Local::Awaited) {
+                Ok(started) => return Ok(Beginning::Started(started)),
+                Err(NotStarted::Failed(error)) => return Err(error),
+                Err(NotStarted::Refused(refused, _)) => cast = *refused,
+            }
+            self.stats.busy.add(1);
+        }
         let ((reply, started), group) = (oneshot::channel(), cast.group.clone());
         let id = self.enqueue(cast, Caller::Waiting(reply))?;
-        let _queued = Queued { driver: self, group, id };
-        started.await.unwrap_or(Err(BroadcastError::Stopped))
+        Ok(Beginning::Queued(Queued { driver: self.clone(), group, id, started }))
     }
 
     fn enqueue(self: &Arc<Self>, cast: NewCast, caller: Caller) -> Result<u64, BroadcastError> {
@@ -209,20 +227,25 @@ impl Driver {
     }
 
     /// Passes a broadcast to the relay and to the local members.
-    fn start_broadcast(&self, cast: NewCast, terms: Local) -> Result<Started, NotStarted> {
+    fn start_broadcast(&self, mut cast: NewCast, terms: Local) -> Result<Started, NotStarted> {
         let for_here = !matches!(&cast.audience, Audience::Node(peer) if peer != self.node.me());
         if for_here && !self.deliveries.accepts_own(&cast.group) {
             return Err(NotStarted::Refused(Box::new(cast), Refusal::FanOut));
         }
         let (group, body) = (cast.group.clone(), cast.body.clone());
         let (headers, except) = (cast.headers.clone(), cast.except.clone());
+        // Only this node delivers to its own members, and a broadcast without an exclusion can be batched.
+        cast.except.take_if(|member| member.peer == *self.node.me());
         let attempt = self.update_if(|node, wire| {
             let attempt = node.try_broadcast(cast, wire);
             (attempt.effects, attempt)
         });
         let (id, deliver_here) = match attempt.begun {
             Begun::Sent { id, deliver_here } => (id, deliver_here),
-            Begun::Busy(cast) => return Err(NotStarted::Refused(cast, Refusal::Relay(attempt.blocker))),
+            Begun::Busy(mut cast) => {
+                cast.except = except;
+                return Err(NotStarted::Refused(cast, Refusal::Relay(attempt.blocker)));
+            }
             Begun::NoLink(cast) => {
                 return Err(NotStarted::Failed(match cast.audience {
                     Audience::Node(peer) => BroadcastError::NoSuchNode { node: peer.node },

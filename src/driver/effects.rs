@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::events::Event;
 use super::member::Member;
+use super::pipeline::Tallies;
 use super::{Driver, ScopeState};
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Sent, Wire};
@@ -78,6 +79,9 @@ impl Driver {
 
     fn carry_out(&self, action: Action) {
         match action {
+            Action::Receipt(receipt) if Tallies::owns(receipt.settled.ticket) => {
+                self.broadcasts.tallies.count(&receipt);
+            }
             Action::Receipt(receipt) => self.broadcasts.receipts.answer(receipt.settled.ticket, receipt),
             Action::Effect(Effect::Transmit(peer)) => self.wake_senders(&peer),
             Action::Effect(Effect::Work) => self.work.notify_one(),

@@ -24,6 +24,7 @@ mod fanout;
 mod gaps;
 mod inbound;
 pub(crate) mod member;
+pub(crate) mod pipeline;
 mod port;
 pub(crate) mod readiness;
 mod reentry;
@@ -257,6 +258,7 @@ impl Driver {
         self.joins.close();
         self.close_admission();
         self.broadcasts.receipts.close();
+        self.broadcasts.tallies.close();
         self.deliveries.close();
         self.calls.close();
         self.close_members(ClosedReason::Stopped);

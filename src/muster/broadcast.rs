@@ -139,7 +139,7 @@ impl Receipt {
 }
 
 /// Validates the arguments and the state of the scope, and builds the request for the relay.
-fn prepare_broadcast(
+pub(super) fn prepare_broadcast(
     driver: &Driver,
     group: Group,
     body: Bytes,
@@ -181,7 +181,8 @@ impl Muster {
     /// only.
     ///
     /// The call applies backpressure. It waits while a node that the group involves is behind, and while this
-    /// node's own members of the group are (see the [growth guide](crate::guide::growth)).
+    /// node's own members of the group are (see the [growth guide](crate::guide::growth)). To send many
+    /// broadcasts from one task without a round trip for each, use a [`Publisher`](crate::Publisher).
     ///
     /// The library may drop the last reference to `payload`. If it was made with [`Bytes::from_owner`], the
     /// owner's destructor must not call into this scope.

@@ -10,6 +10,7 @@ mod lifecycle;
 mod mailbox;
 mod members;
 mod membership;
+mod publisher;
 mod readiness;
 mod routing;
 
@@ -31,6 +32,7 @@ pub use hops::FirstHop;
 pub use lifecycle::ShutdownReport;
 pub use mailbox::Subscription;
 pub use membership::Membership;
+pub use publisher::{Flushed, Publisher};
 pub use readiness::NotReady;
 
 /// A snapshot of the members of one group on this node.

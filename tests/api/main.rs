@@ -16,6 +16,7 @@ mod lifecycle;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod options;
+mod publisher;
 mod ring;
 mod sessions;
 #[path = "../support/mod.rs"]
