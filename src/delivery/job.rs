@@ -183,13 +183,26 @@ impl Remainder {
     }
 }
 
-fn detach(payload: Bytes) -> Bytes {
-    if payload.len() < COPY_BELOW { Bytes::copy_from_slice(&payload) } else { payload }
+/// Iterates over the sequence number, group and payload of each broadcast.
+fn items(frame: &Received) -> impl Iterator<Item = (u64, &Group, &[u8])> {
+    let (mut lengths, mut rest) = (frame.cast.lengths.iter(), &frame.body[..]);
+    frame.cast.items().map(move |(seq, group)| {
+        // A single broadcast has no length. The decoder has validated those of a batch against the body.
+        let length = lengths.next().map_or(rest.len(), |length| rest.len().min(*length as usize));
+        let payload;
+        (payload, rest) = rest.split_at(length);
+        (seq, group, payload)
+    })
 }
 
-fn message_of(frame: &Received, seq: u64, group: &Group, payload: Bytes) -> Message {
+/// `payload` must be a part of the frame's body.
+fn detach(frame: &Received, payload: &[u8]) -> Bytes {
+    if payload.len() < COPY_BELOW { Bytes::copy_from_slice(payload) } else { frame.body.slice_ref(payload) }
+}
+
+fn message_of(frame: &Received, seq: u64, group: &Group, payload: &[u8]) -> Message {
     let id = BroadcastId::new(frame.cast.id.origin.clone(), seq);
-    Message::new(group.clone(), detach(payload), id, frame.cast.headers.clone())
+    Message::new(group.clone(), detach(frame, payload), id, frame.cast.headers.clone())
 }
 
 /// Delivers a frame for which [`FanOut::receive`](super::FanOut::receive) allowed it, and completes the part
@@ -201,7 +214,7 @@ pub(crate) fn deliver_frame<R: Recipients>(
 ) -> Option<Remainder> {
     let mut cursor = Cursor::new(recipients.node(), frame.cast.except.as_ref());
     let (mut previous, mut vacant) = (None::<Message>, None);
-    for (place, (seq, group, payload)) in frame.cast.payloads(&frame.body).enumerate() {
+    for (place, (seq, group, payload)) in items(frame).enumerate() {
         if frame.duplicates.contains(place) || vacant == Some(group) {
             continue;
         }
@@ -213,7 +226,7 @@ pub(crate) fn deliver_frame<R: Recipients>(
         }
         let message = match &mut previous {
             Some(message) => {
-                message.advance(group, detach(payload), seq);
+                message.advance(group, detach(frame, payload), seq);
                 message
             }
             none => none.insert(message_of(frame, seq, group, payload)),
@@ -279,7 +292,7 @@ impl<T> Job<T> {
         rest: Remainder,
         recipients: &R,
     ) -> Vec<(Group, Self)> {
-        let mut items = frame.cast.payloads(&frame.body).enumerate().skip(rest.place).peekable();
+        let mut items = items(frame).enumerate().skip(rest.place).peekable();
         let (mut jobs, mut vacant) = (Vec::new(), Places::NONE);
         while let Some(&(first, (_, group, _))) = items.peek() {
             let held = recipients.node().holds(group.as_bytes());

@@ -3,6 +3,7 @@
 //! A broadcast starts on the calling thread if it can. Otherwise it waits in the [`Admission`] queue, and the
 //! delivery task starts it. The task does that, not the caller, so a future that is no longer polled delays nothing.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,13 +12,12 @@ use std::task::{Context, Poll};
 use tokio::sync::{Notify, oneshot};
 
 use super::fanout::{Deliveries, Local};
-use super::pipeline::Tallies;
-use super::waiting::Waiting;
+use super::receipts::{Outcome, Receipts};
 use super::{Driver, reentry};
 use crate::delivery::{Admission, Message, Mode, OwnDelivery, Refusal};
 use crate::error::BroadcastError;
-use crate::node::relay::{Audience, Begun, Confirmed, NewCast};
-use crate::node::{Rules, Ticket};
+use crate::node::Rules;
+use crate::node::relay::{Audience, Begun, NewCast};
 use crate::sync::Mutex;
 use crate::types::{BroadcastId, Group};
 
@@ -27,8 +27,7 @@ pub(super) struct Broadcasts {
     queue: Mutex<Option<Admission<Caller>>>,
     /// The length of the queue, which lets callers skip the lock while it is empty.
     queued: AtomicUsize,
-    pub(super) receipts: Waiting<Ticket, Confirmed>,
-    pub(super) tallies: Tallies,
+    pub(super) receipts: Receipts,
     /// Wakes the task that sends the batches that the relay holds.
     pub(super) release_due: Notify,
     /// True once a [`Barrier`] exists.
@@ -68,8 +67,7 @@ impl Broadcasts {
         Self {
             queue: Mutex::new(Some(Admission::new(Rules::all()))),
             queued: AtomicUsize::new(0),
-            receipts: Waiting::new(),
-            tallies: Tallies::default(),
+            receipts: Receipts::default(),
             release_due: Notify::new(),
             watched: AtomicBool::new(false),
         }
@@ -147,9 +145,9 @@ impl Driver {
     pub(crate) async fn broadcast(
         self: &Arc<Self>,
         mut cast: NewCast,
-    ) -> Result<(BroadcastId, Option<Confirmed>), BroadcastError> {
-        cast.ticket = (!cast.at_most_once).then(|| self.next_ticket());
-        let receipt = cast.ticket.map(|ticket| self.broadcasts.receipts.register(ticket));
+    ) -> Result<(BroadcastId, Option<Outcome>), BroadcastError> {
+        let receipt = (!cast.at_most_once).then(|| self.broadcasts.receipts.expect_one());
+        cast.ticket = receipt.as_ref().map(|receipt| receipt.ticket);
         let started = match self.begin_broadcast(cast)? {
             Beginning::Started(started) => started,
             Beginning::Queued(queued) => queued.await?,
@@ -160,10 +158,10 @@ impl Driver {
         if let Some(delivered) = started.delivered {
             delivered.await.map_err(|_| BroadcastError::Interrupted)?;
         }
-        match receipt {
-            Some(receipt) => Ok((started.id, Some(receipt.wait().await.ok_or(BroadcastError::Interrupted)?))),
-            None => Ok((started.id, None)),
-        }
+        // Lets other tasks run beside a loop of broadcasts that never have to wait.
+        tokio::task::coop::consume_budget().await;
+        let Some(mut receipt) = receipt else { return Ok((started.id, None)) };
+        Ok((started.id, Some(poll_fn(|cx| receipt.poll(cx)).await?)))
     }
 
     /// Delivers to this node's members only. Returns their number, or 0 if there is no capacity.

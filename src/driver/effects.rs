@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::events::Event;
 use super::member::Member;
-use super::pipeline::Tallies;
 use super::{Driver, ScopeState};
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Sent, Wire};
@@ -33,6 +32,10 @@ impl Wire for Out<'_> {
                 Sent::NoLink
             }
         }
+    }
+
+    fn records_broadcasts(&self) -> bool {
+        self.0.gaps.needs_broadcasts()
     }
 
     fn broadcast_accepted(&mut self, group: &Group) {
@@ -64,6 +67,10 @@ impl Driver {
         loop {
             let events = self.node.poll_actions(&mut actions);
             let more = !actions.is_empty();
+            self.broadcasts.receipts.record(actions.iter().filter_map(|action| match action {
+                Action::Receipt(receipt) => Some(receipt),
+                Action::Effect(_) => None,
+            }));
             actions.drain(..).for_each(|action| self.carry_out(action));
             if events {
                 self.publish_events();
@@ -79,10 +86,6 @@ impl Driver {
 
     fn carry_out(&self, action: Action) {
         match action {
-            Action::Receipt(receipt) if Tallies::owns(receipt.settled.ticket) => {
-                self.broadcasts.tallies.count(&receipt);
-            }
-            Action::Receipt(receipt) => self.broadcasts.receipts.answer(receipt.settled.ticket, receipt),
             Action::Effect(Effect::Transmit(peer)) => self.wake_senders(&peer),
             Action::Effect(Effect::Work) => self.work.notify_one(),
             Action::Effect(Effect::Joined { ticket, result }) => self.joins.answer(ticket, result),
@@ -90,7 +93,7 @@ impl Driver {
             Action::Effect(Effect::Release) => self.broadcasts.release_due.notify_one(),
             Action::Effect(Effect::Room) => self.retry_broadcasts(),
             // `poll_actions` returns receipts as such, and leaves the events to `publish_events`.
-            Action::Effect(Effect::Settled(_) | Effect::Event(_)) => {}
+            Action::Receipt(_) | Action::Effect(Effect::Settled(_) | Effect::Event(_)) => {}
         }
     }
 

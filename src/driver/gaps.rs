@@ -45,12 +45,14 @@ impl GapTracker {
     }
 
     /// Called under the relay's lock, which orders the broadcast with the start and the end of each session.
+    pub(super) fn needs_broadcasts(&self) -> bool {
+        self.needs_broadcasts.load(Ordering::Acquire)
+    }
+
     pub(super) fn broadcast_accepted(&self, group: &Group) {
-        if self.needs_broadcasts.load(Ordering::Acquire) {
-            let mut core = self.core.lock();
-            core.handle_broadcast(group);
-            self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
-        }
+        let mut core = self.core.lock();
+        core.handle_broadcast(group);
+        self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
     }
 
     pub(super) fn broadcast_abandoned(&self, peer: &Peer, cast: &Cast) {

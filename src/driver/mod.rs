@@ -27,6 +27,7 @@ pub(crate) mod member;
 pub(crate) mod pipeline;
 mod port;
 pub(crate) mod readiness;
+pub(crate) mod receipts;
 mod reentry;
 pub(crate) mod registry;
 pub(crate) mod session;
@@ -258,7 +259,6 @@ impl Driver {
         self.joins.close();
         self.close_admission();
         self.broadcasts.receipts.close();
-        self.broadcasts.tallies.close();
         self.deliveries.close();
         self.calls.close();
         self.close_members(ClosedReason::Stopped);

@@ -1,15 +1,12 @@
 //! One caller's pipeline of broadcasts: starts them in order and counts their receipts.
 //!
-//! All broadcasts of a pipeline carry one ticket, so a receipt costs a counter and not a channel.
-//!
 //! Invariant: at most one broadcast of a pipeline waits in the admission queue.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 
-use dashmap::DashMap;
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -17,63 +14,18 @@ use super::broadcasts::{Beginning, Queued, Started};
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::message::MOST_IN_RUN;
-use crate::node::relay::{Confirmed, NewCast};
-use crate::sync::Mutex;
+use crate::node::relay::NewCast;
 use crate::types::NodeId;
 
-/// Marks the tickets of pipelines. The counter of tickets never gets this far.
-const PIPELINE: u64 = 1 << 63;
 /// The most bytes that a pipeline has without a receipt, apart from one broadcast.
 const WINDOW_BYTES: usize = 8 << 20;
 /// The bytes that a broadcast counts against the window besides its payload.
 const OVERHEAD_BYTES: usize = 256;
 
-/// The receipts of one pipeline.
-#[derive(Default)]
-struct Tally {
-    receipts: u64,
-    skipped: BTreeSet<NodeId>,
-    /// The task to wake when `receipts` reaches the number.
-    waiter: Option<(u64, Waker)>,
-    closed: bool,
-}
-
-/// The tallies of a scope's pipelines.
-#[derive(Default)]
-pub(super) struct Tallies(DashMap<Ticket, Arc<Mutex<Tally>>>);
-
-impl Tallies {
-    pub(super) fn owns(ticket: Ticket) -> bool {
-        ticket.0 & PIPELINE != 0
-    }
-
-    pub(super) fn count(&self, receipt: &Confirmed) {
-        let waiter = self.0.get(&receipt.settled.ticket).and_then(|tally| {
-            let tally = &mut *tally.lock();
-            tally.receipts += 1;
-            tally.skipped.extend(receipt.skipped.peers().iter().map(|peer| peer.node.clone()));
-            tally.waiter.take_if(|(due, _)| *due <= tally.receipts)
-        });
-        waiter.into_iter().for_each(|(_, waker)| waker.wake());
-    }
-
-    /// Ends every wait. Broadcasts can no longer start, so a later pipeline has nothing to wait for.
-    pub(super) fn close(&self) {
-        let close = |tally: &Mutex<Tally>| {
-            let mut tally = tally.lock();
-            tally.closed = true;
-            tally.waiter.take()
-        };
-        let waiters: Vec<_> = self.0.iter().filter_map(|tally| close(&tally)).collect();
-        waiters.into_iter().for_each(|(_, waker)| waker.wake());
-    }
-}
-
 /// See [`Publisher`](crate::Publisher).
 pub(crate) struct Pipeline {
     driver: Arc<Driver>,
     ticket: Ticket,
-    tally: Arc<Mutex<Tally>>,
     /// The broadcast that waits for capacity, and its size if it will get a receipt.
     queued: Option<(Queued, Option<usize>)>,
     /// The number of started broadcasts that get a receipt.
@@ -90,11 +42,10 @@ pub(crate) struct Pipeline {
 
 impl Pipeline {
     pub(crate) fn new(driver: &Arc<Driver>) -> Self {
-        let (ticket, tally) = (Ticket(driver.next_ticket().0 | PIPELINE), Arc::<Mutex<Tally>>::default());
-        driver.broadcasts.tallies.0.insert(ticket, tally.clone());
+        let ticket = driver.broadcasts.receipts.insert();
         let (sizes, local) = Default::default();
         let driver = driver.clone();
-        Self { driver, ticket, tally, queued: None, started: 0, sizes, bytes: 0, local, streak: 0 }
+        Self { driver, ticket, queued: None, started: 0, sizes, bytes: 0, local, streak: 0 }
     }
 
     /// Waits until [`Pipeline::push`] may be called.
@@ -149,7 +100,7 @@ impl Pipeline {
 
     /// Returns the nodes that receipts have skipped since the last call, sorted.
     pub(crate) fn take_skipped(&mut self) -> Vec<NodeId> {
-        std::mem::take(&mut self.tally.lock().skipped).into_iter().collect()
+        self.driver.broadcasts.receipts.take_skipped(self.ticket)
     }
 
     fn record(&mut self, started: Started, size: Option<usize>) -> Result<(), BroadcastError> {
@@ -169,18 +120,9 @@ impl Pipeline {
 
     /// Waits until at most `open` started broadcasts have no receipt.
     fn poll_receipts(&mut self, open: usize, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
-        let (due, waker) = (self.started - open as u64, cx.waker().clone());
-        let mut tally = self.tally.lock();
-        if tally.receipts < due {
-            if tally.closed {
-                return Poll::Ready(Err(BroadcastError::Interrupted));
-            }
-            let previous = tally.waiter.replace((due, waker));
-            drop((tally, previous));
-            return Poll::Pending;
-        }
-        let open = usize::try_from(self.started.saturating_sub(tally.receipts)).unwrap_or(usize::MAX);
-        drop(tally);
+        let receipts =
+            ready!(self.driver.broadcasts.receipts.poll(self.ticket, self.started - open as u64, cx))?;
+        let open = usize::try_from(self.started.saturating_sub(receipts)).unwrap_or(usize::MAX);
         self.bytes -= self.sizes.drain(..self.sizes.len().saturating_sub(open)).sum::<usize>();
         Poll::Ready(Ok(()))
     }
@@ -188,6 +130,6 @@ impl Pipeline {
 
 impl Drop for Pipeline {
     fn drop(&mut self) {
-        self.driver.broadcasts.tallies.0.remove(&self.ticket);
+        self.driver.broadcasts.receipts.remove(self.ticket);
     }
 }

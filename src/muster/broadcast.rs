@@ -9,8 +9,9 @@ use serde::Serialize;
 use super::Muster;
 use super::membership::superseded;
 use crate::driver::Driver;
+use crate::driver::receipts::Outcome;
 use crate::error::{BroadcastError, TryBroadcastError};
-use crate::node::relay::{Audience, Confirmed, NewCast, Reach};
+use crate::node::relay::{Audience, NewCast, Reach};
 use crate::types::{BroadcastId, Group, MemberId, NodeId};
 
 /// The maximum total size of a broadcast's header names and values, in bytes.
@@ -123,18 +124,15 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    fn of(id: BroadcastId, confirmed: Option<Confirmed>) -> Self {
-        match confirmed {
-            None => Self { id, decision: Decision::Unknown, nodes: None, skipped: Vec::new() },
-            Some(Confirmed { settled, skipped }) => {
-                let decision = match settled.reach {
-                    Reach::Targeted => Decision::Targeted,
-                    Reach::Flooded => Decision::Flooded,
-                };
-                let skipped = skipped.peers().iter().map(|peer| peer.node.clone()).collect();
-                Self { id, decision, nodes: Some(settled.nodes), skipped }
-            }
-        }
+    fn of(id: BroadcastId, outcome: Option<Outcome>) -> Self {
+        let Some(Outcome { reach, nodes, skipped }) = outcome else {
+            return Self { id, decision: Decision::Unknown, nodes: None, skipped: Vec::new() };
+        };
+        let decision = match reach {
+            Reach::Targeted => Decision::Targeted,
+            Reach::Flooded => Decision::Flooded,
+        };
+        Self { id, decision, nodes: Some(nodes), skipped }
     }
 }
 
@@ -249,8 +247,8 @@ impl Muster {
     ) -> Result<Receipt, BroadcastError> {
         let driver = self.driver();
         let request = prepare_broadcast(driver, group.into(), payload.into(), options)?;
-        let (id, confirmed) = driver.broadcast(request).await?;
-        Ok(Receipt::of(id, confirmed))
+        let (id, outcome) = driver.broadcast(request).await?;
+        Ok(Receipt::of(id, outcome))
     }
 
     /// Starts a broadcast to `group` without waiting for capacity or for a receipt.

@@ -62,6 +62,13 @@ impl<M: Clone> World for Node<M> {
     fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood> {
         Node::target_peers(self, group, sender)
     }
+
+    fn has_targets(&self, group: &[u8], sender: ViewHash, expected: &[Peer]) -> bool {
+        let (mut expected, mut same) = (expected.iter(), true);
+        // A vector of `()` does not allocate.
+        let decided = self.decide(group, sender, |peer| same &= expected.next() == Some(peer));
+        decided.is_ok() && same && expected.next().is_none()
+    }
 }
 
 impl<M: Clone> Node<M> {
@@ -110,7 +117,12 @@ impl<M: Clone> Node<M> {
     /// Looks up the holders with an optimistic read, as in a seqlock: check the published state, read the
     /// table, then verify that the state was not replaced. Without the second check, a concurrent view change
     /// could remove rows between the first check and the read.
-    fn decide<T>(&self, group: &[u8], sender: ViewHash, name: impl Fn(&Peer) -> T) -> Result<Vec<T>, Flood> {
+    fn decide<T>(
+        &self,
+        group: &[u8],
+        sender: ViewHash,
+        mut name: impl FnMut(&Peer) -> T,
+    ) -> Result<Vec<T>, Flood> {
         self.published.read(|before| {
             if !self.may_decide(before, sender) || *before.router(group) != self.me {
                 return Err(Flood);

@@ -93,7 +93,8 @@ impl Relay {
             Audience::Node(_) | Audience::Group => None,
         };
         let deliver_here = remote.is_none();
-        let announced = (cast.audience == Audience::Group && !cast.at_most_once).then(|| cast.group.clone());
+        let recorded = cast.audience == Audience::Group && !cast.at_most_once && wire.records_broadcasts();
+        let announced = recorded.then(|| cast.group.clone());
         let (begun, blocker) = if remote.is_some_and(|peer| self.link(peer).is_none()) {
             (Begun::NoLink(Box::new(cast)), None)
         } else {

@@ -132,17 +132,13 @@ fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, F
     let (nodes, mut per_segment) = (count(&first), Vec::new());
     let mut last = &cast.group;
     for (place, turn) in cast.turns.iter().enumerate() {
-        // This turn only skips sequence numbers, so the holders are unchanged.
-        if turn.group == *last && per_segment.is_empty() {
+        // Segments usually share their holders. Keep separate lists only once they differ.
+        let same_group = std::mem::replace(&mut last, &turn.group) == &turn.group;
+        if per_segment.is_empty() && (same_group || world.has_targets(turn.group.as_bytes(), hash, &first)) {
             continue;
         }
-        last = &turn.group;
-        let targets = world.target_peers(turn.group.as_bytes(), hash)?;
-        // Segments usually share their holders. Keep separate lists only once they differ.
-        if !per_segment.is_empty() || targets != first {
-            per_segment.resize(place + 1, first.clone());
-            per_segment.push(targets);
-        }
+        per_segment.resize_with(place + 1, || first.clone());
+        per_segment.push(world.target_peers(turn.group.as_bytes(), hash)?);
     }
     let holders = Some((nodes, per_segment.iter().skip(1).map(|targets| count(targets)).collect()));
     let targets = match per_segment.is_empty() {

@@ -52,12 +52,22 @@ struct Stream {
     slow: Vec<Peer>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct Streams {
     groups: IndexMap<Group, Stream, SeededState>,
     /// Groups whose deferred batches can start.
     unblocked: Vec<Group>,
+    /// The index that the last lookup found. A broadcast looks its group up twice in a row.
+    recent: usize,
 }
+
+impl PartialEq for Streams {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.groups, &self.unblocked) == (&other.groups, &other.unblocked)
+    }
+}
+
+impl Eq for Streams {}
 
 impl Hash for Streams {
     /// Ignores the table's order, as equality does.
@@ -70,7 +80,7 @@ impl Hash for Streams {
 
 impl Streams {
     pub(super) fn new(seed: u64) -> Self {
-        Self { groups: IndexMap::with_hasher(SeededState(seed)), unblocked: Vec::new() }
+        Self { groups: IndexMap::with_hasher(SeededState(seed)), unblocked: Vec::new(), recent: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -82,9 +92,11 @@ impl Streams {
     }
 
     /// True if a broadcast on `path` could overtake an earlier one to `group`.
-    pub(super) fn must_defer(&self, group: &Group, path: Path) -> bool {
+    pub(super) fn must_defer(&mut self, group: &Group, path: Path) -> bool {
         let blocks = |it: &Stream| !it.deferred.is_empty() || (it.unsettled > 0 && it.path != path);
-        self.groups.get(group).is_some_and(blocks)
+        let Some((index, _, stream)) = self.groups.get_full(group) else { return false };
+        self.recent = index;
+        blocks(stream)
     }
 
     /// Returns the group's load in flight and its slow holders.
@@ -100,10 +112,13 @@ impl Streams {
                 (stream.unsettled, stream.path) = (stream.unsettled + 1, path);
             }
         };
-        match self.groups.get_mut(group) {
-            Some(stream) => add(stream),
-            None => add(self.groups.entry(group.clone()).or_default()),
+        if let Some((_, stream)) = self.groups.get_index_mut(self.recent).filter(|(there, _)| *there == group)
+        {
+            return add(stream);
         }
+        let entry = self.groups.entry(group.clone());
+        self.recent = entry.index();
+        add(entry.or_default());
     }
 
     /// Records that `settled` broadcasts have their receipts, and that all recipients are done with `finished`.

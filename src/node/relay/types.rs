@@ -27,6 +27,12 @@ pub trait World {
     /// # Errors
     /// [`Flood`] if this node cannot guarantee that the list is complete.
     fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood>;
+
+    /// Returns `true` if [`World::target_peers`] would return `expected`. A router asks this for each group of a
+    /// batch, so implementations should avoid building the list.
+    fn has_targets(&self, group: &[u8], sender: ViewHash, expected: &[Peer]) -> bool {
+        self.target_peers(group, sender).is_ok_and(|targets| targets == expected)
+    }
 }
 
 /// The result of [`Wire::try_send`].
@@ -44,6 +50,11 @@ pub enum Sent {
 pub trait Wire {
     /// Queues one frame for `to` without blocking.
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent;
+
+    /// Returns `false` while [`Wire::broadcast_accepted`] need not be called.
+    fn records_broadcasts(&self) -> bool {
+        true
+    }
 
     /// Called once for each accepted acknowledged broadcast to [`Audience::Group`], also if it needs no frame.
     fn broadcast_accepted(&mut self, _group: &Group) {}
