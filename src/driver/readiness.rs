@@ -78,6 +78,12 @@ pub enum Reason {
         /// The name of the cache.
         cache: String,
     },
+    /// The Raft group of a `Strong` cache would lose its majority if one more voter stopped.
+    #[error("cache {cache:?} would lose the majority of its voters if one more stopped")]
+    CacheNoSpareVoter {
+        /// The name of the cache.
+        cache: String,
+    },
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
