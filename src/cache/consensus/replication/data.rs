@@ -63,7 +63,9 @@ impl ReplicaData {
     }
 
     /// Creates an incomplete replica that receives a snapshot.
-    pub(super) fn filling(config: &CacheConfig, header: SnapshotHeader) -> Result<Self, CacheError> {
+    pub(super) fn filling(config: &CacheConfig, mut header: SnapshotHeader) -> Result<Self, CacheError> {
+        // The primary keeps purging while it sends the chunks, so any tombstone up to here may be missing.
+        header.purged_through.clone_from(&header.applied);
         let store = Store::from_header(config, header)?;
         Ok(Self { store, tail: VecDeque::new(), bytes: 0, purge_at: None, whole: false })
     }
