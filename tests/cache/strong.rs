@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use muster_router::cache::{Applied, CacheConfig, CacheError, CallOptions, LossPolicy, ReadMode, WriteMode};
-use muster_router::record;
 use muster_router::transport::memory::Network;
+use muster_router::{Reason, record};
 
 use crate::cluster::*;
 use crate::healing::{losses, placed, restart};
@@ -274,6 +274,51 @@ async fn a_cache_that_is_drained_to_one_node_grows_back_to_full_replication() {
     assert!(partitions(&all[0]).all(|status| status.owners.len() == 2));
     network.crash("c");
     assert_eq!(count_readable(&all[1], 50, "w").await, 50);
+}
+
+// Catches: resting on two voters, of which a crash strands the other; `safe_to_restart` hiding that a crash
+// would stop the group.
+#[tokio::test(start_paused = true)]
+async fn after_a_drain_to_two_nodes_either_may_crash_and_return() {
+    let config = strong().partitions(2);
+    for crashed in ["b", "c"] {
+        let (network, mut nodes, mut all) = three_nodes(&config).await;
+        fill(&all[0], 20, "v").await;
+        nodes[0].drain(WATCHDOG).await.unwrap();
+        nodes[0].shutdown().await;
+        remove_node("a", &mut nodes, &mut all);
+        settled(&nodes, &all).await;
+        for node in &nodes {
+            let reasons = node.health().safe_to_restart.reasons;
+            assert!(matches!(reasons[..], [Reason::CacheNoSpareVoter { .. }]), "{reasons:?}");
+        }
+        restart(&network, &[crashed], &config, (&mut nodes, &mut all)).await;
+        nodes.push(start(&network, "a").await);
+        all.push(open(&nodes[2], &config).await);
+        settle(&nodes).await;
+        placed(&all).await;
+        assert_eq!(count_readable(&all[2], 20, "v").await, 20, "{crashed} crashed");
+        assert_eq!(nodes[2].health().safe_to_restart.reasons, []);
+    }
+}
+
+// Catches: a drain that leaves a majority of which one voter has stopped unnoticed.
+#[tokio::test(start_paused = true)]
+async fn a_drain_beside_a_silent_voter_keeps_the_majority() {
+    let config = strong().partitions(2);
+    for (drained, silent) in [(0, "b"), (1, "a"), (2, "b")] {
+        let (network, mut nodes, mut all) = three_nodes(&config).await;
+        fill(&all[0], 20, "v").await;
+        network.freeze(silent);
+        nodes[drained].drain(WATCHDOG).await.unwrap();
+        nodes[drained].shutdown().await;
+        network.crash(silent);
+        remove_node(["a", "b", "c"][drained], &mut nodes, &mut all);
+        remove_node(silent, &mut nodes, &mut all);
+        settled(&nodes, &all).await;
+        assert_eq!(count_readable(&all[0], 20, "v").await, 20);
+        fill(&all[0], 20, "w").await;
+    }
 }
 
 // Catches: keeping a config of the lost group, which makes the new group's configs look outdated.

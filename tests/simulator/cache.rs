@@ -93,6 +93,23 @@ fn a_starting_node_does_not_depose_a_strong_primary() {
     run(&Options::of_seed(110).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+// Catches: demoting a draining voter while another voter has crashed unnoticed.
+#[test]
+fn a_drain_beside_an_unnoticed_crash_keeps_the_raft_majority() {
+    for seed in [462, 622] {
+        run(&Options::of_seed(seed).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+// Catches: promoting a learner that has already reported its drain as complete; a voter that leaves while it is
+// cut off.
+#[test]
+fn a_drained_node_is_no_voter() {
+    for seed in [100_558, 100_710, 100_918] {
+        run(&Options::of_seed(seed).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
 /// Runs `SIM_RUNS` seeds from `SIM_SEED` and lists the failing ones by violated guarantee.
 #[test]
 #[ignore = "continues after a failure, to find all failing seeds"]

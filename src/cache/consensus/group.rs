@@ -1,9 +1,6 @@
-//! One member of one Raft group: wraps the library's `RawNode`, applies committed entries, and manages the
-//! group's membership while it is the leader.
+//! One member of one Raft group: wraps the library's `RawNode` and applies committed entries. While it is the
+//! leader, it also manages the group's [`membership`].
 //!
-//! Membership changes one node at a time. A new member starts as a learner and is promoted only when it has
-//! caught up. A lost voter is removed after its replacement has been added, if there can be one. A draining
-//! voter becomes a learner once it owns no partition, so that its departure leaves a majority.
 //! Elections use pre-vote and check-quorum, with timeouts derived from the seed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +16,10 @@ use super::state::{Change, Decided, EntryPayload, Member, Role, State};
 use crate::cache::partition::PartitionId;
 use crate::types::Peer;
 
+mod membership;
+
+use membership::Probe;
+
 /// The range of the election timeout in ticks, with an exclusive upper bound.
 const ELECTION_TICKS: (usize, usize) = (10, 20);
 /// The heartbeat interval in ticks.
@@ -27,8 +28,6 @@ const HEARTBEAT_TICKS: usize = 3;
 const MESSAGE_BYTES: u64 = 64 << 10;
 /// The maximum number of unacknowledged append messages per follower.
 const MAX_IN_FLIGHT: usize = 64;
-/// A learner is promoted only if it is at most this many entries behind the commit index.
-const MAX_PROMOTION_LAG: u64 = 64;
 
 pub(super) struct Group {
     pub(super) id: GroupId,
@@ -39,6 +38,9 @@ pub(super) struct Group {
     raw: RawNode<Log>,
     /// Recent senders by Raft ID, for replying to members that the log has not introduced yet.
     senders: BTreeMap<u64, Member>,
+    probe: Option<Probe>,
+    /// The remaining ticks during which this node, having resigned as leader, does not campaign.
+    abstain_ticks: usize,
 }
 
 impl std::fmt::Debug for Group {
@@ -102,7 +104,8 @@ impl Group {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, log, &logger).ok()?;
-        let mut group = Self { id, founders, me: me.clone(), seed, raw, senders: BTreeMap::new() };
+        let (me, senders) = (me.clone(), BTreeMap::new());
+        let mut group = Self { id, founders, me, seed, raw, senders, probe: None, abstain_ticks: 0 };
         group.seed_election_timeout();
         Some(group)
     }
@@ -126,6 +129,10 @@ impl Group {
         self.raw.raft.leader_id != raft::INVALID_ID
     }
 
+    pub(super) fn leader(&self) -> Option<&Member> {
+        self.state().members.get(&self.raw.raft.leader_id)
+    }
+
     pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
         let log = self.raw.store();
         log.conf().voters.iter().filter_map(|id| log.state.members.get(id))
@@ -142,7 +149,11 @@ impl Group {
     // ---- inputs
 
     pub(super) fn tick(&mut self) {
-        self.raw.tick();
+        self.probe.take_if(Probe::tick);
+        self.abstain_ticks = if self.has_leader() { 0 } else { self.abstain_ticks.saturating_sub(1) };
+        if self.abstain_ticks == 0 {
+            self.raw.tick();
+        }
         self.seed_election_timeout();
     }
 
@@ -181,100 +192,6 @@ impl Group {
     pub(super) fn decide_alone(&mut self, change: Change) -> Option<PartitionId> {
         let partition = change.partition;
         self.raw.mut_store().state.apply_change(change).then_some(partition)
-    }
-
-    /// Proposes the next membership step, if this node is the leader and no membership change is pending.
-    pub(super) fn manage_membership(
-        &mut self,
-        members: &BTreeSet<Member>,
-        draining: &BTreeSet<Peer>,
-        voters: usize,
-    ) {
-        if !self.is_leader() || self.raw.raft.has_pending_conf() {
-            return;
-        }
-        if let Some(logged) = self.next_membership_step(members, draining, voters) {
-            let entry = message::to_entry(&logged);
-            let _ = match logged {
-                EntryPayload::Member(peer, role) => {
-                    let mut change = ConfChange::default();
-                    change.set_change_type(change_type(role));
-                    change.node_id = raft_id(&peer);
-                    self.raw.propose_conf_change(entry.context.to_vec(), change)
-                }
-                _ => self.raw.propose(Vec::new(), entry.data.to_vec()),
-            };
-        }
-    }
-
-    /// Picks the first step that applies: add a new member as a learner, promote a learner, mark the group
-    /// established, remove or demote a surplus or draining voter, or remove a learner that has left.
-    fn next_membership_step(
-        &self,
-        members: &BTreeSet<Member>,
-        draining: &BTreeSet<Peer>,
-        wanted: usize,
-    ) -> Option<EntryPayload> {
-        let log = self.raw.store();
-        let voters: BTreeSet<_> = log.conf().voters.iter().copied().collect();
-        let admissible = |peer: &&Member| log.state.established || self.founders.contains(peer);
-        let known = |peer: &Member| log.state.members.contains_key(&raft_id(peer));
-        // If two members hash to the same Raft ID, the second waits until the first is removed.
-        if let Some(new) = members.iter().filter(admissible).find(|peer| !known(peer)) {
-            return Some(EntryPayload::Member(new.clone(), Role::Learner));
-        }
-        let live = |id: &u64| log.state.members.get(id).is_some_and(|peer| members.contains(peer));
-        let ready = |id: &u64| {
-            let progress = self.raw.raft.prs().get(*id);
-            live(id)
-                && progress.is_some_and(|p| {
-                    p.recent_active && p.matched + MAX_PROMOTION_LAG >= self.raw.raft.raft_log.committed
-                })
-        };
-        let drains = |member: &Member| log.state.established && draining.contains(&member.peer);
-        let learners = log.conf().learners.iter().filter(|id| ready(id));
-        let spare = learners.filter_map(|id| log.state.members.get(id)).find(|member| !drains(member));
-        // A leader that steps down delays decisions for an election, so the hand-overs come first.
-        let is_empty = |member: &Member| !log.state.configs.values().any(|config| config.has(&member.peer));
-        let leaving = self.voters().filter(|voter| drains(voter) && is_empty(voter));
-        let leaving = leaving.min_by_key(|voter| **voter == self.me);
-        let dead = |id: &&u64| !live(id) && **id != raft_id(&self.me);
-        let gone = voters.iter().find(dead).and_then(|id| log.state.members.get(id));
-        // Add the replacement before removing a lost voter. The other way round, a voter that only seemed
-        // lost would be missing from the majority if another one died in between.
-        let alive = voters.iter().filter(|id| live(id)).count();
-        let replaces =
-            gone.or(leaving).is_some() && voters.len() == wanted && alive + 1 > voters.len().div_ceil(2);
-        if (voters.len() < wanted || replaces)
-            && let Some(spare) = spare
-        {
-            return Some(EntryPayload::Member(spare.clone(), Role::Voter));
-        }
-        if voters.len() >= wanted && !log.state.established {
-            // Propose this only once: an entry that is not yet applied may be that proposal.
-            let idle = self.raw.raft.raft_log.last_index() == log.applied.0;
-            return idle.then_some(EntryPayload::Established);
-        }
-        // A lost voter goes before a draining one, whose vote the removal may need. Without a replacement,
-        // it also goes if three voters remain: they tolerate a crash, and three of five do not.
-        let shrinks = alive >= 3 && log.state.established && !log.conf().learners.iter().any(live);
-        if let Some(gone) = gone.filter(|_| voters.len() > wanted || leaving.is_some() || shrinks) {
-            return Some(EntryPayload::Member(gone.clone(), Role::Gone));
-        }
-        if let Some(leaving) = leaving.filter(|_| voters.len() > 1) {
-            return Some(EntryPayload::Member(leaving.clone(), Role::Learner));
-        }
-        if voters.len() > wanted
-            && let Some(extra) = voters.iter().rev().find(|id| **id != raft_id(&self.me))
-        {
-            return log
-                .state
-                .members
-                .get(extra)
-                .map(|peer| EntryPayload::Member(peer.clone(), Role::Learner));
-        }
-        let gone = log.conf().learners.iter().find(dead).and_then(|id| log.state.members.get(id));
-        gone.map(|peer| EntryPayload::Member(peer.clone(), Role::Gone))
     }
 
     /// Replaces the library's random election timeout with one derived from the seed, the member and the
@@ -320,10 +237,14 @@ impl Group {
         }
         // The library lets a demoted leader continue.
         if self.is_leader() && !self.voters().any(|voter| *voter == self.me) {
-            self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
-            self.seed_election_timeout();
+            self.step_down();
         }
         self.raw.mut_store().compact();
+    }
+
+    fn step_down(&mut self) {
+        self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
+        self.seed_election_timeout();
     }
 
     fn apply(&mut self, entries: Vec<Entry>, progress: &mut Progress) {

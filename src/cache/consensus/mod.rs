@@ -56,10 +56,10 @@
 //!
 //! There are `2 * replicas - 1` voters, so that the group tolerates as many crashes as the data. The other
 //! members are learners. A voter that has left is replaced as soon as a learner is ready, in two single-node
-//! changes, and a draining voter gives up its vote before it leaves. The group does not survive the
-//! simultaneous loss of a majority of its voters: it then decides nothing (`NoQuorum`) until the other voters
-//! have restarted too and a new group replaces it (see `recovery`). Partitions that still have all their
-//! owners keep serving.
+//! changes, and a draining voter gives up its vote before it leaves. Two remaining nodes have one voter
+//! (see `group::membership`). The group does not survive the simultaneous loss of a majority of its voters: it
+//! then decides nothing (`NoQuorum`) until the other voters have restarted too and a new group replaces it (see
+//! `recovery`). Partitions that still have all their owners keep serving.
 //!
 //! # Founding a group
 //! Without a disk, a node cannot know by itself whether a group exists. A group is therefore founded only
@@ -166,7 +166,7 @@ pub struct Consensus {
     voters: usize,
     seed: u64,
     members: BTreeSet<Member>,
-    /// The members that are about to leave. Empty if all are.
+    /// The members that are about to leave.
     draining: BTreeSet<Peer>,
     /// True if the view is settled and every node in it has announced whether it participates.
     complete: bool,
@@ -259,11 +259,24 @@ impl Consensus {
         self.active().into_iter().flat_map(Group::voters).cloned().collect()
     }
 
-    /// Returns true if the group could lose its majority without this node: the node is a voter, or it has
-    /// stepped down as leader and the remaining voters may need it to elect another.
-    pub(crate) fn needs_me(&self) -> bool {
-        let needs = |group: &Group| !group.has_leader() || group.voters().any(|voter| *voter == self.me);
+    /// Returns true if this node's drain must wait: the node is a voter, the group is still passing through two
+    /// voters, or no leader has confirmed the drain. An unaware leader may be promoting this node right now.
+    ///
+    /// `confirmed` has the peers that know of the drain, each with its applied index when it confirmed that.
+    pub(crate) fn needs_me(&self, confirmed: &BTreeMap<Peer, u64>) -> bool {
+        let needs = |group: &Group| {
+            let index = group.leader().and_then(|leader| confirmed.get(&leader.peer));
+            index.is_none_or(|index| group.applied() < *index)
+                || group.voters().any(|voter| *voter == self.me)
+                || group.is_pair(self.voters)
+        };
         self.is_viable() && self.active().is_some_and(needs)
+    }
+
+    /// Returns true if the group is configured to tolerate the loss of a voter, and currently does not.
+    pub(crate) fn lacks_spare_voter(&self) -> bool {
+        let (present, majority) = self.quorum();
+        self.voters > 2 && self.is_viable() && present <= majority
     }
 
     /// Returns `(got, need)` for a `NoQuorum` error: the voters in the view, and the size of a majority.
@@ -281,10 +294,13 @@ impl Consensus {
     /// one, which raises the majority in the meantime.
     pub fn is_whole(&self) -> bool {
         let (present, _) = self.quorum();
-        let count = self.active().map_or(0, |group| group.voters().count());
-        self.can_decide()
-            && count <= self.voters
-            && present >= self.voters.min(self.members.len().saturating_sub(self.draining.len()))
+        let Some(group) = self.active().filter(|_| self.can_decide()) else { return false };
+        let count = group.voters().count();
+        let needed = match self.members.len().saturating_sub(self.draining.len()) {
+            2 if count == 1 && self.voters > 2 => 1,
+            staying => staying.min(self.voters),
+        };
+        count <= self.voters && !group.is_pair(self.voters) && present >= needed
     }
 
     /// Returns this node's undecided proposal for the partition.

@@ -51,8 +51,14 @@ impl Hosted {
         });
         let moving = u32::try_from(moving.count()).unwrap_or(u32::MAX);
         let partitions = moving.max(readiness.partitions.saturating_sub(readiness.complete));
-        (draining || partitions > 0 || !readiness.unknown.is_empty())
-            .then_some(Reason::CacheHandOver { cache, partitions })
+        if draining || partitions > 0 || !readiness.unknown.is_empty() {
+            return Some(Reason::CacheHandOver { cache, partitions });
+        }
+        #[cfg(feature = "consensus")]
+        if self.look_at_all(|node| node.lacks_spare_voter()).contains(&true) {
+            return Some(Reason::CacheNoSpareVoter { cache });
+        }
+        None
     }
 }
 

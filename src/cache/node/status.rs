@@ -91,7 +91,7 @@ impl CacheNode {
     pub fn is_drained(&self) -> bool {
         let taker = self.has_taker();
         #[cfg(feature = "consensus")]
-        if self.draining && !self.closed && taker && self.is_needed_as_voter() {
+        if self.draining && !self.closed && self.is_needed_as_voter(taker) {
             return false;
         }
         let done = |replica: &Replica| {

@@ -6,7 +6,7 @@
 //! only while it holds a lease from every other owner, and a node grants no lease to a primary that it has
 //! proposed to replace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -63,12 +63,24 @@ pub(super) struct Strong {
     touched: bool,
     /// The last observed values of [`Consensus::is_whole`] and [`Consensus::needs_me`].
     health: (bool, bool),
+    /// When this node announced its drain.
+    draining_since: Option<Duration>,
+    /// The peers that have granted a lease which was requested after that, each with its applied index. The
+    /// request followed the announcement on the same lane, so they know of the drain.
+    drain_confirmed: BTreeMap<Peer, u64>,
 }
 
 impl Strong {
     pub(super) fn new(me: Member, expected: usize, replicas: usize, seed: u64, now: Duration) -> Self {
         let consensus = Consensus::new(me, expected, replicas, seed, now);
-        Self { consensus, leases: Leases::default(), touched: false, health: (false, false) }
+        Self {
+            consensus,
+            leases: Leases::default(),
+            touched: false,
+            health: (false, false),
+            draining_since: None,
+            drain_confirmed: BTreeMap::new(),
+        }
     }
 
     #[cfg(feature = "testing")]
@@ -84,8 +96,12 @@ impl Strong {
         &self.leases
     }
 
+    fn needs_me(&self) -> bool {
+        self.consensus.needs_me(&self.drain_confirmed)
+    }
+
     pub(super) fn len(&self) -> usize {
-        self.consensus.footprint() + self.leases.len()
+        self.consensus.footprint() + self.leases.len() + self.drain_confirmed.len()
     }
 }
 
@@ -111,21 +127,33 @@ impl CacheNode {
         let members: BTreeSet<Member> = self.peers.participants().filter_map(member).collect();
         let all_upgraded = self.peers.support(Capability::CacheHeals).is_unanimous();
         strong.consensus.set_ended(all_upgraded.then(|| self.members.ended.clone()));
-        let some_stay = self.members.draining.len() < self.members.live.len();
-        strong.consensus.set_draining(self.members.draining.iter().filter(|_| some_stay).cloned().collect());
+        strong.consensus.set_draining(self.members.draining.iter().cloned().collect());
+        strong.drain_confirmed.retain(|peer, _| self.members.live.contains(peer));
+        if self.draining && strong.draining_since.is_none() {
+            strong.draining_since = Some(now);
+            // Strictly later, to tell this request from one that preceded the announcement.
+            strong.leases.renew_now(now + Duration::from_millis(1));
+        }
         strong.consensus.inherit(inheritance(&self.replicas, self.shard));
         strong.touched = true;
         strong.consensus.handle_members(&members, self.peers.is_complete(), now);
     }
 
     /// Returns `true` if a drain must wait for the consensus group to do without this node. A leader of release
-    /// 0.1.0 never arranges that.
-    pub(super) fn is_needed_as_voter(&self) -> bool {
-        self.strong.as_ref().is_some_and(|strong| strong.consensus.needs_me())
+    /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing voter may be one that stays.
+    pub(super) fn is_needed_as_voter(&self, has_taker: bool) -> bool {
+        let is_missing = |voter: &Peer| !self.members.live.contains(voter) && !self.members.has_ended(voter);
+        self.strong.as_ref().is_some_and(|strong| strong.needs_me())
+            && (has_taker || self.voters().iter().any(is_missing))
             && self
                 .peers
                 .participants()
                 .all(|peer| self.peers.has(peer, Capability::CacheHeals) == Some(true))
+    }
+
+    /// Returns `true` if the consensus group would lose its majority if one more voter stopped.
+    pub(crate) fn lacks_spare_voter(&self) -> bool {
+        self.strong.as_ref().is_some_and(|strong| strong.consensus.lacks_spare_voter())
     }
 
     pub(super) fn handle_inheritance(&mut self, mut configs: Inheritance) {
@@ -172,7 +200,12 @@ impl CacheNode {
             StrongMessage::Ask { asked } => self.handle_ask(from, asked, now),
             StrongMessage::Grant { asked, heard } => {
                 let heard = if self.rules.breaks(Mutation::LeaseUnheard) { 0 } else { heard };
-                strong.leases.handle_grant(from, Duration::from_micros(asked), heard, now);
+                let asked = Duration::from_micros(asked);
+                strong.leases.handle_grant(from, asked, heard, now);
+                if strong.draining_since.is_some_and(|since| since < asked) {
+                    strong.drain_confirmed.entry(from.clone()).or_insert(heard);
+                    strong.touched = true;
+                }
                 // The lease may unblock waiting reads.
                 self.ready.extend(self.pending.waiting());
             }
@@ -224,6 +257,7 @@ impl CacheNode {
     }
 
     /// Requests a lease from every other owner of the partitions that this node leads or has a proposal for.
+    /// A draining node also asks the voters, whose grants confirm the drain.
     fn ask_for_leases(&mut self, now: Duration) {
         let leads =
             |replica: &&Replica| replica.config().is_some_and(|config| config.epoch.primary == self.me);
@@ -234,8 +268,9 @@ impl CacheNode {
             .iter()
             .flat_map(|strong| strong.consensus.wishes())
             .flat_map(|proposal| &proposal.config.owners);
+        let voters = if self.draining { self.voters() } else { Vec::new() };
         let asked: BTreeSet<Peer> =
-            owners.chain(proposed).filter(|owner| **owner != self.me).cloned().collect();
+            owners.chain(proposed).chain(&voters).filter(|owner| **owner != self.me).cloned().collect();
         let Some(strong) = &mut self.strong else { return };
         strong.leases.remove_expired(now);
         strong.leases.schedule_renewal(now);
@@ -270,7 +305,7 @@ impl CacheNode {
         let Some(effect) = strong.consensus.poll_effect() else {
             // Readiness and drains depend on the group's health, and no effect announces a change of it.
             if std::mem::take(&mut strong.touched) {
-                let health = (strong.consensus.is_whole(), strong.consensus.needs_me());
+                let health = (strong.consensus.is_whole(), strong.needs_me());
                 self.changed |= std::mem::replace(&mut strong.health, health) != health;
             }
             return false;

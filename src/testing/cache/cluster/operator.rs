@@ -38,9 +38,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// True if every consensus group would keep a majority without any one of its running voters.
-    pub(super) fn voters_tolerate_a_crash(&self) -> bool {
-        self.voters().all(|(running, all)| running.len().saturating_sub(1) * 2 > all)
+    /// True if every consensus group would keep a majority without the node at `place`.
+    pub(super) fn voters_tolerate_a_crash(&self, place: usize) -> bool {
+        self.voters().all(|(running, all)| running.iter().filter(|voter| **voter != place).count() * 2 > all)
     }
 
     /// For each shard of each node: the places of the voters that it knows and that still run, and the number

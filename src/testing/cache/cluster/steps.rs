@@ -158,7 +158,7 @@ impl Cluster {
             // The consensus group tolerates a crash only while it has a voter to spare.
             Kind::Whole if self.setup.is_strong() => {
                 let open = || (0..self.len()).filter(|place| self.is_open(*place));
-                let enough = self.setup.config.replicas > 1 && self.voters_tolerate_a_crash();
+                let enough = self.setup.config.replicas > 1 && self.voters_tolerate_a_crash(place);
                 enough && !open().any(|place| self.is_draining(place)) && self.is_at_rest()
             }
             Kind::Whole => {

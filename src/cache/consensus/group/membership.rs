@@ -1,0 +1,168 @@
+//! The leader's management of the group's voters and learners.
+//!
+//! Membership changes one node at a time. A new member starts as a learner and is promoted only when it has
+//! caught up. A lost voter is removed after its replacement has been added, if there can be one. A draining
+//! voter becomes a learner once it owns no partition, and a draining learner is never promoted.
+//!
+//! # Invariants
+//! * **The new voters are alive.** The view may still list a node that has crashed. Before it changes the
+//!   voters, the leader therefore appends an empty entry, the [`Probe`], and waits until a majority of the new
+//!   voters has logged it.
+//! * **The group only passes through two voters.** The crash of either would strand the other, which would have
+//!   to restart and lose its data. With one voter and one learner, the learner may crash, and the group is
+//!   replaced without an operator once a crashed voter has restarted. No election falls into the passage from
+//!   three voters to one: a draining leader resigns before it.
+
+use std::collections::BTreeSet;
+
+use raft::eraftpb::ConfChange;
+
+use super::{ELECTION_TICKS, Group};
+use crate::cache::consensus::message::{self, change_type};
+use crate::cache::consensus::raft_id;
+use crate::cache::consensus::state::{EntryPayload, Member, Role};
+use crate::types::Peer;
+
+/// A learner is promoted only if it is at most this many entries behind the commit index.
+const MAX_PROMOTION_LAG: u64 = 64;
+/// The ticks after which the acknowledgements of a probe are too old to count.
+const PROBE_TICKS: usize = 50;
+/// The ticks for which a leader that has resigned leaves the election to the other voters.
+const ABSTAIN_TICKS: usize = 2 * ELECTION_TICKS.1;
+
+/// An empty log entry that shows which members are alive, appended for one change of the voters.
+pub(super) struct Probe {
+    /// The Raft ID and the new role of the member that changes, and the leader's term.
+    change: (u64, Role, u64),
+    index: u64,
+    age_ticks: usize,
+}
+
+impl Probe {
+    /// Ages the probe by one tick. Returns true if it has expired.
+    pub(super) fn tick(&mut self) -> bool {
+        self.age_ticks += 1;
+        self.age_ticks > PROBE_TICKS
+    }
+}
+
+impl Group {
+    /// Returns true if the group has two voters on its way to another number.
+    pub(in crate::cache::consensus) fn is_pair(&self, wanted: usize) -> bool {
+        self.state().established && self.voters().count() == 2 && wanted != 2
+    }
+
+    /// Takes the next membership step, if this node is the leader and no membership change is pending.
+    pub(in crate::cache::consensus) fn manage_membership(
+        &mut self,
+        members: &BTreeSet<Member>,
+        draining: &BTreeSet<Peer>,
+        wanted: usize,
+    ) {
+        if !self.is_leader() || self.raw.raft.has_pending_conf() {
+            return;
+        }
+        let Some(step) = self.next_membership_step(members, draining, wanted) else { return };
+        let entry = message::to_entry(&step);
+        let EntryPayload::Member(member, role) = step else {
+            let _ = self.raw.propose(Vec::new(), entry.data.to_vec());
+            return;
+        };
+        if !self.confirm_voters(raft_id(&member), role) {
+            return;
+        }
+        let has_successor = self.voters().any(|voter| !draining.contains(&voter.peer));
+        if member == self.me && self.voters().count() == 3 && has_successor {
+            self.abstain_ticks = ABSTAIN_TICKS;
+            return self.step_down();
+        }
+        let mut change = ConfChange::default();
+        change.set_change_type(change_type(role));
+        change.node_id = raft_id(&member);
+        let _ = self.raw.propose_conf_change(entry.context.to_vec(), change);
+    }
+
+    /// Returns true if the member `id` may get `role` now. Otherwise ensures that a probe for that is under way.
+    fn confirm_voters(&mut self, id: u64, role: Role) -> bool {
+        let before = &self.raw.store().conf().voters;
+        // Two voters must both log the change itself, so a probe would only prolong the passage.
+        if !self.state().established || before.contains(&id) == (role == Role::Voter) || before.len() == 2 {
+            return true;
+        }
+        let others = before.iter().copied().filter(|voter| *voter != id);
+        let after: Vec<u64> = others.chain((role == Role::Voter).then_some(id)).collect();
+        let change = (id, role, self.term());
+        let Some(probe) = self.probe.as_ref().filter(|probe| probe.change == change) else {
+            let appended = self.raw.propose(Vec::new(), Vec::new()).is_ok();
+            let index = self.raw.raft.raft_log.last_index();
+            self.probe = appended.then_some(Probe { change, index, age_ticks: 0 });
+            return false;
+        };
+        let has_logged = |id: &&u64| self.raw.raft.prs().get(**id).is_some_and(|p| p.matched >= probe.index);
+        let confirmed = after.iter().filter(has_logged).count() * 2 > after.len();
+        self.probe.take_if(|_| confirmed).is_some()
+    }
+
+    /// Picks the first step that applies: add a new member as a learner, promote a learner, mark the group
+    /// established, remove or demote a surplus or draining voter, or remove a learner that has left.
+    fn next_membership_step(
+        &self,
+        members: &BTreeSet<Member>,
+        draining: &BTreeSet<Peer>,
+        wanted: usize,
+    ) -> Option<EntryPayload> {
+        let (log, established) = (self.raw.store(), self.state().established);
+        let step = |member: &Member, role| Some(EntryPayload::Member(member.clone(), role));
+        let admissible = |peer: &&Member| established || self.founders.contains(peer);
+        let known = |peer: &Member| log.state.members.contains_key(&raft_id(peer));
+        // If two members hash to the same Raft ID, the second waits until the first is removed.
+        if let Some(new) = members.iter().filter(admissible).find(|peer| !known(peer)) {
+            return step(new, Role::Learner);
+        }
+        let mut voters: Vec<&Member> = self.voters().collect();
+        voters.sort_by_key(|voter| raft_id(voter));
+        let learners = || log.conf().learners.iter().filter_map(|id| log.state.members.get(id));
+        let live = |member: &&Member| members.contains(*member);
+        let drains = |member: &Member| established && draining.contains(&member.peer);
+        let candidates = || learners().filter(live).filter(|learner| !drains(learner));
+        let spares: Vec<&Member> = candidates().filter(|learner| self.has_caught_up(learner)).collect();
+        // A leader that steps down delays decisions for an election, so the hand-overs come first.
+        let is_empty = |member: &Member| !log.state.configs.values().any(|config| config.has(&member.peer));
+        let some_stay = !members.iter().all(drains);
+        let leaving = self.voters().filter(|voter| some_stay && drains(voter) && is_empty(voter));
+        let leaving = leaving.min_by_key(|voter| **voter == self.me);
+        let gone = voters.iter().copied().find(|voter| !live(voter));
+        // Add the replacement before removing a lost voter. The other way round, a voter that only seemed
+        // lost would be missing from the majority if another one died in between.
+        let (count, alive) = (voters.len(), voters.iter().copied().filter(live).count());
+        let replaces = gone.or(leaving).is_some() && count == wanted && alive + 1 > count.div_ceil(2);
+        let ends_as_pair = established && wanted > 2 && count == 1 && leaving.is_none() && spares.len() < 2;
+        if let Some(spare) = spares.first().filter(|_| (count < wanted || replaces) && !ends_as_pair) {
+            return step(spare, Role::Voter);
+        }
+        if count >= wanted && !established {
+            // Propose this only once: an entry that is not yet applied may be that proposal.
+            let idle = self.raw.raft.raft_log.last_index() == log.applied.0;
+            return idle.then_some(EntryPayload::Established);
+        }
+        // A lost voter goes before a draining one, whose vote the removal may need. Without a replacement,
+        // it also goes if three voters remain: they tolerate a crash, and three of five do not.
+        let shrinks = alive >= 3 && established && !learners().any(|learner| live(&learner));
+        if let Some(gone) = gone.filter(|_| count > wanted || leaving.is_some() || shrinks) {
+            return step(gone, Role::Gone);
+        }
+        if let Some(leaving) = leaving.filter(|_| count > 1) {
+            return step(leaving, Role::Learner);
+        }
+        if count > wanted || (self.is_pair(wanted) && candidates().next().is_none()) {
+            return step(voters.into_iter().rfind(|voter| **voter != self.me)?, Role::Learner);
+        }
+        step(learners().find(|learner| !live(learner))?, Role::Gone)
+    }
+
+    fn has_caught_up(&self, member: &Member) -> bool {
+        let (progress, committed) =
+            (self.raw.raft.prs().get(raft_id(member)), self.raw.raft.raft_log.committed);
+        progress.is_some_and(|p| p.recent_active && p.matched + MAX_PROMOTION_LAG >= committed)
+    }
+}
