@@ -201,3 +201,31 @@ async fn cache_events_are_a_stream() {
     all[0].close();
     tokio::time::timeout(WATCHDOG, reader).await.unwrap().unwrap();
 }
+
+// Catches: packing a key that release 0.1.0 stored under its term, so that its entry is no longer found; one entry
+// for two keys.
+#[tokio::test(start_paused = true)]
+async fn a_key_that_mixes_enums_and_tuples_finds_its_entry_of_release_0_1_0() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Kind {
+        Plain,
+        Sized(u8),
+    }
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Key {
+        Mixed { first: Kind, place: (String, u8), last: Kind },
+        Pair(String, u8),
+        Kind(Kind),
+    }
+    let (_network, _nodes, all) = three_nodes(&config().partitions(2)).await;
+    let map: KeyValue<Key, u8> = all[0].keyvalue("n").unwrap();
+    let mixed = Key::Mixed { first: Kind::Plain, place: ("row".into(), 1), last: Kind::Sized(2) };
+    all[0].put(record![Term::Tuple(vec!["n".into(), to_term(&mixed).unwrap()]), 7]).await.unwrap();
+    assert_eq!(map.get(&mixed).await, Ok(Some(7)));
+    assert_eq!(map.entries().await, Ok(vec![(mixed, 7)]));
+    // These two have the same term.
+    let (pair, kind) = (Key::Pair("Sized".into(), 1), Key::Kind(Kind::Sized(1)));
+    map.put_many([(&pair, &1), (&kind, &2)]).await.unwrap();
+    assert_eq!(map.get_many([&pair, &kind]).await, Ok(vec![Some(1), Some(2)]));
+}

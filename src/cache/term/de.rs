@@ -36,8 +36,11 @@ pub fn from_term<'de, T: Deserialize<'de>>(term: &'de Term) -> Result<T, TermErr
 /// The options and the observations of one deserialization.
 #[derive(Debug, Default)]
 pub(in crate::cache) struct Reading {
-    /// Presents a tuple that starts with a string as an enum, to a type that does not say what it expects.
-    pub(in crate::cache) tuples_as_enums: bool,
+    /// To a type that does not say what it expects, a tuple that starts with a string is ambiguous. Bit `n`
+    /// presents the `n`-th such tuple as an enum, and the highest bit also all later ones.
+    pub(in crate::cache) as_enums: u8,
+    /// The number of ambiguous tuples so far.
+    pub(in crate::cache) ambiguous: Cell<u32>,
     /// Set if the type left it to the term to say what it holds, as untagged enums do. Only then can a term
     /// be mistaken for another value.
     pub(in crate::cache) guessed: Cell<bool>,
@@ -46,6 +49,11 @@ pub(in crate::cache) struct Reading {
 }
 
 impl Reading {
+    fn next_is_enum(&self) -> bool {
+        let index = self.ambiguous.replace(self.ambiguous.get().saturating_add(1));
+        (self.as_enums >> index.min(u8::BITS - 1)) & 1 == 1
+    }
+
     /// Like [`from_term`].
     pub(in crate::cache) fn read<'de, T: Deserialize<'de>>(
         &'de self,
@@ -132,13 +140,11 @@ impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
         let Some(reading) = self.context.reading else { return self.visit(visitor) };
         reading.guessed.set(true);
-        match self.term {
-            Term::Tuple(items) if reading.tuples_as_enums => match items.as_slice() {
-                [Term::Str(name)] => visitor.visit_borrowed_str(name),
-                [name @ Term::Str(_), fields @ ..] => visitor
-                    .visit_map(VariantEntry { variant: Variant { name, fields, whole: self }, done: false }),
-                _ => self.visit(visitor),
-            },
+        let Term::Tuple(items) = self.term else { return self.visit(visitor) };
+        match items.as_slice() {
+            [Term::Str(name)] if reading.next_is_enum() => visitor.visit_borrowed_str(name),
+            [name @ Term::Str(_), fields @ ..] if !fields.is_empty() && reading.next_is_enum() => visitor
+                .visit_map(VariantEntry { variant: Variant { name, fields, whole: self }, done: false }),
             _ => self.visit(visitor),
         }
     }

@@ -7,8 +7,9 @@
 //! # Invariants
 //! * An encoding is chosen only after the value has been read back from it. The types need not implement
 //!   `PartialEq`, so the two are compared by [`shape`].
-//! * A key's term determines its partition and its slot, so the choice for a key must never change. Keys that
-//!   release 0.1.0 stored but could not list keep their term, and are read by a second rule.
+//! * A key's term determines its partition and its slot, so the choice for a key must never change. A key keeps
+//!   the term under which release 0.1.0 stored it, unless it shared that term, and thus its entry, with another
+//!   key.
 
 use std::collections::BTreeMap;
 
@@ -104,12 +105,12 @@ pub(super) fn decode_value<T: DeserializeOwned>(term: &Term) -> Result<T, TermEr
     packed_bytes(term).map_or_else(|| from_term(term), unpack)
 }
 
-/// Encodes a key. One that no encoding preserves keeps its term, under which its value can still be found.
+/// Encodes a key. It is packed only if it has no term, or shares its term with another key of its type.
 pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Term, TermError> {
     let term = match to_term(key).ok().filter(|term| !is_packed(term)) {
-        Some(term) => match read_key::<T>(&term) {
-            Ok((read_back, guessed)) if !guessed || shape(&read_back)? == shape(key)? => return Ok(term),
-            _ => Some(term),
+        Some(term) => match guess_key::<T>(&term) {
+            Some(other) if shape(&other)? != shape(key)? => Some(term),
+            _ => return Ok(term),
         },
         None => None,
     };
@@ -123,20 +124,30 @@ pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Ter
 }
 
 pub(super) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
-    packed_bytes(term).map_or_else(|| read_key(term).map(|(key, _)| key), unpack)
+    packed_bytes(term).map_or_else(|| guess_key(term).map_or_else(|| from_term(term), Ok), unpack)
 }
 
-/// Reads a key from its term, and returns whether its type had to guess. An enum and a tuple have the same
-/// term, so the guess that converts back to `term` wins.
-fn read_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<(T, bool), TermError> {
-    let reproduces = |key: &T| to_term(key).is_ok_and(|again| again == *term);
-    let reading = Reading::default();
-    let plain = reading.read::<T>(term);
-    if !reading.guessed.get() || plain.as_ref().is_ok_and(reproduces) {
-        return Ok((plain?, reading.guessed.get()));
+/// Reads a key whose type leaves it to the term to say what it holds. An enum and a tuple have the same term, so
+/// the first combination of the two that converts back to `term` wins. Returns `None` for any other type, or if
+/// no combination does.
+fn guess_key<T: Serialize + DeserializeOwned>(term: &Term) -> Option<T> {
+    let mut ambiguous = 0u32;
+    for as_enums in [0, u8::MAX].into_iter().chain(1..u8::MAX) {
+        if as_enums != u8::MAX && u32::from(as_enums) >> ambiguous.min(u8::BITS) != 0 {
+            break;
+        }
+        let reading = Reading { as_enums, ..Reading::default() };
+        let key = reading.read::<T>(term);
+        if !reading.guessed.get() {
+            break;
+        }
+        if let Some(key) = key.ok().filter(|key| to_term(key).is_ok_and(|again| again == *term)) {
+            return Some(key);
+        }
+        // A failed reading may have stopped before some of the tuples.
+        ambiguous = reading.ambiguous.get().max(ambiguous);
     }
-    let as_enums = Reading { tuples_as_enums: true, ..Reading::default() }.read::<T>(term);
-    Ok((as_enums.ok().filter(reproduces).map_or(plain, Ok)?, true))
+    None
 }
 
 #[cfg(test)]
