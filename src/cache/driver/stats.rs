@@ -1,16 +1,30 @@
 //! What a cache has done on this node, in numbers.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use serde::Serialize;
 
 use crate::cache::operation::Command;
 use crate::cache::{Applied, CacheError};
 use crate::driver::stats::Count;
 
+/// The number of stripes for the counters that every local read updates.
+const STRIPES: usize = 16;
+
+/// The lookups of some threads, on a cache line of their own.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Lookups {
+    hits: Count,
+    misses: Count,
+}
+
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $name:ident),* $(,)?) => {
         #[derive(Debug, Default)]
         pub(crate) struct Stats {
             $(pub(crate) $name: Count,)*
+            lookups: [Lookups; STRIPES],
         }
 
         /// A cache's counters on this node since it was opened. All fields except `pending` and
@@ -19,6 +33,10 @@ macro_rules! counters {
         #[non_exhaustive]
         pub struct CacheStats {
             $($(#[doc = $doc])+ pub $name: u64,)*
+            /// Lookups by key on this node that found a record.
+            pub hits: u64,
+            /// Lookups by key on this node that found none.
+            pub misses: u64,
             /// The subset of `reads` that the local replica answered without waiting.
             pub reads_at_once: u64,
             /// Operations currently waiting for a result.
@@ -34,7 +52,13 @@ macro_rules! counters {
         impl Stats {
             /// Without the reads that were answered at once, which are counted where they are answered.
             pub(crate) fn read(&self, pending: usize) -> CacheStats {
-                CacheStats { $($name: self.$name.get(),)* pending: pending as u64, ..CacheStats::default() }
+                CacheStats {
+                    $($name: self.$name.get(),)*
+                    hits: self.lookups.iter().map(|stripe| stripe.hits.get()).sum(),
+                    misses: self.lookups.iter().map(|stripe| stripe.misses.get()).sum(),
+                    pending: pending as u64,
+                    ..CacheStats::default()
+                }
             }
         }
     };
@@ -45,10 +69,6 @@ counters! {
     reads,
     /// Writes started on this node. A batch counts once per partition.
     writes,
-    /// Lookups by key on this node that found a record.
-    hits,
-    /// Lookups by key on this node that found none.
-    misses,
     /// Operations that failed without being applied.
     failed,
     /// Operations that failed and may or may not have been applied.
@@ -82,7 +102,11 @@ impl Stats {
     }
 
     pub(crate) fn looked_up(&self, found: bool) {
-        if found { self.hits.add(1) } else { self.misses.add(1) }
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES);
+        if let Some(stripe) = self.lookups.get(STRIPE.with(|stripe| *stripe)) {
+            if found { stripe.hits.add(1) } else { stripe.misses.add(1) }
+        }
     }
 
     pub(crate) fn ended<T>(&self, result: &Result<T, CacheError>) {
