@@ -72,6 +72,12 @@ impl Absences {
         self.absent.values().min().copied()
     }
 
+    /// Returns `true` if a former participant has left the view and may still be running.
+    #[cfg(feature = "consensus")]
+    pub(super) fn is_any_absent(&self) -> bool {
+        !self.absent.is_empty()
+    }
+
     fn has_majority(&self) -> bool {
         let here = self.stable.iter().filter(|name| self.view.contains_key(*name)).count();
         let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();

@@ -140,11 +140,11 @@ impl CacheNode {
     }
 
     /// Returns `true` if a drain must wait for the consensus group to do without this node. A leader of release
-    /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing voter may be one that stays.
+    /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing node may be one that stays.
     pub(super) fn is_needed_as_voter(&self, has_taker: bool) -> bool {
         let is_missing = |voter: &Peer| !self.members.live.contains(voter) && !self.members.has_ended(voter);
         self.strong.as_ref().is_some_and(|strong| strong.needs_me())
-            && (has_taker || self.voters().iter().any(is_missing))
+            && (has_taker || self.absences.is_any_absent() || self.voters().iter().any(is_missing))
             && self
                 .peers
                 .participants()
