@@ -43,6 +43,10 @@ impl Net {
     fn join(&mut self, name: &'static str) {
         let node = CacheNode::new(peer(name), Arc::new(self.config.clone()), Shard::ALL, 1, self.now);
         self.nodes.insert(name, node);
+        self.connect();
+    }
+
+    fn connect(&mut self) {
         let view: Vec<Peer> = self.nodes.keys().map(|name| peer(name)).collect();
         for node in self.nodes.values_mut() {
             view.iter().for_each(|other| node.handle_peer_up(other, self.now));
@@ -196,6 +200,31 @@ fn the_new_format_spreads_to_new_nodes_and_excludes_old_ones() {
         let error = net.config.agrees_with(terms, &peer("a")).unwrap_err().to_string();
         assert!(error.contains("needs a release after 0.1.0"), "{error}");
     }
+}
+
+// Catches: a node that switched while it was alone, and then locks out the old nodes through the upgraded ones.
+#[test]
+fn a_node_that_switched_alone_does_not_exclude_old_nodes() {
+    let mut net = Net::of(&["b", "old"], config());
+    // It runs this release's code, and would switch.
+    net.old_is_deaf = true;
+    let mut alone = Net::of(&["a"], config());
+    alone.nodes.get_mut("a").unwrap().switch_format(alone.now);
+    alone.run();
+    net.nodes.append(&mut alone.nodes);
+    net.connect();
+    net.learn_capabilities();
+    assert!(net.nodes["b"].is_mid_upgrade());
+    let (a, b) = (&net.nodes["a"], net.nodes["b"].readiness());
+    assert_eq!((b.nodes, b.differs), (2, vec![peer("a")]));
+    assert!(!a.took_part(), "it may reopen the cache");
+    let error = net.call("a", put(record!["k", 1])).unwrap().unwrap_err().to_string();
+    assert!(error.contains("data format"), "{error}");
+
+    net.nodes.get_mut("b").unwrap().switch_format(net.now);
+    (0..5).for_each(|_| net.run());
+    assert_eq!(net.call("a", put(record!["k", 1])), Some(Ok(Outcome::Written(1))));
+    assert!(["a", "b"].iter().all(|name| net.nodes[name].readiness().nodes == 2));
 }
 
 // Catches: a record from before the upgrade that becomes unreadable, or that survives its replacement.

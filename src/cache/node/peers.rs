@@ -76,7 +76,7 @@ struct PeerState {
     mismatch: Option<CacheError>,
     /// `None` until the peer has answered. They belong to its incarnation, so they outlast a link.
     capabilities: Option<Capabilities>,
-    /// A `Hello` that waits for the capabilities; see [`format`](mod@format).
+    /// A `Hello` that waits for the capabilities or for a switch; see [`format`](mod@format).
     deferred: Option<Hello>,
     /// The handshake has been completed before, so the peer cannot reopen the cache once it closes it.
     was_up: bool,
@@ -398,7 +398,8 @@ impl Peers {
         if reopened {
             outcome.mismatch = disagreement;
         }
-        if reopened {
+        let now_agrees = matches!(before, Announcement::Differs { .. }) && known.mismatch.is_none();
+        if reopened || now_agrees {
             known.hello_acked = false;
         }
         known.has_our_hello = hello.heard || (known.has_our_hello && !reopened);

@@ -5,6 +5,8 @@
 //!
 //! # Invariants
 //! * The switch is permanent, and spreads to every node that agrees on the other options.
+//! * It does not spread from a newcomer to a node that shares the cache with an old one: the newcomer switched
+//!   without knowing the cluster. The two then differ as in any other option, and the larger group wins.
 //! * After it, a peer that is known to be old does not participate, and a `Hello` without the marker waits
 //!   until its sender's capabilities are known.
 
@@ -20,6 +22,8 @@ use crate::wire::capabilities::Capability;
 
 /// The name and the value of the marker. Release 0.1.0 shows both in its error.
 const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
+/// The format of an upgraded node that has refused the switch, as shown in the error.
+const REFUSED: &str = "1 (shared with a node of release 0.1.0)";
 
 impl Peers {
     /// Adds the marker to this node's options if the shard is in the new format.
@@ -39,6 +43,11 @@ impl Peers {
                 peer: peer.clone(),
             }
         })
+    }
+
+    fn has_old_participant(&self) -> bool {
+        let is_old = |peer: &Peer| self.has(peer, Capability::CacheCommands) == Some(false);
+        self.known.keys().any(|peer| self.opening_of(peer).is_some() && is_old(peer))
     }
 
     /// Notes an old peer that has the cache open, and excludes it if the shard is in the new format.
@@ -83,7 +92,7 @@ impl CacheNode {
             self.send(peer, Lane::Control, hello);
         }
         for peer in self.peers.known.keys().cloned().collect::<Vec<_>>() {
-            self.check_release(&peer, now);
+            self.release_learned(&peer, now);
         }
         self.changed = true;
         self.settle(now);
@@ -92,23 +101,47 @@ impl CacheNode {
     pub(in crate::cache::node) fn handle_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
         let marked =
             hello.terms.0.pop_if(|(name, value)| (name.as_str(), value.as_str()) == MARKER).is_some();
-        let agrees = self.peers.disagreement(from, &hello, &self.config).is_none();
-        if marked && (agrees || self.config.differs_only_in_limits(&hello.terms)) {
+        let agrees = self.peers.disagreement(from, &hello, &self.config).is_none()
+            || self.config.differs_only_in_limits(&hello.terms);
+        let is_new = self.peers.opening_of(from) != Some(hello.opening);
+        if marked && agrees {
+            if is_new && !self.peers.new_format && self.peers.has_old_participant() {
+                return self.refuse_new_format(from, hello, now);
+            }
             self.switch_format(now);
         }
-        let defer = self.peers.new_format && !marked;
+        let unmarked = self.peers.new_format && !marked;
         let Some(known) = self.peers.known.get_mut(from) else { return };
-        if defer && known.capabilities.is_none() {
+        if unmarked && known.capabilities.is_none() {
             known.deferred = Some(hello);
             return;
         }
         known.deferred = None;
+        if unmarked && agrees && is_new && self.peers.has(from, Capability::CacheCommands) == Some(true) {
+            // The peer's answer to the marker shows whether it has switched or refused.
+            if !hello.heard {
+                let greeting = self.peers.hello(self.config.terms(), false);
+                return self.send(from.clone(), Lane::Control, greeting);
+            }
+            hello.terms.0.push((MARKER.0.into(), REFUSED.into()));
+        }
         let update = self.peers.handle_hello(from, hello, &self.config);
         self.apply_peer_update(from, update, now);
         self.check_release(from, now);
     }
 
-    /// Handles the `Hello` that waited for a peer's capabilities, and excludes the peer if it is too old.
+    /// Treats a newcomer's marker as a conflicting option, and keeps its `Hello` in case this shard switches later.
+    fn refuse_new_format(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
+        hello.terms.0.push((MARKER.0.into(), MARKER.1.into()));
+        let update = self.peers.handle_hello(from, hello.clone(), &self.config);
+        if let Some(known) = self.peers.known.get_mut(from) {
+            // The peer has refused this node in turn, so the handshake must be repeated then.
+            (known.has_our_hello, known.deferred) = (false, Some(Hello { heard: false, ..hello }));
+        }
+        self.apply_peer_update(from, update, now);
+    }
+
+    /// Handles a peer's deferred `Hello`, and excludes the peer if it is too old.
     pub(in crate::cache::node) fn release_learned(&mut self, peer: &Peer, now: Duration) {
         match self.peers.known.get_mut(peer).and_then(|known| known.deferred.take()) {
             Some(hello) => self.handle_hello(peer, hello, now),
