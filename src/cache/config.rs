@@ -322,7 +322,8 @@ pub struct CacheConfig {
     /// covers the records, tombstones, logs and indexes of all replicas on the node, and may differ between
     /// nodes. See the [guide](crate::guide::cache#memory-and-eviction).
     ///
-    /// Range: `max_record_len` to 16 TiB. Default: `None`.
+    /// Range: at least `max_record_len` and 12 KiB per partition (3 MiB by default), up to 16 TiB. Default:
+    /// `None`.
     #[serde(deserialize_with = "input::optional_bytes")]
     pub max_memory: Option<u64>,
 }
@@ -369,6 +370,8 @@ const RECORD_LEN: RangeInclusive<usize> = 16..=64 << 20;
 const LOG_BYTES: RangeInclusive<usize> = 16..=1 << 30;
 const COUNT_LIMIT: RangeInclusive<usize> = 1..=1 << 20;
 const TEBIBYTE: u64 = 1 << 40;
+/// The bytes of replication state per partition that a node holds, apart from its data.
+pub(super) const PARTITION_BYTES: u64 = 6 << 10;
 
 macro_rules! setters {
     ($($field:ident: $type:ty),* $(,)?) => {
@@ -520,7 +523,14 @@ impl CacheConfig {
         let fits = "otherwise a record of the maximum size would not fit";
         at_most(("max_record_len", self.max_record_len), ("max_log_bytes", self.max_log_bytes), fits)?;
         let record = ("max_record_len", self.max_record_len as u64);
-        self.max_memory.map_or(Ok(()), |max| at_most(record, ("max_memory", max), fits))?;
+        if let Some(max) = self.max_memory {
+            at_most(record, ("max_memory", max), fits)?;
+            at_most(
+                ("12 KiB * partitions", 2 * PARTITION_BYTES * u64::from(self.partitions)),
+                ("max_memory", max),
+                "otherwise empty partitions would take more than half of the limit",
+            )?;
+        }
         at_most(record, ("max_partition_bytes", self.max_partition_bytes), fits)
     }
 

@@ -146,6 +146,10 @@ async fn invalid_times_and_limits_are_refused() {
     assert_eq!(local_len(&all[0]), 0);
     let too_small = small().max_memory(Some(512 << 10)).validate().unwrap_err().to_string();
     assert!(too_small.contains("max_memory") && too_small.contains("max_record_len"), "{too_small}");
+    let limited = |bytes| CacheConfig::new("c").max_memory(Some(bytes)).validate();
+    let too_small = limited((3 << 20) - 1).unwrap_err().to_string();
+    assert!(too_small.contains("max_memory") && too_small.contains("partitions"), "{too_small}");
+    limited(3 << 20).unwrap();
 }
 
 // Catches: sending the remaining time, which every delay extends.

@@ -38,10 +38,14 @@ fn the_heap_stays_near_max_memory_at_ten_times_the_data() {
     assert!((0.7..=1.3).contains(&ratio), "{ratio}");
 }
 
+// Catches: the fixed cost of the partitions not counting. A release build puts small values, one at a time.
 #[test]
-#[ignore = "the same with the default partitions, small values and single puts, for the soak test"]
 fn the_heap_stays_near_8_mib_with_default_options() {
-    let ratio = heap_over_limit(&CacheConfig::new("c").max_memory(Some(8 << 20)), 1, 250, user);
+    let config = CacheConfig::new("c").max_memory(Some(8 << 20));
+    let ratio = match cfg!(debug_assertions) {
+        true => heap_over_limit(&config, 8, 20_100, |id| text(id).repeat(200)),
+        false => heap_over_limit(&config, 1, 250, user),
+    };
     println!("heap per node: {ratio:.2} x max_memory");
     assert!((0.7..=1.3).contains(&ratio), "{ratio}");
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{CacheNode, Message};
-use crate::cache::config::WriteMode;
+use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::transport::Lane;
@@ -30,8 +30,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_FRACTION: f64 = 1.0 / 64.0;
 /// The most bytes that one eviction takes from a partition, which bounds the time under the shard's lock.
 const MAX_EVICTION_BYTES: u64 = 4 << 20;
-/// The bytes of replication state per partition that a node holds, apart from its data.
-const PARTITION_BYTES: u64 = 6 << 10;
 
 /// A backup's request to its primary to evict records of about `bytes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,8 +97,8 @@ impl CacheNode {
         max / u64::from(self.config.partitions.max(1)) * self.replicas.len() as u64
     }
 
-    /// Estimates the memory that eviction cannot free. It counts for at most half of the limit, so that a
-    /// very small cache still holds records.
+    /// Estimates the memory that eviction cannot free. It counts for at most half of the limit, so that
+    /// reply caches never displace all records. Validation ensures that the partitions fit in that half.
     fn overhead_bytes(&self) -> u64 {
         let replies: usize = self.reply_caches.values().map(|replies| replies.heap_bytes()).sum();
         (self.replicas.len() as u64 * PARTITION_BYTES + replies as u64).min(self.memory_share() / 2)
