@@ -281,7 +281,8 @@ fn a_slow_holder_blocks_only_its_own_groups() {
         let other = net.group(router, &[B]);
         let (accepted, blocker) = net.saturate(&slow, PAYLOAD);
         // The first broadcast reached c before the router counted it as slow, and stays charged to b.
-        assert_eq!((accepted, blocker.peer()), (15 + usize::from(router == B), Some(&peer(C))));
+        assert_eq!(accepted, 15 + usize::from(router == B));
+        assert!(matches!(&blocker, Blocker::Peer { peer: full, .. } if *full == peer(C)), "{blocker:?}");
         // The other group has the rest of the budget of b, and gets its receipts.
         let started: Vec<u64> = (0..14).map(|_| net.start(&other, PAYLOAD, false).unwrap()).collect();
         net.run();

@@ -360,9 +360,9 @@ async fn a_waiting_join_is_told_of_a_gap_for_all_groups() {
     let mut join = Box::pin(a.subscribe(group));
     assert!(futures_util::poll!(&mut join).is_pending());
     a.driver().raise_gap(None, Gap::possible(GapCause::Overflow, None), 0..u64::MAX);
-    assert_eq!(a.driver().registry.waiting_joins().len(), 1);
+    assert_eq!(a.driver().registry.pending_joins().len(), 1);
     assert_eq!(stream(&mut join.await.unwrap()), [0]);
-    assert!(a.driver().registry.waiting_joins().is_empty());
+    assert!(a.driver().registry.pending_joins().is_empty());
 }
 
 // Catches: a barrier that ignores queued or undelivered broadcasts, or that waits for later ones
