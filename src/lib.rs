@@ -68,6 +68,8 @@
 //! | feature | adds |
 //! |---|---|
 //! | `cache` (default) | the replicated cache |
+//! | `history` (default) | ordered groups that subscribers can resume |
+//! | `presence` (default) | who is online in a group |
 //! | `tcp` | a TCP mesh, with TLS or a shared secret |
 //! | `gossip` | SWIM failure detection for the TCP mesh |
 //! | `nats` | a transport over an existing NATS cluster |
@@ -92,10 +94,14 @@ mod delivery;
 mod driver;
 mod error;
 pub mod guide;
+#[cfg(feature = "history")]
+pub mod history;
 mod muster;
 #[doc(hidden)]
 pub mod node;
 mod panics;
+#[cfg(feature = "presence")]
+pub mod presence;
 mod ring;
 mod sync;
 mod telemetry;

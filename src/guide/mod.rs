@@ -3,6 +3,8 @@
 //! * [`protocol`]: how broadcasts are routed while the cluster changes, and the exact guarantees.
 //! * [`gaps`]: how members learn that they have missed broadcasts, and how to resynchronize.
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
+#![cfg_attr(feature = "presence", doc = "* [`presence`]: tracking who is online in a group.")]
+#![cfg_attr(feature = "history", doc = "* [`history`]: ordered groups, and resuming after a disconnect.")]
 //! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]
 #![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: running over an existing NATS cluster.")]
@@ -45,6 +47,11 @@ pub mod growth {
     #![doc = include_str!("growth.md")]
 }
 
+#[cfg(feature = "history")]
+pub mod history {
+    #![doc = include_str!("history.md")]
+}
+
 #[cfg(feature = "nats-no-provider")]
 pub mod nats {
     #![doc = include_str!("nats.md")]
@@ -60,6 +67,11 @@ pub mod own_transport {
 
 pub mod performance {
     #![doc = include_str!("performance.md")]
+}
+
+#[cfg(feature = "presence")]
+pub mod presence {
+    #![doc = include_str!("presence.md")]
 }
 
 pub mod protocol {

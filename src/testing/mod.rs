@@ -8,10 +8,14 @@ pub mod cache;
 pub mod conformance;
 #[cfg(feature = "testing")]
 pub mod fuzz;
+#[cfg(all(feature = "testing", feature = "history"))]
+pub mod history;
 #[cfg(feature = "testing")]
 mod kit;
 #[cfg(feature = "testing")]
 pub mod oracle;
+#[cfg(all(feature = "testing", feature = "presence"))]
+pub mod presence;
 #[cfg(feature = "testing")]
 pub mod sim;
 

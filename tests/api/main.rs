@@ -16,6 +16,8 @@ mod lifecycle;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod options;
+#[cfg(feature = "presence")]
+mod presence;
 mod publisher;
 mod ring;
 mod sessions;

@@ -9,6 +9,8 @@ mod expiry;
 mod faults;
 mod golden;
 mod healing;
+#[cfg(feature = "history")]
+mod history;
 #[cfg(feature = "consensus")]
 mod linearizable;
 mod operations;

@@ -10,9 +10,13 @@ mod corpora;
 mod expiry;
 mod growth;
 mod hazards;
+#[cfg(feature = "history")]
+mod history;
 #[cfg(feature = "consensus")]
 mod linearizable;
 mod model;
 mod mutations;
+#[cfg(feature = "presence")]
+mod presence;
 mod routing;
 mod runner;

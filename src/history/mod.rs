@@ -1,0 +1,1 @@
+//! Ordered groups that subscribers can resume.
