@@ -59,6 +59,12 @@ impl Driver {
         drop(self.spawn(reply));
     }
 
+    /// Spawns a task that the shutdown does not track. It must end by itself once the scope has stopped.
+    #[cfg(feature = "history")]
+    pub(crate) fn spawn_untracked(&self, task: impl Future<Output = ()> + Send + 'static) {
+        drop(self.runtime.spawn(task));
+    }
+
     /// Returns the number of running tasks.
     pub(crate) fn task_count(&self) -> usize {
         self.tasks.lock().iter().filter(|task| !task.is_finished()).count()
