@@ -21,6 +21,8 @@ use super::version::Version;
 
 mod atomic;
 mod command;
+#[cfg_attr(not(feature = "history"), allow(dead_code, reason = "the wire format has no features"))]
+pub(crate) mod log;
 mod page;
 pub(crate) mod scope;
 mod touch;

@@ -9,6 +9,8 @@ mod deletes;
 mod format;
 mod keyvalue;
 mod load;
+#[cfg(feature = "history")]
+mod log;
 mod options;
 mod puts;
 mod reads;

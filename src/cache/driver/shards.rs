@@ -53,6 +53,9 @@ pub(crate) struct Hosted {
     pub(crate) updates: Turns,
     /// The callers that wait to load a key.
     pub(crate) loads: Turns,
+    /// The state of the history that this cache stores.
+    #[cfg(feature = "history")]
+    pub(crate) attached: Mutex<Option<std::sync::Weak<dyn std::any::Any + Send + Sync>>>,
     /// True once every shard has switched to the new data format.
     new_format: AtomicBool,
     shards: Vec<ShardCell>,
@@ -257,6 +260,8 @@ impl Hosted {
             events: CacheHub::default(),
             updates: Turns::default(),
             loads: Turns::default(),
+            #[cfg(feature = "history")]
+            attached: Mutex::new(None),
             new_format: AtomicBool::new(false),
             shards: (0..SHARDS).map(cell).collect(),
             tickets: AtomicU64::new(1),

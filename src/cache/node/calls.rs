@@ -433,8 +433,11 @@ impl CacheNode {
     fn write_locally(&mut self, id: u64, index: usize, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         pending.repeated |= pending.is_in_doubt();
-        let Command::Write(op) = pending.operation.clone() else { return };
+        let Command::Write(mut op) = pending.operation.clone() else { return };
         let (mode, deadline) = (pending.options.write_mode, pending.options.deadline);
+        if let Err(error) = self.prepare_write(index, &mut op) {
+            return self.refused(id, error, now);
+        }
         let begun =
             self.with_replica(index, now, |replica, context| replica.write(id, op, mode, deadline, context));
         let Some(begun) = begun else { return };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::cache::error::CacheError;
-use crate::cache::operation::Command;
+use crate::cache::operation::{Command, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
 use crate::types::Peer;
@@ -67,6 +67,22 @@ impl CacheNode {
         if let Ok(operation) = command.into_operation() {
             self.send(to, lane, CacheMessage::Forward { request, partition, operation, options, epoch });
         }
+    }
+
+    /// Completes a write that the local primary is about to execute.
+    ///
+    /// # Errors
+    /// [`CacheError::NotActive`] for a log command while the other side of a split may still have to be merged.
+    /// A read would report that side's messages as lost, and an append would discard them.
+    pub(super) fn prepare_write(&self, index: usize, write: &mut WriteCommand) -> Result<(), CacheError> {
+        let (WriteCommand::Log(log), Some(replica)) = (write, self.replicas.get(index)) else {
+            return Ok(());
+        };
+        if !self.members.complete || replica.is_merging() {
+            return Err(CacheError::NotActive { partition: self.partition_at(index) });
+        }
+        log.serving = replica.serving().cloned();
+        Ok(())
     }
 
     pub(super) fn handle_command(&mut self, from: &Peer, forward: ForwardCommand, now: Duration) {

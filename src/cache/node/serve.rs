@@ -139,7 +139,7 @@ impl CacheNode {
         from: &Peer,
         request: u64,
         index: usize,
-        op: WriteCommand,
+        mut op: WriteCommand,
         options: &ForwardOptions,
         known: Option<&Epoch>,
         now: Duration,
@@ -159,6 +159,9 @@ impl CacheNode {
             if self.rules.breaks(Mutation::BlindExecution) {
                 return Some(Ok(Reply { outcome: op.outcome(0), version: None }));
             }
+            return Some(Err(error));
+        }
+        if let Err(error) = self.prepare_write(index, &mut op) {
             return Some(Err(error));
         }
         if self.reply_caches.get(from).is_some_and(|replies| replies.executing() >= self.config.max_pending) {

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
 use super::atomic::{CompareAndSet, Increment};
+use super::log::LogCommand;
 use super::page::Page;
 use super::scope::{self, Key};
 use super::touch::Touch;
@@ -65,6 +66,7 @@ pub(crate) enum WriteCommand {
     CompareAndSet(Box<CompareAndSet>),
     Increment(Box<Increment>),
     Touch(Box<Touch>),
+    Log(Box<LogCommand>),
 }
 
 /// The effect of a write on the current contents of a partition.
@@ -128,6 +130,7 @@ impl Command {
             Command::Write(WriteCommand::CompareAndSet(swap)) => swap.check(config, partition),
             Command::Write(WriteCommand::Increment(increment)) => increment.check(config, partition),
             Command::Write(WriteCommand::Touch(touch)) => touch.check(config, partition),
+            Command::Write(WriteCommand::Log(log)) => log.check(config, partition),
         }
     }
 
@@ -138,7 +141,8 @@ impl Command {
     /// Returns `true` if the command may be executed again after an attempt whose outcome is unknown.
     pub(crate) fn is_idempotent(&self, config: &CacheConfig) -> bool {
         match self {
-            Command::Read(_) | Command::Write(WriteCommand::Delete(_) | WriteCommand::Touch(_)) => true,
+            Command::Read(_)
+            | Command::Write(WriteCommand::Delete(_) | WriteCommand::Touch(_) | WriteCommand::Log(_)) => true,
             Command::Write(WriteCommand::Basic(write)) => write.is_idempotent(config),
             // A repeated comparison would fail against its own result, and report that nothing changed.
             Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => false,
@@ -167,6 +171,7 @@ impl Command {
             Command::Read(ReadCommand::Page(_)) => Some("streaming"),
             Command::Read(ReadCommand::Acquire { .. } | ReadCommand::Release { .. }) => Some("get_or_load"),
             Command::Write(WriteCommand::Touch(_)) => Some("a time to live"),
+            Command::Write(WriteCommand::Log(_)) => Some("history"),
             Command::Write(WriteCommand::Delete(_)) => Some("a delete by key and partition value"),
             Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => {
                 Some("an atomic operation")
@@ -228,6 +233,7 @@ impl WriteCommand {
             WriteCommand::CompareAndSet(swap) => Ok(swap.plan(store, config, now)),
             WriteCommand::Increment(increment) => increment.plan(store, config, now),
             WriteCommand::Touch(touch) => Ok(touch.plan(store, config, now)),
+            WriteCommand::Log(log) => log.plan(store, now),
         }
     }
 
@@ -239,7 +245,8 @@ impl WriteCommand {
             WriteCommand::Delete(_)
             | WriteCommand::CompareAndSet(_)
             | WriteCommand::Increment(_)
-            | WriteCommand::Touch(_) => true,
+            | WriteCommand::Touch(_)
+            | WriteCommand::Log(_) => true,
         }
     }
 
@@ -248,6 +255,8 @@ impl WriteCommand {
         match self {
             WriteCommand::Basic(WriteOp::Put(records)) => records,
             WriteCommand::Basic(_) | WriteCommand::Delete(_) | WriteCommand::Touch(_) => &[],
+            // Retention and eviction bound a log.
+            WriteCommand::Log(_) => &[],
             WriteCommand::CompareAndSet(swap) => swap.new.as_slice(),
             WriteCommand::Increment(increment) => std::slice::from_ref(&increment.initial),
         }
@@ -290,6 +299,7 @@ impl WriteCommand {
             }
             WriteCommand::Increment(increment) => FIXED_LEN + increment.initial.encoded_len(),
             WriteCommand::Touch(touch) => FIXED_LEN + touch.key.wire_len(),
+            WriteCommand::Log(log) => FIXED_LEN + log.wire_len(),
         }
     }
 }

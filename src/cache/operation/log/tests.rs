@@ -1,0 +1,145 @@
+//! Log commands against one store.
+
+use super::*;
+use crate::types::{Incarnation, NodeId, Peer};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[derive(Clone)]
+struct Primary {
+    store: Store,
+    epoch: Epoch,
+    max_messages: u64,
+}
+
+impl Primary {
+    fn new(max_messages: u64) -> Self {
+        let epoch = Epoch::new(0, Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN));
+        let mut primary = Self { store: Store::new(&CacheConfig::default()), epoch, max_messages };
+        primary.next_epoch();
+        primary
+    }
+
+    fn next_epoch(&mut self) {
+        self.epoch.counter += 1;
+        self.store.open_epoch(&self.epoch, self.store.applied().cloned().as_ref()).unwrap();
+    }
+
+    fn plan(&self, action: Action) -> Result<Plan, CacheError> {
+        let command = LogCommand { log: "g".into(), writer: 7, action, serving: Some(self.epoch.clone()) };
+        command.plan(&self.store, Duration::ZERO)
+    }
+
+    fn plan_append(&self, number: u64) -> Result<Plan, CacheError> {
+        let retention =
+            Retention { max_messages: self.max_messages, max_bytes: 1 << 20, max_age: HOUR, key_ttl: HOUR };
+        self.plan(Action::Append(Append {
+            number,
+            messages: vec![(None, format!("{number:8}").into())],
+            retention,
+        }))
+    }
+
+    fn apply(&mut self, writes: &[Write]) {
+        for write in writes {
+            self.store.apply(write, &self.store.next_version().unwrap(), Duration::ZERO).unwrap();
+        }
+    }
+
+    fn append(&mut self, number: u64) -> Appended {
+        let plan = self.plan_append(number).unwrap();
+        self.apply(&plan.writes);
+        LogCommand::result(&plan.outcome.unwrap()).unwrap()
+    }
+
+    fn read(&self, from: u64) -> LogPage {
+        LogCommand::result(&self.plan(Action::Read(from)).unwrap().outcome.unwrap()).unwrap()
+    }
+}
+
+// Catches: rewriting earlier messages; a tombstone or a record for each message ever appended.
+#[test]
+fn an_append_costs_the_same_however_long_the_log_is() {
+    let mut primary = Primary::new(1000);
+    let len = |write: &Write| if let Write::Put(record) = write { record.encoded_len() } else { 1000 };
+    for number in 1..3000 {
+        let writes = primary.plan_append(number).unwrap().writes;
+        let bytes: usize = writes.iter().map(len).sum();
+        assert!(writes.len() == 3 && bytes < 200, "{number}: {writes:?}");
+        primary.apply(&writes);
+    }
+    assert_eq!((primary.store.len(), primary.store.tombstones()), (1002, 0));
+}
+
+// Catches: writing the head first; trusting a record that the head does not cover; reusing a mark.
+#[test]
+fn a_takeover_from_any_prefix_appends_once() {
+    let mut backup = Primary::new(10);
+    backup.append(1);
+    let plan = backup.plan_append(2).unwrap();
+    let first: Appended = LogCommand::result(&plan.outcome.unwrap()).unwrap();
+    for count in 0..=plan.writes.len() {
+        let mut successor = backup.clone();
+        successor.apply(&plan.writes[..count]);
+        successor.next_epoch();
+        let again = successor.append(2);
+        assert_eq!((again.end.offset, again == first), (2, count == plan.writes.len()));
+        assert_eq!(successor.read(1).payloads.len(), 2);
+        assert!(successor.plan_append(1).is_err(), "a delayed attempt");
+    }
+}
+
+// Catches: a head that grows with each epoch; messages of old epochs that are never deleted; slots that collide
+// after the limit was raised.
+#[test]
+fn epochs_and_changed_limits_keep_the_log_bounded() {
+    let mut primary = Primary::new(1000);
+    for number in 1..200 {
+        primary.next_epoch();
+        primary.append(number);
+    }
+    let page = primary.read(1);
+    assert_eq!((page.extent.segments.len(), page.payloads.len()), (MAX_SEGMENTS, MAX_SEGMENTS - 1));
+    primary.next_epoch();
+    for (numbers, max_messages) in [(200..210, 3), (210..220, 8), (220..221, 2)] {
+        primary.max_messages = max_messages;
+        numbers.for_each(|number| drop(primary.append(number)));
+        assert_eq!(
+            (primary.read(1).payloads.len() as u64, primary.store.len()),
+            (max_messages, max_messages + 2)
+        );
+    }
+}
+
+// Catches: reading across an evicted message; reusing marks in one cache epoch after the head was evicted.
+#[test]
+fn evicted_records_are_noticed() {
+    let mut primary = Primary::new(100);
+    let end = (1..=20).map(|number| primary.append(number).end).last().unwrap();
+    let key = |slot: Slot<'_>| encode(&(Bytes::from("g"), slot));
+    primary.apply(&[Write::DeleteKeys(
+        (5..=10).map(|slot| key(Slot::Message { epoch: end.epoch, slot })).collect(),
+    )]);
+    let covered = |page: LogPage| (page.start, page.payloads.len());
+    assert_eq!([1, 5, 21].map(|from| covered(primary.read(from))), [(1, 4), (11, 10), (21, 0)]);
+    primary.apply(&[Write::DeleteKeys(vec![key(Slot::Head)])]);
+    assert_ne!(primary.append(21).end.epoch, end.epoch);
+}
+
+/// A change here breaks rolling upgrades.
+#[test]
+fn golden_bytes_of_commands_records_and_results() {
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let retention = Retention { max_messages: 2, max_bytes: 3, max_age: HOUR, key_ttl: HOUR };
+    let append = Append { number: 1, messages: vec![(Some("k".into()), "p".into())], retention };
+    let (mut primary, mut found) = (Primary::new(2), Vec::new());
+    for action in [Action::Append(append), Action::Read(1)] {
+        let command = LogCommand { log: "g".into(), writer: 7, action: action.clone(), serving: None };
+        found.push(hex(&postcard::to_stdvec(&super::super::WriteCommand::Log(Box::new(command))).unwrap()));
+        let plan = primary.plan(action).unwrap();
+        primary.apply(&plan.writes);
+        found.push(hex(&postcard::to_stdvec(&plan.outcome).unwrap()));
+    }
+    found.extend(primary.store.records().map(|(record, _)| hex(&record.encode().unwrap())));
+    assert_eq!(found, ["GOLDEN"]);
+}

@@ -1,0 +1,200 @@
+//! [`HistoryConfig`], and the options of the cache that it implies.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::MAX_PAYLOAD_LEN;
+use crate::cache::operation::log::{CACHE_PREFIX, Retention, WRITER_TTL};
+use crate::cache::{CacheConfig, LossPolicy, WriteMode};
+use crate::config::{ConfigError, input, within};
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+
+/// The options of a [`History`](super::History). A name converts into the default options.
+///
+/// `replicas` and `expected_nodes` must be equal on all nodes. A rolling restart can change the others; the
+/// retention limits of the publishing node apply.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// use muster_router::history::HistoryConfig;
+/// let config = HistoryConfig::new("rooms").max_messages(500).max_age(Duration::from_secs(86_400));
+/// assert!(config.validate().is_ok());
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HistoryConfig {
+    /// The name. Range: 1 to 200 bytes, without a zero byte. Default: `history`.
+    pub name: String,
+    /// The most messages that a group retains. Range: 1 to 1,000,000. Default: 10,000.
+    #[serde(deserialize_with = "input::number")]
+    pub max_messages: usize,
+    /// The most payload bytes that a group retains. Range: 1 B to 1 GiB. Default: 8 MiB.
+    #[serde(deserialize_with = "input::bytes")]
+    pub max_bytes: usize,
+    /// How long a message is retained. Range: 1 ms to 1 year. Default: 1 hour.
+    #[serde(with = "input::duration")]
+    pub max_age: Duration,
+    /// The most memory that all groups take on this node, replicas included. Beyond it, messages that are not
+    /// being read are evicted. Range: 2 MiB to 1 TiB. Default: 256 MiB.
+    #[serde(deserialize_with = "input::bytes")]
+    pub max_memory: u64,
+    /// The number of nodes that store each message. Range: 1 to 16. Default: 2, which survives one crash.
+    #[serde(deserialize_with = "input::number")]
+    pub replicas: usize,
+    /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes refuses
+    /// to publish, so that the other side keeps its messages. Range: `replicas` to 1024. Default: none.
+    #[serde(deserialize_with = "input::optional_number")]
+    pub expected_nodes: Option<usize>,
+    /// How long an idempotency key is remembered. Range: 1 ms to 1 year. Default: 2 minutes.
+    #[serde(with = "input::duration")]
+    pub idempotency_window: Duration,
+    /// How long an append or a read is retried. A call may first wait as long for an earlier one on the same
+    /// group. Range: 1 ms to 5 minutes. Default: 10 s.
+    #[serde(with = "input::duration")]
+    pub timeout: Duration,
+    #[serde(skip)]
+    pub(crate) broken: Broken,
+}
+
+/// A rule of the protocol, which a mutation test can disable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    SyncWrites,
+    RetryUnderSameNumber,
+    NoticesInOrder,
+    CheckWithoutNotice,
+    ResetWhenTrimmed,
+    ResetWhenLost,
+}
+
+/// The rule that is disabled, if any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Broken(pub(crate) Option<Rule>);
+
+impl Broken {
+    pub(super) fn keeps(self, rule: Rule) -> bool {
+        !cfg!(feature = "testing") || self.0 != Some(rule)
+    }
+}
+
+impl Default for HistoryConfig {
+    fn default() -> Self {
+        Self {
+            name: "history".into(),
+            max_messages: 10_000,
+            max_bytes: 8 << 20,
+            max_age: Duration::from_secs(3600),
+            max_memory: 256 << 20,
+            replicas: 2,
+            expected_nodes: None,
+            idempotency_window: Duration::from_secs(120),
+            timeout: Duration::from_secs(10),
+            broken: Broken::default(),
+        }
+    }
+}
+
+macro_rules! setters {
+    ($($field:ident: $type:ty),* $(,)?) => {
+        impl HistoryConfig {
+            $(
+                #[doc = concat!("Sets [`", stringify!($field), "`](Self#structfield.", stringify!($field), ").")]
+                #[must_use]
+                pub fn $field(mut self, $field: $type) -> Self {
+                    self.$field = $field;
+                    self
+                }
+            )*
+        }
+    };
+}
+
+setters! {
+    max_messages: usize,
+    max_bytes: usize,
+    max_age: Duration,
+    max_memory: u64,
+    replicas: usize,
+    expected_nodes: Option<usize>,
+    idempotency_window: Duration,
+    timeout: Duration,
+}
+
+impl HistoryConfig {
+    /// Creates the default options for the history `name`.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..Self::default() }
+    }
+
+    /// Checks every option.
+    ///
+    /// # Errors
+    /// Returns a [`ConfigError`] that names the first invalid option.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        if !(1..=200).contains(&self.name.len()) || self.name.contains('\0') {
+            let (given, allowed) = (format!("{:?}", self.name), "1 to 200 bytes, without a zero byte".into());
+            return Err(ConfigError::OutOfRange { option: "name", given, allowed });
+        }
+        within("max_messages", self.max_messages, 1..=1_000_000)?;
+        within("max_bytes", self.max_bytes, 1..=1 << 30)?;
+        within("max_age", self.max_age, MILLISECOND..=YEAR)?;
+        within("max_memory", self.max_memory, 2 << 20..=1 << 40)?;
+        within("idempotency_window", self.idempotency_window, MILLISECOND..=YEAR)?;
+        within("timeout", self.timeout, MILLISECOND..=WRITER_TTL / 2)?;
+        self.cache_config().validate()
+    }
+
+    pub(super) fn cache_config(&self) -> CacheConfig {
+        CacheConfig::new(format!("{CACHE_PREFIX}{}", self.name))
+            .partitions(64)
+            .replicas(self.replicas)
+            .expected_nodes(self.expected_nodes)
+            .write_mode(if self.broken.keeps(Rule::SyncWrites) { WriteMode::Sync } else { WriteMode::Async })
+            // A reset reports the loss, so a partition need not wait for an operator.
+            .loss_policy(LossPolicy::Majority)
+            // The key of a record contains the group's name, of up to 64 KiB.
+            .max_record_len(MAX_PAYLOAD_LEN + (65 << 10))
+            .max_memory(Some(self.max_memory))
+    }
+
+    pub(super) fn retention(&self) -> Retention {
+        Retention {
+            max_messages: self.max_messages as u64,
+            max_bytes: self.max_bytes as u64,
+            max_age: self.max_age,
+            key_ttl: self.idempotency_window,
+        }
+    }
+
+    /// Returns the first option that differs and that the cache does not compare, with both values.
+    pub(super) fn retention_difference(&self, other: &Self) -> Option<(&'static str, String, String)> {
+        let texts = |config: &Self| {
+            [
+                ("max_messages", config.max_messages.to_string()),
+                ("max_bytes", config.max_bytes.to_string()),
+                ("max_age", format!("{:?}", config.max_age)),
+                ("idempotency_window", format!("{:?}", config.idempotency_window)),
+                ("timeout", format!("{:?}", config.timeout)),
+            ]
+        };
+        let ((option, here), (_, there)) = texts(self).into_iter().zip(texts(other)).find(|(a, b)| a != b)?;
+        Some((option, here, there))
+    }
+}
+
+impl From<&str> for HistoryConfig {
+    fn from(name: &str) -> Self {
+        Self::new(name)
+    }
+}
+
+impl From<String> for HistoryConfig {
+    fn from(name: String) -> Self {
+        Self::new(name)
+    }
+}

@@ -1,0 +1,130 @@
+//! One reader's place in a group, and the decision between the next message and a reset. Sans-IO.
+//!
+//! Invariant: the cursor moves only to the message that directly follows its mark, or with a reset. The
+//! exception is the start of `Start::Last`, which skips the messages that were already gone.
+
+use bytes::Bytes;
+
+use super::config::{Broken, Rule};
+use super::position::Tag;
+use super::{HistoryEvent, HistoryMessage, Position, Reset, ResetCause, Start};
+use crate::cache::operation::log::{Extent, LogPage, Mark};
+
+/// The number of earlier epochs that a cursor remembers.
+const TRAIL_LEN: usize = 8;
+
+/// What a page says about the successor of a mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict<'a> {
+    Message(Mark, &'a Bytes),
+    /// The mark is the end of the log.
+    End,
+    /// The messages up to this mark are gone.
+    Trimmed(Mark),
+    /// The log does not lead through the mark. Valid only if the read began after the mark was committed.
+    Lost,
+    /// Another page is needed.
+    Elsewhere,
+}
+
+pub(super) fn judge(page: &LogPage, mark: Mark) -> Verdict<'_> {
+    let (extent, next) = (&page.extent, mark.next());
+    if !extent.contains(mark) && !extent.has_forgotten(mark) {
+        return Verdict::Lost;
+    }
+    if mark == extent.end() {
+        return Verdict::End;
+    }
+    if page.from > next.max(extent.first) {
+        return Verdict::Elsewhere;
+    }
+    let Some(index) = next.checked_sub(page.start) else {
+        return Verdict::Trimmed(extent.mark_near(page.start - 1));
+    };
+    let payload = usize::try_from(index).ok().and_then(|index| page.payloads.get(index));
+    payload.map_or(Verdict::Elsewhere, |payload| Verdict::Message(extent.mark_near(next), payload))
+}
+
+#[derive(Debug)]
+pub(super) struct Cursor {
+    position: Position,
+    /// The last mark read in each earlier epoch, oldest first. After a loss, it locates the divergence.
+    trail: Vec<Mark>,
+    /// Until the first item, missing messages up to this offset need no reset.
+    optional_through: u64,
+    broken: Broken,
+}
+
+impl Cursor {
+    pub(super) fn after(position: Position, broken: Broken) -> Self {
+        Self { position, trail: Vec::new(), optional_through: 0, broken }
+    }
+
+    pub(super) fn new(start: Start, tag: Tag, extent: &Extent, broken: Broken) -> Self {
+        let count = match start {
+            Start::After(position) => return Self::after(position, broken),
+            Start::Now => 0,
+            Start::Last(count) => count as u64,
+        };
+        let mark = extent.mark_near(extent.last.saturating_sub(count));
+        Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, broken) }
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.position
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        self.position.mark
+    }
+
+    /// Moves to the message that follows the cursor.
+    pub(super) fn advance(&mut self, mark: Mark, payload: Bytes) -> HistoryEvent {
+        self.move_to(mark);
+        self.optional_through = 0;
+        HistoryEvent::Message(HistoryMessage { position: self.position, payload })
+    }
+
+    /// Returns the next item, or `None` if `page` has no more for this cursor.
+    pub(super) fn next_in(&mut self, page: &LogPage) -> Option<HistoryEvent> {
+        let (cause, rule) = match judge(page, self.mark()) {
+            Verdict::Message(mark, payload) => return Some(self.advance(mark, payload.clone())),
+            Verdict::End | Verdict::Elsewhere => return None,
+            Verdict::Trimmed(mark) if mark == self.mark() => return None,
+            Verdict::Trimmed(mark) => {
+                self.move_to(mark);
+                if mark.offset <= self.optional_through {
+                    return self.next_in(page);
+                }
+                (ResetCause::Trimmed, Rule::ResetWhenTrimmed)
+            }
+            Verdict::Lost => {
+                self.rewind(&page.extent);
+                (ResetCause::Lost, Rule::ResetWhenLost)
+            }
+        };
+        self.optional_through = 0;
+        match self.broken.keeps(rule) {
+            true => Some(HistoryEvent::Reset(Reset { cause, position: self.position })),
+            false => self.next_in(page),
+        }
+    }
+
+    fn move_to(&mut self, mark: Mark) {
+        if mark.epoch != self.mark().epoch {
+            if self.trail.len() == TRAIL_LEN {
+                self.trail.remove(0);
+            }
+            self.trail.push(self.mark());
+        }
+        self.position.mark = mark;
+    }
+
+    /// Goes back to the last mark read that is in `extent`, or else to its beginning.
+    fn rewind(&mut self, extent: &Extent) {
+        let current = self.mark();
+        let mut newest_first = std::iter::once(current).chain(std::iter::from_fn(|| self.trail.pop()));
+        let shared = newest_first.find_map(|mark| extent.last_shared(mark));
+        self.position.mark = shared.unwrap_or_else(|| extent.mark_near(0));
+    }
+}

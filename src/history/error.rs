@@ -1,0 +1,77 @@
+//! The errors of history calls.
+
+use super::{ParsePositionError, Position};
+use crate::cache::{Applied, CacheError};
+use crate::config::ConfigError;
+use crate::error::JoinError;
+use crate::types::{Group, NameError};
+
+/// The error returned by the methods of [`History`](super::History).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum HistoryError {
+    /// An option is invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The group name is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// The payload exceeds [`MAX_PAYLOAD_LEN`](super::MAX_PAYLOAD_LEN) or the history's `max_bytes`.
+    #[error("nothing was published: the payload has {given} bytes; at most {max} are allowed")]
+    PayloadTooLarge {
+        /// The size of the payload in bytes.
+        given: usize,
+        /// The limit in bytes.
+        max: usize,
+    },
+    /// The idempotency key is empty or too long.
+    #[error("nothing was published: the idempotency key has {given} bytes; 1 to {max} are allowed")]
+    KeyLength {
+        /// The size of the key in bytes.
+        given: usize,
+        /// The limit in bytes.
+        max: usize,
+    },
+    /// A string is not a position.
+    #[error(transparent)]
+    MalformedPosition(#[from] ParsePositionError),
+    /// The position was issued for another group, history or scope.
+    #[error("position {position} belongs to another group, history or scope than {group:?}")]
+    ForeignPosition {
+        /// The position that was passed.
+        position: Position,
+        /// The group that it was passed for.
+        group: Group,
+    },
+    /// Another process has taken over this node's name.
+    #[error("nothing was published: a newer process has taken over this node's name")]
+    Superseded,
+    /// This node could not join the group.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The cache that stores the history has failed.
+    #[error(transparent)]
+    Cache(#[from] CacheError),
+}
+
+impl HistoryError {
+    /// Returns `true` if the same call may succeed later on this node.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Join(error) => error.is_retryable(),
+            Self::Cache(error) => error.is_retryable(),
+            Self::Config(_)
+            | Self::Name(_)
+            | Self::PayloadTooLarge { .. }
+            | Self::KeyLength { .. }
+            | Self::MalformedPosition(_)
+            | Self::ForeignPosition { .. }
+            | Self::Superseded => false,
+        }
+    }
+
+    /// Returns whether a failed publish has appended its message.
+    pub fn applied(&self) -> Applied {
+        if let Self::Cache(error) = self { error.applied() } else { Applied::No }
+    }
+}

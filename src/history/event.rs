@@ -1,0 +1,117 @@
+//! Where a subscription or a read starts, and the items that it yields.
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::Position;
+
+/// The beginning of a subscription or a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Start {
+    /// After the newest message.
+    Now,
+    /// At the last `n` messages, or as many as are retained.
+    Last(usize),
+    /// After the message at this position.
+    After(Position),
+}
+
+/// An item of a [`HistorySubscription`](super::HistorySubscription).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HistoryEvent {
+    /// The message that directly follows the previous item.
+    Message(HistoryMessage),
+    /// The stream cannot continue from the previous item, and continues elsewhere.
+    Reset(Reset),
+}
+
+impl HistoryEvent {
+    /// Returns the position from which to resume after this item.
+    pub fn position(&self) -> Position {
+        match self {
+            Self::Message(message) => message.position,
+            Self::Reset(reset) => reset.position,
+        }
+    }
+}
+
+/// A published message. Cloning it does not copy its payload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HistoryMessage {
+    pub(super) position: Position,
+    pub(super) payload: Bytes,
+}
+
+impl HistoryMessage {
+    /// Returns the position that the publisher was given.
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Returns the payload.
+    pub fn payload(&self) -> &Bytes {
+        &self.payload
+    }
+}
+
+/// A notice that messages are missing, or that received ones are no longer part of the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reset {
+    pub(super) cause: ResetCause,
+    pub(super) position: Position,
+}
+
+impl Reset {
+    /// Returns the cause.
+    pub fn cause(&self) -> ResetCause {
+        self.cause
+    }
+
+    /// Returns the position after which the stream continues.
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Combines this reset with one that directly precedes it.
+    pub(super) fn following(self, earlier: Option<Self>) -> Self {
+        let lost = earlier.is_some_and(|earlier| earlier.cause == ResetCause::Lost);
+        Self { cause: if lost { ResetCause::Lost } else { self.cause }, ..self }
+    }
+}
+
+/// The cause of a [`Reset`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ResetCause {
+    /// The next messages have been trimmed, have expired or were evicted. The stream skips them.
+    Trimmed,
+    /// The previous position is not in the history: its epoch lost after a network split, or the group's data
+    /// was lost or evicted. The stream goes back to the last position that it knows to have survived, or else
+    /// to the oldest retained message.
+    Lost,
+}
+
+impl fmt::Display for ResetCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Trimmed => "trimmed",
+            Self::Lost => "lost",
+        })
+    }
+}
+
+/// The result of [`History::read`](super::History::read).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HistoryPage {
+    /// Set if `messages` do not directly follow the requested position.
+    pub reset: Option<Reset>,
+    /// Consecutive messages, oldest first.
+    pub messages: Vec<HistoryMessage>,
+    /// The position after which to read or subscribe next.
+    pub next: Position,
+    /// True if the group continues after `next`.
+    pub has_more: bool,
+}

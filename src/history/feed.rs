@@ -1,0 +1,304 @@
+//! The state that all subscribers of one group on one node share. Sans-IO.
+//!
+//! Notices extend a [`Window`]. A subscriber whose mark is outside it waits for a page. One read is in flight at
+//! a time, and its page goes to every subscriber that it serves.
+//!
+//! The feed *checks* the log, by reading on from the end of the window,
+//! * when a hole has been open for [`REORDER_WAIT`], and
+//! * after a [disturbance](Feed::disturb), and then at growing intervals up to [`MAX_INTERVAL`]. The repeats find
+//!   an append that was still in flight, and the result of a merge.
+//!
+//! # Invariants
+//! * The feed raises no reset. If the log does not continue the window, the window restarts, and each subscriber
+//!   learns its own fate from a page.
+//! * A page counts against a mark only if its read began after the mark was known here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::config::{Broken, Rule};
+use super::cursor::{Verdict, judge};
+use super::notice::{Batch, Notice};
+use super::window::{WINDOW_BYTES, Window, cost};
+use crate::cache::operation::log::{LogPage, Mark};
+
+/// How long the notices of several publishers get to arrive in order.
+const REORDER_WAIT: Duration = Duration::from_millis(20);
+/// The interval between the first two checks after a disturbance, and the pause after a failed read.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between checks in an undisturbed cluster, and the time that a message stays in the window.
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The next step of a subscriber.
+#[derive(Debug)]
+pub(super) enum Next {
+    Message(Mark, Bytes),
+    Page(Arc<LogPage>),
+    /// The subscriber will be woken.
+    Wait,
+    /// The same, but the driver must call [`Feed::begin_read`].
+    WaitForRead,
+    Closed,
+}
+
+/// A subscriber that needs a page.
+#[derive(Debug)]
+struct Request {
+    mark: Mark,
+    /// True if the request is older than the read in flight.
+    precedes_read: bool,
+    waker: Waker,
+}
+
+/// The methods are grouped into those for subscribers, inputs from the driver, and reads.
+#[derive(Debug, Default)]
+pub(super) struct Feed {
+    /// `None` until the first page has arrived.
+    window: Option<Window>,
+    /// The end of the log according to the last page.
+    head: Option<Mark>,
+    /// Batches that do not follow the window yet, by the offset before them.
+    early: BTreeMap<u64, Batch>,
+    early_bytes: usize,
+    /// By subscriber: those that have read everything, those that need a page, and pages not yet collected.
+    idle: BTreeMap<u64, Waker>,
+    requests: BTreeMap<u64, Request>,
+    answers: BTreeMap<u64, Arc<LogPage>>,
+    wakers: Vec<Waker>,
+    check_at: Duration,
+    interval: Duration,
+    /// When to stop waiting for the notice that extends the window.
+    hole_until: Option<Duration>,
+    paused_until: Duration,
+    /// The end of the window when the last read began.
+    end_at_read: Option<Mark>,
+    last_read_was_check: bool,
+    /// Requests are served in ascending order from this offset, so that none starves.
+    sweep: u64,
+    max_age: Duration,
+    broken: Broken,
+    closed: bool,
+}
+
+fn batch_cost(batch: &Batch) -> usize {
+    batch.payloads.iter().map(cost).sum()
+}
+
+// Subscribers.
+impl Feed {
+    pub(super) fn new(max_age: Duration, broken: Broken) -> Self {
+        Self { max_age: max_age.min(MAX_INTERVAL), interval: MAX_INTERVAL, broken, ..Self::default() }
+    }
+
+    fn end(&self) -> Option<Mark> {
+        self.window.as_ref().map(Window::end)
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed
+    }
+
+    pub(super) fn is_following(&self) -> bool {
+        self.window.is_some() && !self.closed
+    }
+
+    /// Returns the next step of the subscriber `id`, whose cursor is at `mark`.
+    pub(super) fn poll(&mut self, id: u64, mark: Mark, waker: &Waker) -> Next {
+        if let Some(page) = self.answers.remove(&id) {
+            return Next::Page(page);
+        }
+        if let Some((mark, payload)) = self.window.as_ref().and_then(|window| window.after(mark)) {
+            self.requests.remove(&id);
+            return Next::Message(mark, payload);
+        }
+        if self.closed {
+            return Next::Closed;
+        }
+        if let Some(request) = self.requests.get_mut(&id) {
+            request.waker.clone_from(waker);
+            return Next::Wait;
+        }
+        if self.end() == Some(mark) || (self.head == Some(mark) && self.is_behind_head()) {
+            self.idle.insert(id, waker.clone());
+            return Next::Wait;
+        }
+        self.requests.insert(id, Request { mark, precedes_read: false, waker: waker.clone() });
+        Next::WaitForRead
+    }
+
+    pub(super) fn forget(&mut self, id: u64) {
+        self.idle.remove(&id);
+        self.requests.remove(&id);
+        self.answers.remove(&id);
+    }
+
+    /// Returns the subscribers to wake. Call it after each input.
+    pub(super) fn take_wakers(&mut self) -> Vec<Waker> {
+        std::mem::take(&mut self.wakers)
+    }
+
+    fn wake_idle(&mut self) {
+        self.wakers.extend(std::mem::take(&mut self.idle).into_values());
+    }
+}
+
+// Inputs.
+impl Feed {
+    /// Schedules checks, because notices may be missing or the log may have been replaced.
+    pub(super) fn disturb(&mut self, now: Duration) {
+        self.check_at = self.check_at.min(now);
+        self.interval = MIN_INTERVAL;
+    }
+
+    pub(super) fn handle_notice(&mut self, notice: Notice, now: Duration) {
+        let batch = match notice {
+            Notice::Batch(batch) if self.early_bytes < WINDOW_BYTES && !batch.payloads.is_empty() => batch,
+            Notice::Batch(batch) if self.end() == Some(batch.previous) => batch,
+            Notice::Batch(_) | Notice::Check => return self.disturb(now),
+        };
+        let before = self.end();
+        self.early_bytes += batch_cost(&batch);
+        if let Some(rival) = self.early.insert(batch.previous.offset, batch) {
+            self.early_bytes -= batch_cost(&rival);
+            self.disturb(now);
+        }
+        self.settle(before, now);
+    }
+
+    /// Drops the messages of the window that are too old to be served.
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.window.iter_mut().for_each(|window| window.expire(self.max_age, now));
+    }
+
+    pub(super) fn close(&mut self) {
+        self.closed = true;
+        self.wake_idle();
+        self.wakers.extend(std::mem::take(&mut self.requests).into_values().map(|request| request.waker));
+    }
+
+    fn is_behind_head(&self) -> bool {
+        self.head.map(|head| head.offset) > self.end().map(|end| end.offset)
+    }
+
+    /// Moves the batches that follow the window into it, and times the remaining hole. `before` is the end of
+    /// the window before the current input.
+    fn settle(&mut self, before: Option<Mark>, now: Duration) {
+        let in_order = self.broken.keeps(Rule::NoticesInOrder);
+        while let Some(window) = &mut self.window
+            && let Some(entry) = self.early.first_entry()
+            && (*entry.key() <= window.end().offset || !in_order)
+        {
+            let (batch, end) = (entry.remove(), window.end());
+            self.early_bytes -= batch_cost(&batch);
+            let known =
+                usize::try_from(end.offset.saturating_sub(batch.previous.offset)).unwrap_or(usize::MAX);
+            if known <= batch.payloads.len() && (batch.mark_after(known) == end || !in_order) {
+                for (index, payload) in batch.payloads.iter().enumerate().skip(known) {
+                    window.push(batch.mark_after(index + 1), payload.clone(), now);
+                }
+            } else if batch.epoch != end.epoch && !window.contains(batch.end()) {
+                // The batch may be from the other side of a split.
+                self.disturb(now);
+            }
+        }
+        if self.end() != before {
+            self.hole_until = None;
+            self.wake_idle();
+        }
+        match self.is_behind_head() || !self.early.is_empty() {
+            true => self.hole_until = self.hole_until.or(Some(now + REORDER_WAIT)),
+            false => self.hole_until = None,
+        }
+    }
+}
+
+// Reads.
+impl Feed {
+    fn next_check(&self) -> Duration {
+        let enabled = self.window.is_none() || self.broken.keeps(Rule::CheckWithoutNotice);
+        let check_at = if enabled { self.check_at } else { Duration::from_secs(u32::MAX.into()) };
+        self.hole_until.map_or(check_at, |hole_until| hole_until.min(check_at))
+    }
+
+    /// Returns when to call [`Feed::begin_read`] at the latest, if no read is in flight.
+    pub(super) fn poll_timeout(&self, needs_extent: bool) -> Duration {
+        let wanted = needs_extent || !self.requests.is_empty();
+        if wanted { self.paused_until } else { self.next_check().max(self.paused_until) }
+    }
+
+    /// Returns the offset from which to read, if a read is due. `needs_extent` asks for a read of any page.
+    pub(super) fn begin_read(&mut self, needs_extent: bool, now: Duration) -> Option<u64> {
+        if now < self.poll_timeout(needs_extent) {
+            return None;
+        }
+        self.end_at_read = self.end();
+        self.requests.values_mut().for_each(|request| request.precedes_read = true);
+        let wanted = self.requests.values().map(|request| request.mark.next());
+        let wanted = wanted.min_by_key(|offset| offset.wrapping_sub(self.sweep));
+        // Checks and requests take turns.
+        self.last_read_was_check =
+            wanted.is_none() || (self.next_check() <= now && !self.last_read_was_check);
+        if !self.last_read_was_check {
+            return wanted;
+        }
+        if self.check_at <= now {
+            self.check_at = now + self.interval;
+            self.interval = (self.interval * 4).min(MAX_INTERVAL);
+        }
+        // These batches are committed, so the page covers them unless they are from another log.
+        (self.early, self.early_bytes, self.hole_until) = (BTreeMap::new(), 0, None);
+        self.expire(now);
+        Some(self.end().map_or(u64::MAX, Mark::next))
+    }
+
+    pub(super) fn handle_failed_read(&mut self, now: Duration) {
+        self.paused_until = now + MIN_INTERVAL;
+        self.disturb(now);
+    }
+
+    pub(super) fn handle_page(&mut self, page: &Arc<LogPage>, now: Duration) {
+        let before = self.end();
+        self.extend_window(page, now);
+        if self.head.replace(page.extent.end()) != self.head {
+            self.wake_idle();
+        }
+        self.settle(before, now);
+        if !self.last_read_was_check {
+            self.sweep = page.start.saturating_add(page.payloads.len() as u64);
+        } else if self.is_behind_head() {
+            self.hole_until = Some(now);
+        }
+        self.requests.retain(|id, request| {
+            let served = match judge(page, request.mark) {
+                Verdict::Message(..) => true,
+                Verdict::End | Verdict::Trimmed(_) | Verdict::Lost => request.precedes_read,
+                Verdict::Elsewhere => false,
+            };
+            if served {
+                self.answers.insert(*id, page.clone());
+                self.wakers.push(request.waker.clone());
+            }
+            !served
+        });
+    }
+
+    fn extend_window(&mut self, page: &LogPage, now: Duration) {
+        let unmoved = self.end() == self.end_at_read;
+        let window = self.window.get_or_insert_with(|| Window::new(page.extent.end()));
+        match judge(page, window.end()) {
+            Verdict::Trimmed(mark) => *window = Window::new(mark),
+            Verdict::Lost if unmoved => *window = Window::new(page.extent.end()),
+            // Otherwise the window may just be newer than the page.
+            Verdict::Lost | Verdict::Message(..) | Verdict::End | Verdict::Elsewhere => {}
+        }
+        while let Verdict::Message(mark, payload) = judge(page, window.end())
+            && mark != window.end()
+        {
+            window.push(mark, payload.clone(), now);
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! The task that drives the [`Feed`] of one group while it has subscribers on this node.
+//!
+//! The task joins the group before its first read, so each later append reaches it as a notice or a gap. A
+//! publisher that shuts down in order between append and broadcast raises no gap, but it changes the view.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Poll, Waker};
+
+use tokio::sync::{Notify, oneshot};
+use tokio::time::sleep_until;
+
+use super::HistoryError;
+use super::feed::{Feed, Next};
+use super::notice::Notice;
+use super::shared::Shared;
+use crate::cache::CacheError;
+use crate::cache::operation::log::{Extent, LogPage, Mark};
+use crate::delivery::{ClosedReason, Received};
+use crate::muster::Subscription;
+use crate::sync::Mutex;
+use crate::types::Group;
+
+/// The most notices that are handled before the subscribers are woken.
+const NOTICES_PER_TURN: usize = 8;
+
+type ExtentSender = oneshot::Sender<Result<Arc<Extent>, HistoryError>>;
+type Read = Pin<Box<dyn Future<Output = Result<LogPage, CacheError>> + Send>>;
+
+/// The subscribers' handle to the task, which ends when the last one is dropped.
+pub(super) struct Follower(Arc<Inner>);
+
+struct Inner {
+    shared: Arc<Shared>,
+    group: Group,
+    state: Mutex<State>,
+    /// Wakes the task.
+    work: Notify,
+    abandoned: AtomicBool,
+}
+
+struct State {
+    feed: Feed,
+    /// New subscribers, which wait for the result of the next read.
+    joining: Vec<ExtentSender>,
+    /// The reason why the task has ended.
+    error: HistoryError,
+}
+
+/// Returns the follower of `group`, and starts one if there is none.
+pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
+    let mut followers = shared.followers.lock();
+    // Declared outside the condition: dropping the last handle takes the lock.
+    let existing = followers.get(group).and_then(Weak::upgrade);
+    if let Some(follower) = existing.as_ref().filter(|follower| !follower.0.state.lock().feed.is_closed()) {
+        drop(followers);
+        return follower.clone();
+    }
+    let feed = Feed::new(shared.config.max_age, shared.config.broken);
+    let inner = Arc::new(Inner {
+        shared: shared.clone(),
+        group: group.clone(),
+        state: Mutex::new(State { feed, joining: Vec::new(), error: CacheError::Stopped.into() }),
+        work: Notify::new(),
+        abandoned: AtomicBool::new(false),
+    });
+    let follower = Arc::new(Follower(inner.clone()));
+    followers.insert(group.clone(), Arc::downgrade(&follower));
+    drop(followers);
+    shared.driver.spawn_untracked(Task { inner, read: None, joining: Vec::new() }.run());
+    follower
+}
+
+impl Follower {
+    pub(super) fn group(&self) -> &Group {
+        &self.0.group
+    }
+
+    pub(super) fn new_id(&self) -> u64 {
+        self.0.shared.next_number()
+    }
+
+    /// Returns `true` if the node has joined the group and read its log, and may take another subscriber.
+    pub(super) fn is_following(&self) -> bool {
+        let mut state = self.0.state.lock();
+        state.feed.expire(self.0.shared.driver.now());
+        state.feed.is_following()
+    }
+
+    /// Returns the extent of the log, from a read that begins after this call.
+    pub(super) async fn extent(&self) -> Result<Arc<Extent>, HistoryError> {
+        let (sender, receiver) = oneshot::channel();
+        self.0.update(|state| state.joining.extend((!state.feed.is_closed()).then_some(sender)));
+        self.0.work.notify_one();
+        receiver.await.unwrap_or_else(|_| Err(self.0.state.lock().error.clone()))
+    }
+
+    pub(super) fn poll(&self, id: u64, mark: Mark, waker: &Waker) -> Next {
+        let next = self.0.state.lock().feed.poll(id, mark, waker);
+        if matches!(next, Next::WaitForRead) {
+            self.0.work.notify_one();
+        }
+        next
+    }
+
+    pub(super) fn forget(&self, id: u64) {
+        self.0.state.lock().feed.forget(id);
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.0.abandoned.store(true, Ordering::Release);
+        self.0.work.notify_one();
+        let mut followers = self.0.shared.followers.lock();
+        if followers.get(&self.0.group).is_some_and(|follower| follower.strong_count() == 0) {
+            followers.remove(&self.0.group);
+        }
+    }
+}
+
+impl Inner {
+    /// Changes the state, and then wakes subscribers without the lock.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        let wakers = state.feed.take_wakers();
+        drop(state);
+        wakers.into_iter().for_each(Waker::wake);
+        result
+    }
+}
+
+struct Task {
+    inner: Arc<Inner>,
+    read: Option<Read>,
+    /// The new subscribers that `read` answers.
+    joining: Vec<ExtentSender>,
+}
+
+impl Task {
+    async fn run(mut self) {
+        if let Err(error) = self.follow().await {
+            self.inner.state.lock().error = error;
+        }
+    }
+
+    async fn follow(&mut self) -> Result<(), HistoryError> {
+        let inner = self.inner.clone();
+        let driver = &inner.shared.driver;
+        let mut inbox = Subscription::internal(driver, inner.shared.notice_group(&inner.group)).await?;
+        let mut scope = driver.state.subscribe();
+        let mut view = scope.borrow_and_update().view_hash;
+        let mut timer = pin!(sleep_until(driver.started_at()));
+        while !inner.abandoned.load(Ordering::Acquire) {
+            self.begin_read();
+            let due = inner.update(|state| state.feed.poll_timeout(!state.joining.is_empty()));
+            if timer.deadline() != driver.started_at() + due {
+                timer.as_mut().reset(driver.started_at() + due);
+            }
+            let is_reading = self.read.is_some();
+            let read =
+                poll_fn(|context| self.read.as_mut().map_or(Poll::Pending, |it| it.as_mut().poll(context)));
+            tokio::select! {
+                biased;
+                result = read => self.end_read(result)?,
+                Ok(()) = scope.changed() => {
+                    if std::mem::replace(&mut view, scope.borrow_and_update().view_hash) != view {
+                        inner.update(|state| state.feed.disturb(driver.now()));
+                    }
+                }
+                received = inbox.recv_or_gap() => match received {
+                    Some(received) => self.receive(received, &mut inbox),
+                    None if inbox.closed_reason() == Some(ClosedReason::Superseded) => {
+                        return Err(HistoryError::Superseded);
+                    }
+                    None => break,
+                },
+                () = inner.work.notified() => {}
+                () = &mut timer, if !is_reading => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn receive(&self, first: Received, inbox: &mut Subscription) {
+        let now = self.inner.shared.driver.now();
+        let queued = std::iter::from_fn(|| inbox.try_recv_or_gap());
+        let notices: Vec<Notice> = (std::iter::once(first).chain(queued).take(NOTICES_PER_TURN))
+            .map(|received| match received {
+                Received::Message(message) => Notice::decode(message.payload()),
+                Received::Gap(_) => Notice::Check,
+            })
+            .collect();
+        self.inner
+            .update(|state| notices.into_iter().for_each(|notice| state.feed.handle_notice(notice, now)));
+    }
+
+    fn begin_read(&mut self) {
+        if self.read.is_some() {
+            return;
+        }
+        let mut state = self.inner.state.lock();
+        let needs_extent = !state.joining.is_empty();
+        let Some(from) = state.feed.begin_read(needs_extent, self.inner.shared.driver.now()) else { return };
+        self.joining = std::mem::take(&mut state.joining);
+        let inner = self.inner.clone();
+        self.read = Some(Box::pin(async move { inner.shared.read(&inner.group, from).await }));
+    }
+
+    fn end_read(&mut self, result: Result<LogPage, CacheError>) -> Result<(), HistoryError> {
+        self.read = None;
+        let now = self.inner.shared.driver.now();
+        let extent = match result {
+            Ok(page) => {
+                let page = Arc::new(page);
+                self.inner.update(|state| {
+                    state.feed.expire(now);
+                    state.feed.handle_page(&page, now);
+                });
+                Ok(Arc::new(page.extent.clone()))
+            }
+            Err(CacheError::Stopped | CacheError::Interrupted) => return Err(CacheError::Stopped.into()),
+            Err(error) => {
+                tracing::debug!(group = %self.inner.group, %error, "reading a history failed; retrying");
+                self.inner.update(|state| state.feed.handle_failed_read(now));
+                Err(error.into())
+            }
+        };
+        // An error means that the caller has been cancelled.
+        self.joining.drain(..).for_each(|sender| drop(sender.send(extent.clone())));
+        Ok(())
+    }
+}
+
+/// Ends the subscriptions, also if the task panics or its runtime is dropped.
+impl Drop for Task {
+    fn drop(&mut self) {
+        drop(self.inner.update(|state| {
+            state.feed.close();
+            std::mem::take(&mut state.joining)
+        }));
+    }
+}

@@ -1,0 +1,47 @@
+//! The broadcast that follows an append. Its variants are encoded by position, so new ones go last.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::cache::operation::log::Mark;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Notice {
+    /// The log may have grown: an append has an unknown outcome, or is too large for a broadcast.
+    Check,
+    Batch(Batch),
+}
+
+/// Committed messages of one epoch, which directly follow `previous`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Batch {
+    pub(super) previous: Mark,
+    pub(super) epoch: u64,
+    pub(super) payloads: Vec<Bytes>,
+}
+
+impl Notice {
+    pub(super) fn encode(&self) -> Bytes {
+        // An empty body would be read as `Check`.
+        postcard::to_stdvec(self).unwrap_or_default().into()
+    }
+
+    /// Decodes a notice. An unknown one counts as `Check`, which is always safe.
+    pub(super) fn decode(bytes: &[u8]) -> Self {
+        postcard::from_bytes(bytes).unwrap_or(Notice::Check)
+    }
+}
+
+impl Batch {
+    /// Returns the mark after the first `count` messages.
+    pub(super) fn mark_after(&self, count: usize) -> Mark {
+        match count {
+            0 => self.previous,
+            _ => Mark { epoch: self.epoch, offset: self.previous.offset.saturating_add(count as u64) },
+        }
+    }
+
+    pub(super) fn end(&self) -> Mark {
+        self.mark_after(self.payloads.len())
+    }
+}

@@ -1,0 +1,195 @@
+//! Publishing, with group commit: the calls that wait for one group share an append and a broadcast.
+//!
+//! # Invariants
+//! * A group has a queue exactly while a task empties it, so the node has one append per group in flight.
+//! * The task, not the caller, appends and broadcasts. A cancelled call therefore never leaves an append
+//!   without its notice.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
+
+use super::notice::{Batch, Notice};
+use super::shared::Shared;
+use super::{HistoryError, MAX_PAYLOAD_LEN, Position, Start};
+use crate::cache::operation::log::{Action, Append, Appended, BATCH_BYTES, BATCH_LEN, Mark};
+use crate::cache::{Applied, CacheError};
+use crate::node::relay::{Audience, NewCast};
+use crate::sync::Mutex;
+use crate::types::Group;
+
+/// The most bytes in all queues of a history. Further calls wait.
+const QUEUE_BYTES: usize = 64 << 20;
+/// The bytes that a queued call takes in addition to its payload.
+const CALL_BYTES: usize = 512;
+const NOT_STARTED: CacheError = CacheError::Timeout { applied: Applied::No };
+
+struct Call {
+    key: Option<Bytes>,
+    payload: Bytes,
+    /// The call fails if its append has not begun by this time.
+    deadline: Duration,
+    reply: oneshot::Sender<Result<Mark, HistoryError>>,
+    _capacity: OwnedSemaphorePermit,
+}
+
+impl Call {
+    fn finish(self, result: Result<Mark, HistoryError>) {
+        // An error means that the caller has been cancelled.
+        drop(self.reply.send(result));
+    }
+}
+
+pub(super) struct Queues {
+    by_group: Mutex<HashMap<Group, VecDeque<Call>>>,
+    capacity: Arc<Semaphore>,
+}
+
+impl Queues {
+    pub(super) fn new() -> Self {
+        Self { by_group: Mutex::new(HashMap::new()), capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
+    }
+
+    /// Queues a call. Returns `true` if the group needs a task.
+    fn push(&self, group: &Group, call: Call) -> bool {
+        let mut queues = self.by_group.lock();
+        let is_new = !queues.contains_key(group);
+        queues.entry(group.clone()).or_default().push_back(call);
+        is_new
+    }
+}
+
+pub(super) async fn publish(
+    shared: &Arc<Shared>,
+    group: Group,
+    key: Option<Bytes>,
+    payload: Bytes,
+) -> Result<Position, HistoryError> {
+    let tag = shared.check(&group, Start::Now)?;
+    let (given, max) = (payload.len(), shared.config.max_bytes.min(MAX_PAYLOAD_LEN));
+    if given > max {
+        return Err(HistoryError::PayloadTooLarge { given, max });
+    }
+    if shared.driver.is_stopped() {
+        return Err(CacheError::Stopped.into());
+    }
+    let deadline = shared.driver.now() + shared.config.timeout;
+    let capacity = shared.queues.capacity.clone().acquire_many_owned((given + CALL_BYTES) as u32);
+    let Ok(Ok(_capacity)) = timeout(shared.config.timeout, capacity).await else {
+        return Err(NOT_STARTED.into());
+    };
+    let (reply, result) = oneshot::channel();
+    if shared.queues.push(&group, Call { key, payload, deadline, reply, _capacity }) {
+        shared.driver.spawn_untracked(Task { shared: shared.clone(), group, has_queue: true }.run());
+    }
+    let mark = result.await.map_err(|_| CacheError::Interrupted)??;
+    Ok(Position { tag, mark })
+}
+
+/// Empties the queue of one group.
+struct Task {
+    shared: Arc<Shared>,
+    group: Group,
+    has_queue: bool,
+}
+
+impl Task {
+    async fn run(mut self) {
+        let notices = self.shared.notice_group(&self.group);
+        while let Some(calls) = self.take_batch() {
+            let now = self.shared.driver.now();
+            let (calls, late): (Vec<Call>, Vec<Call>) =
+                calls.into_iter().partition(|call| now < call.deadline && !call.reply.is_closed());
+            late.into_iter().for_each(|call| call.finish(Err(NOT_STARTED.into())));
+            if !calls.is_empty() {
+                self.append(calls, &notices).await;
+            }
+            // Lets the callers that were just answered join the next batch.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Takes as many calls as fit in one append and in the retention limits, or removes the empty queue.
+    fn take_batch(&mut self) -> Option<Vec<Call>> {
+        let config = &self.shared.config;
+        let mut queues = self.shared.queues.by_group.lock();
+        let Some(queue) = queues.get_mut(&self.group).filter(|queue| !queue.is_empty()) else {
+            queues.remove(&self.group);
+            self.has_queue = false;
+            return None;
+        };
+        let mut bytes = 0;
+        let fitting = queue.iter().take(BATCH_LEN.min(config.max_messages)).take_while(|call| {
+            bytes += call.payload.len();
+            bytes <= BATCH_BYTES.min(config.max_bytes)
+        });
+        let count = fitting.count().max(1);
+        Some(queue.drain(..count).collect())
+    }
+
+    async fn append(&self, calls: Vec<Call>, notices: &Group) {
+        let (shared, driver) = (&self.shared, &self.shared.driver);
+        if driver.node.with_published(|published| published.superseded) {
+            return calls.into_iter().for_each(|call| call.finish(Err(HistoryError::Superseded)));
+        }
+        let messages = calls.iter().map(|call| (call.key.clone(), call.payload.clone())).collect();
+        let append = Append { number: shared.next_number(), messages, retention: shared.config.retention() };
+        let (results, notice) = match shared.call(&self.group, Action::Append(append)).await {
+            Ok(appended) => assign(&calls, &appended),
+            Err(error) => {
+                let notice = (error.applied() != Applied::No).then_some(Notice::Check);
+                (vec![Err(error.into()); calls.len()], notice)
+            }
+        };
+        let body = notice.filter(|_| !driver.is_stopped()).map(|notice| match notice.encode() {
+            body if body.len() <= driver.config.max_payload_len => body,
+            _ => Notice::Check.encode(),
+        });
+        // Before the replies, so that a shutdown that follows a publish waits for the notice.
+        let unsent = body.filter(|body| !driver.try_broadcast(broadcast(notices, body)));
+        calls.into_iter().zip(results).for_each(|(call, result)| call.finish(result));
+        if let Some(body) = unsent {
+            // If this fails too, the subscribers find the messages by the next notice or check.
+            drop(timeout(shared.config.timeout, driver.broadcast(broadcast(notices, &body))).await);
+        }
+    }
+}
+
+/// Fails the queued calls if the task panics or its runtime is dropped.
+impl Drop for Task {
+    fn drop(&mut self) {
+        if self.has_queue {
+            let queue = self.shared.queues.by_group.lock().remove(&self.group);
+            drop(queue);
+        }
+    }
+}
+
+/// Returns the mark of each call, and the notice of the new messages.
+fn assign(calls: &[Call], appended: &Appended) -> (Vec<Result<Mark, HistoryError>>, Option<Notice>) {
+    let mut batch = Batch { previous: appended.previous, epoch: appended.end.epoch, payloads: Vec::new() };
+    let mark = |(index, call): (usize, &Call)| {
+        Ok(appended.duplicates.get(&index).copied().unwrap_or_else(|| {
+            batch.payloads.push(call.payload.clone());
+            batch.end()
+        }))
+    };
+    let marks = calls.iter().enumerate().map(mark).collect();
+    (marks, (!batch.payloads.is_empty()).then_some(Notice::Batch(batch)))
+}
+
+fn broadcast(group: &Group, body: &Bytes) -> NewCast {
+    NewCast {
+        group: group.clone(),
+        body: body.clone(),
+        except: None,
+        headers: Vec::new(),
+        at_most_once: false,
+        audience: Audience::Group,
+        ticket: None,
+    }
+}

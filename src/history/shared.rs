@@ -1,0 +1,104 @@
+//! The state that all handles of one history on one node share, and its calls to the cache.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use super::config::Rule;
+use super::follower::Follower;
+use super::position::Tag;
+use super::publisher::Queues;
+use super::{HistoryConfig, HistoryError, Start};
+use crate::cache::operation::log::{Action, LogCommand, LogPage};
+use crate::cache::{Applied, Cache, CacheError};
+use crate::driver::{Driver, random_seed};
+use crate::sync::Mutex;
+use crate::types::Group;
+
+/// The start of the names of the groups that carry notices. It is not UTF-8, so no string begins with it.
+const GROUP_PREFIX: &[u8] = b"\xffhistory\0";
+/// The pause before a failed call is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+pub(super) struct Shared {
+    pub(super) driver: Arc<Driver>,
+    pub(super) cache: Cache,
+    pub(super) config: HistoryConfig,
+    pub(super) queues: Queues,
+    pub(super) followers: Mutex<HashMap<Group, Weak<Follower>>>,
+    writer: u64,
+    numbers: AtomicU64,
+}
+
+impl Shared {
+    pub(super) fn new(driver: Arc<Driver>, cache: Cache, config: HistoryConfig) -> Self {
+        let (queues, followers) = (Queues::new(), Mutex::new(HashMap::new()));
+        Self { driver, cache, config, queues, followers, writer: random_seed(), numbers: AtomicU64::new(1) }
+    }
+
+    /// Returns a number above all earlier ones.
+    pub(super) fn next_number(&self) -> u64 {
+        self.numbers.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Validates a group and a start in it, and returns the tag of its positions.
+    pub(super) fn check(&self, group: &Group, start: Start) -> Result<Tag, HistoryError> {
+        group.check(self.driver.config.max_group_len)?;
+        let tag = Tag::of(&self.driver.scope, &self.config.name, group.as_bytes());
+        match start {
+            Start::After(position) if position.tag != tag => {
+                Err(HistoryError::ForeignPosition { position, group: group.clone() })
+            }
+            Start::After(_) | Start::Now | Start::Last(_) => Ok(tag),
+        }
+    }
+
+    /// Returns the broadcast group that carries the notices of `group`.
+    pub(super) fn notice_group(&self, group: &Group) -> Group {
+        [GROUP_PREFIX, self.config.name.as_bytes(), b"\0", group.as_bytes()].concat().into()
+    }
+
+    pub(super) async fn read(&self, group: &Group, from: u64) -> Result<LogPage, CacheError> {
+        self.call(group, Action::Read(from)).await
+    }
+
+    /// Runs a command, and repeats it after transient errors until the timeout.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        group: &Group,
+        action: Action,
+    ) -> Result<T, CacheError> {
+        let log = Bytes::copy_from_slice(group.as_bytes());
+        let mut command = LogCommand { log, writer: self.writer, action, serving: None };
+        let deadline = self.driver.now() + self.config.timeout;
+        let mut in_doubt = false;
+        loop {
+            let error = match self.cache.call_log(command.clone(), deadline).await {
+                Ok(result) => return Ok(result),
+                Err(error) => error,
+            };
+            in_doubt |= error.applied() != Applied::No || error == CacheError::Busy;
+            if !error.is_retryable() || self.driver.now() + 2 * RETRY_DELAY > deadline {
+                let is_append = matches!(command.action, Action::Append(_));
+                return Err(match error {
+                    CacheError::Interrupted if !is_append => CacheError::Stopped,
+                    CacheError::Stopped if is_append && in_doubt => CacheError::Interrupted,
+                    error if (error.applied() != Applied::No) == (is_append && in_doubt) => error,
+                    _ => CacheError::Timeout {
+                        applied: if is_append { Applied::Unknown } else { Applied::No },
+                    },
+                });
+            }
+            if let Action::Append(append) = &mut command.action
+                && !self.config.broken.keeps(Rule::RetryUnderSameNumber)
+            {
+                append.number = self.next_number();
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}

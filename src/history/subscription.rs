@@ -1,0 +1,86 @@
+//! [`HistorySubscription`], a cursor over the feed that a group's local subscribers share.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_core::Stream;
+
+use super::cursor::Cursor;
+use super::feed::Next;
+use super::follower::Follower;
+use super::{HistoryEvent, Position};
+use crate::cache::operation::log::LogPage;
+use crate::types::Group;
+
+/// A [`Stream`] of one group's messages in order, without a hole or a duplicate between resets.
+///
+/// Created by [`History::subscribe`](super::History::subscribe). While the group is unreachable, the stream
+/// waits. A slow reader delays no publisher and holds at most one page, of 256 KiB or one message. It gets a
+/// [`Reset`](super::Reset) if it falls behind the retention limits.
+pub struct HistorySubscription {
+    follower: Arc<Follower>,
+    id: u64,
+    cursor: Cursor,
+    page: Option<Arc<LogPage>>,
+}
+
+impl HistorySubscription {
+    pub(super) fn new(follower: Arc<Follower>, cursor: Cursor) -> Self {
+        Self { id: follower.new_id(), follower, cursor, page: None }
+    }
+
+    /// Receives the next message or reset. Returns `None` once the scope has stopped or this node is superseded;
+    /// resume from [`HistorySubscription::position`] on another node.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, the position has not moved.
+    pub async fn recv(&mut self) -> Option<HistoryEvent> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Returns the position from which to resume: that of the last item, or the start before the first.
+    pub fn position(&self) -> Position {
+        self.cursor.position()
+    }
+
+    /// Returns the subscribed group.
+    pub fn group(&self) -> &Group {
+        self.follower.group()
+    }
+}
+
+impl Stream for HistorySubscription {
+    type Item = HistoryEvent;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
+        let Self { follower, id, cursor, page } = self.get_mut();
+        loop {
+            if let Some(event) = page.as_ref().and_then(|page| cursor.next_in(page)) {
+                return Poll::Ready(Some(event));
+            }
+            *page = None;
+            match follower.poll(*id, cursor.mark(), context.waker()) {
+                Next::Message(mark, payload) => return Poll::Ready(Some(cursor.advance(mark, payload))),
+                Next::Page(new) => *page = Some(new),
+                Next::Wait | Next::WaitForRead => return Poll::Pending,
+                Next::Closed => return Poll::Ready(None),
+            }
+        }
+    }
+}
+
+impl Drop for HistorySubscription {
+    fn drop(&mut self) {
+        self.follower.forget(self.id);
+    }
+}
+
+impl fmt::Debug for HistorySubscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("HistorySubscription");
+        out.field("group", self.group()).field("position", &self.position()).finish()
+    }
+}

@@ -1,0 +1,78 @@
+//! The newest messages of a group on one node, which its subscribers read without a call. Sans-IO.
+//!
+//! Invariant: the messages are consecutive in one log, and directly follow `start`.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::cache::operation::log::Mark;
+
+/// The size limit of a window. It keeps its newest message in any case.
+pub(super) const WINDOW_BYTES: usize = 1 << 20;
+
+/// Returns the bytes that a buffered message counts for.
+pub(super) fn cost(payload: &Bytes) -> usize {
+    payload.len() + 128
+}
+
+#[derive(Debug)]
+pub(super) struct Window {
+    start: Mark,
+    /// Each message with its time of arrival.
+    messages: VecDeque<(Mark, Bytes, Duration)>,
+    bytes: usize,
+}
+
+impl Window {
+    pub(super) fn new(start: Mark) -> Self {
+        Self { start, messages: VecDeque::new(), bytes: 0 }
+    }
+
+    pub(super) fn end(&self) -> Mark {
+        self.messages.back().map_or(self.start, |(mark, ..)| *mark)
+    }
+
+    /// Returns the number of messages up to and including `mark`, if the window leads through it.
+    fn count_through(&self, mark: Mark) -> Option<usize> {
+        let count = usize::try_from(mark.offset.checked_sub(self.start.offset)?).ok()?;
+        let found = if count == 0 { self.start } else { self.messages.get(count - 1)?.0 };
+        (found == mark).then_some(count)
+    }
+
+    pub(super) fn contains(&self, mark: Mark) -> bool {
+        self.count_through(mark).is_some()
+    }
+
+    /// Returns the message that follows `mark`.
+    pub(super) fn after(&self, mark: Mark) -> Option<(Mark, Bytes)> {
+        self.messages.get(self.count_through(mark)?).map(|(mark, payload, _)| (*mark, payload.clone()))
+    }
+
+    /// Adds the message that follows the end.
+    pub(super) fn push(&mut self, mark: Mark, payload: Bytes, now: Duration) {
+        self.bytes += cost(&payload);
+        self.messages.push_back((mark, payload, now));
+        while self.bytes > WINDOW_BYTES && self.messages.len() > 1 {
+            self.pop();
+        }
+    }
+
+    /// Drops the messages that are at least `max_age` old.
+    pub(super) fn expire(&mut self, max_age: Duration, now: Duration) {
+        while self.messages.front().is_some_and(|(.., arrived)| now.saturating_sub(*arrived) >= max_age) {
+            self.pop();
+        }
+        if self.messages.is_empty() {
+            self.messages.shrink_to_fit();
+        }
+    }
+
+    fn pop(&mut self) {
+        if let Some((mark, payload, _)) = self.messages.pop_front() {
+            self.start = mark;
+            self.bytes -= cost(&payload);
+        }
+    }
+}
