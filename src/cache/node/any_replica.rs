@@ -157,6 +157,14 @@ impl Replica {
         }
     }
 
+    pub(super) fn awaits_position(&self) -> bool {
+        match self {
+            Replica::Plain(replica) => replica.awaits_position(),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => false,
+        }
+    }
+
     pub(super) fn state(&self) -> OwnerState {
         either!(self, replica => replica.state())
     }

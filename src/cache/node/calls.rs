@@ -597,11 +597,11 @@ impl CacheNode {
 
     /// Handles a replica's completion of a write, whether it originated here or was forwarded.
     pub(super) fn handle_written(&mut self, id: u64, result: Result<Reply, CacheError>, now: Duration) {
-        if self.pending.get(id).is_none() {
+        let Some(pending) = self.pending.get(id) else {
             self.finish_forwarded_write(id, result, now);
             return;
-        }
-        match result {
+        };
+        match self.confirm_write(pending.partition, result) {
             Err(error) if error.applied() == Applied::No => self.refused(id, error, now),
             Err(error) if self.may_repeat(id, &error, now) => self.repeat(id, error, now),
             other => self.finish_reconciled(id, other),

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cache::error::CacheError;
-use crate::cache::operation::{Command, WriteCommand};
+use crate::cache::error::{Applied, CacheError};
+use crate::cache::operation::log::CACHE_PREFIX;
+use crate::cache::operation::{Command, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
 use crate::types::Peer;
@@ -78,11 +79,34 @@ impl CacheNode {
         let (WriteCommand::Log(log), Some(replica)) = (write, self.replicas.get(index)) else {
             return Ok(());
         };
-        if !self.members.complete || replica.is_merging() {
+        // A returning owner is first unknown, then unreachable, then asked for its position, and then merged.
+        let mut wanted = self.wanted.get(index).into_iter().flatten();
+        let has_streams =
+            self.members.complete && wanted.all(|peer| *peer == self.me || self.peers.is_up(peer));
+        if !has_streams || replica.awaits_position() || replica.is_merging() {
             return Err(CacheError::NotActive { partition: self.partition_at(index) });
         }
         log.serving = replica.serving().cloned();
         Ok(())
+    }
+
+    /// Checks the result of a write that the local primary has committed.
+    ///
+    /// A log command that waited through a change of owners may have waited through a split, and would then lose
+    /// in the merge. Its caller repeats it instead, which is safe.
+    pub(super) fn confirm_write(
+        &self,
+        partition: PartitionId,
+        result: Result<Reply, CacheError>,
+    ) -> Result<Reply, CacheError> {
+        let reply = result?;
+        let current = || self.replica(partition)?.config().map(|config| &config.epoch);
+        if self.config.name.starts_with(CACHE_PREFIX)
+            && reply.version.as_ref().map(|it| &it.epoch) != current()
+        {
+            return Err(CacheError::Timeout { applied: Applied::Unknown });
+        }
+        Ok(reply)
     }
 
     pub(super) fn handle_command(&mut self, from: &Peer, forward: ForwardCommand, now: Duration) {

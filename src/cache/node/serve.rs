@@ -29,6 +29,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) struct ForwardedWrite {
     origin: Peer,
     request: u64,
+    partition: PartitionId,
 }
 
 impl CacheNode {
@@ -185,7 +186,7 @@ impl CacheNode {
             }
             Ok(None) => {
                 self.reply_caches.entry(from.clone()).or_default().begin(request, options.attempt, until);
-                self.forwarded_writes.insert(id, ForwardedWrite { origin: from.clone(), request });
+                self.forwarded_writes.insert(id, ForwardedWrite { origin: from.clone(), request, partition });
                 None
             }
         }
@@ -198,7 +199,10 @@ impl CacheNode {
         result: Result<Reply, CacheError>,
         now: Duration,
     ) {
-        let Some(ForwardedWrite { origin, request }) = self.forwarded_writes.remove(&id) else { return };
+        let Some(ForwardedWrite { origin, request, partition }) = self.forwarded_writes.remove(&id) else {
+            return;
+        };
+        let result = self.confirm_write(partition, result);
         let ended = self.reply_caches.get_mut(&origin).and_then(|replies| replies.end(request, &result, now));
         let attempt = ended.unwrap_or_default();
         self.answer(&origin, request, attempt, result);

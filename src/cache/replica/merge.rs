@@ -27,6 +27,7 @@ use std::collections::BTreeSet;
 
 use super::history::is_prefix;
 use super::message::ReplicaMessage;
+use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role};
 use crate::cache::store::{Cursor, Entry, Loser, MergePlan, SnapshotHeader, Write};
 use crate::cache::term::{Record, Term};
@@ -99,6 +100,12 @@ impl Replica {
             }
             Role::Idle | Role::Following(_) => self.end().is_some(),
         }
+    }
+
+    /// Returns true if this node is the primary, and a follower has yet to report whether it has diverged.
+    pub(crate) fn awaits_position(&self) -> bool {
+        let Role::Leading(leading) = &self.role else { return false };
+        leading.streams.values().any(|stream| stream.phase == Phase::AwaitingPosition)
     }
 
     // ---- the primary
