@@ -121,7 +121,7 @@ impl History {
     /// Appends `payload` to `group`, and returns its position once a majority of the replicas has it.
     ///
     /// The call retries through a change of primary, without appending twice. It does not wait for the
-    /// subscribers.
+    /// subscribers. Concurrent calls on one node are appended in the order of their first poll.
     ///
     /// # Errors
     /// * [`HistoryError::Name`] or [`HistoryError::PayloadTooLarge`] if an argument is invalid.

@@ -54,6 +54,16 @@ impl Queues {
         Self { by_group: Mutex::new(HashMap::new()), capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
     }
 
+    /// Waits for the capacity to queue a payload of `len` bytes.
+    async fn reserve(&self, len: usize, limit: Duration) -> Option<OwnedSemaphorePermit> {
+        let bytes = u32::try_from(len + CALL_BYTES).ok()?;
+        // Unlike the wait, this never yields, so calls are queued in the order of their first poll.
+        match self.capacity.clone().try_acquire_many_owned(bytes) {
+            Ok(permit) => Some(permit),
+            Err(_) => timeout(limit, self.capacity.clone().acquire_many_owned(bytes)).await.ok()?.ok(),
+        }
+    }
+
     /// Queues a call. Returns `true` if the group needs a task.
     fn push(&self, group: &Group, call: Call) -> bool {
         let mut queues = self.by_group.lock();
@@ -78,10 +88,7 @@ pub(super) async fn publish(
         return Err(CacheError::Stopped.into());
     }
     let deadline = shared.driver.now() + shared.config.timeout;
-    let capacity = shared.queues.capacity.clone().acquire_many_owned((given + CALL_BYTES) as u32);
-    let Ok(Ok(_capacity)) = timeout(shared.config.timeout, capacity).await else {
-        return Err(NOT_STARTED.into());
-    };
+    let _capacity = shared.queues.reserve(given, shared.config.timeout).await.ok_or(NOT_STARTED)?;
     let (reply, result) = oneshot::channel();
     if shared.queues.push(&group, Call { key, payload, deadline, reply, _capacity }) {
         shared.driver.spawn_untracked(Task { shared: shared.clone(), group, has_queue: true }.run());

@@ -1,1 +1,110 @@
-//! Seeded faults against history.
+//! Message history under seeded faults: real nodes on the memory network, on a paused clock.
+//!
+//! `SIM_SEED` is the first seed and `SIM_RUNS` the number of seeds per scenario. A seed fixes the faults, the
+//! delays and the workload. The nodes' hash seeds stay random, so a replay can differ in detail.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
+mod oracle;
+mod world;
+
+use muster_router::testing::history::Mutation;
+
+use crate::runner::{number, sized};
+use world::{Scenario, run};
+
+fn sweep(scenario: Scenario, test: &str) {
+    let first = number("SIM_SEED").unwrap_or(1);
+    let (mut published, mut received, mut resets) = (0, 0, 0);
+    for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
+        let report = run(scenario, seed, None).unwrap_or_else(|failure| {
+            panic!(
+                "{failure}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features --test simulator \
+                 history::{test}"
+            )
+        });
+        published += report.published;
+        received += report.received;
+        resets += report.resets;
+    }
+    println!("{scenario:?}: {published} published, {received} received, {resets} resets");
+    assert!(published > 0 && received > published);
+}
+
+// Catches: delivering in the order of arrival; a reset without a cause.
+#[test]
+fn without_faults_all_subscribers_see_one_order() {
+    sweep(Scenario::Calm, "without_faults");
+}
+
+// Catches: a reset, a hole or a failed publish at a hand-over.
+#[test]
+fn a_rolling_restart_causes_no_reset() {
+    sweep(Scenario::Rolling, "a_rolling_restart");
+}
+
+// Catches: showing or acknowledging a message that no backup has; appending twice after a takeover.
+#[test]
+fn single_crashes_cause_no_reset() {
+    sweep(Scenario::Crashes, "single_crashes");
+}
+
+// Catches: serving a stale replica before the merge; a read on the minority side that wins the merge.
+#[test]
+fn with_expected_nodes_an_isolated_node_causes_no_reset() {
+    sweep(Scenario::Isolation, "with_expected_nodes");
+}
+
+// Catches: one position for two messages; a subscriber that stays in a losing epoch, or leaves it silently.
+#[test]
+fn under_any_faults_each_hole_has_a_reset() {
+    sweep(Scenario::Chaos, "under_any_faults");
+}
+
+fn is_caught(mutation: Mutation, scenario: Scenario, by: &[&str]) {
+    let failure = (1..=200).find_map(|seed| run(scenario, seed, Some(mutation)).err());
+    let failure = failure.unwrap_or_else(|| panic!("{mutation:?} was not caught"));
+    println!("{mutation:?}: seed {}: {}", failure.seed, failure.violation);
+    assert!(by.iter().any(|name| failure.violation.starts_with(name)), "{failure}");
+}
+
+// Catches: an oracle or a fault model that is too weak for the rule that each mutation disables.
+mod mutations {
+    use super::*;
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn async_append() {
+        is_caught(Mutation::AsyncAppend, Scenario::Crashes, &["reset", "missed"]);
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn retry_as_new() {
+        is_caught(Mutation::RetryAsNew, Scenario::Isolation, &["duplicate"]);
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn arrival_order() {
+        is_caught(Mutation::ArrivalOrder, Scenario::Calm, &["hole"]);
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn no_check() {
+        is_caught(Mutation::NoCheck, Scenario::Isolation, &["stuck"]);
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn silent_trim() {
+        is_caught(Mutation::SilentTrim, Scenario::Chaos, &["hole"]);
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn silent_loss() {
+        is_caught(Mutation::SilentLoss, Scenario::Chaos, &["hole", "order"]);
+    }
+}

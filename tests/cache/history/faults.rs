@@ -1,0 +1,153 @@
+//! One fault at a time. Each test uses enough groups to have every placement of primary and backup.
+
+use muster_router::transport::memory::Fault;
+
+use super::*;
+use crate::support::{settle, start};
+
+fn groups() -> impl Iterator<Item = String> {
+    (0..16).map(|number| format!("g{number}"))
+}
+
+async fn subscribe_all(history: &History) -> Vec<HistorySubscription> {
+    join_all(groups().map(|group| history.subscribe(group, Start::Now).map(Result::unwrap))).await
+}
+
+async fn publish_all(history: &History, text: &'static str) -> Vec<Result<Position, HistoryError>> {
+    join_all(groups().map(|group| history.publish(group, text))).await
+}
+
+async fn all_items(subscriptions: &mut [HistorySubscription]) -> Vec<String> {
+    join_all(subscriptions.iter_mut().map(items)).await
+}
+
+fn isolate(network: &Network, node: &str) {
+    NAMES.iter().filter(|other| **other != node).for_each(|other| network.cut(node, other));
+}
+
+// Catches: a read on the isolated node that wins the merge; serving its stale replica before the merge.
+#[tokio::test(start_paused = true)]
+async fn a_subscriber_catches_up_after_a_cut_of_ten_seconds() {
+    for cut in 0..if cfg!(debug_assertions) { 1 } else { 3 } {
+        let (network, _nodes, histories) = open("h").await;
+        network.rule("*", "*", Fault::Delay(SECOND / 1000..SECOND / 50));
+        let (isolated, other) = (&histories[cut], &histories[(cut + 1) % 3]);
+        let mut subscriptions = subscribe_all(isolated).await;
+        subscriptions.extend(subscribe_all(other).await);
+        publish_all(other, "before").await;
+        isolate(&network, NAMES[cut]);
+        publish_all(other, "during").await;
+        sleep(10 * SECOND).await;
+        network.heal_all();
+        assert_eq!(all_items(&mut subscriptions).await, ["before during"; 32]);
+    }
+}
+
+// Catches: waiting for a later message, or for the periodic check, to reveal the hole.
+#[tokio::test(start_paused = true)]
+async fn a_message_arrives_although_its_publisher_died_before_the_broadcast() {
+    for crash in [true, false] {
+        let (network, [a, _b, _c], histories) = open("h").await;
+        let [publisher, reader, _] = &histories;
+        let mut subscriptions = subscribe_all(reader).await;
+        // Readies the cache's data format on the publisher.
+        publisher.publish("other", "x").await.unwrap();
+        // Requests leave the publisher, but no response reaches it, so it broadcasts nothing.
+        network.rule("*", "a", Fault::Delay(SECOND / 4..SECOND / 3));
+        assert!(timeout(SECOND / 10, publish_all(publisher, "last")).await.is_err());
+        if crash {
+            network.crash("a");
+        }
+        a.shutdown().await;
+        let items = all_items(&mut subscriptions).await;
+        for (group, items) in groups().zip(&items) {
+            assert_eq!(*items, replay(reader, &group, Start::Last(9)).await);
+        }
+        assert!(items.iter().any(|items| items == "last"), "{items:?}");
+    }
+}
+
+// Catches: dropping messages that exceed the capacity of a mailbox, or arrive while the subscriber does not read.
+#[tokio::test(start_paused = true)]
+async fn a_burst_that_overflows_a_mailbox_is_delivered() {
+    let node = start(&Network::new(), "a").await;
+    let a = node.history("h").await.unwrap();
+    let (mut ordered, plain) =
+        (a.subscribe("g", Start::Now).await.unwrap(), node.subscribe("g").await.unwrap());
+    for number in 0..1100 {
+        a.publish("g", number.to_string()).await.unwrap();
+        node.broadcast("g", number.to_string()).await.unwrap();
+    }
+    assert!(plain.missed() > 0);
+    for number in 0..1100 {
+        assert_eq!(next(&mut ordered).await, number.to_string());
+    }
+}
+
+// Catches: equal positions on both sides; a loser without a reset; a merge that damages the winner's messages.
+#[tokio::test(start_paused = true)]
+async fn after_a_split_only_the_losing_epoch_is_reset() {
+    let (network, nodes, [a, b, _]) = open("h").await;
+    let (mut left, mut right) = (subscribe_all(&a).await, subscribe_all(&b).await);
+    publish_all(&a, "shared").await;
+    sleep(SECOND).await;
+    isolate(&network, "a");
+    let (on_left, on_right) = tokio::join!(publish_all(&a, "left"), publish_all(&b, "right"));
+    assert!(on_left.iter().zip(&on_right).all(|(left, right)| right.is_ok() && left != right));
+    let _ = (all_items(&mut left).await, all_items(&mut right).await);
+    network.heal_all();
+    settle(&nodes).await;
+    let outcomes = all_items(&mut left).await.into_iter().zip(all_items(&mut right).await);
+    for ((left, right), published) in outcomes.zip(&on_left) {
+        match (left.as_str(), right.as_str(), published) {
+            ("[lost] right", "", Ok(_)) | ("", "[lost] left", Ok(_)) | ("right", "", Err(_)) => {}
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!(on_left.iter().any(Result::is_ok));
+}
+
+// Catches: continuing silently in a new log, also from a position before the first message.
+#[tokio::test(start_paused = true)]
+async fn losing_all_owners_is_reported() {
+    let (network, [a, b, _c], [first, _, survivor]) = open("h").await;
+    let starts: Vec<_> = subscribe_all(&survivor).await.iter().map(HistorySubscription::position).collect();
+    publish_all(&first, "old").await;
+    let _restarted = join_all([(a, "a"), (b, "b")].map(|(node, name)| {
+        network.crash(name);
+        drop(node);
+        start(&network, name).then(async |node| (node.history("h").await.unwrap(), node))
+    }))
+    .await;
+    assert!(publish_all(&survivor, "new").await.iter().all(Result::is_ok));
+    let mut outcomes = std::collections::BTreeSet::new();
+    for (group, start) in groups().zip(starts) {
+        outcomes.insert(replay(&survivor, &group, Start::After(start)).await);
+    }
+    assert_eq!(Vec::from_iter(outcomes), ["[lost] new", "old new"]);
+}
+
+// Catches: a reset or a stall because a node routes for the history without having opened it.
+#[tokio::test(start_paused = true)]
+async fn a_node_can_open_the_history_late() {
+    let network = Network::new();
+    let nodes = cluster(&network, NAMES).await;
+    let early = nodes[0].history("h").await.unwrap();
+    let mut subscriptions = subscribe_all(&early).await;
+    publish_all(&early, "first").await;
+    let late = nodes[1].history("h").await.unwrap();
+    publish_all(&late, "second").await;
+    assert_eq!(all_items(&mut subscriptions).await, ["first second"; 16]);
+}
+
+// Catches: acknowledging on the minority side; reporting an unknown outcome for a refused publish.
+#[tokio::test(start_paused = true)]
+async fn with_expected_nodes_the_minority_refuses() {
+    let (network, _nodes, [a, ..]) = open(HistoryConfig::new("h").expected_nodes(Some(3))).await;
+    isolate(&network, "a");
+    sleep(5 * SECOND).await;
+    for error in publish_all(&a, "x").await.into_iter().map(Result::unwrap_err) {
+        assert!(error.is_retryable() && error.applied() == Applied::No, "{error}");
+    }
+    assert!(a.subscribe("g", Start::Now).await.unwrap_err().is_retryable());
+}

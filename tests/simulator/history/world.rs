@@ -1,0 +1,352 @@
+//! A cluster with publishers and reconnecting subscribers, and the faults of each scenario.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_router::Muster;
+use muster_router::cache::Applied;
+use muster_router::history::{History, HistoryConfig, Start};
+use muster_router::testing::history::Mutation;
+use muster_router::transport::link::LinkConfig;
+use muster_router::transport::memory::{Fault, Network};
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use tokio::task::{LocalSet, spawn_local};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::oracle::{Client, Ledger};
+
+const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+const GROUPS: [&str; 3] = ["red", "green", "blue"];
+const LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scenario {
+    /// Only delays.
+    Calm,
+    /// Nodes drain and restart, one at a time.
+    Rolling,
+    /// Nodes crash and restart, one at a time.
+    Crashes,
+    /// One node at a time is cut off or frozen, and `expected_nodes` is set.
+    Isolation,
+    /// Overlapping faults of all kinds. Even seeds retain few messages.
+    Chaos,
+}
+
+pub(super) struct Report {
+    pub(super) published: usize,
+    pub(super) received: usize,
+    pub(super) resets: usize,
+}
+
+pub(super) struct Failure {
+    pub(super) seed: u64,
+    pub(super) violation: String,
+    log: Vec<String>,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "seed {}: {}\n  {}", self.seed, self.violation, self.log.join("\n  "))
+    }
+}
+
+struct Dice(Xoshiro256PlusPlus);
+
+impl Dice {
+    fn below(&mut self, bound: usize) -> usize {
+        (self.0.next_u64() % bound as u64) as usize
+    }
+
+    fn millis(&mut self, bound: usize) -> Duration {
+        Duration::from_millis(1 + self.below(bound) as u64)
+    }
+
+    fn fork(&mut self) -> Self {
+        Self(Xoshiro256PlusPlus::seed_from_u64(self.0.next_u64()))
+    }
+}
+
+struct World {
+    scenario: Scenario,
+    network: Network,
+    config: HistoryConfig,
+    nodes: RefCell<Vec<Option<(Muster, History)>>>,
+    ledgers: [RefCell<Ledger>; GROUPS.len()],
+    /// True once clients neither publish nor reconnect by choice, so that only the library can fill holes.
+    quiet: Cell<bool>,
+    errors: RefCell<Vec<String>>,
+    /// The faults and the results of the publishes, for the report of a failure.
+    log: RefCell<Vec<String>>,
+    began: Instant,
+}
+
+pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> Result<Report, Failure> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    LocalSet::new().block_on(&runtime, async {
+        let mut dice = Dice(Xoshiro256PlusPlus::seed_from_u64(seed));
+        let size = 3 + dice.below(3);
+        let config = HistoryConfig::new("sim")
+            .replicas(2 + dice.below(2))
+            .max_messages(if scenario == Scenario::Chaos && seed.is_multiple_of(2) { 12 } else { 10_000 })
+            .expected_nodes((scenario == Scenario::Isolation).then_some(size));
+        let world = Rc::new(World {
+            scenario,
+            network: Network::builder().link(LinkConfig::default()).seed(seed).build(),
+            log: RefCell::new(vec![format!("{size} nodes, {} replicas", config.replicas)]),
+            config: mutation.map_or(config.clone(), |mutation| mutation.apply(config)),
+            nodes: RefCell::new(vec![None; size]),
+            ledgers: Default::default(),
+            quiet: Cell::new(false),
+            errors: RefCell::default(),
+            began: Instant::now(),
+        });
+        let result = world.play(&mut dice, 1 + seed.saturating_sub(1) % 3).await;
+        result.map_err(|violation| Failure { seed, violation, log: world.log.take() })
+    })
+}
+
+// The run.
+impl World {
+    async fn play(self: &Rc<Self>, dice: &mut Dice, rounds: u64) -> Result<Report, String> {
+        self.network.rule("*", "*", Fault::Reorder(Duration::from_millis(1)..Duration::from_millis(25)));
+        self.recover().await?;
+        for group in 0..GROUPS.len() {
+            for number in 0..self.size() {
+                let start =
+                    self.history(number).unwrap().read(GROUPS[group], Start::Now, 0).await.unwrap().next;
+                self.ledgers[group].borrow_mut().clients.push(Client { start, events: Vec::new() });
+                spawn_local(self.clone().subscriber(group, number, dice.fork()));
+            }
+        }
+        let publishers: Vec<_> =
+            (0..6).map(|id| spawn_local(self.clone().publisher(id, dice.fork()))).collect();
+        for round in 1..=rounds {
+            sleep(dice.millis(1500)).await;
+            self.inject(dice, round == rounds).await?;
+        }
+        self.quiet.set(true);
+        for publisher in publishers {
+            publisher.await.unwrap();
+        }
+        self.recover().await?;
+        // Shorter than the interval of the periodic check, which must not be needed.
+        sleep(Duration::from_secs(15)).await;
+        self.verdict().await
+    }
+
+    async fn verdict(&self) -> Result<Report, String> {
+        let mut report = Report { published: 0, received: 0, resets: 0 };
+        for (group, ledger) in GROUPS.iter().zip(&self.ledgers) {
+            let stored = self.history(0).unwrap().read(*group, Start::Last(usize::MAX), usize::MAX).await;
+            let mut stored = stored.map_err(|error| format!("unavailable: {error}"))?;
+            // A merge can leave holes among the oldest messages.
+            while stored.has_more {
+                stored = self
+                    .history(0)
+                    .unwrap()
+                    .read(*group, Start::After(stored.next), usize::MAX)
+                    .await
+                    .unwrap();
+            }
+            let ledger = ledger.borrow();
+            ledger
+                .check(&stored, self.scenario != Scenario::Chaos)
+                .map_err(|error| format!("{error} in {group}"))?;
+            report.published += ledger.acknowledged.len();
+            report.received += ledger.clients.iter().map(|client| client.events.len()).sum::<usize>();
+            report.resets += ledger.clients.iter().map(Client::resets).sum::<usize>();
+        }
+        let must_succeed = matches!(self.scenario, Scenario::Calm | Scenario::Rolling | Scenario::Crashes);
+        match self.errors.borrow().first().filter(|_| must_succeed) {
+            Some(error) => Err(format!("failed: {error}")),
+            None => Ok(report),
+        }
+    }
+
+    fn size(&self) -> usize {
+        self.nodes.borrow().len()
+    }
+
+    fn history(&self, node: usize) -> Option<History> {
+        self.nodes.borrow()[node].as_ref().map(|(_, history)| history.clone())
+    }
+
+    /// Returns the first running node from `node` on, with its number.
+    fn running_from(&self, node: usize) -> Option<(usize, History)> {
+        (0..self.size()).map(|step| (node + step) % self.size()).find_map(|at| Some((at, self.history(at)?)))
+    }
+}
+
+// Clients.
+impl World {
+    /// Publishes in bursts: plainly, with a key and retries, or with a future that may be dropped.
+    async fn publisher(self: Rc<Self>, id: usize, mut dice: Dice) {
+        for number in 0.. {
+            sleep(if number % 4 == 0 { dice.millis(1200) } else { Duration::ZERO }).await;
+            if self.quiet.get() {
+                return;
+            }
+            let (group, payload) = (dice.below(GROUPS.len()), Bytes::from(format!("{id}.{number}")));
+            let style = dice.below(4);
+            for _ in 0..if style == 0 { 3 } else { 1 } {
+                let Some((node, history)) = self.running_from(dice.below(self.size())) else { break };
+                let began = self.began.elapsed();
+                let result = match style {
+                    0 => history.publish_once(GROUPS[group], &payload, payload.clone()).await,
+                    1 => {
+                        match timeout(dice.millis(80), history.publish(GROUPS[group], payload.clone())).await
+                        {
+                            Ok(result) => result,
+                            Err(_) => break,
+                        }
+                    }
+                    _ => history.publish(GROUPS[group], payload.clone()).await,
+                };
+                self.log(format!(
+                    "{} {payload:?} on {} since {began:?}: {result:?}",
+                    GROUPS[group], NAMES[node]
+                ));
+                let mut ledger = self.ledgers[group].borrow_mut();
+                match result {
+                    Ok(position) => ledger.acknowledged.push((position, payload.clone())),
+                    Err(error) => {
+                        ledger
+                            .refused
+                            .extend((style != 0 && error.applied() == Applied::No).then(|| payload.clone()));
+                        self.errors
+                            .borrow_mut()
+                            .extend(error.is_retryable().then(|| format!("{node}: {error}")));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Follows a group, and resumes on another node when its own stops. Odd clients also pause and move.
+    async fn subscriber(self: Rc<Self>, group: usize, number: usize, mut dice: Dice) {
+        let mut node = number;
+        loop {
+            let position = self.ledgers[group].borrow().clients[number].position();
+            let start = Start::After(position.to_string().parse().unwrap());
+            if let Some((_, history)) = self.running_from(node)
+                && let Ok(mut subscription) = history.subscribe(GROUPS[group], start).await
+            {
+                while let Some(event) = subscription.recv().await {
+                    self.ledgers[group].borrow_mut().clients[number].events.push(event);
+                    if number % 2 == 1 && !self.quiet.get() && dice.below(20) == 0 {
+                        sleep(dice.millis(4000)).await;
+                        break;
+                    }
+                }
+            }
+            sleep(dice.millis(200)).await;
+            node = dice.below(self.size());
+        }
+    }
+}
+
+// Faults.
+impl World {
+    fn log(&self, line: String) {
+        self.log.borrow_mut().push(format!("{:?}: {line}", self.began.elapsed()));
+    }
+
+    /// Injects the faults of one round. In the last one, the publishers stop before the faults do.
+    async fn inject(&self, dice: &mut Dice, is_last: bool) -> Result<(), String> {
+        let count = if self.scenario == Scenario::Chaos { 1 + dice.below(3) } else { 1 };
+        for _ in 0..count {
+            let node = dice.below(self.size());
+            let kind = match self.scenario {
+                Scenario::Calm => return Ok(()),
+                Scenario::Rolling => 0,
+                Scenario::Crashes => 1,
+                Scenario::Isolation => 2 + dice.below(2),
+                Scenario::Chaos => dice.below(8),
+            };
+            self.fault(kind, node, dice).await?;
+            if count > 1 {
+                sleep(dice.millis(3000)).await;
+            }
+        }
+        let pause =
+            if matches!(self.scenario, Scenario::Isolation | Scenario::Chaos) { 12_000 } else { 4000 };
+        if is_last {
+            sleep(dice.millis(pause / 2)).await;
+            self.quiet.set(true);
+        }
+        sleep(dice.millis(pause)).await;
+        self.recover().await
+    }
+
+    async fn fault(&self, kind: usize, node: usize, dice: &mut Dice) -> Result<(), String> {
+        let (name, other) = (NAMES[node], NAMES[(node + 1 + dice.below(self.size() - 1)) % self.size()]);
+        let separate = |side: &[&str]| {
+            self.log(format!("split off {side:?}"));
+            for rest in NAMES.iter().filter(|rest| !side.contains(rest)) {
+                side.iter().for_each(|name| self.network.cut(name, rest));
+            }
+        };
+        match kind {
+            0 => {
+                self.log(format!("drain {name}"));
+                let Some((muster, _)) = self.nodes.borrow()[node].clone() else { return Ok(()) };
+                let drained = muster.drain(Duration::from_secs(20)).await;
+                self.nodes.borrow_mut()[node] = None;
+                muster.shutdown().await;
+                if self.scenario == Scenario::Rolling {
+                    drained.map_err(|error| format!("drain: {error}"))?;
+                }
+            }
+            1 => self.crash(name),
+            2 => separate(&[name]),
+            3 => {
+                self.log(format!("freeze {name}"));
+                self.network.freeze(name);
+            }
+            4 => separate(&[name, other]),
+            5 => [name, other].into_iter().for_each(|name| self.crash(name)),
+            6 => {
+                self.log(format!("cut {name} from {other}"));
+                self.network.cut(name, other);
+            }
+            _ => {
+                self.log(format!("cut {name} to {other}, one way"));
+                self.network.cut_one_way(name, other);
+            }
+        }
+        Ok(())
+    }
+
+    fn crash(&self, name: &str) {
+        self.log(format!("crash {name}"));
+        self.network.crash(name);
+        self.nodes.borrow_mut()[NAMES.iter().position(|it| *it == name).unwrap()] = None;
+    }
+
+    /// Ends all faults, restarts the stopped nodes, and waits until every message has its replicas.
+    async fn recover(&self) -> Result<(), String> {
+        self.log("recover".into());
+        self.network.heal_all();
+        for (node, name) in NAMES.iter().enumerate().take(self.size()) {
+            self.network.thaw(name);
+            if self.history(node).is_none() {
+                let muster = Muster::builder("sim").transport(self.network.node(name)).start().await.unwrap();
+                let history = muster.history(self.config.clone()).await.unwrap();
+                self.nodes.borrow_mut()[node] = Some((muster, history));
+            }
+        }
+        let nodes: Vec<_> = self.nodes.borrow().iter().flatten().cloned().collect();
+        for (muster, history) in &nodes {
+            let whole = muster.until(LIMIT, |state| state.view.len() == nodes.len()).await;
+            whole.map_err(|error| format!("unavailable: {error}"))?;
+            history.until_ready(LIMIT).await.map_err(|error| format!("unavailable: {error}"))?;
+        }
+        Ok(())
+    }
+}
