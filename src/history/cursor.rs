@@ -29,7 +29,7 @@ pub(super) enum Verdict<'a> {
 
 pub(super) fn judge(page: &LogPage, mark: Mark) -> Verdict<'_> {
     let (extent, next) = (&page.extent, mark.next());
-    if !extent.contains(mark) && !extent.has_forgotten(mark) {
+    if !extent.may_contain(mark) {
         return Verdict::Lost;
     }
     if mark == extent.end() {

@@ -55,6 +55,12 @@ fn with_expected_nodes_an_isolated_node_causes_no_reset() {
     sweep(Scenario::Isolation, "with_expected_nodes");
 }
 
+// Catches: an append that the isolated primary could not commit, and that wins the merge.
+#[test]
+fn an_isolated_node_that_does_not_publish_causes_no_reset() {
+    sweep(Scenario::IdleIsolation, "an_isolated_node_that");
+}
+
 // Catches: one position for two messages; a subscriber that stays in a losing epoch, or leaves it silently.
 #[test]
 fn under_any_faults_each_hole_has_a_reset() {

@@ -5,10 +5,9 @@
 //! | key | value | lifetime |
 //! |---|---|---|
 //! | epoch, offset modulo the segment's slots | a message | `max_age`, or until it is trimmed |
-//! | idempotency key | the mark of its message | `key_ttl` |
+//! | idempotency key, without and with the epoch | the mark of its message | `key_ttl` |
 //! | writer | the number and the result of its last append | [`WRITER_TTL`] |
-//! | anchor | the head of a log without messages | [`HEAD_TTL`] |
-//! | head | the [`Extent`] | `max_age` plus [`HEAD_TTL`] |
+//! | head, by the partition's epoch | the [`Extent`] | `max_age` plus [`HEAD_TTL`], or until it is replaced |
 //!
 //! # Invariants
 //! * **A mark names one message.** An append opens a new epoch unless the head was written in the partition's
@@ -16,8 +15,10 @@
 //!   their own, and their messages have different keys.
 //! * **The head is the commit point.** It is logged after the records that it covers, and its key sorts last,
 //!   which is the order of a merge. A record counts only if the head contains its mark.
-//! * **A read never writes the head**, because that write could win a merge against real appends. It is still
-//!   a write command, so it returns only committed messages, and a superseded primary cannot answer it.
+//! * **The larger side of a split wins.** Each side writes a head of its own and deletes the earlier ones, so a
+//!   merge keeps both. The head that was written among more nodes counts, or else that of the later epoch.
+//! * **A read never replaces a head**, because it could then win against real appends. It is still a write
+//!   command, so it returns only committed messages, and a superseded primary cannot answer it.
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.
 
 mod extent;
@@ -67,6 +68,9 @@ pub(crate) struct LogCommand {
     /// with the first write.
     #[serde(skip)]
     pub(crate) serving: Option<Epoch>,
+    /// The number of nodes on the primary's side of any split, which it also sets itself.
+    #[serde(skip)]
+    pub(crate) nodes: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -119,8 +123,11 @@ pub(crate) struct LogPage {
 #[derive(Serialize, Deserialize)]
 struct Head {
     extent: Extent,
-    /// The partition's epoch at the last append.
+    /// The partition's epoch and the number of nodes when the head was written. Unset in an empty log.
     written_in: Option<Epoch>,
+    nodes: usize,
+    /// True if the last segment was opened in `written_in`.
+    owns_segment: bool,
     /// The payload bytes ever appended, and a lower bound of those before `extent.first`.
     total_bytes: u64,
     trimmed_bytes: u64,
@@ -134,14 +141,13 @@ struct Stored {
     payload: Bytes,
 }
 
-/// The key of a record within its log. The order of the variants is that of their encodings.
+/// The key of a record within its log.
 #[derive(Serialize)]
 enum Slot<'a> {
     Message { epoch: u64, slot: u64 },
-    Key(&'a Bytes),
+    Key(&'a Bytes, Option<u64>),
     Writer(u64),
-    Anchor,
-    Head,
+    Head(Option<&'a Epoch>),
 }
 
 impl Slot<'_> {
@@ -209,7 +215,7 @@ struct Planner<'a> {
 // Records.
 impl Planner<'_> {
     fn key(&self, slot: &Slot<'_>) -> Term {
-        encode(&(&self.command.log, slot))
+        encode(&(matches!(slot, Slot::Head(_)), &self.command.log, slot))
     }
 
     fn get<T: DeserializeOwned>(&self, slot: &Slot<'_>) -> Option<T> {
@@ -235,18 +241,46 @@ impl Planner<'_> {
     }
 
     fn empty_head(&self) -> Head {
-        Head { extent: Extent::empty(self.new_epoch(0)), written_in: None, total_bytes: 0, trimmed_bytes: 0 }
+        let extent = Extent::empty(self.new_epoch(0));
+        Head { extent, written_in: None, nodes: 0, owns_segment: false, total_bytes: 0, trimmed_bytes: 0 }
+    }
+
+    /// Returns the head that counts, and the keys of all heads.
+    fn heads(&self) -> (Option<Head>, Vec<Term>) {
+        let prefix = Bytes::from(postcard::to_stdvec(&(true, &self.command.log)).unwrap_or_default());
+        let is_own = |key: &Term| matches!(key, Term::Bytes(key) if key.starts_with(&prefix));
+        let records = self.store.records_from(Some(&Term::Bytes(prefix.clone())));
+        let keys: Vec<Term> =
+            records.map_while(|record| record.get(0).filter(|key| is_own(key)).cloned()).collect();
+        // Unlike the scan, a lookup protects a head from eviction.
+        let heads = keys.iter().filter_map(|key| decode::<Head>(self.store.records_of(key).first()?.get(1)?));
+        (heads.max_by(|a, b| (a.nodes, &a.written_in).cmp(&(b.nodes, &b.written_in))), keys)
+    }
+
+    /// Writes `head` as that of the current epoch, and deletes the records of `obsolete` and the other heads.
+    fn replace_head(&mut self, mut head: Head, mut obsolete: Vec<Term>, max_age: Duration) {
+        let serving = &self.command.serving;
+        if head.written_in != *serving {
+            // A former primary may have written a head that it could not commit, among all nodes.
+            let earlier = self.store.lineage().entries().iter().rev().take(3);
+            obsolete.extend(earlier.map(|(epoch, _)| self.key(&Slot::Head(Some(epoch)))));
+        }
+        (head.written_in, head.nodes) = (serving.clone(), self.command.nodes);
+        let slot = Slot::Head(serving.as_ref());
+        let own = self.key(&slot);
+        obsolete.retain(|key| *key != own);
+        self.put(&slot, &head, max_age.saturating_add(HEAD_TTL));
+        self.writes.extend(split_into_entries(&obsolete, Term::encoded_len, Write::DeleteKeys));
     }
 }
 
 // Reading.
 impl Planner<'_> {
     fn read(&mut self, from: u64) -> LogPage {
-        let head = self.get(&Slot::Head).or_else(|| self.get(&Slot::Anchor));
-        // The anchor gives the reader of an empty log a mark, with which it notices if the log is lost.
-        let Head { extent, .. } = head.unwrap_or_else(|| {
+        // An empty head gives the reader a mark, with which it notices if the log is lost.
+        let Head { extent, .. } = self.heads().0.unwrap_or_else(|| {
             let head = self.empty_head();
-            self.put(&Slot::Anchor, &head, HEAD_TTL);
+            self.put(&Slot::Head(None), &head, HEAD_TTL);
             head
         });
         let from = from.min(extent.end().next());
@@ -283,25 +317,35 @@ impl Planner<'_> {
 // Appending.
 impl Planner<'_> {
     fn append(&mut self, append: &Append) -> Result<Appended, CacheError> {
-        let (stored, mut deletes) = (self.get::<Head>(&Slot::Head), Vec::new());
-        let anchor = || self.get(&Slot::Anchor).inspect(|_| deletes.push(self.key(&Slot::Anchor)));
-        let mut head = stored.or_else(anchor).unwrap_or_else(|| self.empty_head());
-        let survives = |mark: &Mark| head.extent.contains(*mark) || head.extent.has_forgotten(*mark);
-        let writer = Slot::Writer(self.command.writer);
-        match self.get::<(u64, Appended)>(&writer) {
+        let (head, mut obsolete) = self.heads();
+        let mut head = head.unwrap_or_else(|| self.empty_head());
+        let is_current = head.written_in == self.command.serving;
+        head.owns_segment &= is_current;
+        let result = match self.get::<(u64, Appended)>(&Slot::Writer(self.command.writer)) {
             // A delayed attempt, which its caller has given up.
             Some((number, _)) if number > append.number => {
                 return Err(CacheError::Timeout { applied: Applied::Unknown });
             }
-            Some((number, result)) if number == append.number && survives(&result.end) => return Ok(result),
-            Some(_) | None => {}
+            Some((number, result)) if number == append.number && head.extent.may_contain(result.end) => {
+                result
+            }
+            Some(_) | None => self.extend(&mut head, append, &mut obsolete),
+        };
+        // Also for a repeated append, whose first head the other side of a split may have deleted.
+        if !self.writes.is_empty() || !is_current {
+            self.replace_head(head, obsolete, append.retention.max_age);
         }
+        Ok(result)
+    }
+
+    /// Writes the messages that are not duplicates, and updates `head`.
+    fn extend(&mut self, head: &mut Head, append: &Append, obsolete: &mut Vec<Term>) -> Appended {
         let (previous, retention) = (head.extent.end(), append.retention);
-        let segment = self.segment_to_write(&head, retention.max_messages);
+        let segment = self.segment_to_write(head, retention.max_messages);
         let (mut end, mut duplicates, mut keys) = (previous, BTreeMap::new(), BTreeMap::new());
         let bytes_before = head.total_bytes;
         for (index, (key, payload)) in append.messages.iter().enumerate() {
-            let known = |key| keys.get(key).copied().or_else(|| self.get(&Slot::Key(key)).filter(survives));
+            let known = |key| keys.get(key).copied().or_else(|| self.original(key, &head.extent));
             if let Some(original) = key.as_ref().and_then(known) {
                 duplicates.insert(index, original);
                 continue;
@@ -313,30 +357,34 @@ impl Planner<'_> {
             self.put(&Slot::message(&segment, end.offset), &stored, retention.max_age);
             if let Some(key) = key {
                 keys.insert(key, end);
-                self.put(&Slot::Key(key), &end, retention.key_ttl);
+                self.put(&Slot::Key(key, None), &end, retention.key_ttl);
+                self.put(&Slot::Key(key, Some(end.epoch)), &end, retention.key_ttl);
             }
         }
         let result = Appended { previous, end, duplicates };
-        if end == previous {
-            return Ok(result);
+        if end != previous {
+            if head.extent.segments.last() != Some(&segment) {
+                head.extent.segments.push(segment);
+            }
+            (head.extent.last, head.owns_segment) = (end.offset, true);
+            self.trim(head, (previous.offset, bytes_before), retention, obsolete);
+            self.put(&Slot::Writer(self.command.writer), &(append.number, &result), WRITER_TTL);
         }
-        if head.extent.segments.last() != Some(&segment) {
-            head.extent.segments.push(segment);
-        }
-        head.extent.last = end.offset;
-        head.written_in.clone_from(&self.command.serving);
-        self.trim(&mut head, (previous.offset, bytes_before), retention, &mut deletes);
-        self.put(&writer, &(append.number, &result), WRITER_TTL);
-        self.put(&Slot::Head, &head, retention.max_age.saturating_add(HEAD_TTL));
-        self.writes.extend(split_into_entries(&deletes, Term::encoded_len, Write::DeleteKeys));
-        Ok(result)
+        result
+    }
+
+    /// Returns the mark of the message that was appended with an idempotency key.
+    fn original(&self, key: &Bytes, extent: &Extent) -> Option<Mark> {
+        let latest: Mark = self.get(&Slot::Key(key, None))?;
+        // The losing side of a split may have used the key too.
+        let by_epoch = extent.segments.iter().filter_map(|it| self.get(&Slot::Key(key, Some(it.epoch))));
+        std::iter::once(latest).chain(by_epoch).find(|mark| extent.may_contain(*mark))
     }
 
     /// Returns the last segment if this primary may extend it, and otherwise a new one.
     fn segment_to_write(&self, head: &Head, slots: u64) -> Segment {
         let first = head.extent.end().next();
-        let is_ours = head.written_in.is_some() && head.written_in == self.command.serving;
-        let last = head.extent.segments.last().filter(|last| is_ours && last.slots >= slots);
+        let last = head.extent.segments.last().filter(|last| head.owns_segment && last.slots >= slots);
         last.copied().unwrap_or_else(|| Segment { epoch: self.new_epoch(first), first, slots })
     }
 

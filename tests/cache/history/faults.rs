@@ -84,27 +84,56 @@ async fn a_burst_that_overflows_a_mailbox_is_delivered() {
     }
 }
 
-// Catches: equal positions on both sides; a loser without a reset; a merge that damages the winner's messages.
+// Catches: equal positions on both sides; a loser without a reset; a smaller side that wins by its later epoch
+// or its longer log; forgetting a key that both sides have used.
 #[tokio::test(start_paused = true)]
-async fn after_a_split_only_the_losing_epoch_is_reset() {
-    let (network, nodes, [a, b, _]) = open("h").await;
-    let (mut left, mut right) = (subscribe_all(&a).await, subscribe_all(&b).await);
-    publish_all(&a, "shared").await;
-    sleep(SECOND).await;
-    isolate(&network, "a");
-    let (on_left, on_right) = tokio::join!(publish_all(&a, "left"), publish_all(&b, "right"));
-    assert!(on_left.iter().zip(&on_right).all(|(left, right)| right.is_ok() && left != right));
-    let _ = (all_items(&mut left).await, all_items(&mut right).await);
-    network.heal_all();
-    settle(&nodes).await;
-    let outcomes = all_items(&mut left).await.into_iter().zip(all_items(&mut right).await);
-    for ((left, right), published) in outcomes.zip(&on_left) {
-        match (left.as_str(), right.as_str(), published) {
-            ("[lost] right", "", Ok(_)) | ("", "[lost] left", Ok(_)) | ("right", "", Err(_)) => {}
-            other => panic!("{other:?}"),
-        }
+async fn after_a_split_the_smaller_side_is_reset() {
+    for cut in [0, 2] {
+        let (network, nodes, histories) = open("h").await;
+        let (alone, other) = (&histories[cut], &histories[1]);
+        let (mut few, mut many) = (subscribe_all(alone).await, subscribe_all(other).await);
+        let keyed = |history: &History, text: &'static str| {
+            let history = history.clone();
+            async move { join_all(groups().map(|group| history.publish_once(group, "key", text))).await }
+        };
+        publish_all(alone, "shared").await;
+        sleep(SECOND).await;
+        isolate(&network, NAMES[cut]);
+        let (on_few, on_many) = tokio::join!(keyed(alone, "few"), keyed(other, "many"));
+        assert!(on_few.iter().zip(&on_many).all(|(few, many)| many.is_ok() && few != many));
+        assert!(on_few.iter().any(Result::is_ok));
+        publish_all(alone, "more").await;
+        tokio::join!(all_items(&mut few), all_items(&mut many));
+        network.heal_all();
+        settle(&nodes).await;
+        let expected: Vec<_> =
+            on_few.iter().map(|it| if it.is_ok() { "[lost] many" } else { "many" }).collect();
+        assert_eq!(all_items(&mut few).await, expected);
+        assert_eq!(keyed(alone, "again").await, on_many);
+        assert_eq!(all_items(&mut many).await, [""; 16]);
     }
-    assert!(on_left.iter().any(Result::is_ok));
+}
+
+// Catches: a head that the cut-off primary wrote just before it noticed, and that wins against the larger side.
+#[tokio::test(start_paused = true)]
+async fn an_append_in_flight_at_a_cut_does_not_win() {
+    let (network, _nodes, [_, b, _]) = open("h").await;
+    let mut subscriptions = subscribe_all(&b).await;
+    network.rule("a", "*", Fault::Delay(SECOND / 4..SECOND / 3));
+    let cut = sleep(SECOND / 10).map(|()| isolate(&network, "a"));
+    tokio::join!(publish_all(&b, "first"), cut);
+    publish_all(&b, "second").await;
+    network.clear_rules();
+    network.heal_all();
+    assert_eq!(all_items(&mut subscriptions).await, ["first second"; 16]);
+}
+
+// Catches: failing the shutdown of the last node because no other can take its messages.
+#[tokio::test(start_paused = true)]
+async fn the_last_node_shuts_down_gracefully() {
+    let node = start(&Network::new(), "a").await;
+    node.history("h").await.unwrap().publish("g", "x").await.unwrap();
+    assert_eq!(node.graceful_shutdown(SECOND).await.unwrap().discarded_caches, ["muster.history/h"]);
 }
 
 // Catches: continuing silently in a new log, also from a position before the first message.

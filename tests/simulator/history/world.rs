@@ -33,6 +33,8 @@ pub(super) enum Scenario {
     Crashes,
     /// One node at a time is cut off or frozen, and `expected_nodes` is set.
     Isolation,
+    /// The same with default options, but only one node is isolated, and it never publishes.
+    IdleIsolation,
     /// Overlapping faults of all kinds. Even seeds retain few messages.
     Chaos,
 }
@@ -187,6 +189,7 @@ impl World {
 impl World {
     /// Publishes in bursts: plainly, with a key and retries, or with a future that may be dropped.
     async fn publisher(self: Rc<Self>, id: usize, mut dice: Dice) {
+        let nodes = self.size() - usize::from(self.scenario == Scenario::IdleIsolation);
         for number in 0.. {
             sleep(if number % 4 == 0 { dice.millis(1200) } else { Duration::ZERO }).await;
             if self.quiet.get() {
@@ -195,7 +198,7 @@ impl World {
             let (group, payload) = (dice.below(GROUPS.len()), Bytes::from(format!("{id}.{number}")));
             let style = dice.below(4);
             for _ in 0..if style == 0 { 3 } else { 1 } {
-                let Some((node, history)) = self.running_from(dice.below(self.size())) else { break };
+                let Some((node, history)) = self.running_from(dice.below(nodes)) else { break };
                 let began = self.began.elapsed();
                 let result = match style {
                     0 => history.publish_once(GROUPS[group], &payload, payload.clone()).await,
@@ -261,12 +264,16 @@ impl World {
     async fn inject(&self, dice: &mut Dice, is_last: bool) -> Result<(), String> {
         let count = if self.scenario == Scenario::Chaos { 1 + dice.below(3) } else { 1 };
         for _ in 0..count {
-            let node = dice.below(self.size());
+            let node = if self.scenario == Scenario::IdleIsolation {
+                self.size() - 1
+            } else {
+                dice.below(self.size())
+            };
             let kind = match self.scenario {
                 Scenario::Calm => return Ok(()),
                 Scenario::Rolling => 0,
                 Scenario::Crashes => 1,
-                Scenario::Isolation => 2 + dice.below(2),
+                Scenario::Isolation | Scenario::IdleIsolation => 2 + dice.below(2),
                 Scenario::Chaos => dice.below(8),
             };
             self.fault(kind, node, dice).await?;
@@ -275,7 +282,11 @@ impl World {
             }
         }
         let pause =
-            if matches!(self.scenario, Scenario::Isolation | Scenario::Chaos) { 12_000 } else { 4000 };
+            if matches!(self.scenario, Scenario::Isolation | Scenario::IdleIsolation | Scenario::Chaos) {
+                12_000
+            } else {
+                4000
+            };
         if is_last {
             sleep(dice.millis(pause / 2)).await;
             self.quiet.set(true);

@@ -59,14 +59,9 @@ impl Extent {
         self.mark_near(self.last)
     }
 
-    /// Returns `true` if the log is known to lead through `mark`.
-    pub(crate) fn contains(&self, mark: Mark) -> bool {
-        self.last_shared(mark) == Some(mark)
-    }
-
-    /// Returns `true` if `mark` is so old that its epoch cannot be checked.
-    pub(crate) fn has_forgotten(&self, mark: Mark) -> bool {
-        self.segment_at(mark.offset).is_none()
+    /// Returns `true` if the log leads through `mark`, or `mark` is so old that its epoch cannot be checked.
+    pub(crate) fn may_contain(&self, mark: Mark) -> bool {
+        self.last_shared(mark) == Some(mark) || self.segment_at(mark.offset).is_none()
     }
 
     /// Returns the last mark of this log that is in the epoch of `mark` and not after it.

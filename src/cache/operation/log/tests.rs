@@ -26,7 +26,8 @@ impl Primary {
     }
 
     fn plan(&self, action: Action) -> Result<Plan, CacheError> {
-        let command = LogCommand { log: "g".into(), writer: 7, action, serving: Some(self.epoch.clone()) };
+        let command =
+            LogCommand { log: "g".into(), writer: 7, action, serving: Some(self.epoch.clone()), nodes: 1 };
         command.plan(&self.store, Duration::ZERO)
     }
 
@@ -116,13 +117,13 @@ fn epochs_and_changed_limits_keep_the_log_bounded() {
 fn evicted_records_are_noticed() {
     let mut primary = Primary::new(100);
     let end = (1..=20).map(|number| primary.append(number).end).last().unwrap();
-    let key = |slot: Slot<'_>| encode(&(Bytes::from("g"), slot));
+    let key = |slot: Slot<'_>| encode(&(matches!(slot, Slot::Head(_)), Bytes::from("g"), slot));
     primary.apply(&[Write::DeleteKeys(
         (5..=10).map(|slot| key(Slot::Message { epoch: end.epoch, slot })).collect(),
     )]);
     let covered = |page: LogPage| (page.start, page.payloads.len());
     assert_eq!([1, 5, 21].map(|from| covered(primary.read(from))), [(1, 4), (11, 10), (21, 0)]);
-    primary.apply(&[Write::DeleteKeys(vec![key(Slot::Head)])]);
+    primary.apply(&[Write::DeleteKeys(vec![key(Slot::Head(Some(&primary.epoch)))])]);
     assert_ne!(primary.append(21).end.epoch, end.epoch);
 }
 
@@ -134,12 +135,25 @@ fn golden_bytes_of_commands_records_and_results() {
     let append = Append { number: 1, messages: vec![(Some("k".into()), "p".into())], retention };
     let (mut primary, mut found) = (Primary::new(2), Vec::new());
     for action in [Action::Append(append), Action::Read(1)] {
-        let command = LogCommand { log: "g".into(), writer: 7, action: action.clone(), serving: None };
+        let command =
+            LogCommand { log: "g".into(), writer: 7, action: action.clone(), serving: None, nodes: 0 };
         found.push(hex(&postcard::to_stdvec(&super::super::WriteCommand::Log(Box::new(command))).unwrap()));
         let plan = primary.plan(action).unwrap();
         primary.apply(&plan.writes);
         found.push(hex(&postcard::to_stdvec(&plan.outcome).unwrap()));
     }
     found.extend(primary.store.records().map(|(record, _)| hex(&record.encode().unwrap())));
-    assert_eq!(found, ["GOLDEN"]);
+    let golden = [
+        "0501670701010101016b01700203901c00901c00",
+        "01030101180616f1bc84d0a2cdff9b1f00c38bd1dcfcf2c3d7aa010100",
+        "050167070001",
+        "0103010121061f02f1bc84d0a2cdff9b1f0001c38bd1dcfcf2c3d7aa01010201010101010170",
+        "0802060f00016700c38bd1dcfcf2c3d7aa0101060401000170",
+        "0802060700016701016b00060bc38bd1dcfcf2c3d7aa0101",
+        "0802061100016701016b01c38bd1dcfcf2c3d7aa01060bc38bd1dcfcf2c3d7aa0101",
+        "080206050001670207061701f1bc84d0a2cdff9b1f00c38bd1dcfcf2c3d7aa010100",
+        "08020609010167030101016101062302f1bc84d0a2cdff9b1f0001c38bd1\
+         dcfcf2c3d7aa0101020101010101610101010100",
+    ];
+    assert_eq!(found, golden);
 }
