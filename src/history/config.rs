@@ -46,8 +46,9 @@ pub struct HistoryConfig {
     /// The number of nodes that store each message. Range: 1 to 16. Default: 2, which survives one crash.
     #[serde(deserialize_with = "input::number")]
     pub replicas: usize,
-    /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes refuses
-    /// to publish, so that the other side keeps its messages. Range: `replicas` to 1024. Default: none.
+    /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes
+    /// refuses to publish, so that the other side keeps its messages. Range: `replicas` to 1024. Default:
+    /// none.
     #[serde(deserialize_with = "input::optional_number")]
     pub expected_nodes: Option<usize>,
     /// How long an idempotency key is remembered. Range: 1 ms to 1 year. Default: 2 minutes.
@@ -103,7 +104,7 @@ macro_rules! setters {
     ($($field:ident: $type:ty),* $(,)?) => {
         impl HistoryConfig {
             $(
-                #[doc = concat!("Sets [`", stringify!($field), "`](Self#structfield.", stringify!($field), ").")]
+                #[doc = concat!("Sets [this option](Self#structfield.", stringify!($field), ").")]
                 #[must_use]
                 pub fn $field(mut self, $field: $type) -> Self {
                     self.$field = $field;

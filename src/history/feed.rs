@@ -1,16 +1,16 @@
 //! The state that all subscribers of one group on one node share. Sans-IO.
 //!
-//! Notices extend a [`Window`]. A subscriber whose mark is outside it waits for a page. One read is in flight at
-//! a time, and its page goes to every subscriber that it serves.
+//! Notices extend a [`Window`]. A subscriber whose mark is outside it waits for a page. One read is in flight
+//! at a time, and its page goes to every subscriber that it serves.
 //!
 //! The feed *checks* the log, by reading on from the end of the window,
 //! * when a hole has been open for [`REORDER_WAIT`], and
-//! * after a [disturbance](Feed::disturb), and then at growing intervals up to [`MAX_INTERVAL`]. The repeats find
-//!   an append that was still in flight, and the result of a merge.
+//! * after a [disturbance](Feed::disturb), and then at growing intervals up to [`MAX_INTERVAL`]. The repeats
+//!   find an append that was still in flight, and the result of a merge.
 //!
 //! # Invariants
-//! * The feed raises no reset. If the log does not continue the window, the window restarts, and each subscriber
-//!   learns its own fate from a page.
+//! * The feed raises no reset. If the log does not continue the window, the window restarts, and each
+//!   subscriber learns its own fate from a page.
 //! * A page counts against a mark only if its read began after the mark was known here.
 
 use std::collections::BTreeMap;

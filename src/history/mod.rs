@@ -21,8 +21,8 @@
 //! # }
 //! ```
 
-// `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs one
-// sans-IO `feed` per group, which each subscription reads with its own `cursor`.
+// `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
+// one sans-IO `feed` per group, which each subscription reads with its own `cursor`.
 mod config;
 mod cursor;
 mod error;
@@ -63,8 +63,8 @@ pub const MAX_KEY_LEN: usize = 255;
 
 /// A handle to a named set of ordered groups, shared by all nodes that open it.
 ///
-/// Created by [`Muster::history`]. The handle is cheap to clone, and does not keep the scope running. Its groups
-/// are separate from those of other histories and of [`Muster::broadcast`].
+/// Created by [`Muster::history`]. The handle is cheap to clone, and does not keep the scope running. Its
+/// groups are separate from those of other histories and of [`Muster::broadcast`].
 #[derive(Clone)]
 pub struct History(Arc<Shared>);
 
@@ -125,8 +125,8 @@ impl History {
     ///
     /// # Errors
     /// * [`HistoryError::Name`] or [`HistoryError::PayloadTooLarge`] if an argument is invalid.
-    /// * [`HistoryError::Cache`] if the group is unavailable for [`HistoryConfig::timeout`] or the scope stops.
-    ///   [`HistoryError::applied`] says whether the message may have been appended.
+    /// * [`HistoryError::Cache`] if the group is unavailable for [`HistoryConfig::timeout`] or the scope
+    ///   stops. [`HistoryError::applied`] says whether the message may have been appended.
     /// * [`HistoryError::Superseded`] if another process has taken over this node's name.
     ///
     /// # Cancel safety
@@ -140,17 +140,17 @@ impl History {
         publisher::publish(&self.0, group.into(), None, payload.into()).await
     }
 
-    /// Publishes like [`History::publish`], unless a message with this idempotency key was appended to `group`
-    /// within [`HistoryConfig::idempotency_window`]. Then it returns the position of that message, whatever its
-    /// payload.
+    /// Publishes like [`History::publish`], unless a message with this idempotency key was appended to
+    /// `group` within [`HistoryConfig::idempotency_window`]. Then it returns the position of that message,
+    /// whatever its payload.
     ///
     /// # Errors
     /// Returns [`HistoryError::KeyLength`] unless the key has 1 to [`MAX_KEY_LEN`] bytes, and otherwise the
     /// same errors as [`History::publish`].
     ///
     /// # Cancel safety
-    /// If the future is dropped, the message may or may not be appended. Repeat the call, on any node, with the
-    /// same key.
+    /// If the future is dropped, the message may or may not be appended. Repeat the call, on any node, with
+    /// the same key.
     pub async fn publish_once(
         &self,
         group: impl Into<Group>,
@@ -171,7 +171,8 @@ impl History {
     /// # Errors
     /// * [`HistoryError::Name`] or [`HistoryError::ForeignPosition`] if an argument is invalid.
     /// * [`HistoryError::Join`] if this node cannot join the group.
-    /// * [`HistoryError::Cache`] if the group is unavailable for [`HistoryConfig::timeout`] or the scope stops.
+    /// * [`HistoryError::Cache`] if the group is unavailable for [`HistoryConfig::timeout`] or the scope
+    ///   stops.
     ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped, no subscription remains.
@@ -196,7 +197,8 @@ impl History {
     ///
     /// # Errors
     /// * [`HistoryError::Name`] or [`HistoryError::ForeignPosition`] if an argument is invalid.
-    /// * [`HistoryError::Cache`] if the group is unavailable for [`HistoryConfig::timeout`] or the scope stops.
+    /// * [`HistoryError::Cache`] if the group is unavailable for [`HistoryConfig::timeout`] or the scope
+    ///   stops.
     ///
     /// # Cancel safety
     /// This method is cancel safe: it changes no message.

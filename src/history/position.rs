@@ -1,7 +1,7 @@
 //! [`Position`] and its string form.
 //!
-//! The string is 24 bytes in URL-safe base64: the group's tag (6), the epoch (8), the offset (8) and a checksum
-//! (2), all big-endian. Clients store it, so the format must not change.
+//! The string is 24 bytes in URL-safe base64: the group's tag (6), the epoch (8), the offset (8) and a
+//! checksum (2), all big-endian. Clients store it, so the format must not change.
 
 use std::fmt;
 use std::str::FromStr;

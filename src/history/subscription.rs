@@ -32,8 +32,8 @@ impl HistorySubscription {
         Self { id: follower.new_id(), follower, cursor, page: None }
     }
 
-    /// Receives the next message or reset. Returns `None` once the scope has stopped or this node is superseded;
-    /// resume from [`HistorySubscription::position`] on another node.
+    /// Receives the next message or reset. Returns `None` once the scope has stopped or this node is
+    /// superseded; resume from [`HistorySubscription::position`] on another node.
     ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, the position has not moved.

@@ -73,8 +73,8 @@ impl CacheNode {
     /// Completes a write that the local primary is about to execute.
     ///
     /// # Errors
-    /// [`CacheError::NotActive`] for a log command while the other side of a split may still have to be merged.
-    /// A read would report that side's messages as lost, and an append would discard them.
+    /// [`CacheError::NotActive`] for a log command while the other side of a split may still have to be
+    /// merged. A read would report that side's messages as lost, and an append would discard them.
     pub(super) fn prepare_write(&self, index: usize, write: &mut WriteCommand) -> Result<(), CacheError> {
         let (WriteCommand::Log(log), Some(replica)) = (write, self.replicas.get(index)) else {
             return Ok(());
@@ -94,8 +94,8 @@ impl CacheNode {
 
     /// Checks the result of a write that the local primary has committed.
     ///
-    /// A log command that waited through a change of owners may have waited through a split, and would then lose
-    /// in the merge. Its caller repeats it instead, which is safe.
+    /// A log command that waited through a change of owners may have waited through a split, and would then
+    /// lose in the merge. Its caller repeats it instead, which is safe.
     pub(super) fn confirm_write(
         &self,
         partition: PartitionId,

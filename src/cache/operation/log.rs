@@ -15,8 +15,8 @@
 //!   their own, and their messages have different keys.
 //! * **The head is the commit point.** It is logged after the records that it covers, and its key sorts last,
 //!   which is the order of a merge. A record counts only if the head contains its mark.
-//! * **The larger side of a split wins.** Each side writes a head of its own and deletes the earlier ones, so a
-//!   merge keeps both. The head that was written among more nodes counts, or else that of the later epoch.
+//! * **The larger side of a split wins.** Each side writes a head of its own and deletes the earlier ones, so
+//!   a merge keeps both. The head that was written among more nodes counts, or else that of the later epoch.
 //! * **A read never replaces a head**, because it could then win against real appends. It is still a write
 //!   command, so it returns only committed messages, and a superseded primary cannot answer it.
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.

@@ -67,7 +67,8 @@ async fn a_message_arrives_although_its_publisher_died_before_the_broadcast() {
     }
 }
 
-// Catches: dropping messages that exceed the capacity of a mailbox, or arrive while the subscriber does not read.
+// Catches: dropping messages that exceed the capacity of a mailbox, or arrive while the subscriber does not
+// read.
 #[tokio::test(start_paused = true)]
 async fn a_burst_that_overflows_a_mailbox_is_delivered() {
     let node = start(&Network::new(), "a").await;
@@ -84,8 +85,8 @@ async fn a_burst_that_overflows_a_mailbox_is_delivered() {
     }
 }
 
-// Catches: equal positions on both sides; a loser without a reset; a smaller side that wins by its later epoch
-// or its longer log; forgetting a key that both sides have used.
+// Catches: equal positions on both sides; a loser without a reset; a smaller side that wins by its later
+// epoch or its longer log; forgetting a key that both sides have used.
 #[tokio::test(start_paused = true)]
 async fn after_a_split_the_smaller_side_is_reset() {
     for cut in [0, 2] {
@@ -114,7 +115,8 @@ async fn after_a_split_the_smaller_side_is_reset() {
     }
 }
 
-// Catches: a head that the cut-off primary wrote just before it noticed, and that wins against the larger side.
+// Catches: a head that the cut-off primary wrote just before it noticed, and that wins against the larger
+// side.
 #[tokio::test(start_paused = true)]
 async fn an_append_in_flight_at_a_cut_does_not_win() {
     let (network, _nodes, [_, b, _]) = open("h").await;

@@ -90,8 +90,8 @@ fn a_takeover_from_any_prefix_appends_once() {
     }
 }
 
-// Catches: a head that grows with each epoch; messages of old epochs that are never deleted; slots that collide
-// after the limit was raised.
+// Catches: a head that grows with each epoch; messages of old epochs that are never deleted; slots that
+// collide after the limit was raised.
 #[test]
 fn epochs_and_changed_limits_keep_the_log_bounded() {
     let mut primary = Primary::new(1000);
