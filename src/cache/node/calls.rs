@@ -433,8 +433,11 @@ impl CacheNode {
     fn write_locally(&mut self, id: u64, index: usize, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         pending.repeated |= pending.is_in_doubt();
-        let Command::Write(op) = pending.operation.clone() else { return };
+        let Command::Write(mut op) = pending.operation.clone() else { return };
         let (mode, deadline) = (pending.options.write_mode, pending.options.deadline);
+        if let Err(error) = self.prepare_write(index, &mut op) {
+            return self.refused(id, error, now);
+        }
         let begun =
             self.with_replica(index, now, |replica, context| replica.write(id, op, mode, deadline, context));
         let Some(begun) = begun else { return };
@@ -594,11 +597,11 @@ impl CacheNode {
 
     /// Handles a replica's completion of a write, whether it originated here or was forwarded.
     pub(super) fn handle_written(&mut self, id: u64, result: Result<Reply, CacheError>, now: Duration) {
-        if self.pending.get(id).is_none() {
+        let Some(pending) = self.pending.get(id) else {
             self.finish_forwarded_write(id, result, now);
             return;
-        }
-        match result {
+        };
+        match self.confirm_write(pending.partition, result) {
             Err(error) if error.applied() == Applied::No => self.refused(id, error, now),
             Err(error) if self.may_repeat(id, &error, now) => self.repeat(id, error, now),
             other => self.finish_reconciled(id, other),
