@@ -155,6 +155,8 @@ fn extensions() -> Vec<Box<dyn Extension>> {
     vec![
         #[cfg(feature = "cache")]
         Box::<crate::cache::driver::Caches>::default(),
+        #[cfg(feature = "presence")]
+        Box::<crate::presence::driver::Presences>::default(),
         Box::new(crate::telemetry::report::Reporter),
         #[cfg(feature = "metrics")]
         Box::<crate::telemetry::metrics::Exporter>::default(),

@@ -35,6 +35,8 @@ pub(crate) enum Service {
     Gaps,
     /// The peer's health and counters, for the status page. Release 0.1.0 declines it as unknown.
     Status,
+    /// A batch of presence messages. Needs the capability `Presence`.
+    Presence,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -76,6 +78,7 @@ impl Service {
             Service::Flood => 2,
             Service::Gaps => 5,
             Service::Status => 7,
+            Service::Presence => 10,
         }
     }
 
@@ -87,6 +90,7 @@ impl Service {
             2 => Some(Service::Flood),
             5 => Some(Service::Gaps),
             7 => Some(Service::Status),
+            10 => Some(Service::Presence),
             _ => None,
         }
     }

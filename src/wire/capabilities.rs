@@ -36,10 +36,12 @@ pub(crate) enum Capability {
     CacheEviction = 10,
     /// The node executes the cache commands beyond those of release 0.1.0, and reads the cache's new data format.
     CacheCommands = 11,
+    /// The node takes part in presence. A build without the `presence` feature does not report it.
+    Presence = 14,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 8] = [
+const ALL: [(Capability, &str); 9] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -48,6 +50,7 @@ const ALL: [(Capability, &str); 8] = [
     (Capability::CacheExpiry, "cache-expiry"),
     (Capability::CacheEviction, "cache-eviction"),
     (Capability::CacheCommands, "cache-commands"),
+    (Capability::Presence, "presence"),
 ];
 
 impl Capability {
@@ -66,7 +69,8 @@ pub struct Capabilities(u64);
 impl Capabilities {
     /// Returns the capabilities of this release.
     pub fn current() -> Self {
-        Self(ALL.iter().fold(0, |bits, (capability, _)| bits | capability.bit()))
+        let disabled = if cfg!(feature = "presence") { 0 } else { Capability::Presence.bit() };
+        Self(ALL.iter().fold(0, |bits, (capability, _)| bits | capability.bit()) & !disabled)
     }
 
     /// Returns true for a node of release 0.1.0.
@@ -112,11 +116,12 @@ mod tests {
 
     /// A bit that is set here stays set: peers of this release rely on it.
     #[test]
+    #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [167, 14, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [167, 78, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence"]"#
         );
     }
 

@@ -1,0 +1,260 @@
+//! The presence handles. They validate arguments and hold a weak reference, so none keeps its scope running.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use futures_core::Stream;
+
+use super::driver::{command, poll, release, wait};
+use super::node::Node;
+use super::types::{
+    Count, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Record, Snapshot,
+};
+use crate::driver::Driver;
+use crate::muster::Muster;
+use crate::types::Group;
+
+impl Muster {
+    /// Adds an entry for `key` to the [presence](crate::presence) of `group`, until the guard is dropped.
+    ///
+    /// A key, such as a user id, may have any number of entries on any nodes. Tracking does not join the
+    /// group. Once this returns, a list that starts on a connected node contains the entry or names this node
+    /// as missing. Only this node's first entry in a group waits for a round trip.
+    ///
+    /// # Errors
+    /// Returns a [`PresenceError`] if the group name, the key ([`MAX_KEY_LEN`]) or the metadata
+    /// ([`MAX_META_LEN`]) has an invalid length, if this node is draining, superseded or stopped, or if
+    /// discovery or the confirmation takes longer than `join_timeout`.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. Dropping the future removes the entry; watchers may see it join and leave.
+    pub async fn track(
+        &self,
+        group: impl Into<Group>,
+        key: impl AsRef<str>,
+        meta: impl AsRef<[u8]>,
+    ) -> Result<Tracked, PresenceError> {
+        let (driver, group) = (self.driver(), group.into());
+        group.check(driver.config.max_group_len)?;
+        let record = Record { key: checked_key(key.as_ref())?, meta: checked_meta(meta.as_ref())? };
+        until_settled(driver).await?;
+        if driver.node.with_published(|published| published.draining) {
+            return Err(PresenceError::Draining);
+        }
+        let (group, number) = command(driver, |node| node.track(group, record))?;
+        let id = EntryId { owner: self.peer().clone(), number };
+        let tracked = Tracked { driver: Arc::downgrade(driver), group: group.clone(), id };
+        if wait(driver, number, driver.config.join_timeout, |node| node.is_visible(&group)).await? {
+            return Ok(tracked);
+        }
+        let nodes = command(driver, |node| node.awaited(&group))?;
+        Err(PresenceError::Unconfirmed { group, nodes })
+    }
+
+    /// Returns a handle that lists, counts or watches the entries of `group`. Creating it sends nothing.
+    pub fn presence(&self, group: impl Into<Group>) -> Presence {
+        Presence { driver: Arc::downgrade(self.driver()), group: group.into() }
+    }
+}
+
+fn checked_key(key: &str) -> Result<Arc<str>, PresenceError> {
+    let given = key.len();
+    if (1..=MAX_KEY_LEN).contains(&given) { Ok(key.into()) } else { Err(PresenceError::KeyLength { given }) }
+}
+
+fn checked_meta(meta: &[u8]) -> Result<Arc<[u8]>, PresenceError> {
+    let given = meta.len();
+    if given <= MAX_META_LEN { Ok(meta.into()) } else { Err(PresenceError::MetaLength { given }) }
+}
+
+/// Waits for the initial discovery. Before it, an empty list would look complete.
+async fn until_settled(driver: &Driver) -> Result<(), PresenceError> {
+    if !driver.node.with_published(|published| published.settled) {
+        let (mut states, waited) = (driver.state.subscribe(), driver.config.join_timeout);
+        let settled = states.wait_for(|state| state.settled || state.stopped || state.superseded);
+        if tokio::time::timeout(waited, settled).await.is_err() {
+            return Err(PresenceError::NotSettled { waited });
+        }
+    }
+    if driver.is_stopped() { Err(PresenceError::Stopped) } else { Ok(()) }
+}
+
+/// A guard that keeps a presence entry in its group. Created by [`Muster::track`].
+///
+/// Dropping the guard removes the entry. That never waits, and is safe on any thread, outside a runtime and
+/// after the scope has stopped.
+#[must_use = "dropping the guard removes the entry"]
+pub struct Tracked {
+    driver: Weak<Driver>,
+    group: Group,
+    id: EntryId,
+}
+
+impl Tracked {
+    /// Returns the id under which lists and watchers report the entry.
+    pub fn id(&self) -> &EntryId {
+        &self.id
+    }
+
+    /// Returns the entry's group.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Replaces the entry's metadata. Of several updates in quick succession, watchers may see only the last.
+    ///
+    /// # Errors
+    /// Returns a [`PresenceError`] if `meta` is longer than [`MAX_META_LEN`], or if this node is superseded or
+    /// stopped.
+    pub fn update(&self, meta: impl AsRef<[u8]>) -> Result<(), PresenceError> {
+        let meta = checked_meta(meta.as_ref())?;
+        let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
+        command(&driver, |node| node.update(&self.group, self.id.number, meta))
+    }
+}
+
+impl Drop for Tracked {
+    fn drop(&mut self) {
+        if let Some(driver) = self.driver.upgrade() {
+            release(&driver, self.id.number, |node| node.untrack(&self.group, self.id.number));
+        }
+    }
+}
+
+impl fmt::Debug for Tracked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tracked").field("group", &self.group).field("id", &self.id).finish()
+    }
+}
+
+/// Reads the presence of one group. Created by [`Muster::presence`].
+///
+/// Each call asks the nodes that have entries, so it reflects every `track`, update and drop that finished
+/// before it began. It waits for them for at most `rpc_timeout`, and not at all for a suspect node. Nodes
+/// that did not answer are named in the result and do not fail the call.
+#[derive(Clone)]
+pub struct Presence {
+    driver: Weak<Driver>,
+    group: Group,
+}
+
+impl Presence {
+    /// Returns the group's entries on all nodes.
+    ///
+    /// # Errors
+    /// The same as [`Presence::watch`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn list(&self) -> Result<Snapshot, PresenceError> {
+        match self.watch().await?.recv().await {
+            Some(PresenceEvent::Snapshot(snapshot)) => Ok(snapshot),
+            _ => Err(PresenceError::Stopped),
+        }
+    }
+
+    /// Counts the group's entries and distinct keys on all nodes.
+    ///
+    /// Unless this node watches the group, this transfers the entries as [`Presence::list`] does.
+    ///
+    /// # Errors
+    /// The same as [`Presence::watch`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn count(&self) -> Result<Count, PresenceError> {
+        let watcher = self.watch().await?;
+        let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
+        command(&driver, |node| node.count(&self.group, watcher.number))?.ok_or(PresenceError::Stopped)
+    }
+
+    /// Starts watching the group. The watcher yields a snapshot, and then the changes to it.
+    ///
+    /// # Errors
+    /// Returns a [`PresenceError`] if the group name is invalid, if this node is superseded or stopped, or if
+    /// its initial discovery takes longer than `join_timeout`.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn watch(&self) -> Result<Watcher, PresenceError> {
+        let (driver, group) = (self.driver.upgrade().ok_or(PresenceError::Stopped)?, &self.group);
+        group.check(driver.config.max_group_len)?;
+        until_settled(&driver).await?;
+        let number = command(&driver, |node| node.watch(group))?;
+        let watcher = Watcher { driver: self.driver.clone(), group: group.clone(), number };
+        let (half, started) = (driver.config.rpc_timeout / 2, |node: &Node| !node.is_starting(group, number));
+        if !wait(&driver, number, half, started).await? {
+            // A silent directory must not hide the entries of the nodes that do answer.
+            command(&driver, |node| node.skip_lookup(group))?;
+            if !wait(&driver, number, half, started).await? {
+                command(&driver, |node| node.finish_round(group, number))?;
+            }
+        }
+        Ok(watcher)
+    }
+}
+
+impl fmt::Debug for Presence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Presence").field("group", &self.group).finish()
+    }
+}
+
+/// A stream of the changes to a group's presence. Created by [`Presence::watch`].
+///
+/// The first event is a [`PresenceEvent::Snapshot`], and each diff applies to the state before it. A watcher
+/// that falls 1 MiB of diffs behind gets a new snapshot in their place, so it never slows a sender down. The
+/// stream ends when this node is stopped or superseded.
+#[must_use = "dropping the watcher stops watching"]
+pub struct Watcher {
+    driver: Weak<Driver>,
+    group: Group,
+    number: u64,
+}
+
+impl Watcher {
+    /// Returns the watched group.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Waits for the next event. Returns `None` once this node is stopped or superseded.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: no event is lost if the future is dropped.
+    pub async fn recv(&mut self) -> Option<PresenceEvent> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Returns the next event if there is one, without waiting.
+    pub fn try_recv(&mut self) -> Option<PresenceEvent> {
+        let driver = self.driver.upgrade()?;
+        command(&driver, |node| node.poll_event(&self.group, self.number)).ok()?
+    }
+}
+
+impl Stream for Watcher {
+    type Item = PresenceEvent;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PresenceEvent>> {
+        let Some(driver) = self.driver.upgrade() else { return Poll::Ready(None) };
+        poll(&driver, self.number, context, |node| node.poll_event(&self.group, self.number)).map(Result::ok)
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        if let Some(driver) = self.driver.upgrade() {
+            release(&driver, self.number, |node| node.unwatch(&self.group, self.number));
+        }
+    }
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watcher").field("group", &self.group).finish()
+    }
+}

@@ -1,0 +1,306 @@
+//! Runs the presence [`Node`] on Tokio, as an extension of the scope's driver.
+//!
+//! Each link has a sender task with one call in flight, so changes coalesce for a round trip and a large
+//! snapshot occupies the link for one batch at a time. A task starts on the node's first effect for it, so a
+//! cluster that does not use presence has none. Wakers run and tasks start only after the lock is released.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use super::node::message::Batch;
+use super::node::{Effect, LinkId, Node, Settings, link_id};
+use super::types::PresenceError;
+use crate::bounded_yield::BoundedYield;
+use crate::driver::Driver;
+use crate::driver::extension::Extension;
+use crate::driver::session::Session;
+use crate::sync::Mutex;
+use crate::types::{Lane, Peer};
+use crate::wire::WireError;
+use crate::wire::calls::{Declined, Service};
+use crate::wire::capabilities::{Capabilities, Capability};
+
+/// The period of [`Node::handle_tick`]. It exceeds the time that nodes normally need to agree on a failure.
+const TICK: Duration = Duration::from_secs(2);
+/// The delay before a batch whose call failed is sent again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Starts a task on first use, and wakes it afterwards.
+#[derive(Default)]
+struct LazyTask {
+    started: AtomicBool,
+    notifier: Notify,
+}
+
+impl LazyTask {
+    fn wake(&self, spawn: impl FnOnce()) {
+        if self.started.swap(true, Ordering::Relaxed) { self.notifier.notify_one() } else { spawn() }
+    }
+}
+
+/// The sending side of one link.
+struct Sender {
+    id: LinkId,
+    /// `None` for the link of this node to itself.
+    session: Option<Arc<Session>>,
+    task: LazyTask,
+}
+
+struct State {
+    node: Node,
+    senders: BTreeMap<LinkId, Arc<Sender>>,
+    /// The waiting callers, by the number of their entry or watcher.
+    wakers: BTreeMap<u64, Waker>,
+}
+
+impl State {
+    fn add_sender(&mut self, peer: &Peer, session: Option<Arc<Session>>) {
+        let id = link_id(peer);
+        self.senders.insert(id, Arc::new(Sender { id, session, task: LazyTask::default() }));
+    }
+}
+
+/// The presence extension of one scope.
+#[derive(Default)]
+pub(crate) struct Presences {
+    /// `None` before the scope has started and after it has stopped.
+    state: Mutex<Option<State>>,
+    timer: LazyTask,
+    /// The callbacks of [`Extension`] that only borrow the driver need it to start tasks.
+    driver: std::sync::OnceLock<std::sync::Weak<Driver>>,
+}
+
+/// Gives the node an input and carries out its effects.
+fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, PresenceError> {
+    let closed = || match driver.node.with_published(|published| published.superseded) {
+        true => PresenceError::Superseded,
+        false => PresenceError::Stopped,
+    };
+    let this = driver.extension::<Presences>().ok_or_else(closed)?;
+    let (mut senders, mut wakers, mut tick) = (Vec::new(), Vec::new(), false);
+    let result = {
+        let mut state = this.state.lock();
+        let state = state.as_mut().ok_or_else(closed)?;
+        let result = act(state);
+        for effect in state.node.poll_effects() {
+            match effect {
+                Effect::Transmit(id) => senders.extend(state.senders.get(&id).cloned()),
+                Effect::Wake(number) => wakers.extend(state.wakers.remove(&number)),
+                Effect::Tick => tick = true,
+            }
+        }
+        result
+    };
+    let owned = || this.driver.get().and_then(std::sync::Weak::upgrade);
+    for sender in senders {
+        sender.task.wake(|| owned().into_iter().for_each(|driver| spawn_sender(&driver, sender.clone())));
+    }
+    if tick {
+        this.timer.wake(|| drop(owned().map(|driver| driver.spawn_lasting("presence timer", run_timer))));
+    }
+    wakers.into_iter().for_each(Waker::wake);
+    Ok(result)
+}
+
+/// Runs a command of the application.
+pub(super) fn command<R>(driver: &Driver, act: impl FnOnce(&mut Node) -> R) -> Result<R, PresenceError> {
+    update(driver, |state| act(&mut state.node))
+}
+
+/// Runs the command that removes the entry or watcher `number`. Does nothing after the scope has stopped.
+pub(super) fn release(driver: &Driver, number: u64, remove: impl FnOnce(&mut Node)) {
+    // Returns the waker, so that it is dropped outside the lock.
+    drop(update(driver, |state| {
+        remove(&mut state.node);
+        state.wakers.remove(&number)
+    }));
+}
+
+/// Returns the result of `check`, or registers the task to be woken for the entry or watcher `number`.
+pub(super) fn poll<R>(
+    driver: &Driver,
+    number: u64,
+    context: &Context<'_>,
+    check: impl FnOnce(&mut Node) -> Option<R>,
+) -> Poll<Result<R, PresenceError>> {
+    // Cloned and dropped outside the lock, because both run the application's code.
+    let mut waker = Some(context.waker().clone());
+    let checked = update(driver, |state| {
+        let ready = check(&mut state.node);
+        if ready.is_none() {
+            waker = waker.take().and_then(|waker| state.wakers.insert(number, waker));
+        }
+        ready
+    });
+    checked.transpose().map_or(Poll::Pending, Poll::Ready)
+}
+
+/// Waits until `holds` is true, for at most `timeout`. Returns false if the time ran out.
+pub(super) async fn wait(
+    driver: &Driver,
+    number: u64,
+    timeout: Duration,
+    holds: impl Fn(&Node) -> bool,
+) -> Result<bool, PresenceError> {
+    let held = poll_fn(|context| poll(driver, number, context, |node| holds(node).then_some(())));
+    Ok(tokio::time::timeout(timeout, held).await.ok().transpose()?.is_some())
+}
+
+fn spawn_sender(driver: &Arc<Driver>, sender: Arc<Sender>) {
+    const NAME: &str = "presence sender";
+    match sender.session.clone() {
+        Some(session) => session.spawn(driver, NAME, move |driver, _| run_sender(driver, sender.clone())),
+        None => drop(driver.spawn_lasting(NAME, move |driver| run_sender(driver, sender.clone()))),
+    }
+}
+
+impl Sender {
+    /// Runs `act` unless the link has ended. A later session with the same peer has another sender.
+    fn with_node<R>(self: &Arc<Self>, driver: &Driver, act: impl FnOnce(&mut Node) -> R) -> Option<R> {
+        let is_current = |state: &State| state.senders.get(&self.id).is_some_and(|it| Arc::ptr_eq(it, self));
+        update(driver, |state| is_current(state).then(|| act(&mut state.node))).ok()?
+    }
+
+    fn may_send(&self) -> bool {
+        let supports = |session: &Arc<Session>| session.capabilities().is_some_and(supports_presence);
+        self.session.as_ref().is_none_or(supports)
+    }
+}
+
+fn supports_presence(capabilities: Capabilities) -> bool {
+    capabilities.has(Capability::Presence)
+}
+
+async fn run_sender(driver: Arc<Driver>, sender: Arc<Sender>) {
+    let next = |node: &mut Node| sender.may_send().then(|| node.poll_batch(sender.id)).flatten();
+    let mut turn = BoundedYield::new();
+    while let Some(batch) = sender.with_node(&driver, next) {
+        let Some(batch) = batch else {
+            sender.task.notifier.notified().await;
+            continue;
+        };
+        let acknowledged = match &sender.session {
+            Some(session) => send(&driver, session, &batch).await,
+            None => sender.with_node(&driver, |node| node.handle_batch(sender.id, &batch)).is_some(),
+        };
+        if acknowledged {
+            sender.with_node(&driver, |node| node.handle_ack(sender.id));
+            // The local link never waits, and must not keep the thread for a whole snapshot.
+            turn.yield_now().await;
+        } else {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Returns true if the peer has acknowledged the batch.
+async fn send(driver: &Driver, session: &Session, batch: &Batch) -> bool {
+    let Ok(body) = postcard::to_allocvec(batch) else { return false };
+    let call = driver.call(&session.peer, Service::Presence, body.into(), driver.config.rpc_timeout);
+    let answer = session.while_open(Lane::Bulk, call).await;
+    if let Some(Err(error)) = &answer {
+        tracing::debug!(peer = %session.peer, %error, "presence batch failed; retrying");
+    }
+    matches!(answer, Some(Ok(_)))
+}
+
+async fn run_timer(driver: Arc<Driver>) {
+    let Some(this) = driver.extension::<Presences>() else { return };
+    while let Ok(needed) = command(&driver, |node| node.needs_tick()) {
+        if needed {
+            tokio::time::sleep(TICK).await;
+            // Fails only after the scope has stopped, which ends the loop.
+            let _ = command(&driver, Node::handle_tick);
+        } else {
+            this.timer.notifier.notified().await;
+        }
+    }
+}
+
+// An input fails only after the scope has stopped, and is then irrelevant.
+impl Extension for Presences {
+    fn start(&self, driver: &Arc<Driver>) {
+        let me = driver.node.me();
+        let node = Node::new(me.clone(), Settings::default());
+        let mut state = State { node, senders: BTreeMap::new(), wakers: BTreeMap::new() };
+        state.add_sender(me, None);
+        self.driver.get_or_init(|| Arc::downgrade(driver));
+        *self.state.lock() = Some(state);
+    }
+
+    fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
+        // A session with this node's own name is with a process that supersedes it or is superseded.
+        if session.peer.node != driver.node.me().node {
+            let _ = update(driver, |state| {
+                state.add_sender(&session.peer, Some(session.clone()));
+                state.node.handle_peer_up(session.peer.clone());
+            });
+        }
+    }
+
+    fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
+        let id = link_id(&session.peer);
+        let is_current =
+            |sender: &&Arc<Sender>| sender.session.as_ref().is_some_and(|it| Arc::ptr_eq(it, session));
+        let sender = update(driver, |state| {
+            let sender = state.senders.get(&id).filter(is_current).cloned()?;
+            if !supports_presence(learned) {
+                state.senders.remove(&id);
+                state.node.handle_peer_unsupported(id);
+            }
+            Some(sender)
+        });
+        if let Ok(Some(sender)) = sender {
+            sender.task.notifier.notify_one();
+        }
+    }
+
+    fn peer_down(&self, driver: &Driver, peer: &Peer) {
+        if peer.node != driver.node.me().node {
+            let _ = update(driver, |state| {
+                state.senders.remove(&link_id(peer));
+                state.node.handle_peer_down(link_id(peer));
+            });
+        }
+    }
+
+    fn suspicion_changed(&self, driver: &Driver) {
+        // Read under the lock, so that a slower thread cannot apply an older set.
+        let _ = command(driver, |node| node.handle_suspects(&driver.suspects()));
+    }
+
+    fn view_changed(&self, driver: &Driver) {
+        if driver.node.with_published(|published| published.superseded) {
+            self.close(driver);
+        }
+    }
+
+    fn serve(
+        &self,
+        driver: &Arc<Driver>,
+        from: &Peer,
+        service: Service,
+        request: &Bytes,
+    ) -> Option<Result<Bytes, Declined>> {
+        (service == Service::Presence).then(|| {
+            let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(request) else {
+                driver.ignore(from, WireError::Malformed);
+                return Err(Declined::Malformed);
+            };
+            let applied = command(driver, |node| node.handle_batch(link_id(from), &batch));
+            applied.map(|()| Bytes::new()).map_err(|_| Declined::Busy)
+        })
+    }
+
+    fn close(&self, _driver: &Driver) {
+        let state = self.state.lock().take();
+        state.into_iter().flat_map(|state| state.wakers.into_values()).for_each(Waker::wake);
+    }
+}

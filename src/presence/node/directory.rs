@@ -1,0 +1,94 @@
+//! The directory role: tells the nodes that watch a group which nodes own entries of it.
+//!
+//! A directory stores no entries, and accepts any group: the senders decide where to register.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Mutation;
+use super::links::{LinkId, Links, Topic};
+use super::message::{Answer, Lookup, Message};
+use crate::types::Group;
+
+#[derive(Debug, Default)]
+struct Listing {
+    owners: BTreeSet<LinkId>,
+    /// The watching nodes, each with its unanswered lookup.
+    watchers: BTreeMap<LinkId, Option<Lookup>>,
+}
+
+impl Listing {
+    fn set_owner(&mut self, links: &mut Links, group: &Group, owner: LinkId, registered: bool) {
+        let changed = if registered { self.owners.insert(owner) } else { self.owners.remove(&owner) };
+        if changed && !links.breaks(Mutation::NewOwnerNotReported) {
+            self.watchers.keys().for_each(|watcher| links.mark(*watcher, Topic::Owners, group));
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        self.owners.is_empty() && self.watchers.is_empty()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Directory {
+    groups: BTreeMap<Group, Listing>,
+}
+
+impl Directory {
+    pub(super) fn len(&self) -> usize {
+        self.groups.values().map(|listing| (listing.owners.len() + listing.watchers.len()).max(1)).sum()
+    }
+
+    pub(super) fn handle_registration(
+        &mut self,
+        links: &mut Links,
+        from: LinkId,
+        group: &Group,
+        registered: bool,
+    ) {
+        self.edit(group, |listing| listing.set_owner(links, group, from, registered));
+    }
+
+    pub(super) fn handle_watch(
+        &mut self,
+        links: &mut Links,
+        from: LinkId,
+        group: &Group,
+        lookup: Option<Lookup>,
+    ) {
+        self.edit(group, |listing| listing.watchers.insert(from, lookup));
+        links.mark(from, Topic::Owners, group);
+    }
+
+    pub(super) fn handle_unwatch(&mut self, from: LinkId, group: &Group) {
+        self.edit(group, |listing| listing.watchers.remove(&from));
+    }
+
+    pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId) {
+        self.groups.retain(|group, listing| {
+            listing.watchers.remove(&gone);
+            listing.set_owner(links, group, gone, false);
+            !listing.is_unused()
+        });
+    }
+
+    pub(super) fn poll_owners(&mut self, links: &Links, to: LinkId, group: &Group) -> Option<Message> {
+        let listing = self.groups.get_mut(group)?;
+        let answer = listing.watchers.get_mut(&to)?.take().map(|Lookup { round, placement }| {
+            let unpromised =
+                links.unpromised(placement).filter(|_| !links.breaks(Mutation::DirectoryIgnoresPromises));
+            // With another placement, the watcher may have peers that this node does not know.
+            let same_peers = placement == links.placement || links.breaks(Mutation::PlacementNotCompared);
+            Answer { round, unpromised: same_peers.then(|| unpromised.collect()) }
+        });
+        Some(Message::Owners { owners: listing.owners.iter().copied().collect(), answer })
+    }
+
+    fn edit<R>(&mut self, group: &Group, edit: impl FnOnce(&mut Listing) -> R) {
+        let listing = self.groups.entry(group.clone()).or_default();
+        edit(listing);
+        if listing.is_unused() {
+            self.groups.remove(group);
+        }
+    }
+}

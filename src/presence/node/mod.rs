@@ -1,0 +1,338 @@
+//! The presence protocol, as a sans-IO state machine.
+//!
+//! Each node *owns* its entries and streams them to the nodes that watch their group. A *directory*, chosen per
+//! group by rendezvous hashing over the connected nodes, introduces the two:
+//!
+//! ```text
+//!   owner ── Register ──▶ directory ◀── Watch ─── watching node
+//!     ▲ │                     └──────── Owners ──────▶ │ ▲
+//!     └─┼──────────────── Subscribe ───────────────────┘ │
+//!       └───────────────── Changes ──────────────────────┘
+//! ```
+//!
+//! All state about a peer belongs to one session and ends with it, so there are no tombstones or leases. A
+//! subscription does not depend on the directory that led to it, so a change of directory moves no entries.
+//!
+//! # Why a lookup misses no owner
+//!
+//! Nodes whose connections differ may choose different directories. So each batch can carry a *promise*: "you
+//! have all the registrations that this placement assigns to you". A directory answers a lookup with its
+//! owners plus the nodes that have not promised the watcher's placement, and the watcher asks all of them. An
+//! owner keeps its promises: the first `track` of a group returns only when the directory has acknowledged the
+//! registration and the promises of earlier placements are withdrawn.
+//!
+//! An owner cannot withdraw a promise from a directory that it has lost, and that directory may not have noticed
+//! yet. So the watcher also asks the nodes that have not promised its placement to the watcher itself.
+//!
+//! # Why a watcher finds every later owner
+//!
+//! If both have the same placement, they meet at the same directory. If their placements differ for two ticks,
+//! as when some pair of nodes cannot connect, the watcher subscribes to that node directly for all its groups.
+
+mod directory;
+mod links;
+mod log;
+pub(crate) mod message;
+mod owner;
+mod replica;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use self::directory::Directory;
+pub(crate) use self::links::{LinkId, link_id};
+use self::links::{Links, Topic};
+use self::message::{Batch, Message};
+use self::owner::Owner;
+use self::replica::Replica;
+use super::types::{Count, PresenceEvent, Record};
+use crate::types::{Group, NodeId, Peer};
+
+/// A deliberate bug in the presence protocol, to prove that the simulator detects it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
+#[non_exhaustive]
+pub enum Mutation {
+    /// A watcher keeps the entries of a node that went down.
+    EntriesOutliveNode,
+    /// An owner stays registered at a group's former directory.
+    RegistrationNotMoved,
+    /// A watcher does not tell a group's new directory.
+    WatchNotMoved,
+    /// A directory reports the owners only when it is asked.
+    NewOwnerNotReported,
+    /// Watchers rely on the directories even if placements differ for good.
+    NoDirectFallback,
+    /// `track` returns before the directory has acknowledged the registration.
+    VisibleBeforeAck,
+    /// `track` returns while a former directory still holds a promise.
+    StalePromiseIgnored,
+    /// A placement is promised while its registrations are still queued.
+    PromiseBeforeRegistrations,
+    /// A directory vouches for nodes that have made no promise.
+    DirectoryIgnoresPromises,
+    /// A watcher trusts the directory about an owner that has withdrawn its promise to the watcher.
+    WatcherIgnoresPromises,
+    /// A directory vouches for a placement other than its own.
+    PlacementNotCompared,
+    /// An owner confirms a round before it has sent all changes.
+    SyncedEarly,
+    /// A new subscription continues at the cursor of the previous one.
+    FeedNotRestarted,
+    /// A watcher applies the changes of an earlier subscription.
+    OldFeedApplied,
+    /// A retransmitted batch is applied again.
+    DuplicateApplied,
+    /// A slow watcher skips the dropped diffs and gets no snapshot.
+    OverflowIgnored,
+    /// A node stays subscribed after its last watcher has gone.
+    NeverUnsubscribes,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Settings {
+    /// A batch ends with the message or change that reaches this size.
+    pub(crate) batch_bytes: usize,
+    /// The limit on a group's unread diffs.
+    pub(crate) log_bytes: usize,
+    /// Has no effect without the `testing` feature.
+    pub(crate) mutation: Option<Mutation>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        // Every transport carries a group name plus 64 KiB, which leaves space for a batch's last change.
+        Self { batch_bytes: 48 << 10, log_bytes: 1 << 20, mutation: None }
+    }
+}
+
+/// Work for the driver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Call [`Node::poll_batch`] for this link until it returns `None`.
+    Transmit(LinkId),
+    /// The entry with this number has become visible, or the watcher with this number can make progress.
+    Wake(u64),
+    /// Call [`Node::handle_tick`] periodically while [`Node::needs_tick`] is true.
+    Tick,
+}
+
+/// The presence state of one node. Its methods are commands of the application, `handle_*` inputs and `poll_*`
+/// outputs. The caller drains [`Node::poll_effects`] after each.
+#[derive(Debug)]
+pub(crate) struct Node {
+    links: Links,
+    owner: Owner,
+    directory: Directory,
+    replicas: BTreeMap<Group, Replica>,
+}
+
+// Commands.
+impl Node {
+    pub(crate) fn new(me: Peer, settings: Settings) -> Self {
+        let mut links = Links::new(settings);
+        links.add(me);
+        Self { links, owner: Owner::default(), directory: Directory::default(), replicas: BTreeMap::new() }
+    }
+
+    /// Returns the number of per-group records in all roles, not counting entries.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "read by the simulator"))]
+    pub(crate) fn state_len(&self) -> usize {
+        self.owner.len() + self.directory.len() + self.replicas.len()
+    }
+
+    /// Adds an entry. Returns the stored name of the group and the entry's number.
+    pub(crate) fn track(&mut self, group: Group, record: Record) -> (Group, u64) {
+        self.links.activate();
+        let number = self.links.next_number();
+        (self.owner.insert(&mut self.links, group, number, record), number)
+    }
+
+    /// True if a round that starts now, on any connected node, finds this node's entries of `group`.
+    pub(crate) fn is_visible(&self, group: &Group) -> bool {
+        self.owner.is_visible(group)
+    }
+
+    /// Returns the nodes that keep `group` from becoming visible.
+    pub(crate) fn awaited(&self, group: &Group) -> Vec<NodeId> {
+        self.owner.awaited(&self.links, group)
+    }
+
+    pub(crate) fn update(&mut self, group: &Group, number: u64, meta: Arc<[u8]>) {
+        self.owner.update(&mut self.links, group, number, meta);
+    }
+
+    pub(crate) fn untrack(&mut self, group: &Group, number: u64) {
+        self.owner.remove(&mut self.links, group, number);
+    }
+
+    /// Adds a watcher, starts its round and returns its number.
+    pub(crate) fn watch(&mut self, group: &Group) -> u64 {
+        self.links.activate();
+        let watcher = self.links.next_number();
+        let create = || Replica::new(&self.links, group.clone(), watcher);
+        self.replicas.entry(group.clone()).or_insert_with(create).add_watcher(&mut self.links, watcher);
+        watcher
+    }
+
+    pub(crate) fn unwatch(&mut self, group: &Group, watcher: u64) {
+        if self.replica(group, |replica, links| replica.remove_watcher(links, watcher)) == Some(true) {
+            self.replicas.remove(group);
+        }
+    }
+
+    /// True until the watcher's round has ended. Its events must not be polled before then.
+    pub(crate) fn is_starting(&self, group: &Group, watcher: u64) -> bool {
+        self.replicas.get(group).is_some_and(|replica| replica.is_starting(watcher))
+    }
+
+    /// Makes the group's rounds ask every peer instead of waiting for the directory.
+    pub(crate) fn skip_lookup(&mut self, group: &Group) {
+        self.replica(group, |replica, links| {
+            replica.skip_lookup(links);
+            replica.advance(links);
+        });
+    }
+
+    /// Ends a watcher's round without the confirmations that are outstanding.
+    pub(crate) fn finish_round(&mut self, group: &Group, watcher: u64) {
+        self.replica(group, |replica, links| replica.finish_round(links, watcher));
+    }
+
+    /// Counts the entries, for a watcher that has not taken its first snapshot.
+    pub(crate) fn count(&self, group: &Group, watcher: u64) -> Option<Count> {
+        self.replicas.get(group).map(|replica| replica.count(watcher))
+    }
+
+    fn replica<R>(&mut self, group: &Group, act: impl FnOnce(&mut Replica, &mut Links) -> R) -> Option<R> {
+        self.replicas.get_mut(group).map(|replica| act(replica, &mut self.links))
+    }
+}
+
+// Inputs.
+impl Node {
+    pub(crate) fn handle_peer_up(&mut self, peer: Peer) {
+        let id = link_id(&peer);
+        self.handle_peer_down(id);
+        self.links.add(peer);
+        self.link_changed(id);
+    }
+
+    pub(crate) fn handle_peer_down(&mut self, id: LinkId) {
+        self.remove_link(id, true);
+    }
+
+    /// Removes a peer that does not support presence. It has no entries, so no snapshot names it as missing.
+    pub(crate) fn handle_peer_unsupported(&mut self, id: LinkId) {
+        self.remove_link(id, false);
+    }
+
+    fn remove_link(&mut self, id: LinkId, report: bool) {
+        let Some(peer) = self.links.remove(id) else { return };
+        self.directory.handle_link_down(&mut self.links, id);
+        for replica in self.replicas.values_mut() {
+            replica.handle_link_down(&mut self.links, id, report.then_some(&peer.node));
+        }
+        self.link_changed(id);
+    }
+
+    fn link_changed(&mut self, id: LinkId) {
+        self.owner.handle_link_change(&mut self.links, id);
+        self.replicas.values_mut().for_each(|replica| replica.handle_link_change(&mut self.links, id));
+    }
+
+    /// Replaces the set of peers whose links make no progress. Rounds do not wait for them.
+    pub(crate) fn handle_suspects(&mut self, suspects: &[Peer]) {
+        self.links.all.values_mut().for_each(|link| link.suspect = suspects.contains(&link.peer));
+        self.replicas.values_mut().for_each(|replica| replica.advance(&mut self.links));
+    }
+
+    pub(crate) fn handle_tick(&mut self) {
+        for id in self.links.tick() {
+            self.replicas.values_mut().for_each(|replica| replica.reconcile(&mut self.links, id));
+        }
+    }
+
+    /// Applies a batch, unless it is a retransmission. The caller acknowledges it in both cases.
+    pub(crate) fn handle_batch(&mut self, from: LinkId, batch: &Batch) {
+        let repeats = self.links.breaks(Mutation::DuplicateApplied);
+        let Some(link) = self.links.all.get_mut(&from) else { return };
+        if batch.seq <= link.received && !repeats {
+            return;
+        }
+        link.received = batch.seq;
+        self.links.activate();
+        self.links.handle_promise(from, batch.promise);
+        batch.messages.iter().for_each(|(group, message)| self.handle_message(from, group, message));
+    }
+
+    fn handle_message(&mut self, from: LinkId, group: &Group, message: &Message) {
+        let links = &mut self.links;
+        match message {
+            Message::Register => self.directory.handle_registration(links, from, group, true),
+            Message::Unregister => self.directory.handle_registration(links, from, group, false),
+            Message::Watch(lookup) => self.directory.handle_watch(links, from, group, *lookup),
+            Message::Unwatch => self.directory.handle_unwatch(from, group),
+            Message::Subscribe { id, round } => self.owner.handle_subscribe(links, from, group, *id, *round),
+            Message::Unsubscribe => self.owner.handle_unsubscribe(from, group),
+            Message::Owners { owners, answer } => {
+                self.replica(group, |it, links| it.handle_owners(links, from, owners, answer.as_ref()));
+            }
+            Message::Changes { id, changes, synced } => {
+                self.replica(group, |it, links| it.handle_changes(links, (from, *id), changes, *synced));
+            }
+        }
+    }
+
+    /// Handles the acknowledgement of the batch in flight to `from`.
+    pub(crate) fn handle_ack(&mut self, from: LinkId) {
+        if let Some(batch) = self.links.all.get_mut(&from).and_then(|link| link.in_flight.take()) {
+            self.owner.handle_ack(&mut self.links, from, &batch.messages);
+        }
+    }
+}
+
+// Outputs.
+impl Node {
+    pub(crate) fn poll_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.links.effects)
+    }
+
+    pub(crate) fn needs_tick(&self) -> bool {
+        self.links.needs_tick()
+    }
+
+    /// Returns a watcher's next event. After `None`, an [`Effect::Wake`] announces the next one.
+    pub(crate) fn poll_event(&mut self, group: &Group, watcher: u64) -> Option<PresenceEvent> {
+        self.replica(group, |replica, links| replica.poll_event(links, watcher))?
+    }
+
+    /// Returns the batch to send to a peer. It is the same batch until [`Node::handle_ack`].
+    pub(crate) fn poll_batch(&mut self, to: LinkId) -> Option<Arc<Batch>> {
+        if let Some(batch) = &self.links.all.get(&to)?.in_flight {
+            return Some(batch.clone());
+        }
+        let (mut messages, mut budget) = (Vec::new(), self.links.settings.batch_bytes);
+        while budget > 0 {
+            let Some((topic, group)) = self.links.pop(to) else { break };
+            if let Some(message) = self.poll_message(to, topic, &group, budget) {
+                budget = budget.saturating_sub(group.as_bytes().len() + message.max_len());
+                messages.push((group, message));
+            }
+        }
+        self.links.seal(to, messages)
+    }
+
+    fn poll_message(&mut self, to: LinkId, topic: Topic, group: &Group, budget: usize) -> Option<Message> {
+        let (links, replica) = (&mut self.links, self.replicas.get(group));
+        match topic {
+            Topic::Registration => Some(self.owner.poll_registration(to, group)),
+            Topic::Watch => replica.and_then(|it| it.poll_watch(links, to)).or(Some(Message::Unwatch)),
+            Topic::Owners => self.directory.poll_owners(links, to, group),
+            Topic::Subscription => {
+                replica.and_then(|it| it.poll_subscription(to)).or(Some(Message::Unsubscribe))
+            }
+            Topic::Changes => self.owner.poll_changes(links, to, group, budget),
+        }
+    }
+}

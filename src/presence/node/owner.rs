@@ -1,0 +1,224 @@
+//! The owner role: this node's entries, their registration at directories, and the feeds to watching nodes.
+//!
+//! Entry numbers only grow, so a feed is a cursor into the entries, plus the numbers behind the cursor that
+//! have changed. A snapshot and a burst of joins are the same walk, and neither is copied into a queue.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::links::{Link, LinkId, Links, Topic};
+use super::message::{Message, change_len};
+use super::{Effect, Mutation};
+use crate::presence::types::Record;
+use crate::types::{Group, NodeId};
+
+/// The progress of one watching node through one group.
+#[derive(Debug, Default)]
+struct Feed {
+    id: u64,
+    /// The entries from this number on have not been sent.
+    cursor: u64,
+    /// The sent entries that were updated or removed since.
+    dirty: BTreeSet<u64>,
+    /// The round to confirm once nothing is left to send.
+    round: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct OwnedGroup {
+    entries: BTreeMap<u64, Record>,
+    /// `None` while there are no entries.
+    directory: Option<LinkId>,
+    /// True once every lookup finds this node. It stays true while there are entries, because a later
+    /// placement is promised only after its registrations.
+    visible: bool,
+    feeds: BTreeMap<LinkId, Feed>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Owner {
+    groups: BTreeMap<Group, OwnedGroup>,
+    /// The groups that their directory has acknowledged, and that wait for stale promises to be withdrawn.
+    registered: BTreeSet<Group>,
+}
+
+// Local entries.
+impl Owner {
+    pub(super) fn len(&self) -> usize {
+        self.groups.len() + self.groups.values().map(|owned| owned.feeds.len()).sum::<usize>()
+    }
+
+    pub(super) fn is_visible(&self, group: &Group) -> bool {
+        self.groups.get(group).is_some_and(|owned| owned.visible)
+    }
+
+    /// Returns the nodes whose acknowledgement `group` needs to become visible.
+    pub(super) fn awaited(&self, links: &Links, group: &Group) -> Vec<NodeId> {
+        let directory = (!self.registered.contains(group)).then(|| links.directory(group));
+        let awaited =
+            links.all.iter().filter(|(id, link)| link.has_stale_promise() || Some(**id) == directory);
+        awaited.map(|(_, link)| link.peer.node.clone()).collect()
+    }
+
+    /// Adds an entry. Returns the stored name of the group, so that guards share one allocation.
+    pub(super) fn insert(&mut self, links: &mut Links, group: Group, number: u64, record: Record) -> Group {
+        let slot = self.groups.entry(group);
+        let group = slot.key().clone();
+        let owned = slot.or_default();
+        owned.entries.insert(number, record);
+        if owned.directory.is_none() {
+            let directory = *owned.directory.insert(links.directory(&group));
+            owned.visible = links.breaks(Mutation::VisibleBeforeAck);
+            links.mark(directory, Topic::Registration, &group);
+        }
+        owned.changed(links, &group, number);
+        group
+    }
+
+    pub(super) fn update(&mut self, links: &mut Links, group: &Group, number: u64, meta: Arc<[u8]>) {
+        let Some(owned) = self.groups.get_mut(group) else { return };
+        let Some(record) = owned.entries.get_mut(&number).filter(|record| record.meta != meta) else {
+            return;
+        };
+        record.meta = meta;
+        owned.changed(links, group, number);
+    }
+
+    pub(super) fn remove(&mut self, links: &mut Links, group: &Group, number: u64) {
+        let Some(owned) = self.groups.get_mut(group) else { return };
+        owned.entries.remove(&number);
+        owned.changed(links, group, number);
+        if let Some(directory) = owned.directory.take_if(|_| owned.entries.is_empty()) {
+            owned.visible = false;
+            self.registered.remove(group);
+            links.mark(directory, Topic::Registration, group);
+        }
+        if owned.is_unused() {
+            self.groups.remove(group);
+        }
+    }
+}
+
+// Peers.
+impl Owner {
+    /// Moves the registrations whose directory has changed. If `changed` is gone, also ends its feeds.
+    pub(super) fn handle_link_change(&mut self, links: &mut Links, changed: LinkId) {
+        self.groups.retain(|group, owned| {
+            owned.feeds.remove(&changed);
+            if let Some(before) = owned.directory.filter(|_| !links.breaks(Mutation::RegistrationNotMoved)) {
+                let after = *owned.directory.insert(links.directory_after(group, before, changed));
+                if after != before {
+                    self.registered.remove(group);
+                    links.mark(before, Topic::Registration, group);
+                    links.mark(after, Topic::Registration, group);
+                }
+            }
+            !owned.is_unused()
+        });
+        self.reveal(links);
+    }
+
+    pub(super) fn handle_ack(&mut self, links: &mut Links, from: LinkId, messages: &[(Group, Message)]) {
+        for (group, _) in messages.iter().filter(|(_, message)| *message == Message::Register) {
+            if self.groups.get(group).is_some_and(|owned| !owned.visible && owned.directory == Some(from)) {
+                self.registered.insert(group.clone());
+            }
+        }
+        self.reveal(links);
+    }
+
+    /// Makes the registered groups visible, unless a former directory could still deny that they exist.
+    fn reveal(&mut self, links: &mut Links) {
+        let must_wait = || {
+            links.all.values().any(Link::has_stale_promise) && !links.breaks(Mutation::StalePromiseIgnored)
+        };
+        if self.registered.is_empty() || must_wait() {
+            return;
+        }
+        for group in std::mem::take(&mut self.registered) {
+            if let Some(owned) = self.groups.get_mut(&group) {
+                owned.visible = true;
+                links.effects.extend(owned.entries.keys().map(|number| Effect::Wake(*number)));
+            }
+        }
+    }
+
+    pub(super) fn handle_subscribe(
+        &mut self,
+        links: &mut Links,
+        from: LinkId,
+        group: &Group,
+        id: u64,
+        round: u64,
+    ) {
+        let feed = self.groups.entry(group.clone()).or_default().feeds.entry(from).or_default();
+        if feed.id != id && !links.breaks(Mutation::FeedNotRestarted) {
+            *feed = Feed::default();
+        }
+        (feed.id, feed.round) = (id, Some(round));
+        links.mark(from, Topic::Changes, group);
+    }
+
+    pub(super) fn handle_unsubscribe(&mut self, from: LinkId, group: &Group) {
+        let Some(owned) = self.groups.get_mut(group) else { return };
+        owned.feeds.remove(&from);
+        if owned.is_unused() {
+            self.groups.remove(group);
+        }
+    }
+
+    pub(super) fn poll_registration(&self, to: LinkId, group: &Group) -> Message {
+        let registered = self.groups.get(group).is_some_and(|owned| owned.directory == Some(to));
+        if registered { Message::Register } else { Message::Unregister }
+    }
+
+    /// Takes about `budget` bytes from a feed. The rest goes to the back of the queue, behind other groups.
+    pub(super) fn poll_changes(
+        &mut self,
+        links: &mut Links,
+        to: LinkId,
+        group: &Group,
+        budget: usize,
+    ) -> Option<Message> {
+        let OwnedGroup { entries, feeds, .. } = self.groups.get_mut(group)?;
+        let feed = feeds.get_mut(&to)?;
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        while bytes < budget {
+            // Joins go first, so that a key whose entry is replaced does not appear to leave.
+            let number = match entries.range(feed.cursor..).next() {
+                Some((number, _)) => {
+                    feed.cursor = number + 1;
+                    *number
+                }
+                None => match feed.dirty.pop_first() {
+                    Some(number) => number,
+                    None => break,
+                },
+            };
+            let record = entries.get(&number);
+            bytes += change_len(record);
+            changes.push((number, record.cloned()));
+        }
+        let more = !feed.dirty.is_empty() || entries.range(feed.cursor..).next().is_some();
+        if more {
+            links.mark(to, Topic::Changes, group);
+        }
+        let synced = feed.round.take_if(|_| !more || links.breaks(Mutation::SyncedEarly));
+        (synced.is_some() || !changes.is_empty()).then_some(Message::Changes { id: feed.id, changes, synced })
+    }
+}
+
+impl OwnedGroup {
+    fn is_unused(&self) -> bool {
+        self.entries.is_empty() && self.feeds.is_empty()
+    }
+
+    fn changed(&mut self, links: &mut Links, group: &Group, number: u64) {
+        for (to, feed) in &mut self.feeds {
+            if number < feed.cursor {
+                feed.dirty.insert(number);
+            }
+            links.mark(*to, Topic::Changes, group);
+        }
+    }
+}

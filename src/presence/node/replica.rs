@@ -1,0 +1,343 @@
+//! The watcher role: this node's replica of one group, shared by all its local watchers.
+//!
+//! Diffs are derived from changes of the replica, never copied from messages. So a leave always follows its
+//! join, and a snapshot with the diffs after it always equals the replica.
+//!
+//! Each new watcher starts a *round*, numbered by its id: a lookup at the directory, then a confirmation from
+//! every node that may have entries. A later round also completes the earlier ones, so rounds share messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::links::{LinkId, Links, Topic};
+use super::log::Log;
+use super::message::{Answer, Lookup, Message};
+use super::{Effect, Mutation};
+use crate::presence::types::{Count, Entry, PresenceEvent, Record, Snapshot};
+use crate::types::{Group, NodeId, Peer};
+
+/// The subscription to one owner.
+#[derive(Debug)]
+struct Source {
+    peer: Peer,
+    /// Tells this subscription's changes from those of an earlier one that are still in flight.
+    id: u64,
+    entries: BTreeMap<u64, Record>,
+    /// The last round that needs this owner's confirmation.
+    wanted: u64,
+    /// The last round that does not wait for this owner.
+    synced: u64,
+    /// True once the owner has sent all the entries that it had at the start.
+    loaded: bool,
+}
+
+impl Source {
+    fn is_awaited(&self) -> bool {
+        self.synced < self.wanted
+    }
+}
+
+#[derive(Debug, Default)]
+struct Reader {
+    /// The position in the log, or `None` before the first snapshot.
+    position: Option<u64>,
+    /// The nodes that did not confirm this watcher's round.
+    missing: BTreeSet<NodeId>,
+}
+
+#[derive(Debug)]
+pub(super) struct Replica {
+    group: Group,
+    directory: LinkId,
+    /// The owners that the directory last reported, connected or not.
+    owners: Vec<LinkId>,
+    sources: BTreeMap<LinkId, Source>,
+    /// The number of entries of each key.
+    keys: BTreeMap<Arc<str>, usize>,
+    /// The last round that was started, and the last whose lookup has ended.
+    round: u64,
+    looked_up: u64,
+    /// The peers that had not promised this node's placement when an unanswered round started.
+    unpromised: BTreeSet<LinkId>,
+    log: Log,
+    readers: BTreeMap<u64, Reader>,
+    /// The watchers that wait for their round, and those that wait for a diff.
+    starting: BTreeSet<u64>,
+    parked: BTreeSet<u64>,
+}
+
+// Local watchers.
+impl Replica {
+    pub(super) fn new(links: &Links, group: Group, first_round: u64) -> Self {
+        Self {
+            directory: links.directory(&group),
+            group,
+            owners: Vec::new(),
+            sources: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            round: first_round,
+            // Answers to the lookups of an earlier replica have lower numbers.
+            looked_up: first_round - 1,
+            unpromised: BTreeSet::new(),
+            log: Log::default(),
+            readers: BTreeMap::new(),
+            starting: BTreeSet::new(),
+            parked: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64) {
+        self.round = watcher;
+        self.readers.insert(watcher, Reader::default());
+        self.starting.insert(watcher);
+        if !links.breaks(Mutation::WatcherIgnoresPromises) {
+            self.unpromised.extend(links.unpromised(links.placement));
+        }
+        links.mark(self.directory, Topic::Watch, &self.group);
+        self.advance(links);
+    }
+
+    /// Removes a watcher. Returns true if it was the last, in which case the caller must drop the replica.
+    pub(super) fn remove_watcher(&mut self, links: &mut Links, watcher: u64) -> bool {
+        if let Some(position) = self.readers.remove(&watcher).and_then(|reader| reader.position) {
+            self.log.close(position);
+        }
+        self.starting.remove(&watcher);
+        self.parked.remove(&watcher);
+        if self.readers.is_empty() {
+            links.mark(self.directory, Topic::Watch, &self.group);
+            if !links.breaks(Mutation::NeverUnsubscribes) {
+                self.sources.keys().for_each(|id| links.mark(*id, Topic::Subscription, &self.group));
+            }
+        }
+        self.readers.is_empty()
+    }
+
+    pub(super) fn is_starting(&self, watcher: u64) -> bool {
+        self.starting.contains(&watcher)
+    }
+
+    /// Stops waiting for the directory, and asks every peer instead.
+    pub(super) fn skip_lookup(&mut self, links: &mut Links) {
+        self.handle_answer(links, &Answer { round: self.round, unpromised: None });
+    }
+
+    /// Ends a watcher's round. The owners that have not confirmed it count as missing.
+    pub(super) fn finish_round(&mut self, links: &mut Links, watcher: u64) {
+        if watcher > self.looked_up {
+            self.skip_lookup(links);
+        }
+        if let Some(reader) = self.readers.get_mut(&watcher).filter(|_| self.starting.remove(&watcher)) {
+            let silent =
+                self.sources.values().filter(|source| source.is_awaited() && source.synced < watcher);
+            reader.missing.extend(silent.map(|source| source.peer.node.clone()));
+            links.effects.push(Effect::Wake(watcher));
+        }
+    }
+
+    pub(super) fn count(&self, watcher: u64) -> Count {
+        let missing = self.readers.get(&watcher).into_iter().flat_map(|reader| &reader.missing);
+        Count { entries: self.entry_count(), keys: self.keys.len(), missing: missing.cloned().collect() }
+    }
+
+    fn entry_count(&self) -> usize {
+        self.sources.values().map(|source| source.entries.len()).sum()
+    }
+
+    /// Returns the watcher's next event. After `None`, the next diff wakes the watcher.
+    pub(super) fn poll_event(&mut self, links: &Links, watcher: u64) -> Option<PresenceEvent> {
+        let reader = self.readers.get_mut(&watcher)?;
+        let mut missing = std::mem::take(&mut reader.missing);
+        if let Some(position) = &mut reader.position {
+            if !self.log.has_dropped(*position) {
+                let event = self.log.read(position);
+                self.parked.extend(event.is_none().then_some(watcher));
+                return event;
+            }
+            self.log.close(*position);
+            if links.breaks(Mutation::OverflowIgnored) {
+                *position = self.log.open();
+                return self.poll_event(links, watcher);
+            }
+            let behind = self.sources.iter().filter(|(id, source)| !source.loaded || links.is_suspect(**id));
+            missing.extend(behind.map(|(_, source)| source.peer.node.clone()));
+        }
+        reader.position = Some(self.log.open());
+        let mut sources: Vec<&Source> = self.sources.values().collect();
+        sources.sort_by(|a, b| a.peer.cmp(&b.peer));
+        let mut entries = Vec::with_capacity(self.entry_count());
+        for Source { peer, entries: records, .. } in sources {
+            entries.extend(records.iter().map(|(number, record)| Entry::new(peer, *number, record.clone())));
+        }
+        Some(PresenceEvent::Snapshot(Snapshot { entries, missing: missing.into_iter().collect() }))
+    }
+}
+
+// Peers.
+impl Replica {
+    pub(super) fn poll_watch(&self, links: &Links, to: LinkId) -> Option<Message> {
+        let lookup = Lookup { round: self.round, placement: links.placement };
+        (to == self.directory).then(|| Message::Watch((self.round > self.looked_up).then_some(lookup)))
+    }
+
+    pub(super) fn poll_subscription(&self, to: LinkId) -> Option<Message> {
+        self.sources.get(&to).map(|source| Message::Subscribe { id: source.id, round: source.wanted })
+    }
+
+    pub(super) fn handle_owners(
+        &mut self,
+        links: &mut Links,
+        from: LinkId,
+        owners: &[LinkId],
+        answer: Option<&Answer>,
+    ) {
+        if from != self.directory {
+            return;
+        }
+        let before = std::mem::replace(&mut self.owners, owners.to_vec());
+        // A former owner is reconciled last, so that it confirms the round while it is still a source.
+        owners.iter().for_each(|id| self.reconcile(links, *id));
+        answer.into_iter().for_each(|answer| self.handle_answer(links, answer));
+        before.into_iter().for_each(|id| self.reconcile(links, id));
+        self.advance(links);
+    }
+
+    /// Asks for the round's confirmation from the sources, and from the nodes that the directory cannot rule out.
+    fn handle_answer(&mut self, links: &mut Links, answer: &Answer) {
+        if answer.round <= self.looked_up {
+            return;
+        }
+        let others = answer.unpromised.clone().unwrap_or_else(|| links.all.keys().copied().collect());
+        others.into_iter().chain(self.unpromised.clone()).for_each(|id| self.subscribe(links, id));
+        if answer.round == self.round {
+            self.unpromised.clear();
+        }
+        for (id, source) in &mut self.sources {
+            if !source.is_awaited() {
+                source.synced = self.looked_up;
+            }
+            source.wanted = answer.round;
+            links.mark(*id, Topic::Subscription, &self.group);
+        }
+        self.looked_up = answer.round;
+    }
+
+    pub(super) fn handle_changes(
+        &mut self,
+        links: &mut Links,
+        (from, id): (LinkId, u64),
+        changes: &[(u64, Option<Record>)],
+        synced: Option<u64>,
+    ) {
+        let is_current = |source: &&mut Source| source.id == id || links.breaks(Mutation::OldFeedApplied);
+        let Some(source) = self.sources.get_mut(&from).filter(is_current) else { return };
+        if let Some(round) = synced {
+            (source.synced, source.loaded) = (source.synced.max(round), true);
+        }
+        changes.iter().for_each(|(number, record)| self.apply(links, from, *number, record.clone()));
+        self.reconcile(links, from);
+        self.advance(links);
+    }
+
+    /// Removes the entries of a peer that went down. With `report`, the rounds that involved it name it.
+    pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, report: Option<&NodeId>) {
+        if self.sources.contains_key(&gone) || (gone == self.directory && self.round > self.looked_up) {
+            for watcher in &self.starting {
+                self.readers.entry(*watcher).or_default().missing.extend(report.cloned());
+            }
+        }
+        if links.breaks(Mutation::EntriesOutliveNode) {
+            return;
+        }
+        let numbers = self.sources.get(&gone).into_iter().flat_map(|source| source.entries.keys().copied());
+        for number in numbers.collect::<Vec<_>>() {
+            self.apply(links, gone, number, None);
+        }
+        self.sources.remove(&gone);
+    }
+
+    /// Moves the watch if the directory has changed. The subscriptions stay, so that no entry flickers.
+    pub(super) fn handle_link_change(&mut self, links: &mut Links, changed: LinkId) {
+        let (before, after) = (self.directory, links.directory_after(&self.group, self.directory, changed));
+        if after != before {
+            self.directory = after;
+            links.mark(before, Topic::Watch, &self.group);
+            if !links.breaks(Mutation::WatchNotMoved) {
+                links.mark(after, Topic::Watch, &self.group);
+            }
+        }
+        // The promises that were checked when the open rounds started are of the previous placement.
+        self.skip_lookup(links);
+        self.reconcile(links, changed);
+        self.advance(links);
+    }
+
+    /// Subscribes to a node or unsubscribes from it, according to whether it may have entries.
+    pub(super) fn reconcile(&mut self, links: &mut Links, id: LinkId) {
+        let direct = links.all.get(&id).is_some_and(|link| link.is_direct());
+        let is_idle = |source: &Source| source.entries.is_empty() && !source.is_awaited();
+        if self.owners.contains(&id) || (direct && !links.breaks(Mutation::NoDirectFallback)) {
+            self.subscribe(links, id);
+        } else if self.sources.get(&id).is_some_and(is_idle) {
+            self.sources.remove(&id);
+            links.mark(id, Topic::Subscription, &self.group);
+        }
+    }
+
+    fn subscribe(&mut self, links: &mut Links, to: LinkId) {
+        let Some(link) = links.all.get(&to).filter(|_| !self.sources.contains_key(&to)) else { return };
+        let (peer, id) = (link.peer.clone(), links.next_number());
+        let source = Source { peer, id, entries: BTreeMap::new(), wanted: 0, synced: 0, loaded: false };
+        self.sources.insert(to, source);
+        links.mark(to, Topic::Subscription, &self.group);
+    }
+
+    /// Ends the rounds that wait for suspect nodes at most.
+    pub(super) fn advance(&mut self, links: &mut Links) {
+        if self.starting.is_empty() {
+            return;
+        }
+        if links.is_suspect(self.directory) {
+            self.skip_lookup(links);
+        }
+        let awaited =
+            self.sources.iter().filter(|(id, source)| source.is_awaited() && !links.is_suspect(**id));
+        let complete = awaited.map(|(_, source)| source.synced).fold(self.looked_up, u64::min);
+        while let Some(&watcher) = self.starting.first().filter(|watcher| **watcher <= complete) {
+            self.finish_round(links, watcher);
+        }
+    }
+
+    /// Sets or removes one entry, and logs the difference if there is one.
+    fn apply(&mut self, links: &mut Links, from: LinkId, number: u64, record: Option<Record>) {
+        let Some(Source { peer, entries, .. }) = self.sources.get_mut(&from) else { return };
+        let entry = |record| Entry::new(peer, number, record);
+        let (bytes, event) = match (entries.get_mut(&number), record) {
+            (None, None) => return,
+            (Some(old), Some(new)) if old.meta == new.meta => return,
+            (Some(old), Some(new)) => {
+                old.meta = new.meta;
+                (old.len(), PresenceEvent::Update { entry: entry(old.clone()) })
+            }
+            (None, Some(new)) => {
+                let count = self.keys.entry(new.key.clone()).or_default();
+                *count += 1;
+                entries.insert(number, new.clone());
+                (new.len(), PresenceEvent::Join { entry: entry(new), first: *count == 1 })
+            }
+            (Some(_), None) => {
+                let Some(old) = entries.remove(&number) else { return };
+                let last = self.keys.get_mut(&old.key).is_none_or(|count| {
+                    *count -= 1;
+                    *count == 0
+                });
+                if last {
+                    self.keys.remove(&old.key);
+                }
+                (old.len(), PresenceEvent::Leave { entry: entry(old), last })
+            }
+        };
+        self.log.push(event, bytes, links.settings.log_bytes);
+        links.effects.extend(std::mem::take(&mut self.parked).into_iter().map(Effect::Wake));
+    }
+}

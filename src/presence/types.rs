@@ -1,0 +1,195 @@
+//! The values and errors of the presence API.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Group, NameError, NodeId, Peer};
+
+/// The maximum length of a presence key, in bytes.
+pub const MAX_KEY_LEN: usize = 1 << 10;
+/// The maximum length of an entry's metadata, in bytes.
+pub const MAX_META_LEN: usize = 8 << 10;
+
+/// Identifies an entry across the cluster. It is the same on every node, survives updates and network
+/// splits, and is never reused.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct EntryId {
+    pub(crate) owner: Peer,
+    pub(crate) number: u64,
+}
+
+impl fmt::Display for EntryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.owner, self.number)
+    }
+}
+
+impl fmt::Debug for EntryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The key and metadata of an entry, as stored and sent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) key: Arc<str>,
+    pub(crate) meta: Arc<[u8]>,
+}
+
+impl Record {
+    pub(crate) fn len(&self) -> usize {
+        self.key.len() + self.meta.len()
+    }
+}
+
+/// One presence of a key in a group, such as one browser tab of a user. Cloning copies no bytes.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Entry {
+    id: EntryId,
+    pub(crate) record: Record,
+}
+
+impl Entry {
+    pub(crate) fn new(owner: &Peer, number: u64, record: Record) -> Self {
+        Self { id: EntryId { owner: owner.clone(), number }, record }
+    }
+
+    /// Returns the id, which tells the entries of one key apart.
+    pub fn id(&self) -> &EntryId {
+        &self.id
+    }
+
+    /// Returns the key that was passed to [`Muster::track`](crate::Muster::track).
+    pub fn key(&self) -> &str {
+        &self.record.key
+    }
+
+    /// Returns the metadata.
+    pub fn meta(&self) -> &[u8] {
+        &self.record.meta
+    }
+
+    /// Returns the node that tracks the entry.
+    pub fn node(&self) -> &NodeId {
+        &self.id.owner.node
+    }
+}
+
+impl fmt::Debug for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Entry")
+            .field("id", &self.id)
+            .field("key", &self.key())
+            .field("meta", &format_args!("\"{}\"", self.meta().escape_ascii()))
+            .finish()
+    }
+}
+
+/// The entries of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Snapshot {
+    /// The entries, sorted by id: by node, and oldest first within a node.
+    pub entries: Vec<Entry>,
+    /// The nodes that may have entries and did not answer, sorted. Their entries may be absent or out of date.
+    pub missing: Vec<NodeId>,
+}
+
+impl Snapshot {
+    /// Returns the distinct keys, sorted.
+    pub fn keys(&self) -> Vec<&str> {
+        let mut keys: Vec<&str> = self.entries.iter().map(Entry::key).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        keys
+    }
+}
+
+/// The result of [`Presence::count`](super::Presence::count).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Count {
+    /// The number of entries.
+    pub entries: usize,
+    /// The number of distinct keys.
+    pub keys: usize,
+    /// See [`Snapshot::missing`].
+    pub missing: Vec<NodeId>,
+}
+
+/// An item of a [`Watcher`](super::Watcher).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PresenceEvent {
+    /// Replaces all earlier state. It is the first event, and is repeated if the watcher falls behind.
+    Snapshot(Snapshot),
+    /// An entry has appeared.
+    Join {
+        /// The new entry.
+        entry: Entry,
+        /// True if the key had no other entry in the group, on any node.
+        first: bool,
+    },
+    /// The metadata of an entry has changed.
+    Update {
+        /// The entry, with its new metadata.
+        entry: Entry,
+    },
+    /// An entry's guard was dropped, or its node has left the cluster.
+    Leave {
+        /// The entry, as this watcher last saw it.
+        entry: Entry,
+        /// True if the key has no other entry in the group, on any node.
+        last: bool,
+    },
+}
+
+/// A presence call has failed. It has left no entry and no watcher behind, and changed no metadata.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PresenceError {
+    /// The group name is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// The key is empty or longer than [`MAX_KEY_LEN`].
+    #[error("a presence key of {given} bytes was given; 1 to {MAX_KEY_LEN} bytes are allowed (MAX_KEY_LEN)")]
+    KeyLength {
+        /// The length of the rejected key, in bytes.
+        given: usize,
+    },
+    /// The metadata is longer than [`MAX_META_LEN`].
+    #[error(
+        "presence metadata of {given} bytes was given; at most {MAX_META_LEN} are allowed (MAX_META_LEN)"
+    )]
+    MetaLength {
+        /// The length of the rejected metadata, in bytes.
+        given: usize,
+    },
+    /// This node's initial discovery did not finish within `join_timeout`.
+    #[error("discovery did not finish within {waited:?}; retry the call")]
+    NotSettled {
+        /// How long the call waited.
+        waited: Duration,
+    },
+    /// The other nodes did not confirm a new entry within `join_timeout`.
+    #[error("failed to track in group {group}: no confirmation from {nodes:?} in time; retry the call")]
+    Unconfirmed {
+        /// The entry's group.
+        group: Group,
+        /// The nodes that did not answer.
+        nodes: Vec<NodeId>,
+    },
+    /// This node is draining and accepts no new entries.
+    #[error("failed to track: this node is draining; track on another node")]
+    Draining,
+    /// A newer incarnation of this node has replaced it in the cluster.
+    #[error("this node was superseded by another process with its name; stop this instance or rename it")]
+    Superseded,
+    /// The scope has stopped.
+    #[error("the scope is stopped; start it again")]
+    Stopped,
+}
