@@ -1,1 +1,189 @@
-//! The presence simulator.
+//! A deterministic simulator of the presence protocol.
+//!
+//! A run applies a seeded schedule of calls and faults to a few nodes: crashes, sessions whose ends start and
+//! stop at different times, stalled links, false suspicions, retransmissions and slow watchers. The oracle checks
+//! every event. Then the faults end, and every watcher must equal the truth, first with the links that are
+//! still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
+
+mod cluster;
+mod oracle;
+
+use std::fmt;
+
+use self::cluster::Cluster;
+use super::kit;
+use super::oracle::Violation;
+use super::sim::Random;
+pub use crate::presence::node::Mutation;
+
+/// Every mutation of the presence protocol.
+pub const MUTATIONS: &[Mutation] = &[
+    Mutation::EntriesOutliveNode,
+    Mutation::RegistrationNotMoved,
+    Mutation::WatchNotMoved,
+    Mutation::NewOwnerNotReported,
+    Mutation::NoDirectFallback,
+    Mutation::VisibleBeforeAck,
+    Mutation::StalePromiseIgnored,
+    Mutation::PromiseBeforeRegistrations,
+    Mutation::DirectoryIgnoresPromises,
+    Mutation::WatcherIgnoresPromises,
+    Mutation::PlacementNotCompared,
+    Mutation::SyncedEarly,
+    Mutation::FeedNotRestarted,
+    Mutation::OldFeedApplied,
+    Mutation::DuplicateApplied,
+    Mutation::OverflowIgnored,
+    Mutation::NeverUnsubscribes,
+];
+
+/// The options of one run.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// Determines the cluster and the schedule.
+    pub seed: u64,
+    /// The length of the schedule.
+    pub steps: usize,
+    /// The bug to enable on all nodes.
+    pub mutation: Option<Mutation>,
+    /// Whether to shrink a failing schedule, which is slow.
+    pub shrink: bool,
+}
+
+impl Options {
+    /// Returns the options for a run of the correct protocol.
+    pub fn new(seed: u64) -> Self {
+        Self { seed, steps: 300, mutation: None, shrink: false }
+    }
+}
+
+/// The statistics of a run without a violation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The calls, batches and link events that the nodes handled.
+    pub inputs: u64,
+    /// A hash of every batch that was delivered.
+    pub trace: u64,
+    /// The first snapshots that named no node as missing.
+    pub complete_lists: u64,
+    /// The snapshots that replaced the diffs of a slow watcher.
+    pub resyncs: u64,
+    /// The joins, updates and leaves that the oracle checked.
+    pub diffs: u64,
+}
+
+/// A run that violated a guarantee. Its `Display` includes the schedule.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Failure {
+    /// The first violation.
+    pub violation: Violation,
+    /// The command that replays the run, without its mutation.
+    pub replay: String,
+    schedule: Vec<String>,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "replay with: {}", self.replay)?;
+        kit::write_schedule(f, &self.schedule, &self.violation)
+    }
+}
+
+/// One step of a schedule. Two numbers are the nodes at both ends of a link, the acting one first. Entries and
+/// watchers are chosen by their rank among the live ones, modulo their number.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Track {
+        node: usize,
+        group: usize,
+        key: usize,
+    },
+    Update(usize),
+    Untrack(usize),
+    Watch {
+        node: usize,
+        group: usize,
+    },
+    Unwatch(usize),
+    /// Reads all events of a watcher.
+    Read(usize),
+    /// Ends a watcher's round, as its timeout does.
+    Expire(usize),
+    /// Sends the link's batch, or sends it again.
+    Send(usize, usize),
+    /// Delivers the oldest or the newest batch on the link.
+    Deliver {
+        from: usize,
+        to: usize,
+        newest: bool,
+    },
+    /// Completes one call on the link.
+    Call(usize, usize),
+    /// Completes calls on all links that are not stalled, until none is left.
+    Run,
+    Stall(usize, usize),
+    Unstall,
+    Connect(usize, usize),
+    Disconnect(usize, usize),
+    /// Reconnects all nodes.
+    Heal,
+    Suspect(usize, usize),
+    Restart(usize),
+    Tick(usize),
+}
+
+fn draw(random: &mut Random, nodes: usize, groups: usize) -> Step {
+    let (a, b, nth, group) =
+        (random.below(nodes), random.below(nodes), random.below(64), random.below(groups));
+    match random.below(100) {
+        0..12 => Step::Track { node: a, group, key: nth % 3 },
+        12..16 => Step::Update(nth),
+        16..23 => Step::Untrack(nth),
+        23..35 => Step::Watch { node: a, group },
+        35..43 => Step::Unwatch(nth),
+        43..47 => Step::Read(nth),
+        47 => Step::Expire(nth),
+        48..54 => Step::Send(a, b),
+        54..58 => Step::Deliver { from: a, to: b, newest: nth % 2 == 0 },
+        58..68 => Step::Call(a, b),
+        68..82 => Step::Run,
+        82..86 => Step::Stall(a, b),
+        86..88 => Step::Unstall,
+        88..90 => Step::Connect(a, b),
+        90..93 => Step::Disconnect(a, b),
+        93..96 => Step::Heal,
+        96 => Step::Suspect(a, b),
+        97 => Step::Restart(a),
+        _ => Step::Tick(a),
+    }
+}
+
+/// Runs one simulation.
+///
+/// # Errors
+/// Returns the first violation, with the schedule that led to it.
+pub fn run(options: &Options) -> Result<Report, Failure> {
+    let Options { seed, steps, mutation, shrink } = *options;
+    let mut random = Random::new(seed);
+    let (nodes, groups) = (random.between(2, 4), [1, 3, 8, 16][random.below(4)]);
+    // Batches and logs of a few items, so that small groups span batches and overflow logs.
+    let (batch_bytes, log_bytes) = ([1, 1, 200, 2_000][random.below(4)], [300, 4_000][random.below(2)]);
+    let settings = crate::presence::node::Settings { batch_bytes, log_bytes, mutation };
+    let mut schedule = vec![Step::Heal];
+    schedule.extend((0..steps).map(|_| draw(&mut random, nodes, groups)));
+    let build = || Cluster::new(nodes, settings);
+    let mut cluster = build();
+    let Some((applied, mut violation)) = kit::replay(&mut cluster, &schedule, seed) else {
+        return Ok(cluster.report());
+    };
+    schedule.truncate(applied);
+    if shrink {
+        schedule = kit::shrink(|| Some(build()), schedule, seed, violation.promise, 5_000);
+        violation = kit::replay(&mut build(), &schedule, seed).map_or(violation, |(_, shrunk)| shrunk);
+    }
+    let schedule = schedule.iter().map(|step| format!("{step:?}")).collect();
+    Err(Failure { violation, replay: kit::replay_command("presence", seed, None, steps), schedule })
+}

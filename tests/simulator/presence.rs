@@ -1,1 +1,77 @@
-//! Seeded faults against presence.
+//! The presence simulator: seeded faults against the oracle, and the mutations that it must catch.
+
+#![allow(clippy::expect_used, clippy::panic, reason = "test helpers")]
+
+use muster_router::testing::presence::{MUTATIONS, Options, Report, run};
+
+use crate::runner::{self, Failed, Passed, Seeded, sized};
+
+impl Seeded for Options {
+    type Report = Report;
+
+    fn run(&self, shrink: bool) -> Result<Passed<Report>, Failed> {
+        let mut options = *self;
+        options.shrink = shrink;
+        match run(&options) {
+            Ok(report) => Ok(Passed { inputs: report.inputs, trace: report.trace, report }),
+            Err(failure) => {
+                let text = failure.to_string();
+                Err(Failed { inputs: 0, violation: failure.violation, replay: failure.replay, text })
+            }
+        }
+    }
+}
+
+// Catches: a ghost, a flicker, an incomplete list that names no node, a lost wake-up and leaked state.
+#[test]
+fn watchers_equal_the_truth_after_seeded_faults() {
+    let reports = runner::sweep("presence::", sized(50_000, 5_000_000), 1, Options::new);
+    let total = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
+    let (lists, resyncs, diffs) =
+        (total(|it| it.complete_lists), total(|it| it.resyncs), total(|it| it.diffs));
+    println!("checked {lists} complete lists, {resyncs} snapshots for slow watchers and {diffs} diffs");
+    assert!(lists > 0 && resyncs > 0 && diffs > 0);
+}
+
+// Catches: an oracle or a fault model that is too weak to notice a broken rule.
+#[test]
+fn every_mutation_is_caught() {
+    let mut survivors = Vec::new();
+    for mutation in MUTATIONS {
+        let fails = |seed| {
+            let mut options = Options::new(seed);
+            options.mutation = Some(*mutation);
+            run(&options).err().map(|failure| (seed, failure.violation.promise))
+        };
+        match (1..=2_000).find_map(fails) {
+            Some((seed, promise)) => {
+                println!("{mutation:?}: seed {seed} violates \"{promise}\"");
+                assert!(run(&Options::new(seed)).is_ok(), "seed {seed} also fails without {mutation:?}");
+            }
+            None => survivors.push(mutation),
+        }
+    }
+    assert!(survivors.is_empty(), "not caught: {survivors:?}");
+}
+
+// Catches: a randomly keyed map in the core, which would make seeds useless.
+#[test]
+fn a_seed_gives_the_same_run_in_another_process() {
+    runner::compare_traces("presence::print_trace", Options::new);
+}
+
+#[test]
+#[ignore = "run by the test above"]
+fn print_trace() {
+    runner::print_trace(Options::new);
+}
+
+#[test]
+#[ignore = "replays SIM_SEED"]
+fn replay() {
+    runner::replay(|seed, steps| {
+        let mut options = Options::new(seed);
+        options.steps = steps.unwrap_or(options.steps);
+        options
+    });
+}

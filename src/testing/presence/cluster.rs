@@ -1,0 +1,397 @@
+//! The simulated nodes and links. Like the driver, the cluster polls a link, a timer or a waiting caller only
+//! after an effect has asked for it, so a lost wake-up shows as a failure to converge.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::oracle::{Live, Observer, Truth};
+use super::{Report, Step};
+use crate::presence::node::message::Batch;
+use crate::presence::node::{Effect, LinkId, Node, Settings, link_id};
+use crate::presence::{EntryId, PresenceEvent, Record};
+use crate::testing::kit::{Checked, End, Mesh, Simulation};
+use crate::testing::oracle::Violation;
+use crate::types::{Group, Incarnation, NodeId, Peer};
+
+/// One end of a session, with the batches that it has sent.
+#[derive(Clone, Default)]
+struct Side {
+    end: End,
+    /// The incarnation at the other end, while `end` is `Up`.
+    peer: Option<Peer>,
+    suspects: bool,
+    wire: VecDeque<Vec<u8>>,
+}
+
+#[derive(Clone, Default)]
+struct Session {
+    sides: [Side; 2],
+    broken: bool,
+}
+
+struct Host {
+    peer: Peer,
+    node: Node,
+    /// The links whose sender task is awake.
+    sending: BTreeSet<LinkId>,
+    ticking: bool,
+}
+
+pub(super) struct Cluster {
+    settings: Settings,
+    hosts: Vec<Host>,
+    mesh: Mesh<Session>,
+    stalled: BTreeSet<(usize, usize)>,
+    truth: Truth,
+    tracked: BTreeSet<EntryId>,
+    observers: Vec<Observer>,
+    report: Report,
+}
+
+fn group(index: usize) -> Group {
+    format!("g{index}").into()
+}
+
+// Nodes and watchers.
+impl Cluster {
+    pub(super) fn new(nodes: usize, settings: Settings) -> Self {
+        let name = |index| NodeId::new(format!("n{index}")).unwrap_or_else(|_| NodeId::placeholder());
+        let hosts = (0..nodes).map(|index| Host::new(Peer::new(name(index), Incarnation::MIN), settings));
+        let mut cluster = Self {
+            settings,
+            hosts: hosts.collect(),
+            mesh: Mesh::new(nodes, Session::default()),
+            stalled: BTreeSet::new(),
+            truth: Truth::new(),
+            tracked: BTreeSet::new(),
+            observers: Vec::new(),
+            report: Report::default(),
+        };
+        (0..nodes).for_each(|node| cluster.connect_to_self(node));
+        cluster
+    }
+
+    pub(super) fn report(&self) -> Report {
+        self.report
+    }
+
+    /// Gives a node an input and carries out its effects.
+    fn input<R>(&mut self, at: usize, act: impl FnOnce(&mut Node) -> R) -> R {
+        self.report.inputs += 1;
+        let host = &mut self.hosts[at];
+        let result = act(&mut host.node);
+        for effect in host.node.poll_effects() {
+            match effect {
+                Effect::Transmit(id) => _ = host.sending.insert(id),
+                Effect::Tick => host.ticking = true,
+                Effect::Wake(number) => {
+                    if let Some(live) = self.truth.get_mut(&EntryId { owner: host.peer.clone(), number }) {
+                        live.confirmed |= host.node.is_visible(&live.group);
+                    }
+                    let woken = self.observers.iter_mut().filter(|it| it.node == at && it.number == number);
+                    woken.for_each(|observer| observer.parked = false);
+                }
+            }
+        }
+        result
+    }
+
+    fn track(&mut self, node: usize, group: Group, key: String) {
+        let record = Record { key: key.as_str().into(), meta: 1u64.to_le_bytes().into() };
+        let (group, number) = self.input(node, |it| it.track(group, record));
+        let id = EntryId { owner: self.hosts[node].peer.clone(), number };
+        let confirmed = self.hosts[node].node.is_visible(&group);
+        self.tracked.insert(id.clone());
+        self.truth.insert(id, Live { node, group, key, version: 1, confirmed });
+    }
+
+    fn edit(&mut self, nth: usize, remove: bool) {
+        let nth = nth % self.truth.len().max(1);
+        let Some((id, live)) = self.truth.iter_mut().nth(nth) else { return };
+        live.version += 1;
+        let (id, live) = (id.clone(), live.clone());
+        if remove {
+            self.truth.remove(&id);
+            self.input(live.node, |it| it.untrack(&live.group, id.number));
+        } else {
+            self.input(live.node, |it| it.update(&live.group, id.number, live.version.to_le_bytes().into()));
+        }
+    }
+
+    fn watch(&mut self, node: usize, group: Group) {
+        let number = self.input(node, |it| it.watch(&group));
+        let at_start = self.truth.iter().filter(|(_, live)| live.group == group);
+        self.observers.push(Observer {
+            node,
+            number,
+            parked: self.hosts[node].node.is_starting(&group, number),
+            at_start: Some(at_start.map(|(id, live)| (id.clone(), live.clone())).collect()),
+            tracked_before: self.tracked.clone(),
+            disconnected: (0..self.hosts.len()).filter(|other| !self.is_intact(node, *other)).collect(),
+            entries: BTreeMap::new(),
+            group,
+        });
+    }
+
+    /// Gives the node of the `nth` watcher an input for that watcher, and returns the watcher's index.
+    fn with_watcher(&mut self, nth: usize, act: impl FnOnce(&mut Node, &Group, u64)) -> Option<usize> {
+        let index = nth.checked_rem(self.observers.len())?;
+        let Observer { node, group, number, .. } = &self.observers[index];
+        let (node, group, number) = (*node, group.clone(), *number);
+        self.input(node, |it| act(it, &group, number));
+        Some(index)
+    }
+
+    fn read(&mut self, index: usize) -> Checked {
+        let Some(observer) = self.observers.get_mut(index) else { return Ok(()) };
+        while !observer.parked {
+            let node = &mut self.hosts[observer.node].node;
+            let Some(event) = node.poll_event(&observer.group, observer.number) else {
+                observer.parked = true;
+                break;
+            };
+            match &event {
+                PresenceEvent::Snapshot(_) if observer.at_start.is_none() => self.report.resyncs += 1,
+                PresenceEvent::Snapshot(it) => self.report.complete_lists += u64::from(it.missing.is_empty()),
+                _ => self.report.diffs += 1,
+            }
+            observer.observe(&self.truth, event)?;
+        }
+        Ok(())
+    }
+
+    /// Takes the first snapshot of each watcher whose round has ended, at once, as `list` does.
+    fn read_lists(&mut self) -> Checked {
+        for index in 0..self.observers.len() {
+            if self.observers[index].at_start.is_some() {
+                self.read(index)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        host.ticking &= host.node.needs_tick();
+        if host.ticking {
+            self.input(at, Node::handle_tick);
+        }
+    }
+
+    fn restart(&mut self, at: usize) {
+        let old = &self.hosts[at].peer;
+        self.hosts[at] = Host::new(Peer::new(old.node.clone(), old.incarnation.next()), self.settings);
+        self.truth.retain(|_, live| live.node != at);
+        self.observers.retain(|observer| observer.node != at);
+        (0..self.hosts.len()).for_each(|other| self.disconnect(at, other));
+        self.connect_to_self(at);
+    }
+}
+
+impl Host {
+    fn new(peer: Peer, settings: Settings) -> Self {
+        Self { node: Node::new(peer.clone(), settings), peer, sending: BTreeSet::new(), ticking: false }
+    }
+}
+
+// Links.
+impl Cluster {
+    fn links(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
+        let nodes = self.hosts.len();
+        (0..nodes).flat_map(move |a| (0..nodes).map(move |b| (a, b)))
+    }
+
+    fn side(&mut self, a: usize, b: usize) -> &mut Side {
+        let (session, side) = self.mesh.link_mut(a, b);
+        &mut session.sides[side]
+    }
+
+    fn is_intact(&self, a: usize, b: usize) -> bool {
+        let (session, _) = self.mesh.link(a, b);
+        a == b || (!session.broken && session.sides.iter().all(|side| side.end == End::Up))
+    }
+
+    fn connect_to_self(&mut self, at: usize) {
+        let peer = Some(self.hosts[at].peer.clone());
+        *self.side(at, at) = Side { end: End::Up, peer, ..Side::default() };
+    }
+
+    /// Reports a session to `a`. A new session starts only after both ends have seen the previous one end.
+    fn connect(&mut self, a: usize, b: usize) {
+        let (session, side) = self.mesh.link_mut(a, b);
+        if session.sides.iter().all(|side| side.end == End::Gone) {
+            *session = Session::default();
+        }
+        if !session.broken && session.sides[side].end == End::Waiting {
+            let peer = self.hosts[b].peer.clone();
+            session.sides[side] = Side { end: End::Up, peer: Some(peer.clone()), ..Side::default() };
+            self.input(a, |node| node.handle_peer_up(peer));
+        }
+    }
+
+    /// Breaks a session and tells `a`. Batches in flight can still reach `b`.
+    fn disconnect(&mut self, a: usize, b: usize) {
+        if a == b {
+            return;
+        }
+        self.mesh.link_mut(a, b).0.broken = true;
+        for observer in self.observers.iter_mut().filter(|it| it.node == a || it.node == b) {
+            observer.disconnected.insert(a + b - observer.node);
+        }
+        let side = self.side(a, b);
+        side.end = End::Gone;
+        if let Some(peer) = side.peer.take() {
+            self.input(a, |node| node.handle_peer_down(link_id(&peer)));
+        }
+    }
+
+    /// Tells both ends of each session its state. With `heal`, also replaces the broken sessions.
+    fn settle_sessions(&mut self, heal: bool) {
+        for (a, b) in self.mesh.pairs() {
+            let broken = self.mesh.link(a, b).0.broken;
+            if broken {
+                self.disconnect(a, b);
+                self.disconnect(b, a);
+            }
+            if heal || !broken {
+                self.connect(a, b);
+                self.connect(b, a);
+            }
+        }
+    }
+
+    fn suspect(&mut self, a: usize, b: usize, suspects: bool) {
+        self.side(a, b).suspects = suspects && a != b;
+        let sides =
+            (0..self.hosts.len()).map(|other| self.mesh.link(a, other)).map(|(it, side)| &it.sides[side]);
+        let suspects: Vec<Peer> =
+            sides.filter(|side| side.suspects).filter_map(|it| it.peer.clone()).collect();
+        self.input(a, |node| node.handle_suspects(&suspects));
+    }
+
+    /// Puts the batch of a link on the wire, encoded. Returns false if there is none.
+    fn send(&mut self, from: usize, to: usize) -> bool {
+        let id = self.side(from, to).peer.as_ref().map(link_id);
+        let Some(id) = id.filter(|id| self.hosts[from].sending.contains(id)) else { return false };
+        let Some(batch) = self.input(from, |node| node.poll_batch(id)) else {
+            self.hosts[from].sending.remove(&id);
+            return false;
+        };
+        let open = !self.mesh.link(from, to).0.broken;
+        self.side(from, to).wire.extend(postcard::to_allocvec(&*batch).ok().filter(|_| open));
+        open
+    }
+
+    fn deliver(&mut self, from: usize, to: usize, newest: bool) -> bool {
+        let Some(id) = self.side(to, from).peer.as_ref().map(link_id) else { return false };
+        let wire = &mut self.side(from, to).wire;
+        let Some(bytes) = (if newest { wire.pop_back() } else { wire.pop_front() }) else { return false };
+        self.report.trace = xxh3_64_with_seed(&bytes, self.report.trace);
+        postcard::from_bytes::<Batch>(&bytes)
+            .map(|it| self.input(to, |node| node.handle_batch(id, &it)))
+            .is_ok()
+    }
+
+    /// Sends, delivers and acknowledges a batch. Earlier copies stay on the wire and may arrive later.
+    fn call(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
+        let done = self.send(from, to) && self.deliver(from, to, true);
+        if done {
+            let id = link_id(&self.hosts[to].peer);
+            self.input(from, |node| node.handle_ack(id));
+            self.read_lists()?;
+        }
+        Ok(done)
+    }
+
+    fn run(&mut self) -> Checked {
+        for _ in 0..10_000 {
+            let mut progress = false;
+            for (from, to) in self.links() {
+                progress |= !self.stalled.contains(&(from, to)) && self.call(from, to)?;
+            }
+            if !progress {
+                return Ok(());
+            }
+        }
+        Err(Violation::new("quiescence", "the nodes do not stop sending"))
+    }
+
+    /// Runs until nothing is left to do, and compares every watcher with the truth.
+    fn check_converged(&mut self) -> Checked {
+        for _ in 0..3 {
+            self.run()?;
+            (0..self.hosts.len()).for_each(|at| self.tick(at));
+        }
+        self.run()?;
+        for index in 0..self.observers.len() {
+            self.read(index)?;
+            let observer = &self.observers[index];
+            observer.check_converged(&self.truth, |other| self.is_intact(observer.node, other))?;
+        }
+        match self.truth.iter().find(|(_, live)| !live.confirmed) {
+            Some((id, _)) => Err(Violation::new("track returns", format!("entry {id} is not confirmed"))),
+            None => Ok(()),
+        }
+    }
+
+    fn apply(&mut self, step: Step) -> Checked {
+        match step {
+            Step::Track { node, group: index, key } => self.track(node, group(index), format!("k{key}")),
+            Step::Update(nth) => self.edit(nth, false),
+            Step::Untrack(nth) => self.edit(nth, true),
+            Step::Watch { node, group: index } => self.watch(node, group(index)),
+            Step::Unwatch(nth) => {
+                _ = self.with_watcher(nth, Node::unwatch).map(|it| self.observers.remove(it))
+            }
+            Step::Read(nth) => self.read(nth % self.observers.len().max(1))?,
+            Step::Expire(nth) => _ = self.with_watcher(nth, Node::finish_round),
+            Step::Send(from, to) => _ = self.send(from, to),
+            Step::Deliver { from, to, newest } => _ = self.deliver(from, to, newest),
+            Step::Call(from, to) => _ = self.call(from, to)?,
+            Step::Run => self.run()?,
+            Step::Stall(from, to) => _ = self.stalled.insert((from, to)),
+            Step::Unstall => self.stalled.clear(),
+            Step::Connect(a, b) => self.connect(a, b),
+            Step::Disconnect(a, b) => self.disconnect(a, b),
+            Step::Heal => self.settle_sessions(true),
+            Step::Suspect(a, b) => {
+                let suspects = !self.side(a, b).suspects;
+                self.suspect(a, b, suspects);
+            }
+            Step::Restart(at) => self.restart(at),
+            Step::Tick(at) => self.tick(at),
+        }
+        self.read_lists()
+    }
+}
+
+impl Simulation for Cluster {
+    type Step = Step;
+
+    fn apply_nth(&mut self, _index: usize, step: Step) -> Checked {
+        self.apply(step)
+    }
+
+    fn converge(&mut self, _seed: u64) -> Result<Duration, Violation> {
+        self.stalled.clear();
+        self.links().for_each(|(a, b)| self.suspect(a, b, false));
+        for heal in [false, true] {
+            self.settle_sessions(heal);
+            self.check_converged()?;
+        }
+        (0..self.truth.len()).for_each(|_| self.edit(0, true));
+        self.check_converged()?;
+        (0..self.observers.len()).try_for_each(|_| self.apply(Step::Unwatch(0)))?;
+        self.run()?;
+        match self.hosts.iter().find(|host| host.node.state_len() > 0 || host.node.needs_tick()) {
+            Some(host) => Err(Violation::new("no leak", format!("{} retains {:?}", host.peer, host.node))),
+            None => Ok(Duration::ZERO),
+        }
+    }
+
+    fn merge(_: Step, _: Step) -> Option<Step> {
+        None
+    }
+}

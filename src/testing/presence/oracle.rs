@@ -1,0 +1,113 @@
+//! The truth about every entry, and the checks of a watcher's events against it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::presence::{Entry, EntryId, PresenceEvent, Snapshot};
+use crate::testing::kit::Checked;
+use crate::testing::oracle::Violation;
+use crate::types::Group;
+
+/// An entry whose guard exists. Its metadata is its version, in little-endian bytes.
+#[derive(Clone, Debug)]
+pub(super) struct Live {
+    pub(super) node: usize,
+    pub(super) group: Group,
+    pub(super) key: String,
+    pub(super) version: u64,
+    /// True once `track` has returned.
+    pub(super) confirmed: bool,
+}
+
+pub(super) type Truth = BTreeMap<EntryId, Live>;
+
+/// The state that an application builds from one watcher's events.
+#[derive(Debug)]
+pub(super) struct Observer {
+    pub(super) node: usize,
+    pub(super) group: Group,
+    pub(super) number: u64,
+    /// True while the watcher waits to be woken, and is therefore not polled.
+    pub(super) parked: bool,
+    /// The group's entries when the watcher started. `None` after the first snapshot.
+    pub(super) at_start: Option<Truth>,
+    /// Every entry that had been created when the watcher started, removed or not.
+    pub(super) tracked_before: BTreeSet<EntryId>,
+    /// The nodes whose session with the watcher's node was not intact at some time since the start.
+    pub(super) disconnected: BTreeSet<usize>,
+    pub(super) entries: BTreeMap<EntryId, Entry>,
+}
+
+fn require(holds: bool, promise: &'static str, what: impl FnOnce() -> String) -> Checked {
+    if holds { Ok(()) } else { Err(Violation::new(promise, what())) }
+}
+
+fn version(entry: &Entry) -> u64 {
+    entry.meta().try_into().map_or(0, u64::from_le_bytes)
+}
+
+impl Observer {
+    /// Checks an event against the earlier ones, and applies it.
+    pub(super) fn observe(&mut self, truth: &Truth, event: PresenceEvent) -> Checked {
+        let describe = || format!("watcher {} on n{} got {event:?}", self.number, self.node);
+        let is_only = |entries: &BTreeMap<EntryId, Entry>, entry: &Entry| {
+            entries.values().all(|other| other.key() != entry.key())
+        };
+        match &event {
+            PresenceEvent::Snapshot(snapshot) => {
+                self.entries = snapshot.entries.iter().map(|it| (it.id().clone(), it.clone())).collect();
+                require(self.entries.values().eq(&snapshot.entries), "sorted snapshot", describe)?;
+                self.at_start.take().map_or(Ok(()), |at_start| self.check_list(truth, &at_start, snapshot))
+            }
+            PresenceEvent::Join { entry, first } => {
+                require(*first == is_only(&self.entries, entry), "first of a key", describe)?;
+                require(
+                    self.entries.insert(entry.id().clone(), entry.clone()).is_none(),
+                    "one join",
+                    describe,
+                )
+            }
+            PresenceEvent::Update { entry } => {
+                let before = self.entries.insert(entry.id().clone(), entry.clone());
+                require(before.is_some_and(|it| version(&it) < version(entry)), "newer update", describe)
+            }
+            PresenceEvent::Leave { entry, last } => {
+                require(
+                    self.entries.remove(entry.id()).as_ref() == Some(entry),
+                    "leave after join",
+                    describe,
+                )?;
+                require(*last == is_only(&self.entries, entry), "last of a key", describe)?;
+                let justified =
+                    truth.get(entry.id()).is_none_or(|live| self.disconnected.contains(&live.node));
+                require(justified, "no flicker", describe)
+            }
+        }
+    }
+
+    /// Checks that a first snapshot reflects every call that finished before the watcher started.
+    fn check_list(&self, truth: &Truth, at_start: &Truth, snapshot: &Snapshot) -> Checked {
+        let answered = |id: &EntryId| !snapshot.missing.contains(&id.owner.node);
+        let describe = |id| format!("entry {id}: watcher {} on n{} got {snapshot:?}", self.number, self.node);
+        for (id, live) in at_start.iter().filter(|(id, _)| answered(id) && truth.contains_key(id)) {
+            let is_current = self.entries.get(id).is_some_and(|entry| version(entry) >= live.version);
+            let required = live.confirmed && !self.disconnected.contains(&live.node);
+            require(is_current || !required, "complete list", || describe(id))?;
+        }
+        for id in self.entries.keys().filter(|id| answered(id)) {
+            let was_removed = self.tracked_before.contains(id) && !at_start.contains_key(id);
+            require(!was_removed, "no ghost in a list", || describe(id))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the watcher has exactly the group's entries on the nodes for which `reaches` is true.
+    pub(super) fn check_converged(&self, truth: &Truth, reaches: impl Fn(usize) -> bool) -> Checked {
+        let expected = truth.iter().filter(|(_, live)| live.group == self.group && reaches(live.node));
+        let expected: Vec<_> = expected.map(|(id, live)| (id, live.key.as_str(), live.version)).collect();
+        let actual: Vec<_> =
+            self.entries.iter().map(|(id, entry)| (id, entry.key(), version(entry))).collect();
+        require(self.at_start.is_none() && actual == expected, "convergence", || {
+            format!("watcher {} on n{} has {actual:?} instead of {expected:?}", self.number, self.node)
+        })
+    }
+}
