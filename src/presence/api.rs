@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 
 use super::driver::{command, poll, release, wait};
-use super::node::Node;
 use super::types::{
     Count, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Record, Snapshot,
 };
@@ -39,7 +38,7 @@ impl Muster {
     ) -> Result<Tracked, PresenceError> {
         let (driver, group) = (self.driver(), group.into());
         group.check(driver.config.max_group_len)?;
-        let record = Record { key: checked_key(key.as_ref())?, meta: checked_meta(meta.as_ref())? };
+        let record = Record::new(checked_key(key.as_ref())?, checked_meta(meta.as_ref())?);
         until_settled(driver).await?;
         if driver.node.with_published(|published| published.draining) {
             return Err(PresenceError::Draining);
@@ -65,7 +64,7 @@ fn checked_key(key: &str) -> Result<Arc<str>, PresenceError> {
     if (1..=MAX_KEY_LEN).contains(&given) { Ok(key.into()) } else { Err(PresenceError::KeyLength { given }) }
 }
 
-fn checked_meta(meta: &[u8]) -> Result<Arc<[u8]>, PresenceError> {
+fn checked_meta(meta: &[u8]) -> Result<Box<[u8]>, PresenceError> {
     let given = meta.len();
     if given <= MAX_META_LEN { Ok(meta.into()) } else { Err(PresenceError::MetaLength { given }) }
 }
@@ -80,6 +79,24 @@ async fn until_settled(driver: &Driver) -> Result<(), PresenceError> {
         }
     }
     if driver.is_stopped() { Err(PresenceError::Stopped) } else { Ok(()) }
+}
+
+/// Waits for the end of a watcher's round, and ends it if it makes no progress.
+async fn until_started(driver: &Driver, group: &Group, watcher: u64) -> Result<(), PresenceError> {
+    let (half, deadline) = (driver.config.rpc_timeout / 2, driver.now() + driver.config.join_timeout);
+    let mut progress = None;
+    while !wait(driver, watcher, half, |node| !node.is_starting(group, watcher)).await? {
+        command(driver, |node| {
+            let before = progress.replace(node.load_progress(group));
+            if before.is_none() {
+                // A silent directory must not hide the entries of the nodes that do answer.
+                node.skip_lookup(group);
+            } else if before == progress || driver.now() >= deadline {
+                node.finish_round(group, watcher);
+            }
+        })?;
+    }
+    Ok(())
 }
 
 /// A guard that keeps a presence entry in its group. Created by [`Muster::track`].
@@ -107,8 +124,8 @@ impl Tracked {
     /// Replaces the entry's metadata. Of several updates in quick succession, watchers may see only the last.
     ///
     /// # Errors
-    /// Returns a [`PresenceError`] if `meta` is longer than [`MAX_META_LEN`], or if this node is superseded or
-    /// stopped.
+    /// Returns a [`PresenceError`] if `meta` is longer than [`MAX_META_LEN`], or if this node is superseded
+    /// or stopped.
     pub fn update(&self, meta: impl AsRef<[u8]>) -> Result<(), PresenceError> {
         let meta = checked_meta(meta.as_ref())?;
         let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
@@ -133,8 +150,9 @@ impl fmt::Debug for Tracked {
 /// Reads the presence of one group. Created by [`Muster::presence`].
 ///
 /// Each call asks the nodes that have entries, so it reflects every `track`, update and drop that finished
-/// before it began. It waits for them for at most `rpc_timeout`, and not at all for a suspect node. Nodes
-/// that did not answer are named in the result and do not fail the call.
+/// before it began. It waits for a silent node for `rpc_timeout`, for a suspect one not at all, and for a
+/// large transfer for up to `join_timeout`. Nodes that did not answer are named in the result and do not fail
+/// the call.
 #[derive(Clone)]
 pub struct Presence {
     driver: Weak<Driver>,
@@ -150,7 +168,9 @@ impl Presence {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn list(&self) -> Result<Snapshot, PresenceError> {
-        match self.watch().await?.recv().await {
+        let watcher = self.watch().await?;
+        let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
+        match command(&driver, |node| node.poll_event(&self.group, watcher.number))? {
             Some(PresenceEvent::Snapshot(snapshot)) => Ok(snapshot),
             _ => Err(PresenceError::Stopped),
         }
@@ -185,14 +205,7 @@ impl Presence {
         until_settled(&driver).await?;
         let number = command(&driver, |node| node.watch(group))?;
         let watcher = Watcher { driver: self.driver.clone(), group: group.clone(), number };
-        let (half, started) = (driver.config.rpc_timeout / 2, |node: &Node| !node.is_starting(group, number));
-        if !wait(&driver, number, half, started).await? {
-            // A silent directory must not hide the entries of the nodes that do answer.
-            command(&driver, |node| node.skip_lookup(group))?;
-            if !wait(&driver, number, half, started).await? {
-                command(&driver, |node| node.finish_round(group, number))?;
-            }
-        }
+        until_started(&driver, group, number).await?;
         Ok(watcher)
     }
 }

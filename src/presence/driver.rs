@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -58,9 +58,16 @@ struct State {
     senders: BTreeMap<LinkId, Arc<Sender>>,
     /// The waiting callers, by the number of their entry or watcher.
     wakers: BTreeMap<u64, Waker>,
+    /// A superseded node refuses commands. It remains a directory for the peers that are still connected to
+    /// it.
+    superseded: bool,
 }
 
 impl State {
+    fn command<R>(&mut self, act: impl FnOnce(&mut Node) -> R) -> Result<R, PresenceError> {
+        if self.superseded { Err(PresenceError::Superseded) } else { Ok(act(&mut self.node)) }
+    }
+
     fn add_sender(&mut self, peer: &Peer, session: Option<Arc<Session>>) {
         let id = link_id(peer);
         self.senders.insert(id, Arc::new(Sender { id, session, task: LazyTask::default() }));
@@ -74,20 +81,16 @@ pub(crate) struct Presences {
     state: Mutex<Option<State>>,
     timer: LazyTask,
     /// The callbacks of [`Extension`] that only borrow the driver need it to start tasks.
-    driver: std::sync::OnceLock<std::sync::Weak<Driver>>,
+    driver: OnceLock<Weak<Driver>>,
 }
 
 /// Gives the node an input and carries out its effects.
 fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, PresenceError> {
-    let closed = || match driver.node.with_published(|published| published.superseded) {
-        true => PresenceError::Superseded,
-        false => PresenceError::Stopped,
-    };
-    let this = driver.extension::<Presences>().ok_or_else(closed)?;
+    let this = driver.extension::<Presences>().ok_or(PresenceError::Stopped)?;
     let (mut senders, mut wakers, mut tick) = (Vec::new(), Vec::new(), false);
     let result = {
         let mut state = this.state.lock();
-        let state = state.as_mut().ok_or_else(closed)?;
+        let state = state.as_mut().ok_or(PresenceError::Stopped)?;
         let result = act(state);
         for effect in state.node.poll_effects() {
             match effect {
@@ -98,7 +101,7 @@ fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, Pr
         }
         result
     };
-    let owned = || this.driver.get().and_then(std::sync::Weak::upgrade);
+    let owned = || this.driver.get().and_then(Weak::upgrade);
     for sender in senders {
         sender.task.wake(|| owned().into_iter().for_each(|driver| spawn_sender(&driver, sender.clone())));
     }
@@ -111,7 +114,7 @@ fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, Pr
 
 /// Runs a command of the application.
 pub(super) fn command<R>(driver: &Driver, act: impl FnOnce(&mut Node) -> R) -> Result<R, PresenceError> {
-    update(driver, |state| act(&mut state.node))
+    update(driver, |state| state.command(act))?
 }
 
 /// Runs the command that removes the entry or watcher `number`. Does nothing after the scope has stopped.
@@ -133,13 +136,13 @@ pub(super) fn poll<R>(
     // Cloned and dropped outside the lock, because both run the application's code.
     let mut waker = Some(context.waker().clone());
     let checked = update(driver, |state| {
-        let ready = check(&mut state.node);
+        let ready = state.command(check).transpose();
         if ready.is_none() {
             waker = waker.take().and_then(|waker| state.wakers.insert(number, waker));
         }
         ready
     });
-    checked.transpose().map_or(Poll::Pending, Poll::Ready)
+    checked.unwrap_or_else(|error| Some(Err(error))).map_or(Poll::Pending, Poll::Ready)
 }
 
 /// Waits until `holds` is true, for at most `timeout`. Returns false if the time ran out.
@@ -229,7 +232,7 @@ impl Extension for Presences {
     fn start(&self, driver: &Arc<Driver>) {
         let me = driver.node.me();
         let node = Node::new(me.clone(), Settings::default());
-        let mut state = State { node, senders: BTreeMap::new(), wakers: BTreeMap::new() };
+        let mut state = State { node, senders: BTreeMap::new(), wakers: BTreeMap::new(), superseded: false };
         state.add_sender(me, None);
         self.driver.get_or_init(|| Arc::downgrade(driver));
         *self.state.lock() = Some(state);
@@ -278,7 +281,12 @@ impl Extension for Presences {
 
     fn view_changed(&self, driver: &Driver) {
         if driver.node.with_published(|published| published.superseded) {
-            self.close(driver);
+            let wakers = update(driver, |state| {
+                state.superseded = true;
+                state.node.untrack_all();
+                std::mem::take(&mut state.wakers)
+            });
+            wakers.into_iter().flat_map(BTreeMap::into_values).for_each(Waker::wake);
         }
     }
 
@@ -294,7 +302,7 @@ impl Extension for Presences {
                 driver.ignore(from, WireError::Malformed);
                 return Err(Declined::Malformed);
             };
-            let applied = command(driver, |node| node.handle_batch(link_id(from), &batch));
+            let applied = update(driver, |state| state.node.handle_batch(link_id(from), &batch));
             applied.map(|()| Bytes::new()).map_err(|_| Declined::Busy)
         })
     }

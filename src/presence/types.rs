@@ -33,14 +33,29 @@ impl fmt::Debug for EntryId {
     }
 }
 
-/// The key and metadata of an entry, as stored and sent.
+/// The key and metadata of an entry, as stored and sent. One pointer wide, because maps are half empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct Record(Arc<Fields>);
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fields {
     pub(crate) key: Arc<str>,
-    pub(crate) meta: Arc<[u8]>,
+    pub(crate) meta: Box<[u8]>,
+}
+
+impl std::ops::Deref for Record {
+    type Target = Fields;
+
+    fn deref(&self) -> &Fields {
+        &self.0
+    }
 }
 
 impl Record {
+    pub(crate) fn new(key: Arc<str>, meta: Box<[u8]>) -> Self {
+        Self(Arc::new(Fields { key, meta }))
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.key.len() + self.meta.len()
     }
@@ -50,7 +65,7 @@ impl Record {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Entry {
     id: EntryId,
-    pub(crate) record: Record,
+    record: Record,
 }
 
 impl Entry {
@@ -95,7 +110,8 @@ impl fmt::Debug for Entry {
 pub struct Snapshot {
     /// The entries, sorted by id: by node, and oldest first within a node.
     pub entries: Vec<Entry>,
-    /// The nodes that may have entries and did not answer, sorted. Their entries may be absent or out of date.
+    /// The nodes that may have entries and did not answer, sorted. Their entries may be absent or out of
+    /// date.
     pub missing: Vec<NodeId>,
 }
 

@@ -1,9 +1,9 @@
 //! A deterministic simulator of the presence protocol.
 //!
 //! A run applies a seeded schedule of calls and faults to a few nodes: crashes, sessions whose ends start and
-//! stop at different times, stalled links, false suspicions, retransmissions and slow watchers. The oracle checks
-//! every event. Then the faults end, and every watcher must equal the truth, first with the links that are
-//! still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
+//! stop at different times, stalled links, false suspicions, retransmissions and slow watchers. The oracle
+//! checks every event. Then the faults end, and every watcher must equal the truth, first with the links that
+//! are still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
 
 mod cluster;
 mod oracle;
@@ -92,8 +92,8 @@ impl fmt::Display for Failure {
     }
 }
 
-/// One step of a schedule. Two numbers are the nodes at both ends of a link, the acting one first. Entries and
-/// watchers are chosen by their rank among the live ones, modulo their number.
+/// One step of a schedule. Two numbers are the nodes at both ends of a link, the acting one first. Entries
+/// and watchers are chosen by their rank among the live ones, modulo their number.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Track {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Mutation;
+use super::link_map::LinkMap;
 use super::links::{LinkId, Links, Topic};
 use super::message::{Answer, Lookup, Message};
 use crate::types::Group;
@@ -13,7 +14,7 @@ use crate::types::Group;
 struct Listing {
     owners: BTreeSet<LinkId>,
     /// The watching nodes, each with its unanswered lookup.
-    watchers: BTreeMap<LinkId, Option<Lookup>>,
+    watchers: LinkMap<Option<Lookup>>,
 }
 
 impl Listing {
@@ -36,7 +37,10 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn len(&self) -> usize {
-        self.groups.values().map(|listing| (listing.owners.len() + listing.watchers.len()).max(1)).sum()
+        self.groups
+            .values()
+            .map(|listing| (listing.owners.len() + listing.watchers.values().len()).max(1))
+            .sum()
     }
 
     pub(super) fn handle_registration(
@@ -56,17 +60,17 @@ impl Directory {
         group: &Group,
         lookup: Option<Lookup>,
     ) {
-        self.edit(group, |listing| listing.watchers.insert(from, lookup));
+        self.edit(group, |listing| *listing.watchers.get_or_insert(from, None) = lookup);
         links.mark(from, Topic::Owners, group);
     }
 
     pub(super) fn handle_unwatch(&mut self, from: LinkId, group: &Group) {
-        self.edit(group, |listing| listing.watchers.remove(&from));
+        self.edit(group, |listing| listing.watchers.remove(from));
     }
 
     pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId) {
         self.groups.retain(|group, listing| {
-            listing.watchers.remove(&gone);
+            listing.watchers.remove(gone);
             listing.set_owner(links, group, gone, false);
             !listing.is_unused()
         });
@@ -74,7 +78,7 @@ impl Directory {
 
     pub(super) fn poll_owners(&mut self, links: &Links, to: LinkId, group: &Group) -> Option<Message> {
         let listing = self.groups.get_mut(group)?;
-        let answer = listing.watchers.get_mut(&to)?.take().map(|Lookup { round, placement }| {
+        let answer = listing.watchers.get_mut(to)?.take().map(|Lookup { round, placement }| {
             let unpromised =
                 links.unpromised(placement).filter(|_| !links.breaks(Mutation::DirectoryIgnoresPromises));
             // With another placement, the watcher may have peers that this node does not know.
@@ -84,7 +88,7 @@ impl Directory {
         Some(Message::Owners { owners: listing.owners.iter().copied().collect(), answer })
     }
 
-    fn edit<R>(&mut self, group: &Group, edit: impl FnOnce(&mut Listing) -> R) {
+    fn edit(&mut self, group: &Group, edit: impl FnOnce(&mut Listing)) {
         let listing = self.groups.entry(group.clone()).or_default();
         edit(listing);
         if listing.is_unused() {

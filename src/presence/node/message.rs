@@ -85,7 +85,7 @@ impl Message {
 
 /// Returns an upper bound on the encoded length of one change.
 pub(super) fn change_len(record: Option<&Record>) -> usize {
-    OVERHEAD_BYTES + record.map_or(0, Record::len)
+    OVERHEAD_BYTES + record.map_or(0, |record| record.len())
 }
 
 #[cfg(test)]
@@ -95,7 +95,7 @@ mod tests {
     // Catches: a change of the encoding, which would break presence between releases.
     #[test]
     fn golden_bytes_of_every_message() {
-        let record = Record { key: "k".into(), meta: [7].into() };
+        let record = Record::new("k".into(), [7].into());
         let messages = [
             Message::Register,
             Message::Unregister,
@@ -106,7 +106,8 @@ mod tests {
             Message::Unsubscribe,
             Message::Changes { id: 5, changes: vec![(6, Some(record)), (7, None)], synced: Some(1) },
         ];
-        let batch = Batch { seq: 300, promise: Some(2), messages: messages.map(|it| ("g".into(), it)).into() };
+        let batch =
+            Batch { seq: 300, promise: Some(2), messages: messages.map(|it| ("g".into(), it)).into() };
         let bytes = b"\xac\x02\x01\x02\x08\x01g\x00\x01g\x01\x01g\x02\x01\x01\x02\x01g\x03\
             \x01g\x04\x01\x03\x01\x01\x01\x01\x04\x01g\x05\x05\x01\x01g\x06\
             \x01g\x07\x05\x02\x06\x01\x01k\x01\x07\x07\x00\x01\x01";

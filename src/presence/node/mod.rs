@@ -1,7 +1,7 @@
 //! The presence protocol, as a sans-IO state machine.
 //!
-//! Each node *owns* its entries and streams them to the nodes that watch their group. A *directory*, chosen per
-//! group by rendezvous hashing over the connected nodes, introduces the two:
+//! Each node *owns* its entries and streams them to the nodes that watch their group. A *directory*, chosen
+//! per group by rendezvous hashing over the connected nodes, introduces the two:
 //!
 //! ```text
 //!   owner ── Register ──▶ directory ◀── Watch ─── watching node
@@ -18,18 +18,21 @@
 //! Nodes whose connections differ may choose different directories. So each batch can carry a *promise*: "you
 //! have all the registrations that this placement assigns to you". A directory answers a lookup with its
 //! owners plus the nodes that have not promised the watcher's placement, and the watcher asks all of them. An
-//! owner keeps its promises: the first `track` of a group returns only when the directory has acknowledged the
-//! registration and the promises of earlier placements are withdrawn.
+//! owner keeps its promises: the first `track` of a group returns only when the directory has acknowledged
+//! the registration and the promises of earlier placements are withdrawn.
 //!
-//! An owner cannot withdraw a promise from a directory that it has lost, and that directory may not have noticed
-//! yet. So the watcher also asks the nodes that have not promised its placement to the watcher itself.
+//! An owner cannot withdraw a promise from a directory that it has lost, and that directory may not have
+//! noticed yet. So the watcher also asks the nodes that have not promised its placement to the watcher
+//! itself.
 //!
 //! # Why a watcher finds every later owner
 //!
-//! If both have the same placement, they meet at the same directory. If their placements differ for two ticks,
-//! as when some pair of nodes cannot connect, the watcher subscribes to that node directly for all its groups.
+//! If both have the same placement, they meet at the same directory. If their placements differ for two
+//! ticks, as when some pair of nodes cannot connect, the watcher subscribes to that node directly for all its
+//! groups.
 
 mod directory;
+mod link_map;
 mod links;
 mod log;
 pub(crate) mod message;
@@ -117,14 +120,14 @@ pub(crate) enum Effect {
     Tick,
 }
 
-/// The presence state of one node. Its methods are commands of the application, `handle_*` inputs and `poll_*`
-/// outputs. The caller drains [`Node::poll_effects`] after each.
+/// The presence state of one node. Its methods are commands of the application, `handle_*` inputs and
+/// `poll_*` outputs. The caller drains [`Node::poll_effects`] after each.
 #[derive(Debug)]
 pub(crate) struct Node {
     links: Links,
     owner: Owner,
     directory: Directory,
-    replicas: BTreeMap<Group, Replica>,
+    replicas: BTreeMap<Group, Box<Replica>>,
 }
 
 // Commands.
@@ -158,7 +161,7 @@ impl Node {
         self.owner.awaited(&self.links, group)
     }
 
-    pub(crate) fn update(&mut self, group: &Group, number: u64, meta: Arc<[u8]>) {
+    pub(crate) fn update(&mut self, group: &Group, number: u64, meta: Box<[u8]>) {
         self.owner.update(&mut self.links, group, number, meta);
     }
 
@@ -166,11 +169,15 @@ impl Node {
         self.owner.remove(&mut self.links, group, number);
     }
 
+    pub(crate) fn untrack_all(&mut self) {
+        self.owner.remove_all(&mut self.links);
+    }
+
     /// Adds a watcher, starts its round and returns its number.
     pub(crate) fn watch(&mut self, group: &Group) -> u64 {
         self.links.activate();
         let watcher = self.links.next_number();
-        let create = || Replica::new(&self.links, group.clone(), watcher);
+        let create = || Box::new(Replica::new(&self.links, group.clone(), watcher));
         self.replicas.entry(group.clone()).or_insert_with(create).add_watcher(&mut self.links, watcher);
         watcher
     }
@@ -184,6 +191,11 @@ impl Node {
     /// True until the watcher's round has ended. Its events must not be polled before then.
     pub(crate) fn is_starting(&self, group: &Group, watcher: u64) -> bool {
         self.replicas.get(group).is_some_and(|replica| replica.is_starting(watcher))
+    }
+
+    /// Returns a number that grows while owners send their first entries of `group`.
+    pub(crate) fn load_progress(&self, group: &Group) -> u64 {
+        self.replicas.get(group).map_or(0, |replica| replica.load_progress)
     }
 
     /// Makes the group's rounds ask every peer instead of waiting for the directory.

@@ -4,8 +4,8 @@
 //! have changed. A snapshot and a burst of joins are the same walk, and neither is copied into a queue.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
+use super::link_map::LinkMap;
 use super::links::{Link, LinkId, Links, Topic};
 use super::message::{Message, change_len};
 use super::{Effect, Mutation};
@@ -32,7 +32,7 @@ struct OwnedGroup {
     /// True once every lookup finds this node. It stays true while there are entries, because a later
     /// placement is promised only after its registrations.
     visible: bool,
-    feeds: BTreeMap<LinkId, Feed>,
+    feeds: LinkMap<Feed>,
 }
 
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ pub(super) struct Owner {
 // Local entries.
 impl Owner {
     pub(super) fn len(&self) -> usize {
-        self.groups.len() + self.groups.values().map(|owned| owned.feeds.len()).sum::<usize>()
+        self.groups.len() + self.groups.values().map(|owned| owned.feeds.values().len()).sum::<usize>()
     }
 
     pub(super) fn is_visible(&self, group: &Group) -> bool {
@@ -75,13 +75,21 @@ impl Owner {
         group
     }
 
-    pub(super) fn update(&mut self, links: &mut Links, group: &Group, number: u64, meta: Arc<[u8]>) {
+    pub(super) fn update(&mut self, links: &mut Links, group: &Group, number: u64, meta: Box<[u8]>) {
         let Some(owned) = self.groups.get_mut(group) else { return };
         let Some(record) = owned.entries.get_mut(&number).filter(|record| record.meta != meta) else {
             return;
         };
-        record.meta = meta;
+        *record = Record::new(record.key.clone(), meta);
         owned.changed(links, group, number);
+    }
+
+    pub(super) fn remove_all(&mut self, links: &mut Links) {
+        let numbers = |owned: &OwnedGroup| owned.entries.keys().copied().collect::<Vec<_>>();
+        let all: Vec<_> = self.groups.iter().map(|(group, owned)| (group.clone(), numbers(owned))).collect();
+        for (group, numbers) in all {
+            numbers.into_iter().for_each(|number| self.remove(links, &group, number));
+        }
     }
 
     pub(super) fn remove(&mut self, links: &mut Links, group: &Group, number: u64) {
@@ -104,7 +112,7 @@ impl Owner {
     /// Moves the registrations whose directory has changed. If `changed` is gone, also ends its feeds.
     pub(super) fn handle_link_change(&mut self, links: &mut Links, changed: LinkId) {
         self.groups.retain(|group, owned| {
-            owned.feeds.remove(&changed);
+            owned.feeds.remove(changed);
             if let Some(before) = owned.directory.filter(|_| !links.breaks(Mutation::RegistrationNotMoved)) {
                 let after = *owned.directory.insert(links.directory_after(group, before, changed));
                 if after != before {
@@ -151,7 +159,7 @@ impl Owner {
         id: u64,
         round: u64,
     ) {
-        let feed = self.groups.entry(group.clone()).or_default().feeds.entry(from).or_default();
+        let feed = self.groups.entry(group.clone()).or_default().feeds.get_or_insert(from, Feed::default());
         if feed.id != id && !links.breaks(Mutation::FeedNotRestarted) {
             *feed = Feed::default();
         }
@@ -161,7 +169,7 @@ impl Owner {
 
     pub(super) fn handle_unsubscribe(&mut self, from: LinkId, group: &Group) {
         let Some(owned) = self.groups.get_mut(group) else { return };
-        owned.feeds.remove(&from);
+        owned.feeds.remove(from);
         if owned.is_unused() {
             self.groups.remove(group);
         }
@@ -181,7 +189,7 @@ impl Owner {
         budget: usize,
     ) -> Option<Message> {
         let OwnedGroup { entries, feeds, .. } = self.groups.get_mut(group)?;
-        let feed = feeds.get_mut(&to)?;
+        let feed = feeds.get_mut(to)?;
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while bytes < budget {
             // Joins go first, so that a key whose entry is replaced does not appear to leave.
@@ -214,7 +222,7 @@ impl OwnedGroup {
     }
 
     fn changed(&mut self, links: &mut Links, group: &Group, number: u64) {
-        for (to, feed) in &mut self.feeds {
+        for (to, feed) in self.feeds.iter_mut() {
             if number < feed.cursor {
                 feed.dirty.insert(number);
             }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::link_map::LinkMap;
 use super::links::{LinkId, Links, Topic};
 use super::log::Log;
 use super::message::{Answer, Lookup, Message};
@@ -51,7 +52,7 @@ pub(super) struct Replica {
     directory: LinkId,
     /// The owners that the directory last reported, connected or not.
     owners: Vec<LinkId>,
-    sources: BTreeMap<LinkId, Source>,
+    sources: LinkMap<Source>,
     /// The number of entries of each key.
     keys: BTreeMap<Arc<str>, usize>,
     /// The last round that was started, and the last whose lookup has ended.
@@ -59,8 +60,10 @@ pub(super) struct Replica {
     looked_up: u64,
     /// The peers that had not promised this node's placement when an unanswered round started.
     unpromised: BTreeSet<LinkId>,
+    /// The number of messages that carried an owner's first entries, except the last of each owner.
+    pub(super) load_progress: u64,
     log: Log,
-    readers: BTreeMap<u64, Reader>,
+    readers: BTreeMap<u64, Box<Reader>>,
     /// The watchers that wait for their round, and those that wait for a diff.
     starting: BTreeSet<u64>,
     parked: BTreeSet<u64>,
@@ -73,12 +76,13 @@ impl Replica {
             directory: links.directory(&group),
             group,
             owners: Vec::new(),
-            sources: BTreeMap::new(),
+            sources: LinkMap::default(),
             keys: BTreeMap::new(),
             round: first_round,
             // Answers to the lookups of an earlier replica have lower numbers.
             looked_up: first_round - 1,
             unpromised: BTreeSet::new(),
+            load_progress: 0,
             log: Log::default(),
             readers: BTreeMap::new(),
             starting: BTreeSet::new(),
@@ -88,7 +92,7 @@ impl Replica {
 
     pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64) {
         self.round = watcher;
-        self.readers.insert(watcher, Reader::default());
+        self.readers.insert(watcher, Box::default());
         self.starting.insert(watcher);
         if !links.breaks(Mutation::WatcherIgnoresPromises) {
             self.unpromised.extend(links.unpromised(links.placement));
@@ -181,7 +185,7 @@ impl Replica {
     }
 
     pub(super) fn poll_subscription(&self, to: LinkId) -> Option<Message> {
-        self.sources.get(&to).map(|source| Message::Subscribe { id: source.id, round: source.wanted })
+        self.sources.get(to).map(|source| Message::Subscribe { id: source.id, round: source.wanted })
     }
 
     pub(super) fn handle_owners(
@@ -202,7 +206,8 @@ impl Replica {
         self.advance(links);
     }
 
-    /// Asks for the round's confirmation from the sources, and from the nodes that the directory cannot rule out.
+    /// Asks for the round's confirmation from the sources, and from the nodes that the directory cannot rule
+    /// out.
     fn handle_answer(&mut self, links: &mut Links, answer: &Answer) {
         if answer.round <= self.looked_up {
             return;
@@ -212,7 +217,7 @@ impl Replica {
         if answer.round == self.round {
             self.unpromised.clear();
         }
-        for (id, source) in &mut self.sources {
+        for (id, source) in self.sources.iter_mut() {
             if !source.is_awaited() {
                 source.synced = self.looked_up;
             }
@@ -230,7 +235,8 @@ impl Replica {
         synced: Option<u64>,
     ) {
         let is_current = |source: &&mut Source| source.id == id || links.breaks(Mutation::OldFeedApplied);
-        let Some(source) = self.sources.get_mut(&from).filter(is_current) else { return };
+        let Some(source) = self.sources.get_mut(from).filter(is_current) else { return };
+        self.load_progress += u64::from(!source.loaded && synced.is_none());
         if let Some(round) = synced {
             (source.synced, source.loaded) = (source.synced.max(round), true);
         }
@@ -241,7 +247,7 @@ impl Replica {
 
     /// Removes the entries of a peer that went down. With `report`, the rounds that involved it name it.
     pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, report: Option<&NodeId>) {
-        if self.sources.contains_key(&gone) || (gone == self.directory && self.round > self.looked_up) {
+        if self.sources.get(gone).is_some() || (gone == self.directory && self.round > self.looked_up) {
             for watcher in &self.starting {
                 self.readers.entry(*watcher).or_default().missing.extend(report.cloned());
             }
@@ -249,11 +255,11 @@ impl Replica {
         if links.breaks(Mutation::EntriesOutliveNode) {
             return;
         }
-        let numbers = self.sources.get(&gone).into_iter().flat_map(|source| source.entries.keys().copied());
+        let numbers = self.sources.get(gone).into_iter().flat_map(|source| source.entries.keys().copied());
         for number in numbers.collect::<Vec<_>>() {
             self.apply(links, gone, number, None);
         }
-        self.sources.remove(&gone);
+        self.sources.remove(gone);
     }
 
     /// Moves the watch if the directory has changed. The subscriptions stay, so that no entry flickers.
@@ -278,17 +284,17 @@ impl Replica {
         let is_idle = |source: &Source| source.entries.is_empty() && !source.is_awaited();
         if self.owners.contains(&id) || (direct && !links.breaks(Mutation::NoDirectFallback)) {
             self.subscribe(links, id);
-        } else if self.sources.get(&id).is_some_and(is_idle) {
-            self.sources.remove(&id);
+        } else if self.sources.get(id).is_some_and(is_idle) {
+            self.sources.remove(id);
             links.mark(id, Topic::Subscription, &self.group);
         }
     }
 
     fn subscribe(&mut self, links: &mut Links, to: LinkId) {
-        let Some(link) = links.all.get(&to).filter(|_| !self.sources.contains_key(&to)) else { return };
+        let Some(link) = links.all.get(&to).filter(|_| self.sources.get(to).is_none()) else { return };
         let (peer, id) = (link.peer.clone(), links.next_number());
         let source = Source { peer, id, entries: BTreeMap::new(), wanted: 0, synced: 0, loaded: false };
-        self.sources.insert(to, source);
+        self.sources.get_or_insert(to, source);
         links.mark(to, Topic::Subscription, &self.group);
     }
 
@@ -310,13 +316,14 @@ impl Replica {
 
     /// Sets or removes one entry, and logs the difference if there is one.
     fn apply(&mut self, links: &mut Links, from: LinkId, number: u64, record: Option<Record>) {
-        let Some(Source { peer, entries, .. }) = self.sources.get_mut(&from) else { return };
+        let Some(Source { peer, entries, .. }) = self.sources.get_mut(from) else { return };
         let entry = |record| Entry::new(peer, number, record);
         let (bytes, event) = match (entries.get_mut(&number), record) {
             (None, None) => return,
             (Some(old), Some(new)) if old.meta == new.meta => return,
             (Some(old), Some(new)) => {
-                old.meta = new.meta;
+                // The key stays, so that `keys` is right whatever the peer sends.
+                *old = Record::new(old.key.clone(), new.meta.clone());
                 (old.len(), PresenceEvent::Update { entry: entry(old.clone()) })
             }
             (None, Some(new)) => {

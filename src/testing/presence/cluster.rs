@@ -99,7 +99,7 @@ impl Cluster {
     }
 
     fn track(&mut self, node: usize, group: Group, key: String) {
-        let record = Record { key: key.as_str().into(), meta: 1u64.to_le_bytes().into() };
+        let record = Record::new(key.as_str().into(), 1u64.to_le_bytes().into());
         let (group, number) = self.input(node, |it| it.track(group, record));
         let id = EntryId { owner: self.hosts[node].peer.clone(), number };
         let confirmed = self.hosts[node].node.is_visible(&group);
