@@ -10,6 +10,9 @@ mod cache;
 mod cache_rows;
 #[path = "memory/pair.rs"]
 mod pair;
+#[cfg(feature = "presence")]
+#[path = "memory/presence.rs"]
+mod presence;
 #[path = "support/mod.rs"]
 mod support;
 #[cfg(feature = "cache")]
@@ -110,6 +113,18 @@ fn counts(report: &mut Report) {
     }
 }
 
+#[cfg(feature = "presence")]
+fn presence_rows(report: &mut Report) {
+    let entries = if support::smoke() { 2_000 } else { 100_000 };
+    for (what, per_group, target) in [
+        ("presence: an entry in a large group", entries, Target::AtMost(300.0)),
+        ("presence: a watched group with one entry", 1, Target::Shown),
+    ] {
+        let bytes = presence::bytes_per_entry(entries, per_group);
+        report.row(Row::unpaired(what, Unit::Bytes, bytes, "none; beyond key and metadata", target));
+    }
+}
+
 fn main() {
     let mut report = Report::new("memory");
     // First, because it measures the growth of the resident set, which freed memory would hide.
@@ -119,6 +134,10 @@ fn main() {
     }
     if support::selected("memory") {
         memory(&mut report);
+    }
+    #[cfg(feature = "presence")]
+    if support::selected("presence") {
+        presence_rows(&mut report);
     }
     if support::selected("allocations") {
         counts(&mut report);

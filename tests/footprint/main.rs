@@ -6,3 +6,5 @@
 mod cache;
 mod instructions;
 mod memory;
+#[cfg(feature = "presence")]
+mod presence;
