@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! cargo run --release --example chat             # three nodes; open the printed URLs
-//! cargo run --release --example chat -- --check  # stops and crashes a node, and verifies every delivery
+//! cargo run --release --example chat -- --check  # verifies deliveries, presence and history under faults
 //! cargo run --release --example chat -- --help   # TCP, NATS, several processes and trace replay
 //! ```
 //!
@@ -10,6 +10,7 @@
 
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 mod check;
 mod cli;
@@ -18,12 +19,15 @@ mod logging;
 mod server;
 
 use check::deployment::Placement;
-use check::{playback, replay, scenario};
+use check::{playback, replay, rooms, scenario};
 use cli::{Options, Task};
 use server::Failure;
 use server::cluster::Cluster;
 #[cfg(feature = "tcp")]
 use server::single_node;
+
+/// How long the check cuts a node off.
+const CUT: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     let options = cli::parse(std::env::args().skip(1)).unwrap_or_else(|error| error.exit());
@@ -61,7 +65,12 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
         }
         Task::Check => {
             let (nodes, placement) = (options.nodes, options.placement.clone());
-            scenario::run(&scenario::Plan { nodes, placement, ..scenario::Plan::default() }).await?
+            let mut report =
+                scenario::run(&scenario::Plan { nodes, placement, ..Default::default() }).await?;
+            let findings = rooms::run(options.placement, nodes, CUT).await?;
+            report.lines.extend(findings.lines);
+            report.violations.extend(findings.violations);
+            report
         }
         Task::CheckReplay { ref file } => {
             let cluster = start(&options).await?;

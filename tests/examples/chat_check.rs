@@ -3,11 +3,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::io::Write;
+use std::time::Duration;
 
-#[cfg(any(feature = "nats", feature = "tcp"))]
 use crate::check::deployment::Placement;
 use crate::check::scenario::{self, Plan};
-use crate::check::{replay, trace};
+use crate::check::{replay, rooms, trace};
 use crate::cli::{self, Task};
 use crate::server::cluster::{Cluster, Ports};
 
@@ -20,6 +20,14 @@ async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
     let last = report.to_string().lines().last().unwrap().to_owned();
     let due = report.total.expected;
     assert_eq!(last, format!("check passed: 240 sent, {due} of {due} deliveries, 0 missed, 0 duplicated"));
+}
+
+/// The cut lasts until both sides have dropped each other.
+#[tokio::test(flavor = "multi_thread")]
+async fn presence_and_history_survive_a_cut_and_a_crash() {
+    let findings = rooms::run(Placement::Memory, 3, Duration::from_secs(3)).await.unwrap();
+    assert_eq!(findings.violations, Vec::<String>::new());
+    assert_eq!(findings.lines[1..], ["presence: 0 ghosts", "history: 0 missed, 0 out of order"]);
 }
 
 /// Over NATS, the scenario also kills and restarts the server while messages are in flight.

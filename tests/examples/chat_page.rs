@@ -98,6 +98,19 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
         assert_eq!(shown, browser.eval(page, twice).await, "a message is shown twice");
         assert_eq!(shown, 8, "wrong number of messages shown");
     }
+    // Both pages show the history's order, and so does a new one.
+    let late = browser.open(&urls[1]).await;
+    browser.enter(&late, "Linus", "lobby").await;
+    let mut logs = Vec::new();
+    for page in [&ada, &grace, &late] {
+        browser.until(page, "rooms.get('lobby').stored === 8").await;
+        logs.push(
+            browser
+                .eval(page, "[...document.querySelectorAll('#log .body')].map((it) => it.textContent)")
+                .await,
+        );
+    }
+    assert!(logs.iter().all(|log| *log == logs[0]), "{logs:?}");
     if let Ok(folder) = std::env::var("MUSTER_SHOTS") {
         shots(&mut browser, &cluster, Path::new(&folder)).await;
     }

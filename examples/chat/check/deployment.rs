@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use muster_router::transport::memory::Network;
+
 #[cfg(feature = "tcp")]
 use super::process_cluster::ProcessCluster;
 use crate::server::Failure;
@@ -84,6 +86,15 @@ impl Deployment {
             Self::InProcess(cluster) => cluster.restart_network().await,
             #[cfg(feature = "tcp")]
             Self::Processes { .. } => Ok(()),
+        }
+    }
+
+    /// Returns the network if its links can be cut.
+    pub(crate) fn memory_network(&self) -> Option<&Network> {
+        match self {
+            Self::InProcess(cluster) => cluster.memory_network(),
+            #[cfg(feature = "tcp")]
+            Self::Processes { .. } => None,
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! * [`scenario`] (`--check`) sends messages while a node stops, crashes and restarts, and [`ledger`] decides
 //!   which deliveries were required.
+//! * [`rooms`] (also `--check`) verifies presence and history through a network cut and a crash.
 //! * [`replay`] (`--check --replay`) sends a recorded [`trace`] at full speed and verifies every delivery.
 //! * [`playback`] (`--replay`) plays a trace at a chosen speed, so that it can be watched on the page.
 
@@ -15,6 +16,7 @@ mod process;
 #[cfg(feature = "tcp")]
 mod process_cluster;
 pub(crate) mod replay;
+pub(crate) mod rooms;
 pub(crate) mod scenario;
 pub(crate) mod trace;
 

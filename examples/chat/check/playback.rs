@@ -182,7 +182,14 @@ impl Gateway {
     }
 
     fn join(&mut self, user: Arc<str>, room: Arc<str>) -> Command {
-        Command::Join { re: self.next_request_id(), name: user.clone(), user, room, quiet: false }
+        Command::Join {
+            re: self.next_request_id(),
+            name: user.clone(),
+            user,
+            room,
+            quiet: false,
+            after: None,
+        }
     }
 
     fn next_request_id(&mut self) -> u64 {

@@ -542,6 +542,7 @@ impl Client {
             name: "".into(),
             room: room_name(room),
             quiet: true,
+            after: None,
         })
         .await
     }

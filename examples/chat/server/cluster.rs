@@ -14,15 +14,15 @@ use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, watch};
 
+use muster_router::history::History;
 use muster_router::transport::Transport;
 use muster_router::transport::memory::Network;
 pub(crate) use muster_router::{
-    BroadcastId, Decision, Delivered, Membership, Message, Muster, NodeId, Receipt, Route, ScopeState,
-    Status, Subscriber,
+    BroadcastId, Decision, Delivered, Membership, Message, Muster, Receipt, Route, ScopeState, Status,
+    Subscriber,
 };
 
 use super::Failure;
-use super::hub::Hubs;
 
 /// How long a stopping node waits for its clients to move, and again for the remaining sessions to close.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,7 +57,7 @@ pub(crate) enum Stop {
 pub(crate) struct Node {
     pub(crate) name: Arc<str>,
     pub(crate) muster: Muster,
-    pub(crate) hubs: Hubs,
+    pub(crate) history: History,
     pub(crate) phase: watch::Sender<Phase>,
     sessions: AtomicUsize,
     session_left: Notify,
@@ -276,12 +276,11 @@ impl Cluster {
     async fn bring_up(self: &Arc<Self>, slot: &Slot) -> Result<Arc<Node>, Failure> {
         let muster = Muster::builder("chat").transport(self.network.transport(&slot.name)?).start().await?;
         muster.until_ready(READY_TIMEOUT).await?;
-        let phase = watch::Sender::new(Phase::Open);
         let node = Arc::new(Node {
             name: slot.name.clone(),
-            hubs: Hubs::new(slot.name.clone(), muster.clone(), phase.subscribe()),
+            history: muster.history("rooms").await?,
             muster,
-            phase,
+            phase: watch::Sender::new(Phase::Open),
             sessions: AtomicUsize::new(0),
             session_left: Notify::new(),
         });
@@ -353,6 +352,17 @@ impl Cluster {
             Backend::Tcp(_) => {}
             #[cfg(feature = "nats")]
             Backend::Nats(nats) => nats.crash(name).await,
+        }
+    }
+
+    /// Returns the network if it is in memory, where the check can cut links.
+    pub(crate) fn memory_network(&self) -> Option<&Network> {
+        match &self.network {
+            Backend::Memory(network) => Some(network),
+            #[cfg(feature = "tcp")]
+            Backend::Tcp(_) => None,
+            #[cfg(feature = "nats")]
+            Backend::Nats(_) => None,
         }
     }
 

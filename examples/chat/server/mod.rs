@@ -3,18 +3,19 @@
 //! ```text
 //! browser or check ── websocket ── session ── Muster of that node ── network ── the other nodes
 //!                                     │
-//!                                     └ hub: presence and recent history of a room
+//!                                     └ room: follows the presence and the history of a room
 //! ```
 //!
-//! A room is a group, a user in a room is a member, and a message is a broadcast. Start with [`session`],
-//! which makes those calls, and [`cluster`], which starts and stops nodes.
+//! A room is a group, a user in a room is a member, and a message is a broadcast. Each message is also
+//! appended to the room's history, which gives all pages one order and the messages that they have missed. Start
+//! with [`session`] and [`room`], which make those calls, and [`cluster`], which starts and stops nodes.
 
 pub(crate) mod cluster;
 mod http;
-mod hub;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
 mod outbox;
+mod room;
 mod session;
 #[cfg(feature = "tcp")]
 pub(crate) mod single_node;

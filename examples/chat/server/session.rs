@@ -4,7 +4,6 @@
 //! session's [`Outbox`]. When the session ends, its memberships are dropped, which leaves their groups.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,11 +13,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, SplitStream};
 use futures_util::{FutureExt, StreamExt};
+use muster_router::history::Position;
+use muster_router::presence::Tracked;
+use tokio::sync::OnceCell;
 
 use super::cluster::{Cluster, ClusterInfo, Decision, Membership, Node, Phase, Receipt, Stop};
 use super::outbox::{BinaryMember, Outbox, TextMember, discard_incoming};
+use super::room::Feed;
 use super::wire::{
-    BinaryItem, ChatMessage, Command, Event, MAX_NAME, MAX_TEXT, NodeAddress, decision_name, room_group,
+    BinaryItem, ChatMessage, Command, Event, HistoryEntry, MAX_NAME, MAX_TEXT, NodeAddress, decision_name,
+    room_group,
 };
 
 /// Maximum number of commands in flight per socket. At this limit the session stops reading (backpressure).
@@ -27,8 +31,6 @@ const MAX_IN_FLIGHT: usize = 4096;
 const PANEL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a closing socket may take to flush its outbox and finish the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-static NEXT_SESSION_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Identifies a user in a room, in either protocol.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -44,25 +46,32 @@ enum MemberState {
         requests: Vec<u64>,
         left: bool,
     },
-    Joined(#[allow(dead_code, reason = "dropping it leaves the group")] Membership),
+    Joined(#[allow(dead_code, reason = "dropping it leaves the room")] Guards),
 }
+
+/// Keeps a user in a room. A quiet user has only the membership.
+struct Guards {
+    _membership: Membership,
+    _visible: Option<(Tracked, SharedFeed)>,
+}
+
+/// The feed of a room, which the first of a socket's users starts and the last one ends.
+type SharedFeed = Arc<OnceCell<Feed>>;
 
 /// The outcome of an asynchronous command.
 enum Completion {
-    Joined { key: Key, result: Result<Membership, String> },
+    Joined { key: Key, result: Result<Guards, String> },
     Sent { re: u64, result: Result<Receipt, String> },
     BinarySent { room: u32, number: u32, result: Result<Receipt, String> },
     Managed { re: u64, result: Result<(), String> },
 }
 
 struct Session {
-    id: u64,
     node: Arc<Node>,
     cluster: Weak<Cluster>,
     outbox: Arc<Outbox>,
     members: HashMap<Key, MemberState>,
-    /// Display names of this socket's users that appear in presence lists.
-    display_names: HashMap<Key, Arc<str>>,
+    feeds: HashMap<Arc<str>, Weak<OnceCell<Feed>>>,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// `Some` once the client has sent `Watch`, with the room that it named.
     watching: Option<Option<Arc<str>>>,
@@ -76,12 +85,11 @@ pub(crate) async fn run(socket: WebSocket, node: Arc<Node>, cluster: Weak<Cluste
     let (sink, mut stream) = socket.split();
     let outbox = Arc::new(Outbox::default());
     let mut session = Session {
-        id: NEXT_SESSION_ID.fetch_add(1, Ordering::Relaxed),
         node,
         cluster,
         outbox: outbox.clone(),
         members: HashMap::new(),
-        display_names: HashMap::new(),
+        feeds: HashMap::new(),
         in_flight: FuturesUnordered::new(),
         watching: None,
         last_panel: None,
@@ -92,7 +100,7 @@ pub(crate) async fn run(socket: WebSocket, node: Arc<Node>, cluster: Weak<Cluste
         crashed = session.serve(&mut stream) => crashed,
         _ = &mut writer => false,
     };
-    session.leave_all();
+    session.members.clear();
     session.outbox.close();
     if crashed {
         writer.abort();
@@ -172,21 +180,13 @@ impl Session {
 
     fn command(&mut self, command: Command) {
         match command {
-            Command::Join { re, user, name, room, quiet } => {
+            Command::Join { re, user, name, room, quiet, after } => {
                 if let Err(why) = check_names(&[("room", &room), ("user", &user)])
                     .and_then(|()| check_length("name", &name))
                 {
                     return self.failed(Some(re), why);
                 }
-                let key = Key::Text { user: user.clone(), room: room.clone() };
-                if !quiet {
-                    self.display_names.insert(key.clone(), name);
-                }
-                let member = TextMember { outbox: self.outbox.clone(), room: room.clone(), user };
-                let muster = self.node.muster.clone();
-                self.join(key, re, async move {
-                    muster.join(room_group(&room), member).await.map_err(error_text)
-                });
+                self.join_text(re, user, room, (!quiet).then_some(name), after);
             }
             Command::Leave { re, user, room } => {
                 self.leave(&Key::Text { user, room });
@@ -219,18 +219,51 @@ impl Session {
                 .then_some(())
                 .ok_or(format!("the text has {given} bytes; 1 to {MAX_TEXT} are allowed"))
         });
-        let payload = fits.and_then(|()| serde_json::to_vec(&said).map_err(|error| error.to_string()));
-        match payload {
-            Ok(payload) => {
-                self.node.hubs.record_local(&room, &said);
-                let muster = self.node.muster.clone();
-                self.begin(async move {
-                    let result = muster.broadcast(room_group(&room), payload).await.map_err(error_text);
-                    Completion::Sent { re, result }
-                });
-            }
-            Err(why) => self.failed(Some(re), why),
-        }
+        let entry = HistoryEntry { origin: self.node.name.clone(), said };
+        let payload = match fits.and_then(|()| serde_json::to_vec(&entry).map_err(error_text)) {
+            Ok(payload) => Bytes::from(payload),
+            Err(why) => return self.failed(Some(re), why),
+        };
+        let node = self.node.clone();
+        self.begin(async move {
+            // The broadcast is the faster of the two, and the only one that quiet members get. The message's id
+            // keeps a resent message from being stored twice.
+            let (receipt, position) = tokio::join!(
+                node.muster.broadcast(room_group(&room), payload.clone()),
+                node.history.publish_once(&*room, &*entry.said.id, payload),
+            );
+            Completion::Sent { re, result: position.map_err(error_text).and(receipt.map_err(error_text)) }
+        });
+    }
+
+    /// Joins a room through the text protocol. A user with a `name` also appears in it and gets its feed.
+    fn join_text(
+        &mut self,
+        re: u64,
+        user: Arc<str>,
+        room: Arc<str>,
+        name: Option<Arc<str>>,
+        after: Option<Position>,
+    ) {
+        let visible = name.map(|name| (name, self.feed(&room)));
+        let (node, outbox) = (self.node.clone(), self.outbox.clone());
+        self.join(Key::Text { user: user.clone(), room: room.clone() }, re, async move {
+            let member = TextMember { outbox: outbox.clone(), room: room.clone(), user: user.clone() };
+            let _membership = node.muster.join(room_group(&room), member).await?;
+            let Some((name, feed)) = visible else { return Ok(Guards { _membership, _visible: None }) };
+            let tracked = node.muster.track(room_group(&room), &*user, &*name).await?;
+            feed.get_or_try_init(|| Feed::start(&node, room, after, outbox)).await?;
+            Ok(Guards { _membership, _visible: Some((tracked, feed)) })
+        });
+    }
+
+    fn feed(&mut self, room: &Arc<str>) -> SharedFeed {
+        self.feeds.get(room).and_then(Weak::upgrade).unwrap_or_else(|| {
+            self.feeds.retain(|_, feed| feed.strong_count() > 0);
+            let feed = SharedFeed::default();
+            self.feeds.insert(room.clone(), Arc::downgrade(&feed));
+            feed
+        })
     }
 
     /// Starts or stops a node in a separate task, which completes even if it stops this session's own node.
@@ -253,7 +286,7 @@ impl Session {
         &mut self,
         key: Key,
         re: u64,
-        work: impl Future<Output = Result<Membership, String>> + Send + 'static,
+        work: impl Future<Output = Result<Guards, super::Failure>> + Send + 'static,
     ) {
         match self.members.get_mut(&key) {
             Some(MemberState::Joined(_)) => self.joined(&key, re),
@@ -263,19 +296,14 @@ impl Session {
             }
             None => {
                 self.members.insert(key.clone(), MemberState::Joining { requests: vec![re], left: false });
-                self.begin(async move { Completion::Joined { key, result: work.await } });
+                self.begin(async move { Completion::Joined { key, result: work.await.map_err(error_text) } });
             }
         }
     }
 
     fn joined(&self, key: &Key, re: u64) {
         match key {
-            Key::Text { user, room } => {
-                if let Some(name) = self.display_names.get(key) {
-                    self.node.hubs.enter(room, self.id, user.clone(), name.clone(), self.outbox.clone());
-                }
-                self.outbox.event(&Event::Ok { re });
-            }
+            Key::Text { .. } => self.outbox.event(&Event::Ok { re }),
             Key::Binary { user, room } => {
                 self.outbox.push_binary(BinaryItem::Joined { user: *user, room: *room })
             }
@@ -287,20 +315,6 @@ impl Session {
             Some(MemberState::Joining { left, .. }) => *left = true,
             Some(MemberState::Joined(_)) => drop(self.members.remove(key)),
             None => {}
-        }
-        if let Key::Text { user, room } = key
-            && self.display_names.remove(key).is_some()
-        {
-            self.node.hubs.leave(room, self.id, user);
-        }
-    }
-
-    fn leave_all(&mut self) {
-        self.members.clear();
-        for key in std::mem::take(&mut self.display_names).into_keys() {
-            if let Key::Text { user, room } = key {
-                self.node.hubs.leave(&room, self.id, &user);
-            }
         }
     }
 
@@ -329,14 +343,14 @@ impl Session {
         }
     }
 
-    fn finish_join(&mut self, key: Key, result: Result<Membership, String>) {
+    fn finish_join(&mut self, key: Key, result: Result<Guards, String>) {
         let Some(MemberState::Joining { requests, left }) = self.members.remove(&key) else { return };
         match result {
-            Ok(membership) => {
-                // If a leave arrived during the join, it is already acknowledged, and dropping the membership
+            Ok(guards) => {
+                // If a leave arrived during the join, it is already acknowledged, and dropping the guards
                 // carries it out.
                 if !left {
-                    self.members.insert(key.clone(), MemberState::Joined(membership));
+                    self.members.insert(key.clone(), MemberState::Joined(guards));
                 }
                 requests.iter().for_each(|re| self.joined(&key, *re));
             }
@@ -359,7 +373,7 @@ impl Session {
                     let muster = self.node.muster.clone();
                     let group = binary_room_group(room);
                     self.join(Key::Binary { user, room }, 0, async move {
-                        muster.join(group, member).await.map_err(error_text)
+                        Ok(Guards { _membership: muster.join(group, member).await?, _visible: None })
                     });
                 }
                 Ok(BinaryItem::Leave { user, room }) => {

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use muster_router::history::Position;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{ClusterInfo, Decision};
@@ -26,11 +27,6 @@ pub(crate) fn room_group(room: &str) -> String {
     format!("room:{room}")
 }
 
-/// Returns the group in which a room's hubs exchange presence and history.
-pub(crate) fn presence_group(room: &str) -> String {
-    format!("seen:{room}")
-}
-
 /// A client request. `re` is a request id, which the response repeats.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "lowercase", deny_unknown_fields)]
@@ -44,6 +40,9 @@ pub(crate) enum Command {
         room: Arc<str>,
         #[serde(default)]
         quiet: bool,
+        /// The last position that the client has received in this room, over any connection.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        after: Option<Position>,
     },
     Leave {
         re: u64,
@@ -108,10 +107,16 @@ pub(crate) enum Event<'a> {
         to: &'a [Arc<str>],
         said: &'a ChatMessage,
     },
-    /// The recent history of a room.
+    /// The next messages of a room's history, in order, and the position after them.
     Past {
         room: &'a str,
-        said: Vec<&'a HistoryEntry>,
+        said: Vec<HistoryEntry>,
+        position: Position,
+    },
+    /// The history cannot continue from the last position, so messages may be missing.
+    Reset {
+        room: &'a str,
+        cause: String,
     },
     /// The users in a room, across all nodes.
     Who {

@@ -1,6 +1,7 @@
 'use strict';
 // The chat's browser client. It keeps each outgoing message until a node acknowledges it, fails over to
-// another node when its own stops, and resends. Receivers drop duplicates by message id.
+// another node when its own stops, and resends. It resumes each room from its last position in the history, and
+// drops duplicates by message id.
 
 const $ = (id) => document.getElementById(id);
 const make = (tag, cls, text) => {
@@ -14,7 +15,7 @@ const MAX_LINES = 400; // messages kept per room
 const CONNECT_TIMEOUT = 8000; // ms to wait for the welcome on a new connection
 
 const me = { user: crypto.randomUUID?.() ?? 'u' + Math.random().toString(36).slice(2), name: '', said: 0 };
-const rooms = new Map();   // name -> { lines, ids, people, unread }
+const rooms = new Map();   // name -> { lines, stored, position, ids, people, unread }
 const outbox = new Map();  // id -> { room, text, at, over }: unacknowledged messages
 let addresses = [];        // all nodes, { name, port }
 let current = null;        // name of the room that is shown
@@ -92,7 +93,7 @@ function welcome(conn, event) {
 }
 
 function joinOver(conn, room) {
-  request(conn, { do: 'join', user: me.user, name: me.name, room }, (answer) => {
+  request(conn, { do: 'join', user: me.user, name: me.name, room, after: rooms.get(room)?.position }, (answer) => {
     if (answer.is === 'ok') {
       conn.joined.add(room);
       promoteIfReady(conn);
@@ -175,7 +176,11 @@ function handleEvent(conn, event) {
   switch (event.is) {
     case 'welcome': welcome(conn, event); break;
     case 'said': add(event.room, { ...event.said, origin: event.origin }); break;
-    case 'past': event.said.forEach((said) => add(event.room, { ...said, old: true })); break;
+    case 'past':
+      event.said.forEach((said) => add(event.room, { ...said, stored: true }));
+      if (rooms.has(event.room)) rooms.get(event.room).position = event.position;
+      break;
+    case 'reset': notify(`Some messages in #${event.room} may be missing (${event.cause}).`, '', 8000); break;
     case 'who': {
       const room = rooms.get(event.room);
       if (room && (conn === link || !link?.joined.has(event.room) || link.going)) {
@@ -190,29 +195,30 @@ function handleEvent(conn, event) {
   }
 }
 
+// A room's lines are its stored messages in the history's order, then those that the history has yet to confirm.
 function add(name, said) {
   const room = rooms.get(name);
   if (!room) return;
-  if (room.ids.has(said.id)) {
-    if (said.user === me.user) markAcknowledged(name, said.id);
-    return;
-  }
+  const known = room.ids.has(said.id);
+  if (known && said.user === me.user) markAcknowledged(name, said.id);
+  const from = known ? room.lines.findIndex((line) => line.id === said.id) : -1;
+  if (known && (!said.stored || from < room.stored)) return;
+  const place = said.stored ? room.stored++ : room.lines.length;
+  if (place === from) return;
   room.ids.add(said.id);
   said.mine = said.user === me.user;
-  // History is inserted by its origin's timestamp. Live messages are appended.
-  let place = room.lines.length;
-  while (place > 0 && said.old && room.lines[place - 1].at > said.at) place -= 1;
-  room.lines.splice(place, 0, said);
+  room.lines.splice(place, 0, known ? room.lines.splice(from, 1)[0] : said);
+  const last = place === room.lines.length - 1;
   if (room.lines.length > MAX_LINES) {
-    const gone = room.lines.shift();
-    gone.element?.remove();
+    room.lines.shift().element?.remove();
+    room.stored = Math.max(0, room.stored - 1);
   }
   if (name !== current) {
-    if (!said.old && !said.mine) room.unread += 1;
+    if (!known && !said.mine && room.position) room.unread += 1;
     showRooms();
     return;
   }
-  if (place === room.lines.length - 1) appendLine(room.lines.at(-2), said); else showLog();
+  if (last) appendLine(room.lines.at(-2), said); else showLog();
 }
 
 // ---- rooms ----------------------------------------------------------------------------------------
@@ -221,7 +227,7 @@ function enterRoom(name) {
   name = name.trim().replace(/^#+/, '').trim();
   if (!name) return;
   if (!rooms.has(name)) {
-    rooms.set(name, { lines: [], ids: new Set(), people: [], unread: 0 });
+    rooms.set(name, { lines: [], stored: 0, position: undefined, ids: new Set(), people: [], unread: 0 });
     for (const conn of [link, next]) if (conn?.alive && conn.node) joinOver(conn, name);
   }
   selectRoom(name);
