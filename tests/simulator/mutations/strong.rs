@@ -21,9 +21,9 @@ const OPERATIONS: usize = 1500;
 const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::ReadWithoutLease, 1),
     (Mutation::CommitBeforeAll, 2),
-    (Mutation::TakeoverUnderLease, 9),
+    (Mutation::TakeoverUnderLease, 10),
     (Mutation::LeaseUnheard, 1),
-    (Mutation::ServeBeforeAll, 33),
+    (Mutation::ServeBeforeAll, 12),
     (Mutation::DecideAlone, 2),
 ];
 
