@@ -224,3 +224,17 @@ async fn a_node_with_a_limit_keeps_the_keys_in_use_and_equal_replicas() {
         assert!(evicted as usize >= 401 - stored, "{mode}: {evicted} evicted, {stored} stored");
     }
 }
+
+// Catches: reads that the eviction policy does not count. The hit rate hardly shows that, because a key that is
+// put again soon after its eviction is protected too.
+#[tokio::test(start_paused = true)]
+async fn a_key_that_is_only_read_is_never_evicted() {
+    let config = config().partitions(1).max_record_len(4 << 10).max_memory(Some(64 << 10));
+    let (_network, _nodes, all) = staggered(&["a"], &config).await;
+    all[0].put(record!["hot", 1]).await.unwrap();
+    for i in 0..100 {
+        assert_eq!(all[0].get_key("hot").await.unwrap().len(), 1, "after {i} other keys");
+        all[0].put(user(i, &"x".repeat(3_000))).await.unwrap();
+    }
+    assert!(all[0].stats().evictions > 50);
+}

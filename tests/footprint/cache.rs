@@ -38,12 +38,12 @@ fn the_heap_stays_near_max_memory_at_ten_times_the_data() {
     assert!((0.7..=1.3).contains(&ratio), "{ratio}");
 }
 
-// Catches: the fixed cost of the partitions not counting. A release build puts small values, one at a time.
+// Catches: a limit that holds only with few partitions. A release build puts small values, one at a time.
 #[test]
 fn the_heap_stays_near_8_mib_with_default_options() {
     let config = CacheConfig::new("c").max_memory(Some(8 << 20));
     let ratio = match cfg!(debug_assertions) {
-        true => heap_over_limit(&config, 8, 20_100, |id| text(id).repeat(200)),
+        true => heap_over_limit(&config, 4, 60_100, |id| text(id).repeat(600)),
         false => heap_over_limit(&config, 1, 250, user),
     };
     println!("heap per node: {ratio:.2} x max_memory");
@@ -95,7 +95,7 @@ fn the_heap_falls_after_deletes_and_expiry() {
     }
 }
 
-// Catches: FIFO or LRU eviction; reads that the policy does not count.
+// Catches: FIFO or LRU eviction.
 #[test]
 fn the_hit_rate_is_within_three_points_of_moka() {
     // Measured with moka 0.12.16 and 1,000 entries, as in the benchmark.

@@ -279,6 +279,30 @@ fn a_restarted_voter_is_a_new_member_and_the_group_outlives_all_its_first_voters
     }
 }
 
+// Catches: a learner that leaves while the leader may be promoting it; promoting a draining learner
+// once all members drain
+#[test]
+fn a_learner_is_drained_once_the_leader_knows_and_is_then_never_promoted() {
+    let mut cluster = Cluster::new(4, 3, 2, 3);
+    cluster.run(5 * SECOND);
+    let voters = cluster.machine(0).voters();
+    let learner = (0..4).find(|node| !voters.contains(&member(*node, 1))).unwrap();
+    let leader = (0..4).find(|node| cluster.machine(*node).is_leader()).unwrap();
+    let (machine, index) = (cluster.machine(learner), cluster.machine(leader).heard());
+    let confirmed = |node, index| BTreeMap::from([(peer(node, 1), index)]);
+    let follower = (0..4).find(|node| ![leader, learner].contains(node)).unwrap();
+    assert!(machine.needs_me(&confirmed(follower, index)), "only the leader promotes");
+    assert!(machine.needs_me(&confirmed(leader, index + 1)), "the missing entry may be the promotion");
+    assert!(!machine.needs_me(&confirmed(leader, index)));
+    for machine in cluster.nodes.iter_mut().flatten() {
+        machine.set_draining((0..4).map(|node| peer(node, 1)).collect());
+    }
+    cluster.crash(follower);
+    cluster.views();
+    cluster.run(5 * SECOND);
+    assert_eq!(cluster.machine(leader).voters(), voters);
+}
+
 #[test]
 fn founding_is_retried_after_the_founder_crashes() {
     for seed in 0..30 {
