@@ -225,8 +225,8 @@ async fn a_node_with_a_limit_keeps_the_keys_in_use_and_equal_replicas() {
     }
 }
 
-// Catches: reads that the eviction policy does not count. The hit rate hardly shows that, because a key that is
-// put again soon after its eviction is protected too.
+// Catches: reads that the eviction policy does not count. The hit rate hardly shows that, because a key that
+// is put again soon after its eviction is protected too.
 #[tokio::test(start_paused = true)]
 async fn a_key_that_is_only_read_is_never_evicted() {
     let config = config().partitions(1).max_record_len(4 << 10).max_memory(Some(64 << 10));

@@ -101,10 +101,12 @@ fn a_drain_beside_an_unnoticed_crash_keeps_the_raft_majority() {
     }
 }
 
-// Catches: a voter that leaves while it is cut off.
+// Catches: a voter that leaves while it is cut off, or while a peer's capabilities are unknown.
 #[test]
 fn a_drained_node_is_no_voter() {
-    run(&Options::of_seed(100_558).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+    for seed in [100_558, 400_110] {
+        run(&Options::of_seed(seed).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
 }
 
 // Catches: a `Strong` snapshot that lacks a tombstone which the primary purged between two chunks.

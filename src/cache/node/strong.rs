@@ -148,7 +148,7 @@ impl CacheNode {
             && self
                 .peers
                 .participants()
-                .all(|peer| self.peers.has(peer, Capability::CacheHeals) == Some(true))
+                .all(|peer| self.peers.has(peer, Capability::CacheHeals) != Some(false))
     }
 
     /// Returns `true` if the consensus group would lose its majority if one more voter stopped.
