@@ -104,7 +104,7 @@ fn a_drain_beside_an_unnoticed_crash_keeps_the_raft_majority() {
 // Catches: a voter that leaves while it is cut off, or while a peer's capabilities are unknown.
 #[test]
 fn a_drained_node_is_no_voter() {
-    for seed in [100_558, 400_110] {
+    for seed in [100_558, 400_110, 400_350] {
         run(&Options::of_seed(seed).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

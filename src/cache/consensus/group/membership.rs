@@ -155,7 +155,8 @@ impl Group {
             return step(leaving, Role::Learner);
         }
         if count > wanted || (self.is_pair(wanted) && candidates().next().is_none()) {
-            return step(voters.into_iter().rfind(|voter| **voter != self.me)?, Role::Learner);
+            let surplus = voters.into_iter().max_by_key(|voter| (drains(voter), **voter != self.me));
+            return step(surplus?, Role::Learner);
         }
         step(learners().find(|learner| !live(learner))?, Role::Gone)
     }
