@@ -115,6 +115,12 @@ fn a_purge_during_a_strong_snapshot_leaves_a_watermark() {
     run(&Options::of_seed(100_470).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+// Catches: a former owner that keeps following a `Strong` primary which was deposed and has returned.
+#[test]
+fn a_returning_strong_primary_ends_its_old_streams() {
+    run(&Options::of_seed(401_782).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// Runs `SIM_RUNS` seeds from `SIM_SEED` and lists the failing ones by violated guarantee.
 #[test]
 #[ignore = "continues after a failure, to find all failing seeds"]

@@ -121,6 +121,8 @@ pub(crate) struct StrongReplica {
     gone_since: Option<Duration>,
     reconcile_at: Option<Duration>,
     last_stream: u64,
+    /// The followers and stream IDs that this node had when it last stopped leading.
+    abandoned_streams: Vec<(Peer, u64)>,
     /// The state last reported in an event.
     reported_state: OwnerState,
     /// The epoch counter for which `Stalled` was last emitted.
@@ -146,6 +148,7 @@ impl StrongReplica {
             gone_since: None,
             reconcile_at: None,
             last_stream: 0,
+            abandoned_streams: Vec::new(),
             reported_state: OwnerState::Absent,
             stalled: None,
             effects: VecDeque::new(),

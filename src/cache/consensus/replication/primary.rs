@@ -170,6 +170,11 @@ impl StrongReplica {
     /// Becomes primary, and logs the empty entry whose commit also commits all inherited entries.
     pub(super) fn start_leading(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(data)) = (&self.config, &mut self.data) else { return };
+        // A follower that has missed the configs in between still follows, and would keep its data.
+        for (to, stream) in self.abandoned_streams.drain(..).filter(|(peer, _)| !config.has(peer)) {
+            let message = CopyMessage::Drop { stream };
+            self.effects.push_back(StrongEffect::Send { to, lane: Lane::Bulk, message });
+        }
         let first_seq = data.end() + 1;
         data.log(Version::new(config.epoch.clone(), first_seq), Arc::new(Write::Nothing));
         self.lead = Some(Box::new(PrimaryState {
@@ -196,6 +201,8 @@ impl StrongReplica {
 
     pub(super) fn stop_leading(&mut self) {
         let Some(lead) = self.lead.take() else { return };
+        self.abandoned_streams =
+            lead.streams.into_iter().map(|(peer, stream)| (peer, stream.number)).collect();
         let need = self.config.as_ref().map_or(1, |config| config.owners.len());
         for ticket in lead.running.into_iter().filter_map(|op| op.ticket) {
             // The outcome is unknown: the next primary may have logged the write, and would then commit it.
