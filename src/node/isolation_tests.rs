@@ -220,6 +220,14 @@ impl Net {
     }
 }
 
+/// Returns the peer that lacks capacity, if the limit belongs to one.
+fn full_peer(blocker: &Blocker) -> Option<&Peer> {
+    match blocker {
+        Blocker::Peer { peer, .. } | Blocker::Queue(peer) | Blocker::AtMostOnce(peer) => Some(peer),
+        Blocker::Deferred { .. } | Blocker::Total { .. } | Blocker::Window | Blocker::Lookup(_) => None,
+    }
+}
+
 fn small_budget() -> Config {
     Config::default().max_unacknowledged(BUDGET)
 }
@@ -281,8 +289,7 @@ fn a_slow_holder_blocks_only_its_own_groups() {
         let other = net.group(router, &[B]);
         let (accepted, blocker) = net.saturate(&slow, PAYLOAD);
         // The first broadcast reached c before the router counted it as slow, and stays charged to b.
-        assert_eq!(accepted, 15 + usize::from(router == B));
-        assert!(matches!(&blocker, Blocker::Peer { peer: full, .. } if *full == peer(C)), "{blocker:?}");
+        assert_eq!((accepted, full_peer(&blocker)), (15 + usize::from(router == B), Some(&peer(C))));
         // The other group has the rest of the budget of b, and gets its receipts.
         let started: Vec<u64> = (0..14).map(|_| net.start(&other, PAYLOAD, false).unwrap()).collect();
         net.run();
@@ -297,7 +304,7 @@ fn a_slow_holder_blocks_only_its_own_groups() {
 fn a_quiet_group_passes_a_saturated_node() {
     let mut net = Net::new(small_budget());
     let (slow, quiet) = (net.slow_group(B, B), net.group(B, &[C]));
-    assert_eq!(net.saturate(&[slow], 8 << 10).1.peer(), Some(&peer(B)));
+    assert_eq!(full_peer(&net.saturate(&[slow], 8 << 10).1), Some(&peer(B)));
     let seq = net.send(&quiet, 8 << 10).unwrap();
     assert!(net.receipt(seq).is_some());
 }
@@ -313,7 +320,7 @@ fn a_slow_holder_with_many_groups_stays_near_its_budget() {
     let send = |net: &mut Net, group| net.send(group, PAYLOAD).or_else(|_| net.send(group, PAYLOAD));
     let refused: Vec<Blocker> = slow.iter().filter_map(|group| send(&mut net, group).err()).collect();
     assert_eq!(slow.len() - refused.len(), 1 + (BUDGET * 3 / 2).div_ceil(PAYLOAD));
-    assert!(refused.iter().all(|blocker| blocker.peer() == Some(&peer(C))), "{refused:?}");
+    assert!(refused.iter().all(|blocker| full_peer(blocker) == Some(&peer(C))), "{refused:?}");
     let first = send(&mut net, &other).unwrap();
     net.nodes[A].handle_timeout(&mut net.out[A], NOW);
     let second = net.send(&other, PAYLOAD).expect("the answer is cached");
@@ -353,7 +360,7 @@ fn a_router_queues_for_a_holder_without_send_capacity() {
     let group = net.group(B, &[C]);
     net.out[B].full = Some(C);
     let (accepted, blocker) = net.saturate(&[group], 64 << 10);
-    assert_eq!((net.arrived.len(), blocker.peer()), (0, Some(&peer(C))));
+    assert_eq!((net.arrived.len(), full_peer(&blocker)), (0, Some(&peer(C))));
     net.out[B].full = None;
     net.nodes[B].handle_room(&peer(C), &mut net.out[B]);
     net.catch_up();

@@ -35,6 +35,41 @@ impl Subscriber for Prompt {
     }
 }
 
+// Catches: a receipt that waits for, or names, a holder of another group in the same batch.
+#[tokio::test(start_paused = true)]
+async fn a_frozen_node_delays_no_group_that_shares_a_batch_with_its_own() {
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let [stalled, quiet] = ["stalled", "quiet"].map(|prefix| group_routed_by(&a, "b", prefix));
+    let _members = (c.join_fn(&stalled, |_| {}).await.unwrap(), b.join_fn(&quiet, |_| {}).await.unwrap());
+    network.freeze("c");
+    for _ in 0..90 {
+        (0..20).for_each(|_| a.try_broadcast(&stalled, "x").unwrap());
+        let began = Instant::now();
+        assert_eq!(a.broadcast(&quiet, "x").await.unwrap().skipped, []);
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        advance_time(Duration::from_millis(20)).await;
+    }
+}
+
+// Catches: treating a reader whose task has not run yet as stopped.
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_was_just_spawned_loses_nothing_to_a_burst() {
+    let [a] = cluster(&Network::new(), ["a"]).await;
+    let mut inbox = a.subscribe("room").await.unwrap();
+    let reader = tokio::spawn(async move {
+        while inbox.recv().await.is_some_and(|message| message.payload() != "last") {}
+        inbox.missed()
+    });
+    for _ in 0..5000 {
+        while a.try_broadcast("room", "x").is_err() {
+            tokio::task::yield_now().await;
+        }
+    }
+    a.broadcast("room", "last").await.unwrap();
+    assert_eq!(reader.await.unwrap(), 0);
+}
+
 // Catches: one delivery queue for all groups; acknowledgements that wait for another group's backlog.
 #[tokio::test(start_paused = true)]
 async fn a_burst_for_a_large_group_delays_no_other_group() {

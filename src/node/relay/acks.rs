@@ -42,14 +42,17 @@ impl Link {
         };
         // Always include the first result, to make progress. Even a list of the whole cluster fits into one
         // message.
-        let count = self.answers.iter().take(MAX_PROGRESS_RESULTS).take_while(fit).count();
+        let unsent = self.last_interims.front().map(|interim| interim.seq);
+        let ready = self.answers.iter().take(MAX_PROGRESS_RESULTS).take_while(|it| Some(it.seq) != unsent);
+        let count = ready.take_while(fit).count();
         let routed = self.answers.drain(..count.max(1).min(self.answers.len())).collect();
         Progress { hop: self.inbox.take_cumulative(), routed }
     }
 
     fn take_interim(&mut self) -> Vec<Interim> {
         let due = std::iter::from_fn(|| self.interim_due.pop_first());
-        let mut results = due.filter_map(|seq| self.relayed.get(seq)?.interim(seq));
+        let last = std::iter::from_fn(|| self.last_interims.pop_front());
+        let mut results = last.chain(due.filter_map(|seq| self.relayed.get(seq)?.interim(seq)));
         let bytes = |result: &Interim| {
             let slow: usize = result.slow.iter().map(|(peer, _)| peer_bytes(peer) + PLACES_BYTES).sum();
             16 + PLACES_BYTES + size_of_val(&*result.turns) + slow
@@ -117,9 +120,9 @@ impl Relay {
                 self.handle_frame_ack(from, owner, pending);
             }
         }
-        progress.routed.into_iter().for_each(|answer| self.handle_routed(from, answer, wire));
         self.capacity_freed |= advanced || !interim.is_empty();
         interim.into_iter().for_each(|result| self.handle_interim(from, result));
+        progress.routed.into_iter().for_each(|answer| self.handle_routed(from, answer, wire));
         replies.into_iter().for_each(|(group, holders)| self.handle_reply(&group, holders));
         if advanced && self.link(from).is_some_and(Link::is_backlogged) {
             self.handle_room(from, wire);

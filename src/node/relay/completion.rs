@@ -168,6 +168,9 @@ impl Relay {
     pub(super) fn handle_routed(&mut self, from: &Peer, answer: Routed, wire: &mut impl Wire) {
         let Routed { seq, outcome } = answer;
         let Some(open) = self.open.get_mut(seq).filter(|open| !open.deferred) else { return };
+        // No holder of the router's table lacks a broadcast that an interim result has reported as complete.
+        let interim = open.delays.as_ref().and_then(|delays| delays.interim);
+        let lacking = interim.filter(|_| matches!(outcome, RoutedOutcome::Targeted { .. }));
         if !open.clear_router(from, &mut self.links) {
             return; // the router was given up and the batch flooded
         }
@@ -197,6 +200,9 @@ impl Relay {
         };
         if !self.rules.breaks(Mutation::FailedNotResent) {
             remaining.iter().for_each(|peer| self.send_or_queue(seq, peer, wire));
+        }
+        if let Some((open, lacking)) = self.open.get_mut(seq).zip(lacking) {
+            remaining.iter().for_each(|peer| open.receivers.acknowledge(peer, lacking));
         }
         self.check_completion(seq);
     }

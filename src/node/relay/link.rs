@@ -9,7 +9,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::node::hashing::shrink_queue;
-use crate::node::message::Routed;
+use crate::node::message::{Interim, Routed};
 use crate::types::{Group, Peer};
 
 use super::budget::Load;
@@ -68,6 +68,8 @@ pub(super) struct Link {
     pub(super) relayed_load: Load,
     /// The batches in `relayed` for which an interim result is due.
     pub(super) interim_due: BTreeSet<u64>,
+    /// Interim results that must precede their batches' `answers`.
+    pub(super) last_interims: VecDeque<Interim>,
     /// Unsent holder lookups, and unsent answers to the peer's; see the `lookup` module.
     pub(super) queries: VecDeque<Group>,
     pub(super) replies: VecDeque<(Group, Vec<Peer>)>,
@@ -95,6 +97,7 @@ impl Link {
             relayed: SeqMap::new(),
             relayed_load: Load::default(),
             interim_due: BTreeSet::new(),
+            last_interims: VecDeque::new(),
             queries: VecDeque::new(),
             replies: VecDeque::new(),
         }
@@ -123,7 +126,8 @@ impl Link {
     /// The number of entries in the link's queues.
     pub(super) fn footprint(&self) -> usize {
         let outgoing = self.in_flight() + self.at_most_once.len() + self.unsent.len() + self.forwards.len();
-        outgoing + self.inbox.len() + self.answers.len() + self.relayed.len() + self.interim_due.len()
+        let results = self.answers.len() + self.interim_due.len() + self.last_interims.len();
+        outgoing + results + self.inbox.len() + self.relayed.len()
     }
 
     pub(super) fn shrink(&mut self) {
@@ -133,6 +137,7 @@ impl Link {
         shrink_queue(&mut self.unsent);
         shrink_queue(&mut self.forwards);
         shrink_queue(&mut self.answers);
+        shrink_queue(&mut self.last_interims);
         shrink_queue(&mut self.queries);
         shrink_queue(&mut self.replies);
     }

@@ -192,8 +192,7 @@ impl Relay {
             return;
         }
         if relayed.targets.is_empty() {
-            let outcome = relayed.into_outcome(&self.me);
-            return self.reply(origin, Routed { seq, outcome });
+            return self.respond(origin, seq, relayed);
         }
         let has_news = relayed.targets.iter().any(|target| target.slow)
             || (relayed.mixed && relayed.pending().len() < relayed.load.count);
@@ -389,8 +388,7 @@ impl Relay {
         if last && let Some(relayed) = link.relayed.remove(seq) {
             link.relayed_load -= load;
             link.interim_due.remove(&seq);
-            let outcome = relayed.into_outcome(&self.me);
-            self.reply(origin, Routed { seq, outcome });
+            self.respond(origin, seq, relayed);
         }
         if let Some(link) = self.link_mut(target) {
             link.forwarded -= load;
@@ -403,6 +401,17 @@ impl Relay {
             link.interim_due.insert(seq);
             self.wake(origin);
         }
+    }
+
+    /// Sends the result of a batch. A failed holder gets the whole batch from the origin, so a last interim result
+    /// first completes the groups that it does not hold.
+    fn respond(&mut self, origin: &Peer, seq: u64, relayed: RelayedBatch) {
+        let partly_failed = !relayed.failed.is_empty() && relayed.pending().len() < relayed.load.count;
+        if let Some(link) = self.link_mut(origin).filter(|link| partly_failed && link.inbox.selective) {
+            link.last_interims.extend(relayed.interim(seq));
+        }
+        let outcome = relayed.into_outcome(&self.me);
+        self.reply(origin, Routed { seq, outcome });
     }
 
     fn reply(&mut self, origin: &Peer, answer: Routed) {
