@@ -11,6 +11,8 @@
 //!      └─────────────────────────────┴────────────────┘  full after the deadline
 //! ```
 //!
+//! A default mailbox starts as `New`, which is like `Woken` with a short deadline.
+//!
 //! The deadline runs from the first delivery in each state, not from the moment at which the mailbox is full.
 //! A reader that stopped long ago therefore delays nothing, and the waits for several readers overlap.
 //!
@@ -27,6 +29,8 @@ use crate::sync::{Mutex, MutexGuard};
 
 /// The time that a woken reader has to get scheduled. Also the longest time that it then has to catch up.
 pub(super) const MAX_READER_WAIT: Time = Time::from_millis(500);
+/// The time that the reader of a new mailbox has to start.
+const NEW_READER_WAIT: Time = Time::from_millis(5);
 /// The slots that a mailbox keeps when its last message is read, and when the reader then finds it empty.
 const KEPT_WHEN_DRAINED: usize = 128;
 const KEPT_WHEN_IDLE: usize = 8;
@@ -58,9 +62,11 @@ pub(crate) enum Offer {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Reader {
-    /// Has never waited for a message, or has missed its deadline since it last did.
+    /// Does not wait for messages, or has missed its deadline since it last did.
     #[default]
     Stopped,
+    /// Has not read yet. Its task may have been spawned without having run.
+    New,
     /// Waits for a message, or was woken and has not read yet.
     Woken,
     /// Has read since it was woken.
@@ -177,7 +183,14 @@ fn wake(mut state: MutexGuard<'_, State>) {
 impl Mailbox {
     pub(crate) fn new(options: MailboxOptions) -> Self {
         let (capacity, max_bytes) = (options.capacity.max(1), options.byte_limit());
-        Self { state: Mutex::default(), capacity, max_bytes, overflow: options.overflow }
+        // A chosen capacity keeps its meaning from release 0.1.0: an unread mailbox overflows at once.
+        let reader = if options.has_default_capacity() { Reader::New } else { Reader::Stopped };
+        Self {
+            state: Mutex::new(State { reader, ..State::default() }),
+            capacity,
+            max_bytes,
+            overflow: options.overflow,
+        }
     }
 
     /// Reads both ends of the mailbox to load them into the processor's cache. The result is meaningless.
@@ -213,6 +226,7 @@ impl Mailbox {
         let capacity = u32::try_from(self.capacity).unwrap_or(u32::MAX);
         match reader {
             Reader::Reading => wait.per_message.saturating_mul(capacity).min(MAX_READER_WAIT),
+            Reader::New => NEW_READER_WAIT,
             Reader::Woken | Reader::Stopped => MAX_READER_WAIT,
         }
     }
@@ -225,7 +239,8 @@ impl Mailbox {
         wait: Option<&ReaderWait>,
     ) -> Offer {
         if let (Some(wait), Some(deadline)) = (wait, state.deadline) {
-            if wait.now < deadline || (state.reader == Reader::Woken && !wait.has_yielded) {
+            let unscheduled = matches!(state.reader, Reader::New | Reader::Woken) && !wait.has_yielded;
+            if wait.now < deadline || unscheduled {
                 state.fanout_waits = true;
                 return Offer::Wait(deadline);
             }
@@ -306,7 +321,11 @@ impl Mailbox {
             if state.queue.is_empty() && state.queue.capacity() > KEPT_WHEN_DRAINED {
                 state.queue = VecDeque::new();
             }
-            let resume = state.reader == Reader::Woken && state.set_reader(Reader::Reading);
+            let resume = match (state.reader, waker) {
+                (Reader::New, None) => state.set_reader(Reader::Stopped),
+                (Reader::New | Reader::Woken, _) => state.set_reader(Reader::Reading),
+                (Reader::Reading | Reader::Stopped, _) => false,
+            };
             return (Poll::Ready(Some(item)), resume);
         }
         state.queue.shrink_to(KEPT_WHEN_IDLE);
@@ -314,7 +333,7 @@ impl Mailbox {
             return (Poll::Ready(None), false);
         }
         let Some(waker) = waker else {
-            let reader = state.reader;
+            let reader = if state.reader == Reader::New { Reader::Stopped } else { state.reader };
             return (Poll::Pending, state.set_reader(reader));
         };
         let resume = state.set_reader(Reader::Woken);

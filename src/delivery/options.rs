@@ -80,6 +80,10 @@ impl MailboxOptions {
         self
     }
 
+    pub(super) fn has_default_capacity(&self) -> bool {
+        self.capacity == DEFAULT_CAPACITY
+    }
+
     /// Returns the byte limit in force. Assigning to the `capacity` field also removes the default one.
     pub(super) fn byte_limit(&self) -> usize {
         match self.byte_limit {

@@ -21,8 +21,9 @@ use crate::types::{Group, MemberId};
 /// backpressure. The reader has 500 ms to get scheduled. It then has 200 µs per message of the mailbox's
 /// capacity to empty it (25 µs on a current-thread runtime), at most 500 ms.
 ///
-/// A reader that misses those limits, has never waited for a message, or only calls `try_recv`, does not
-/// delay senders. Its [`Overflow`](crate::Overflow) policy drops messages or closes the subscription, until
+/// The reader of a new mailbox with the default capacity has 5 ms to start.
+///
+/// A reader that misses those limits or only calls `try_recv` does not delay senders. Its [`Overflow`](crate::Overflow) policy drops messages or closes the subscription, until
 /// the reader next waits on an empty mailbox.
 ///
 /// # Gaps
