@@ -10,6 +10,8 @@ use crate::cache::{CacheConfig, LossPolicy, WriteMode};
 use crate::config::{ConfigError, input, within};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
+/// How long a history waits for absent nodes. A shorter cut causes no reset on a node that only subscribes.
+const LOSS_GRACE: Duration = Duration::from_secs(30);
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
 /// The options of a [`History`](super::History). A name converts into the default options.
@@ -156,8 +158,14 @@ impl HistoryConfig {
             .replicas(self.replicas)
             .expected_nodes(self.expected_nodes)
             .write_mode(if self.broken.keeps(Rule::SyncWrites) { WriteMode::Sync } else { WriteMode::Async })
-            // A reset reports the loss, so a partition need not wait for an operator.
-            .loss_policy(LossPolicy::Majority)
+            // A reset reports the loss, so a partition need not wait for an operator. Crashed nodes may be
+            // replaced under other names, which leaves no majority of the former ones.
+            .loss_policy(if self.expected_nodes.is_some() {
+                LossPolicy::Majority
+            } else {
+                LossPolicy::AnySide
+            })
+            .loss_grace(LOSS_GRACE)
             // The key of a record contains the group's name, of up to 64 KiB.
             .max_record_len(MAX_PAYLOAD_LEN + (65 << 10))
             .max_memory(Some(self.max_memory))

@@ -73,7 +73,8 @@ impl Shared {
         action: Action,
     ) -> Result<T, CacheError> {
         let log = Bytes::copy_from_slice(group.as_bytes());
-        let mut command = LogCommand { log, writer: self.writer, action, serving: None, nodes: 0 };
+        let mut command =
+            LogCommand { log, writer: self.writer, action, serving: None, nodes: 0, in_minority: None };
         let deadline = self.driver.now() + self.config.timeout;
         let mut in_doubt = false;
         loop {

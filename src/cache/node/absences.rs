@@ -16,6 +16,7 @@
 //! A node that joins has not seen the departures, but may have to take over a partition. Its peers therefore
 //! send it their [`Departures`].
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -79,9 +80,18 @@ impl Absences {
     }
 
     fn has_majority(&self) -> bool {
+        self.compare_sides().is_gt()
+    }
+
+    /// Returns `true` if the absent peers could form a larger side of a split.
+    pub(super) fn is_minority(&self) -> bool {
+        self.compare_sides().is_lt()
+    }
+
+    fn compare_sides(&self) -> Ordering {
         let here = self.stable.iter().filter(|name| self.view.contains_key(*name)).count();
         let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();
-        here > away.into_iter().filter(|name| self.stable.contains(*name)).count()
+        here.cmp(&away.into_iter().filter(|name| self.stable.contains(*name)).count())
     }
 
     /// Handles the current view and participants. `due` is the end of a grace period that starts now.

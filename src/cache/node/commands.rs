@@ -87,6 +87,7 @@ impl CacheNode {
             return Err(CacheError::NotActive { partition: self.partition_at(index) });
         }
         log.serving = replica.serving().cloned();
+        log.in_minority = self.absences.is_minority().then(|| self.partition_at(index));
         // With `expected_nodes` only one side commits, and it has the later epoch.
         log.nodes = if self.config.expected_nodes.is_some() { 0 } else { self.members.live.len() };
         Ok(())

@@ -71,6 +71,9 @@ pub(crate) struct LogCommand {
     /// The number of nodes on the primary's side of any split, which it also sets itself.
     #[serde(skip)]
     pub(crate) nodes: usize,
+    /// The log's partition, if the primary may be on the smaller side of a split. It sets this too.
+    #[serde(skip)]
+    pub(crate) in_minority: Option<PartitionId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -197,7 +200,7 @@ impl LogCommand {
     pub(super) fn plan(&self, store: &Store, now: Duration) -> Result<Plan, CacheError> {
         let mut planner = Planner { command: self, store, now, writes: SmallVec::new() };
         let result = match &self.action {
-            Action::Read(from) => encode(&planner.read(*from)),
+            Action::Read(from) => encode(&planner.read(*from)?),
             Action::Append(append) => encode(&planner.append(append)?),
         };
         Ok(Plan::new(planner.writes, Some(Outcome::Bindings(vec![vec![result]]))))
@@ -276,9 +279,16 @@ impl Planner<'_> {
 
 // Reading.
 impl Planner<'_> {
-    fn read(&mut self, from: u64) -> LogPage {
+    fn read(&mut self, from: u64) -> Result<LogPage, CacheError> {
+        let head = self.heads().0;
+        // The larger side may have continued the log, or dropped its last append. Until this side has appended,
+        // waiting spares its readers a reset.
+        let is_ours = head.as_ref().is_some_and(|head| head.written_in == self.command.serving);
+        if let Some(partition) = self.command.in_minority.filter(|_| !is_ours) {
+            return Err(CacheError::NotActive { partition });
+        }
         // An empty head gives the reader a mark, with which it notices if the log is lost.
-        let Head { extent, .. } = self.heads().0.unwrap_or_else(|| {
+        let Head { extent, .. } = head.unwrap_or_else(|| {
             let head = self.empty_head();
             self.put(&Slot::Head(None), &head, HEAD_TTL);
             head
@@ -294,7 +304,7 @@ impl Planner<'_> {
             }
             payloads.push(payload);
         }
-        LogPage { extent, from, start, payloads }
+        Ok(LogPage { extent, from, start, payloads })
     }
 
     /// Returns `from` if its message exists, and otherwise the offset that ends the hole. The search is

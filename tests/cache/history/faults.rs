@@ -182,3 +182,41 @@ async fn with_expected_nodes_the_minority_refuses() {
     }
     assert!(a.subscribe("g", Start::Now).await.unwrap_err().is_retryable());
 }
+
+// Catches: groups that wait for ever for a majority of nodes whose names never return.
+#[tokio::test(start_paused = true)]
+async fn all_groups_continue_after_most_nodes_are_replaced_under_new_names() {
+    let (network, _nodes, [a, _b, _c]) = open("h").await;
+    let mut subscriptions = subscribe_all(&a).await;
+    publish_all(&a, "old").await;
+    sleep(SECOND).await;
+    ["b", "c"].into_iter().for_each(|name| network.crash(name));
+    let mut replacements = Vec::new();
+    for name in ["d", "e"] {
+        let node = start(&network, name).await;
+        replacements.push((node.history("h").await.unwrap(), node));
+    }
+    sleep(35 * SECOND).await;
+    assert!(publish_all(&a, "new").await.iter().all(Result::is_ok));
+    let outcomes: std::collections::BTreeSet<String> =
+        all_items(&mut subscriptions).await.into_iter().collect();
+    assert_eq!(Vec::from_iter(outcomes), ["old [lost] new", "old new"]);
+}
+
+// Catches: a reset for a client that resumes on a cut-off node, from a position that its replica lacks.
+#[tokio::test(start_paused = true)]
+async fn a_client_that_resumes_on_a_cut_off_node_waits_instead_of_being_reset() {
+    let (network, _nodes, [a, _b, c]) = open("h").await;
+    let _others = subscribe_all(&c).await;
+    isolate(&network, "c");
+    sleep(4 * SECOND).await;
+    let seen = publish_all(&a, "seen").await;
+    publish_all(&a, "missed").await;
+    let resume =
+        |(group, seen): (String, Result<Position, _>)| c.subscribe(group, Start::After(seen.unwrap()));
+    let mut resumed: Vec<_> = join_all(groups().zip(seen).map(resume)).await.into_iter().flatten().collect();
+    assert_eq!(all_items(&mut resumed).await, vec![""; 16]);
+    network.heal_all();
+    sleep(5 * SECOND).await;
+    assert_eq!(all_items(&mut resumed).await, vec!["missed"; 16]);
+}

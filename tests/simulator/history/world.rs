@@ -118,10 +118,9 @@ impl World {
     async fn play(self: &Rc<Self>, dice: &mut Dice, rounds: u64) -> Result<Report, String> {
         self.network.rule("*", "*", Fault::Reorder(Duration::from_millis(1)..Duration::from_millis(25)));
         self.recover().await?;
-        for group in 0..GROUPS.len() {
+        for (group, name) in GROUPS.into_iter().enumerate() {
             for number in 0..self.size() {
-                let start =
-                    self.history(number).unwrap().read(GROUPS[group], Start::Now, 0).await.unwrap().next;
+                let start = self.history(number).unwrap().read(name, Start::Now, 0).await.unwrap().next;
                 self.ledgers[group].borrow_mut().clients.push(Client { start, events: Vec::new() });
                 spawn_local(self.clone().subscriber(group, number, dice.fork()));
             }

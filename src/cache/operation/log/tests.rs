@@ -26,8 +26,14 @@ impl Primary {
     }
 
     fn plan(&self, action: Action) -> Result<Plan, CacheError> {
-        let command =
-            LogCommand { log: "g".into(), writer: 7, action, serving: Some(self.epoch.clone()), nodes: 1 };
+        let command = LogCommand {
+            log: "g".into(),
+            writer: 7,
+            action,
+            serving: Some(self.epoch.clone()),
+            nodes: 1,
+            in_minority: None,
+        };
         command.plan(&self.store, Duration::ZERO)
     }
 
@@ -135,8 +141,14 @@ fn golden_bytes_of_commands_records_and_results() {
     let append = Append { number: 1, messages: vec![(Some("k".into()), "p".into())], retention };
     let (mut primary, mut found) = (Primary::new(2), Vec::new());
     for action in [Action::Append(append), Action::Read(1)] {
-        let command =
-            LogCommand { log: "g".into(), writer: 7, action: action.clone(), serving: None, nodes: 0 };
+        let command = LogCommand {
+            log: "g".into(),
+            writer: 7,
+            action: action.clone(),
+            serving: None,
+            nodes: 0,
+            in_minority: None,
+        };
         found.push(hex(&postcard::to_stdvec(&super::super::WriteCommand::Log(Box::new(command))).unwrap()));
         let plan = primary.plan(action).unwrap();
         primary.apply(&plan.writes);
