@@ -1,0 +1,323 @@
+//! Everything that differs from system to system. Every address is 127.0.0.1 and belongs to a process of this run.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use muster_router::cache::{CacheConfig, KeyValue, WriteMode};
+use muster_router::history::{History, HistoryEvent, Start};
+use muster_router::transport::nats::NatsTransport;
+use muster_router::transport::tcp::{Secret, TcpTransport};
+use muster_router::{
+    BroadcastOptions, Delivery, Group, MemberId, Muster, NodeId, Publisher, Ring, RingConfig, Status,
+};
+use redis::IntoConnectionInfo;
+use redis::aio::MultiplexedConnection;
+
+use crate::Res;
+use crate::node::heard;
+use crate::plan::{Call, Cell, KEYS, NODES, System};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// One caller's handle. A node lives for one measurement, so what is shared is leaked.
+#[derive(Clone)]
+pub enum Client {
+    Muster(MusterCaller),
+    Nats(async_nats::Client, &'static [async_nats::Subject]),
+    Redis(MultiplexedConnection, &'static [String]),
+    #[cfg(feature = "zenoh")]
+    Zenoh(&'static [zenoh::pubsub::Publisher<'static>]),
+    History(History, &'static [Group]),
+    Cache(KeyValue<String, Bytes>, &'static [String]),
+}
+
+/// One caller on a node. A clone is another caller, with its own member and publisher.
+pub struct MusterCaller {
+    muster: Muster,
+    groups: &'static [Group],
+    member: MemberId,
+    publisher: Option<Box<Publisher>>,
+}
+
+impl Clone for MusterCaller {
+    fn clone(&self) -> Self {
+        Self::new(self.muster.clone(), self.groups)
+    }
+}
+
+impl MusterCaller {
+    fn new(muster: Muster, groups: &'static [Group]) -> Self {
+        Self { member: muster.new_member(), muster, groups, publisher: None }
+    }
+
+    async fn publish(&mut self, call: Call, group: usize, payload: Vec<u8>) -> Res<()> {
+        let (group, options) = (self.groups[group].clone(), BroadcastOptions::default());
+        let options = match call {
+            Call::Publisher | Call::PublisherMailbox => {
+                let publisher = self.publisher.get_or_insert_with(|| Box::new(self.muster.publisher()));
+                return Ok(publisher.publish(group, payload).await?);
+            }
+            Call::AtMostOnce => options.delivery(Delivery::AtMostOnce),
+            Call::Except => options.except(self.member.clone()),
+            Call::Header => options.header("trace", Bytes::copy_from_slice(&payload[..8])),
+            _ => options,
+        };
+        self.muster.broadcast_with(group, payload, options).await?;
+        Ok(())
+    }
+}
+
+/// Groups or keys. A single group is one that the publisher does not route itself, as two in three are.
+fn names(cell: Cell) -> Res<&'static [String]> {
+    let all = (0..).map(|n| format!("room{n}"));
+    let names: Vec<_> = match cell.row.groups {
+        0 => all.take(KEYS).collect(),
+        1 => {
+            let nodes =
+                (0..NODES).map(|n| NodeId::new(format!("n{n}").as_str())).collect::<Result<Vec<_>, _>>()?;
+            let ring = Ring::of(nodes.clone(), RingConfig::default());
+            all.filter(|name| ring.router_for(name) == Some(&nodes[1])).take(1).collect()
+        }
+        groups => all.take(groups).collect(),
+    };
+    Ok(names.leak())
+}
+
+/// Connects and subscribes; a handle for each caller. Says `up` as soon as the next node may dial this one.
+/// `ports` are the servers', or in a mesh those of the nodes up to this one.
+pub async fn connect(cell: Cell, me: usize, ports: &[u16]) -> Res<Vec<Client>> {
+    let names = names(cell)?;
+    let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let client = match cell.system {
+        System::Nats => nats(&addresses[0], names).await?,
+        System::Redis => return redis(cell, me, &addresses, names).await,
+        #[cfg(feature = "zenoh")]
+        System::Zenoh => zenoh(cell, me, &addresses, names).await?,
+        _ => muster(cell, me, &addresses, names).await?,
+    };
+    Ok(vec![client; cell.row.callers])
+}
+
+async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [String]) -> Res<Client> {
+    let id = format!("n{me}");
+    let scope = Muster::builder(format!("peers{}", std::env::var("PEERS_SERIAL")?));
+    let muster = if cell.system == System::MusterNats {
+        println!("up");
+        let nats = NatsTransport::builder(id.as_str()).servers(format!("nats://{}", addresses[0])).build()?;
+        scope.transport(nats).start().await?
+    } else {
+        let mut tcp = TcpTransport::builder(id.as_str()).listen(&addresses[me]).seeds(addresses);
+        if cell.system == System::MusterSecret {
+            tcp = tcp.secret(Secret::new("only for this measurement on loopback")?);
+        }
+        let muster = scope.transport(tcp.build()?).start().await?;
+        println!("up");
+        muster
+    };
+    muster.until(TIMEOUT, |state| state.status == Status::Ready && state.view.len() == NODES).await?;
+    if cell.is_cache() {
+        let mode = if cell.call == Call::AsyncWrite { WriteMode::Async } else { WriteMode::Sync };
+        let cache = muster.cache(CacheConfig::new("peers").replicas(2).write_mode(mode)).await?;
+        cache.until(TIMEOUT, |ready| ready.is_ready() && ready.nodes as usize == NODES).await?;
+        std::mem::forget(muster);
+        return Ok(Client::Cache(cache.keyvalue("kv")?, names));
+    }
+    if cell.call == Call::Ordered {
+        let history = muster.history("peers").await?;
+        history.until_ready(TIMEOUT).await?;
+        for name in names {
+            let mut messages = history.subscribe(name, Start::Now).await?;
+            tokio::spawn(async move {
+                while let Some(event) = messages.recv().await {
+                    if let HistoryEvent::Message(message) = event {
+                        heard(message.payload());
+                    }
+                }
+            });
+        }
+        std::mem::forget(muster);
+        return Ok(Client::History(history, Vec::leak(names.iter().map(Group::from).collect())));
+    }
+    if cell.call == Call::PublisherMailbox {
+        for name in names {
+            let mut inbox = muster.subscribe(name).await?;
+            tokio::spawn(async move {
+                while let Some(message) = inbox.recv().await {
+                    heard(message.payload());
+                }
+            });
+        }
+    } else {
+        let joins = names.iter().map(|name| muster.join_fn(name, |message| heard(message.payload())));
+        std::mem::forget(futures_util::future::try_join_all(joins).await?);
+    }
+    Ok(Client::Muster(MusterCaller::new(muster, Vec::leak(names.iter().map(Group::from).collect()))))
+}
+
+/// A connection for each direction, as Redis has; no flush by hand; the client's own default queue lengths.
+async fn nats(address: &str, names: &'static [String]) -> Res<Client> {
+    println!("up");
+    let reader = async_nats::connect(address).await?;
+    for name in names {
+        let mut inbox = reader.subscribe(name.as_str()).await?;
+        tokio::spawn(async move {
+            while let Some(message) = inbox.next().await {
+                heard(&message.payload);
+            }
+        });
+    }
+    std::mem::forget(reader);
+    let subjects = names.iter().map(|name| async_nats::Subject::from_static(name)).collect();
+    Ok(Client::Nats(async_nats::connect(address).await?, Vec::leak(subjects)))
+}
+
+async fn redis(cell: Cell, me: usize, addresses: &[String], names: &'static [String]) -> Res<Vec<Client>> {
+    println!("up");
+    // node 1 reads back what node 0 has put: from the replica
+    let address = &addresses[usize::from(cell.is_cache() && me == 1)];
+    let tcp = redis::io::tcp::TcpSettings::default().set_nodelay(true);
+    let client =
+        redis::Client::open(format!("redis://{address}").into_connection_info()?.set_tcp_settings(tcp))?;
+    if !cell.is_cache() {
+        let mut reader = client.get_async_pubsub().await?;
+        reader.subscribe(names).await?;
+        tokio::spawn(async move {
+            let mut inbox = reader.on_message();
+            while let Some(message) = inbox.next().await {
+                heard(message.get_payload_bytes());
+            }
+        });
+    }
+    let config = redis::AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(1024);
+    let mut clients: Vec<Client> = Vec::new();
+    while clients.len() < cell.row.callers {
+        clients.push(match clients.first() {
+            Some(first) if cell.call != Call::WaitReplica || me != 0 => first.clone(),
+            _ => Client::Redis(client.get_multiplexed_async_connection_with_config(&config).await?, names),
+        });
+    }
+    Ok(clients)
+}
+
+/// Declared publishers that block and do not drop, callbacks; unbatched (`express`) where latency is measured.
+#[cfg(feature = "zenoh")]
+async fn zenoh(cell: Cell, me: usize, addresses: &[String], names: &'static [String]) -> Res<Client> {
+    let endpoints: Vec<_> = addresses.iter().map(|address| format!("tcp/{address}")).collect();
+    let mut config = zenoh::Config::default();
+    config.insert_json5("mode", "\"peer\"")?;
+    config.insert_json5("scouting/multicast/enabled", "false")?;
+    config.insert_json5("scouting/gossip/enabled", "false")?;
+    config.insert_json5("scouting/delay", "0")?;
+    config.insert_json5("listen/endpoints", &format!("{:?}", &endpoints[me..=me]))?;
+    config.insert_json5("connect/endpoints", &format!("{:?}", &endpoints[..me]))?;
+    let session = zenoh::open(config).await?;
+    println!("up");
+    while session.info().peers_zid().await.count() < NODES - 1 {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    let mut publishers = Vec::new();
+    for name in names {
+        let publisher = session
+            .declare_publisher(name.as_str())
+            .congestion_control(zenoh::qos::CongestionControl::Block)
+            .express(cell.row.work == crate::plan::Work::Paced);
+        publishers.push(publisher.await?);
+        let subscriber =
+            session.declare_subscriber(name.as_str()).callback(|sample| heard(&sample.payload().to_bytes()));
+        subscriber.background().await?;
+    }
+    std::mem::forget(session);
+    Ok(Client::Zenoh(publishers.leak()))
+}
+
+impl Client {
+    pub async fn publish(&mut self, call: Call, group: usize, payload: Vec<u8>) -> Res<()> {
+        match self {
+            Self::Muster(caller) => caller.publish(call, group, payload).await?,
+            Self::History(history, groups) => drop(history.publish(groups[group].clone(), payload).await?),
+            Self::Redis(link, names) if call == Call::Ordered => {
+                // The stream keeps as many messages as a history does by default. Its key differs from the cache's.
+                let (name, mut pipe) = (&names[group], redis::pipe());
+                pipe.cmd("XADD")
+                    .arg(format!("log:{name}"))
+                    .arg(&["MAXLEN", "~", "10000", "*", "m"])
+                    .arg(&payload);
+                pipe.cmd("PUBLISH").arg(name).arg(payload).exec_async(link).await?;
+            }
+            Self::Nats(client, subjects) => client.publish(subjects[group].clone(), payload.into()).await?,
+            Self::Redis(link, names) => {
+                redis::cmd("PUBLISH").arg(&names[group]).arg(payload).exec_async(link).await?
+            }
+            #[cfg(feature = "zenoh")]
+            Self::Zenoh(publishers) => publishers[group].put(payload).await?,
+            Self::Cache(..) => unreachable!(),
+        }
+        Ok(())
+    }
+
+    /// Waits for the acknowledgements of a publisher.
+    pub async fn flush(&mut self) -> Res<()> {
+        if let Self::Muster(MusterCaller { publisher: Some(publisher), .. }) = self {
+            publisher.flush().await?;
+        }
+        Ok(())
+    }
+
+    pub async fn pipeline(&mut self, batch: Vec<(usize, Vec<u8>)>) -> Res<()> {
+        let Self::Redis(link, names) = self else { unreachable!() };
+        let mut pipe = redis::Pipeline::with_capacity(batch.len());
+        for (group, payload) in batch {
+            pipe.cmd("PUBLISH").arg(&names[group]).arg(payload);
+        }
+        Ok(pipe.exec_async(link).await?)
+    }
+
+    pub async fn put(&mut self, call: Call, key: usize, value: Vec<u8>) -> Res<()> {
+        match self {
+            Self::Cache(cache, keys) => cache.put(&keys[key], &value.into()).await?,
+            Self::Redis(link, keys) if call == Call::WaitReplica => {
+                redis::pipe()
+                    .cmd("SET")
+                    .arg(&keys[key])
+                    .arg(value)
+                    .cmd("WAIT")
+                    .arg(1)
+                    .arg(0)
+                    .exec_async(link)
+                    .await?
+            }
+            Self::Redis(link, keys) => redis::cmd("SET").arg(&keys[key]).arg(value).exec_async(link).await?,
+            _ => unreachable!(),
+        }
+        Ok(())
+    }
+
+    pub async fn get(&mut self, key: usize) -> Res<Option<Bytes>> {
+        match self {
+            Self::Cache(cache, keys) => Ok(cache.get(&keys[key]).await?),
+            Self::Redis(link, keys) => Ok(redis::cmd("GET")
+                .arg(&keys[key])
+                .query_async::<Option<Vec<u8>>>(link)
+                .await?
+                .map(Bytes::from)),
+            _ => unreachable!(),
+        }
+    }
+
+    /// The product's own account, to set beside the harness's.
+    pub fn account(&self) -> Option<String> {
+        let Self::Muster(MusterCaller { muster, .. }) = self else { return None };
+        let summary = muster.summary();
+        Some(format!(
+            "{:?}, view of {}, {} suspect, {:?}",
+            summary.status,
+            summary.view.len(),
+            summary.suspect.len(),
+            summary.counters
+        ))
+    }
+}
