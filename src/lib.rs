@@ -41,7 +41,7 @@
 //! told of a [`Gap`]. A member never receives a broadcast twice. One caller's broadcasts to a group arrive in
 //! order, also while nodes join or drain.
 //!
-//! Nothing is stored, so a gap follows a crash, a link that is down for longer than the reconnect grace, or a
+//! Broadcasts are not stored, so a gap follows a crash, a link that is down for longer than the reconnect grace, or a
 //! full mailbox. Orderly restarts cause none. [`guide::gaps`] shows how to resynchronize, and
 //! [`guide::protocol`] has the exact conditions.
 //!
@@ -59,6 +59,8 @@
     feature = "cache",
     doc = "* [`cache`] is a partitioned, replicated cache on the same ring. [`Muster::cache`] opens one."
 )]
+#![cfg_attr(feature = "presence", doc = "* [`presence`] tracks who is online in a group.")]
+#![cfg_attr(feature = "history", doc = "* [`history`] adds ordered groups that subscribers can resume.")]
 //! * [`Muster::first_hop`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
 //!   applications that carry payloads themselves. [`Ring`], [`View`] and [`ViewHash`] are their inputs.
 //! * [`guide`] is the manual. [`guide::architecture`] has the glossary.
@@ -138,6 +140,6 @@ pub use view::{Standing, View, ViewHash};
 pub use wire::capabilities::Capabilities;
 
 /// Runs the README's examples as doc tests.
-#[cfg(all(doctest, feature = "cache"))]
+#[cfg(all(doctest, feature = "history", feature = "presence"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
