@@ -189,7 +189,7 @@ async fn all_groups_continue_after_most_nodes_are_replaced_under_new_names() {
     let (network, _nodes, [a, _b, _c]) = open("h").await;
     let mut subscriptions = subscribe_all(&a).await;
     publish_all(&a, "old").await;
-    sleep(SECOND).await;
+    assert_eq!(all_items(&mut subscriptions).await, ["old"; 16]);
     ["b", "c"].into_iter().for_each(|name| network.crash(name));
     let mut replacements = Vec::new();
     for name in ["d", "e"] {
@@ -200,7 +200,7 @@ async fn all_groups_continue_after_most_nodes_are_replaced_under_new_names() {
     assert!(publish_all(&a, "new").await.iter().all(Result::is_ok));
     let outcomes: std::collections::BTreeSet<String> =
         all_items(&mut subscriptions).await.into_iter().collect();
-    assert_eq!(Vec::from_iter(outcomes), ["old [lost] new", "old new"]);
+    assert_eq!(Vec::from_iter(outcomes), ["[lost] new", "new"]);
 }
 
 // Catches: a reset for a client that resumes on a cut-off node, from a position that its replica lacks.
