@@ -229,3 +229,28 @@ async fn a_key_that_mixes_enums_and_tuples_finds_its_entry_of_release_0_1_0() {
     map.put_many([(&pair, &1), (&kind, &2)]).await.unwrap();
     assert_eq!(map.get_many([&pair, &kind]).await, Ok(vec![Some(1), Some(2)]));
 }
+
+// Catches: refusing a key that release 0.1.0 accepted; listing it as another key; an error that hides the key.
+#[tokio::test(start_paused = true)]
+async fn a_key_that_cannot_be_read_back_works_and_a_listing_names_it() {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Key {
+        Float(f64),
+        Int(i64),
+        Sparse {
+            id: u8,
+            #[serde(skip_serializing_if = "String::is_empty")]
+            name: String,
+        },
+    }
+    let (_network, _nodes, all) = three_nodes(&config().partitions(2)).await;
+    let map: KeyValue<Key, u8> = all[0].keyvalue("n").unwrap();
+    for key in [Key::Int(3), Key::Sparse { id: 4, name: String::new() }] {
+        map.put(&key, &7).await.unwrap();
+        assert_eq!(map.get(&key).await, Ok(Some(7)));
+        let error = map.keys().await.unwrap_err().to_string();
+        assert!(error.contains(&format!("cannot list the key {}", to_term(&key).unwrap())), "{error}");
+        assert_eq!(map.remove(&key).await, Ok(true));
+    }
+}

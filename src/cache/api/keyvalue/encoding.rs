@@ -123,8 +123,20 @@ pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Ter
     }
 }
 
+/// Decodes a key for a listing. The error names the key, because the caller has to remove it.
 pub(super) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
-    packed_bytes(term).map_or_else(|| guess_key(term).map_or_else(|| from_term(term), Ok), unpack)
+    let unguessed = || {
+        let reading = Reading::default();
+        let key = reading.read::<T>(term)?;
+        match reading.guessed.get() {
+            true => Err(TermError::Custom("it would be read back as a different key".into())),
+            false => Ok(key),
+        }
+    };
+    packed_bytes(term).map_or_else(|| guess_key(term).map_or_else(unguessed, Ok), unpack).map_err(|error| {
+        let (key, name) = (term.to_string(), std::any::type_name::<T>());
+        TermError::Custom(format!("cannot list the key {key:.200} as {name}: {error}"))
+    })
 }
 
 /// Reads a key whose type leaves it to the term to say what it holds. An enum and a tuple have the same term, so
