@@ -238,3 +238,21 @@ async fn a_key_that_is_only_read_is_never_evicted() {
     }
     assert!(all[0].stats().evictions > 50);
 }
+
+// Catches: a partition with a few records that gives one up although it is new or in use.
+#[tokio::test(start_paused = true)]
+async fn large_records_that_are_new_or_in_use_outlast_a_scan() {
+    for names in [&["a"][..], &["a", "b"]] {
+        let config = config().partitions(32).max_record_len(32 << 10).max_memory(Some(768 << 10));
+        let (_network, _nodes, all) = staggered(names, &config).await;
+        let (cache, value) = (&all[0], "x".repeat(20_000));
+        fill(cache, 4, &value).await;
+        for i in 4..150 {
+            cache.put(user(i, &value)).await.unwrap();
+            sleep(Duration::from_millis(5)).await;
+            assert_eq!(cache.get_key(format!("user:{}", i % 4)).await.unwrap().len(), 1, "after put {i}");
+            assert_eq!(cache.get_key(format!("user:{i}")).await.unwrap().len(), 1, "put {i}");
+        }
+        assert!(cache.stats().memory_bytes <= 768 << 10, "{:?}", cache.stats());
+    }
+}

@@ -31,7 +31,8 @@ const MIN_FRACTION: f64 = 1.0 / 64.0;
 /// The most bytes that one eviction takes from a partition, which bounds the time under the shard's lock.
 const MAX_EVICTION_BYTES: u64 = 4 << 20;
 
-/// A backup's request to its primary to evict records of about `bytes`.
+/// A backup's request to its primary to evict records of about `bytes`. With 0 bytes, the primary's answer that
+/// it has spared them all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Evict {
     pub(crate) partition: PartitionId,
@@ -174,7 +175,8 @@ impl CacheNode {
         let (removals, until) = (replica.store().removals(), now.saturating_add(PRESSURE));
         account.requested = Some(Requested { bytes, removals, until });
         match primary == self.me {
-            true => self.evict_from(index, bytes - least / 2, now),
+            true if self.evict_from(index, bytes - least / 2, now) => {}
+            true => self.withdraw_request(index),
             false => self.send(
                 primary,
                 Lane::Control,
@@ -185,27 +187,42 @@ impl CacheNode {
         Some(())
     }
 
+    fn withdraw_request(&mut self, index: usize) {
+        if let Some(account) = self.memory.accounts.get_mut(index) {
+            account.requested = None;
+        }
+    }
+
     pub(super) fn handle_evict(&mut self, from: &Peer, request: &Evict, now: Duration) {
+        if let Some(index) = self.index_of(request.partition).filter(|_| request.bytes == 0) {
+            self.withdraw_request(index);
+            self.account_memory(index, now);
+            return self.settle(now);
+        }
         let serves = self.replica(request.partition).is_some_and(|replica| replica.serving().is_some());
         if let Some(index) =
             self.index_of(request.partition).filter(|_| serves && self.peers.takes_part(from))
         {
             self.begin_pressure(now);
-            self.evict_from(index, request.bytes.min(MAX_EVICTION_BYTES), now);
+            if !self.evict_from(index, request.bytes.min(MAX_EVICTION_BYTES), now) && self.peers.is_up(from) {
+                self.send(from.clone(), Lane::Control, Message::Evict(Evict { bytes: 0, ..*request }));
+            }
             self.settle(now);
         }
     }
 
     /// Deletes the least valuable keys of a partition that this node serves. No caller waits for the result.
-    fn evict_from(&mut self, index: usize, bytes: u64, now: Duration) {
+    /// Returns `false` if the policy has spared every key.
+    fn evict_from(&mut self, index: usize, bytes: u64, now: Duration) -> bool {
         let (id, deadline) = (self.next_id(), now.saturating_add(PRESSURE));
         let evicted = self.with_replica(index, now, |replica, context| {
             let keys = replica.plan_eviction(bytes);
             let count = Some(keys.len() as u64).filter(|count| *count > 0)?;
             let delete = WriteCommand::Basic(WriteOp::DeleteKeys(keys));
-            replica.write(id, delete, WriteMode::Async, deadline, context).ok().map(|_| count)
+            Some(replica.write(id, delete, WriteMode::Async, deadline, context).map_or(0, |_| count))
         });
         self.memory.evicted += evicted.flatten().unwrap_or(0);
+        evicted.flatten().is_some()
     }
 
     pub(super) fn handle_memory_timeout(&mut self, now: Duration) {

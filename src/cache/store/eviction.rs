@@ -6,6 +6,10 @@
 //! times. A *ghost* table remembers the keys evicted from the small queue; such a key returns to the main
 //! queue.
 //!
+//! A *sparse* store has too few records for a cold one to be among them. It uses one queue, as in CLOCK: a
+//! new key is spared once, and sparing a key counts as much as evicting it, so that the node moves on to its
+//! other partitions.
+//!
 //! Invariant: a slot ID is in at most one queue, and exactly then marked as [`QUEUED`]. The ID of a deleted
 //! key stays queued until it reaches the end or is reused.
 
@@ -29,6 +33,10 @@ const IN_BAG_BYTES: u64 = 288;
 /// The bits of a mark that count uses.
 const USES: u8 = 3;
 const QUEUED: u8 = 4;
+/// The key has not reached the end of a queue since it was put.
+const FRESH: u8 = 8;
+/// The most records of a sparse store.
+const SPARSE_RECORDS: u64 = 32;
 
 /// The use count and queue membership of a slot. Atomic only because reads take `&self`.
 #[derive(Debug, Default)]
@@ -61,6 +69,12 @@ pub(super) struct Policy {
     ghost: Vec<u16>,
     /// The victims of the last plan. They are queued again if their delete was not applied.
     planned: Vec<SlotId>,
+}
+
+/// The fate of the key at the end of a queue.
+enum Visit {
+    Spared,
+    Victim { id: SlotId, from_small: bool },
 }
 
 fn fingerprint(hash: u64) -> u16 {
@@ -103,7 +117,7 @@ impl Policy {
         if self.marks.len() <= id as usize {
             self.marks.resize_with(id as usize + 1, Mark::default);
         }
-        self.set_mark(id, QUEUED);
+        self.set_mark(id, QUEUED | FRESH);
         match self.ghost_of(hash).filter(|ghost| **ghost == fingerprint(hash)).map(std::mem::take) {
             Some(_) => self.main.push_back(id),
             None => self.small.push_back(id),
@@ -127,8 +141,12 @@ impl Policy {
         }
     }
 
-    /// Dequeues the next victim, and returns it with `true` if it comes from the small queue.
-    fn pop(&mut self, has_records: impl Fn(SlotId) -> bool) -> Option<(SlotId, bool)> {
+    /// Dequeues the next key, and queues it again unless it is a victim.
+    fn visit(&mut self, sparse: bool, has_records: impl Fn(SlotId) -> bool) -> Option<Visit> {
+        if sparse {
+            // With priority for the small queue, a new key would use up its chance before the older ones.
+            self.main.append(&mut self.small);
+        }
         loop {
             let from_small = self.small.len() * 9 > self.main.len();
             let id = if from_small { self.small.pop_front() } else { self.main.pop_front() }?;
@@ -137,11 +155,16 @@ impl Policy {
             if !has_records(id) {
                 continue;
             }
-            if mark & USES == 0 {
-                return Some((id, from_small));
+            if mark & USES > 0 {
+                let uses = if from_small { 0 } else { (mark & USES) - 1 };
+                self.set_mark(id, QUEUED | uses);
+            } else if sparse && mark & FRESH != 0 {
+                self.set_mark(id, QUEUED);
+            } else {
+                return Some(Visit::Victim { id, from_small });
             }
-            self.set_mark(id, if from_small { QUEUED } else { mark - 1 });
             self.main.push_back(id);
+            return Some(Visit::Spared);
         }
     }
 }
@@ -180,7 +203,7 @@ impl Store {
         self.removals
     }
 
-    /// Chooses keys whose records take at least `bytes`, or all keys if there are too few. The primary evicts
+    /// Chooses keys whose records take at least `bytes`, or fewer if the store is sparse. The primary evicts
     /// them with an ordinary delete, so that all replicas stay equal.
     pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
         let mut policy = self.policy.take().unwrap_or_else(|| self.start_policy());
@@ -195,8 +218,14 @@ impl Store {
             policy.ghost = vec![0; self.slots.len()];
         }
         let (mut keys, mut freed) = (Vec::new(), 0);
+        let sparse = self.ledger.records <= SPARSE_RECORDS;
+        let spared_bytes = self.mean_record_bytes().filter(|_| sparse).unwrap_or(0);
         while freed < bytes {
-            let Some((id, from_small)) = policy.pop(has_records) else { break };
+            let Some(visit) = policy.visit(sparse, has_records) else { break };
+            let Visit::Victim { id, from_small } = visit else {
+                freed += spared_bytes;
+                continue;
+            };
             let hash = self.slots.hash(self.slots.key(id));
             if let Some(ghost) = policy.ghost_of(hash).filter(|_| from_small) {
                 *ghost = fingerprint(hash);

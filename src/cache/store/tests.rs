@@ -740,8 +740,8 @@ fn an_expired_record_leaves_a_tombstone_with_its_version() {
 fn eviction_spares_used_keys_and_retries_its_victims() {
     let mut store = Store::new(&config(Table::Set).max_memory(Some(1 << 20)));
     store.open_epoch(&epoch(1, "a"), None).unwrap();
-    (0..4i64).for_each(|key| put(&mut store, record![key]));
+    (0..40i64).for_each(|key| put(&mut store, record![key]));
     store.records_of(&0.into());
     assert_eq!(store.plan_eviction(1), [Term::from(1)]);
-    assert_eq!(store.plan_eviction(u64::MAX), [2, 3, 1, 0].map(Term::from));
+    assert_eq!(store.plan_eviction(u64::MAX), Vec::from_iter((2..40i64).chain([1, 0]).map(Term::from)));
 }
