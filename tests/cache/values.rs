@@ -230,7 +230,7 @@ async fn a_key_that_mixes_enums_and_tuples_finds_its_entry_of_release_0_1_0() {
     assert_eq!(map.get_many([&pair, &kind]).await, Ok(vec![Some(1), Some(2)]));
 }
 
-// Catches: refusing a key that release 0.1.0 accepted; listing it as another key; an error that hides the key.
+// Catches: refusing a key that release 0.1.0 accepted; listing it as another key; an error without the key.
 #[tokio::test(start_paused = true)]
 async fn a_key_that_cannot_be_read_back_works_and_a_listing_names_it() {
     #[derive(Debug, Serialize, Deserialize)]

@@ -31,8 +31,8 @@ const MIN_FRACTION: f64 = 1.0 / 64.0;
 /// The most bytes that one eviction takes from a partition, which bounds the time under the shard's lock.
 const MAX_EVICTION_BYTES: u64 = 4 << 20;
 
-/// A backup's request to its primary to evict records of about `bytes`. With 0 bytes, the primary's answer that
-/// it has spared them all.
+/// A backup's request to its primary to evict records of about `bytes`. With 0 bytes, the primary's answer
+/// that it has spared them all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Evict {
     pub(crate) partition: PartitionId,
