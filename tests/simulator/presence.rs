@@ -33,6 +33,12 @@ fn watchers_equal_the_truth_after_seeded_faults() {
     assert!(lists > 0 && resyncs > 0 && diffs > 0);
 }
 
+// Catches: a group that is first watched while a link is direct, and never subscribes to that link.
+#[test]
+fn a_new_watcher_subscribes_to_the_links_that_are_already_direct() {
+    assert!(run(&Options::new(1_798_263_505)).is_ok());
+}
+
 /// Returns the seed at which the search starts: one that is known to catch a rare mutation, to save time.
 fn first_seed(mutation: Mutation) -> u64 {
     match mutation {

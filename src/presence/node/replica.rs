@@ -91,6 +91,12 @@ impl Replica {
     }
 
     pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64) {
+        if self.readers.is_empty() {
+            // A tick reports only the links that become direct later.
+            let direct: Vec<LinkId> =
+                links.all.iter().filter(|(_, it)| it.is_direct()).map(|(id, _)| *id).collect();
+            direct.into_iter().for_each(|id| self.reconcile(links, id));
+        }
         self.round = watcher;
         self.readers.insert(watcher, Box::default());
         self.starting.insert(watcher);
