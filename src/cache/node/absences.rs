@@ -74,7 +74,6 @@ impl Absences {
     }
 
     /// Returns `true` if a former participant has left the view and may still be running.
-    #[cfg(feature = "consensus")]
     pub(super) fn is_any_absent(&self) -> bool {
         !self.absent.is_empty()
     }

@@ -157,6 +157,14 @@ impl Replica {
         }
     }
 
+    pub(super) fn has_replicated_epoch(&self, me: &Peer) -> bool {
+        match self {
+            Replica::Plain(replica) => replica.has_replicated_epoch(me),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => false,
+        }
+    }
+
     pub(super) fn awaits_position(&self) -> bool {
         match self {
             Replica::Plain(replica) => replica.awaits_position(),

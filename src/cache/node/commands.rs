@@ -88,8 +88,16 @@ impl CacheNode {
         }
         log.serving = replica.serving().cloned();
         log.in_minority = self.absences.is_minority().then(|| self.partition_at(index));
-        // With `expected_nodes` only one side commits, and it has the later epoch.
-        log.nodes = if self.config.expected_nodes.is_some() { 0 } else { self.members.live.len() };
+        log.nodes = if self.config.expected_nodes.is_some() {
+            // Only one side commits, and it has the later epoch.
+            0
+        } else if self.absences.is_any_absent() || replica.has_replicated_epoch(&self.me) {
+            self.members.live.len()
+        } else {
+            // This primary may have been paused and replaced. Its successor would not know this epoch, and so
+            // would not delete the head, which must then lose by its weight.
+            1
+        };
         Ok(())
     }
 

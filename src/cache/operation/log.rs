@@ -54,6 +54,8 @@ pub(crate) const BATCH_BYTES: usize = 256 << 10;
 pub(crate) const WRITER_TTL: Duration = Duration::from_secs(600);
 /// How long a log remembers its end after its last message has expired.
 const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
+/// The number of earlier epochs whose heads the first append in an epoch deletes. A takeover takes two or three.
+const SUPERSEDED_EPOCHS: usize = 8;
 /// The most epochs in a head. The messages of older ones are trimmed.
 const MAX_SEGMENTS: usize = 64;
 
@@ -265,7 +267,7 @@ impl Planner<'_> {
         let serving = &self.command.serving;
         if head.written_in != *serving {
             // A former primary may have written a head that it could not commit, among all nodes.
-            let earlier = self.store.lineage().entries().iter().rev().take(3);
+            let earlier = self.store.lineage().entries().iter().rev().take(SUPERSEDED_EPOCHS);
             obsolete.extend(earlier.map(|(epoch, _)| self.key(&Slot::Head(Some(epoch)))));
         }
         (head.written_in, head.nodes) = (serving.clone(), self.command.nodes);

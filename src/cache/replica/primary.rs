@@ -224,6 +224,14 @@ fn seq_of(version: Option<&Version>) -> u64 {
 }
 
 impl Replica {
+    /// Returns true if this node, `me`, is the primary and a majority of the owners has a write of its epoch.
+    /// Any successor then finds the epoch in its lineage.
+    pub(crate) fn has_replicated_epoch(&self, me: &Peer) -> bool {
+        let Role::Leading(leading) = &self.role else { return false };
+        let first = seq_of(leading.config.base.as_ref()).saturating_add(1);
+        leading.count(first, me, seq_of(self.store.applied())) >= majority(leading.config.owners.len())
+    }
+
     /// Makes this node the primary of `epoch`, authorized by `since`. The replica must be complete.
     pub(super) fn begin_epoch(
         &mut self,

@@ -220,3 +220,18 @@ async fn a_client_that_resumes_on_a_cut_off_node_waits_instead_of_being_reset() 
     sleep(5 * SECOND).await;
     assert_eq!(all_items(&mut resumed).await, vec!["missed"; 16]);
 }
+
+// Catches: a paused primary that executes a queued append when it wakes, and whose head then wins the merge.
+#[tokio::test(start_paused = true)]
+async fn a_paused_primary_discards_nothing_that_was_published_without_it() {
+    let (network, _nodes, [a, _b, _c]) = open("h").await;
+    // No call has reached a partition yet, so no backup knows its primary's epoch.
+    network.freeze("c");
+    for text in ["first", "second"] {
+        assert!(publish_all(&a, text).await.iter().all(Result::is_ok));
+    }
+    network.thaw("c");
+    sleep(10 * SECOND).await;
+    let replays = join_all(groups().map(async |group| replay(&a, &group, Start::Last(9)).await)).await;
+    assert_eq!(replays, ["first second"; 16]);
+}
