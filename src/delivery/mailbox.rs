@@ -171,10 +171,16 @@ impl State {
 /// Unlocks the mailbox and wakes its reader.
 #[inline]
 fn wake(mut state: MutexGuard<'_, State>) {
-    let waker = state.waker.take();
-    drop(state);
-    // A panic must not interrupt the delivery to the group's other members.
-    if let Some(Err(panicked)) = waker.map(|waker| catch(|| waker.wake())) {
+    if let Some(waker) = state.waker.take() {
+        drop(state);
+        wake_guarded(waker);
+    }
+}
+
+/// A panic must not interrupt the delivery to the group's other members.
+#[inline(never)]
+fn wake_guarded(waker: Waker) {
+    if let Err(panicked) = catch(|| waker.wake()) {
         tracing::error!(panic = panicked.0, "the waker of a subscription panicked");
     }
 }
@@ -294,6 +300,9 @@ impl Mailbox {
     #[inline]
     pub(crate) fn poll_message(&self, waker: Option<&Waker>) -> (Poll<Option<Message>>, bool) {
         self.poll(waker, |state| {
+            if state.gaps.is_none() {
+                return state.queue.pop_front().inspect(|message| state.bytes -= message.size());
+            }
             let (gap, mut message) = state.pop_message()?;
             if let Some(gap) = gap {
                 message.set_gap(gap.missed());
