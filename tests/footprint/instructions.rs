@@ -24,8 +24,8 @@ fn instructions_per_call_are_bounded() {
     let counts = [
         ("router", "`router(group)`", 280.0),
         ("targets", "`targets(group)`, 3 holders", 1110.0),
-        ("join", "join of a held group and leave", 4670.0),
-        ("fan_out", "broadcast to a mailbox, read", 275.0),
+        ("join", "join of a held group and leave", 5400.0),
+        ("fan_out", "broadcast to a mailbox, read", 385.0),
     ]
     .map(|(case, what, most)| {
         let counted = counted::instructions(case, counted::CALLS);

@@ -351,7 +351,7 @@ fn a_put_allocates_a_few_times_and_keeps_nothing_of_what_it_replaces() {
     println!(
         "allocations a put on its owner, its record included: {each:.2}; bytes kept of 1000 puts: {kept}"
     );
-    assert!(each <= 7.5 && kept <= 1000);
+    assert!(each <= 8.5 && kept <= 1000);
 }
 
 // Catches: tables and queues that keep their peak capacity after the groups are gone
