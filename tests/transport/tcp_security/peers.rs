@@ -62,8 +62,8 @@ async fn hazard_23_other_ring_parameters() {
     let other = Terms { vnodes: 64, ..terms("rooms") };
     let x = Node::start_on(with_secret("x").seed(a.address()), other).await;
     assert_refused(&a, &x, RefusalCause::Link, RefusalCause::Link, with_secret("c")).await;
-    for me in ["me=a", "me=x"] {
-        assert_eq!(log.lines(&[me, "a ring of ", "64", "128"]).len(), 1, "{me}");
+    for (me, values) in [("me=a", "has 128, the peer 64"), ("me=x", "has 64, the peer 128")] {
+        assert_eq!(log.lines(&[me, "`vnodes` mismatch", values]).len(), 1, "{me}");
     }
 }
 
