@@ -1,10 +1,11 @@
 //! Connections that are read and written by tasks of their own.
 //!
-//! The driver wakes a connection's writer when it has output. Its tasks end by a shared deadline, which is
-//! set when the connection starts to close and can only move earlier.
+//! When a connection has output, the driver offers it to the connection's [`DirectWriter`], or else wakes its
+//! writer task. The tasks end by a shared deadline, which is set when the connection starts to close and can only
+//! move earlier.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use smallvec::SmallVec;
@@ -23,10 +24,17 @@ pub(crate) struct RawHandle {
     pub(crate) raw: RawId,
     /// Wakes the writer.
     pub(crate) wake: Notify,
+    pub(crate) direct: OnceLock<Weak<dyn DirectWriter>>,
     /// True if the writer was woken and has not polled since. Accessed only under the driver's lock.
     woken: AtomicBool,
     /// The time by which the tasks must end; `None` until the connection starts to close.
     deadline: watch::Sender<Option<Instant>>,
+}
+
+/// Writes a connection's output on the thread that has produced it, which saves a hand-off to the writer task.
+pub(crate) trait DirectWriter: Send + Sync {
+    /// Calls [`LinkDriver::output`] and writes without blocking. Returns `false` if the writer task must run.
+    fn try_write(&self) -> bool;
 }
 
 /// The writer's next step after [`LinkDriver::output`].
@@ -49,6 +57,13 @@ pub(crate) fn is_dialled(raw: RawId) -> bool {
 }
 
 impl RawHandle {
+    /// Has the connection's output written. The driver must not be locked.
+    pub(super) fn write(&self) {
+        if !self.direct.get().and_then(Weak::upgrade).is_some_and(|writer| writer.try_write()) {
+            self.wake.notify_one();
+        }
+    }
+
     /// Starts a graceful close: the tasks end when they are done, or after [`LINGER`].
     pub(crate) fn end_soon(&self) {
         self.end_at(Instant::now() + LINGER);
@@ -115,8 +130,8 @@ impl LinkDriver {
         state.last_raw += 1;
         let raw = RawId((state.last_raw << 1) | u64::from(dialled));
         let deadline = watch::Sender::new(None);
-        let handle =
-            Arc::new(RawHandle { raw, wake: Notify::new(), woken: AtomicBool::new(false), deadline });
+        let (wake, direct, woken) = Default::default();
+        let handle = Arc::new(RawHandle { raw, wake, direct, woken, deadline });
         state.handles.insert(raw, handle.clone());
         match node {
             Some(node) => state.links.handle_opened_as(raw, node, self.now()),

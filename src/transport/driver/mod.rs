@@ -40,6 +40,8 @@ use super::waiters::SendWaiters;
 use super::{Frame, Inbound, SendError, TransportError};
 use crate::sync::{Mutex, MutexGuard};
 use crate::types::{Incarnation, NodeId, Peer};
+#[cfg(feature = "tcp-no-provider")]
+pub(crate) use handle::DirectWriter;
 pub(crate) use handle::{RawHandle, WriterStep, is_dialled};
 pub(crate) use slot::{Slot, StartGuard, next_incarnation};
 pub(crate) use startup::Awaited;
@@ -241,7 +243,7 @@ impl LinkDriver {
         self.unlock(state);
     }
 
-    /// Releases the lock, then wakes the tasks that have work.
+    /// Releases the lock, then starts the writes and wakes the tasks that have work.
     fn unlock(&self, mut state: MutexGuard<'_, State>) {
         // The task that is running effects does this when it has finished.
         if state.running {
@@ -252,9 +254,7 @@ impl LinkDriver {
         let wake = !state.awake && (state.has_work() || state.links.poll_timeout().is_some_and(is_early));
         state.awake |= wake;
         drop(state);
-        for writer in writers {
-            writer.wake.notify_one();
-        }
+        writers.iter().for_each(|writer| writer.write());
         if wake {
             self.wake.notify_one();
         }

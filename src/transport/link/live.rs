@@ -77,7 +77,9 @@ impl Links {
                     return;
                 }
                 // The last acknowledgement may have been lost, and no later frame may come to cause another.
-                session.ack_due |= sent != [0; 3];
+                if sent != [0; 3] {
+                    session.pending_ack.get_or_insert_default();
+                }
                 self.queue_pong(raw, token);
                 if lost {
                     self.stats.gaps += 1;
@@ -140,6 +142,7 @@ impl Links {
         let again = number < expected && rules.breaks(LinkMutation::GivesTwice);
         let behind = number > expected && rules.breaks(LinkMutation::TakesBehindGap);
         if number == expected || again || behind {
+            let bytes = chunk.part.len();
             let Ok(frame) = session.incoming[lane].add(chunk, max_frame) else {
                 // A retransmission would be too long as well, so a reconnect cannot help.
                 let node = session.peer.node.clone();
@@ -148,19 +151,23 @@ impl Links {
                 return;
             };
             session.received[lane] = number.max(session.received[lane]);
-            session.ack_due = true;
+            let is_first = session.pending_ack.is_none_or(|ack| ack.deadline.is_none());
+            if session.pending_ack.get_or_insert_default().add(bytes, &self.ack_delay, now) {
+                self.dirty.insert(raw);
+            } else if is_first {
+                arm(&mut self.timers, &self.config, session);
+            }
             let suspect = session.suspect;
             if let Some(frame) = frame {
                 let peer = session.peer.clone();
                 self.effects.push_back(Effect::Frame(peer, frame));
             }
-            self.dirty.insert(raw);
             if suspect {
                 self.clear_suspicion_if_idle(raw);
             }
         } else if number < expected {
             // Acknowledge again, in case the sender missed the first acknowledgement.
-            session.ack_due = true;
+            session.pending_ack.get_or_insert_default();
             self.stats.duplicates += 1;
             self.dirty.insert(raw);
         } else {
@@ -223,6 +230,10 @@ impl Links {
         let now = self.now;
         let Some(session) = self.sessions.get_mut(node) else { return };
         session.armed = None;
+        let expired = session.pending_ack.as_mut().and_then(|ack| ack.deadline.take_if(|at| *at <= now));
+        if let Some((_, raw)) = expired.zip(session.raw) {
+            self.dirty.insert(raw);
+        }
         let due = session.due(&self.config, now);
         match due {
             Due::Nothing => {}

@@ -27,6 +27,8 @@
 //!   ping, which carries the last numbers sent.
 //! * A receiver drops a duplicate and acknowledges it again. It also repeats its acknowledgement when it is
 //!   pinged.
+//! * The TCP and NATS transports delay an acknowledgement until it can travel with a frame, for at most 25 ms or
+//!   a twentieth of `suspect_after`.
 //! * A frame is never sent again in another session. When a session ends, its unacknowledged frames are
 //!   discarded; each may or may not have been delivered, and both routers see `peer_down`.
 //!
@@ -103,6 +105,7 @@
 //! it, which is before the driver takes its [`Effect::Down`]. One input can replace a session with another to
 //! the same peer, but a frame that the router meant for the old session never enters the new one.
 
+mod ack;
 pub(crate) mod chunks;
 mod config;
 mod dirty;
@@ -126,6 +129,7 @@ use bytes::BytesMut;
 
 use crate::transport::{Frame, SendError, Terms};
 use crate::types::{Incarnation, NodeId, Peer};
+use ack::AckDelay;
 use dirty::Dirty;
 use live::arm;
 use log_once::LogOnce;
@@ -164,6 +168,7 @@ pub struct Links {
     stopped: bool,
     terms: Terms,
     config: LinkConfig,
+    ack_delay: AckDelay,
     rules: LinkRules,
     now: Time,
     raws: BTreeMap<RawId, RawConnection>,
@@ -200,6 +205,7 @@ impl Links {
             stopped: false,
             terms,
             config: config.bounded(),
+            ack_delay: AckDelay::default(),
             rules: LinkRules::all(),
             now: Time::ZERO,
             raws: BTreeMap::new(),
@@ -218,6 +224,12 @@ impl Links {
             stats: LinkStats::default(),
             warnings: LogOnce::default(),
         }
+    }
+
+    /// Lets acknowledgements wait for other output, for a network on which each write is costly.
+    #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
+    pub(crate) fn delay_acks(&mut self) {
+        self.ack_delay = AckDelay::within(&self.config);
     }
 
     /// Installs a mutation, for mutation testing.
@@ -459,7 +471,7 @@ impl Links {
         self.stopped = true;
         for session in std::mem::take(&mut self.sessions).values_mut() {
             let Some(raw) = session.raw.and_then(|raw| self.raws.get_mut(&raw)) else { continue };
-            if session.ack_due {
+            if session.pending_ack.is_some() {
                 raw.out
                     .push_back(packet::encode_control(&ControlMessage::Ack { received: session.received }));
             }

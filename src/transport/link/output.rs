@@ -130,8 +130,7 @@ impl Links {
         };
         let session = self.sessions.get_mut(node).filter(|session| session.raw == Some(raw));
         let Some(session) = session else { return Output::Idle };
-        if session.ack_due {
-            session.ack_due = false;
+        if session.pending_ack.take().is_some() {
             return Output::Packet(packet::encode_control(&ControlMessage::Ack {
                 received: session.received,
             }));

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use super::ack::PendingAck;
 use super::chunks::{Chunk, Reassembler, split};
 use super::packet::PerLane;
 use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
@@ -47,7 +48,7 @@ pub(crate) struct Session {
     pub(crate) received: PerLane,
     /// The partly received frame of each lane.
     pub(crate) incoming: [Reassembler; 3],
-    pub(crate) ack_due: bool,
+    pub(super) pending_ack: Option<PendingAck>,
     pub(crate) suspect: bool,
     /// True once the peer has announced its shutdown, with no frame missing.
     pub(crate) leaving: bool,
@@ -98,7 +99,7 @@ impl Session {
             reported: rules.breaks(LinkMutation::TakesUnreported),
             received: [0; 3],
             incoming: Default::default(),
-            ack_due: false,
+            pending_ack: None,
             suspect: false,
             leaving: false,
             wants_capacity: false,
@@ -312,7 +313,8 @@ impl Session {
                 .min();
         }
         let silence = self.silent_since(config).map(|at| at + config.ping_timeout);
-        [silence, self.next_ping(config), self.suspect_deadline(config), self.stall_deadline(config)]
+        let ack = self.pending_ack.and_then(|ack| ack.deadline);
+        [ack, silence, self.next_ping(config), self.suspect_deadline(config), self.stall_deadline(config)]
             .into_iter()
             .flatten()
             .min()

@@ -215,6 +215,7 @@ impl Transport for NatsTransport {
         let (end, alive) = slot.begin(|last| {
             let me = Peer::new(settings.node.clone(), next_incarnation(None, last));
             let (driver, alive) = LinkDriver::new(me, inbound, settings.link.clone());
+            driver.links(crate::transport::link::Links::delay_acks);
             let (wake, on_event) = (driver.waker().clone(), settings.on_event.clone());
             let signals = Arc::new(Signals { wake, on_event, ..Signals::default() });
             Ok((Arc::new(Shared { driver, signals }), alive))

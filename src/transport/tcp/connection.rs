@@ -1,39 +1,29 @@
-//! The reader and writer tasks of an authenticated connection.
+//! An authenticated connection, and its reader task.
 //!
 //! The reader decodes records and waits until the driver has handled them, which applies backpressure to the
-//! peer. The writer drains the link's output into vectored writes. Both tasks end by the deadline of the
-//! connection's [`RawHandle`].
+//! peer. It ends, like the [writer](super::writer), by the deadline of the connection's [`RawHandle`].
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::Instant;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use super::mesh::{Input, Mesh};
-use super::record::{self, Batch, Record};
-use crate::bounded_yield::BoundedYield;
+use super::record::{self, Record};
+use super::writer;
 use crate::sync::Mutex;
-use crate::transport::driver::{RawHandle, TaskGuard, WriterStep};
-use crate::transport::link::{Links, Output, Packet, RawId};
+use crate::transport::driver::{RawHandle, TaskGuard};
+use crate::transport::link::Packet;
 use crate::types::NodeId;
 
 /// Minimum free space in the buffer before each read, in bytes.
 const READ_SIZE: usize = 64 << 10;
 /// Maximum space reserved per read, so that a length prefix alone cannot cause a large allocation.
 const MAX_RESERVE: usize = 1 << 20;
-/// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
-const OUTPUT_BYTES: usize = 128 << 10;
-/// The frames taken from the link layer per write.
-const OUTPUT_PACKETS: usize = 1024;
-/// A writer that was idle for less than this is considered busy, and yields before it writes again so that
-/// more frames share the write.
-const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
 /// Maximum number of queued discovery messages. Further ones are dropped and counted.
 const MAX_MESSAGES: usize = 256;
 
@@ -47,11 +37,13 @@ pub(super) struct Connection {
     /// The address that the peer advertises.
     pub(super) advertise: SocketAddr,
     messages: Mutex<VecDeque<Bytes>>,
+    /// The bytes received since the last write.
+    pub(super) read_since_write: AtomicUsize,
 }
 
 impl Connection {
     pub(super) fn new(handle: Arc<RawHandle>, node: NodeId, advertise: SocketAddr) -> Self {
-        Self { handle, node, advertise, messages: Mutex::default() }
+        Self { handle, node, advertise, messages: Mutex::default(), read_since_write: AtomicUsize::new(0) }
     }
 
     /// Queues a discovery message. Returns `false`, dropping it, if the queue is full.
@@ -66,7 +58,11 @@ impl Connection {
         has_capacity
     }
 
-    fn put_back(&self, mut earlier: VecDeque<Bytes>) {
+    pub(super) fn take_messages(&self) -> VecDeque<Bytes> {
+        std::mem::take(&mut *self.messages.lock())
+    }
+
+    pub(super) fn put_back(&self, mut earlier: VecDeque<Bytes>) {
         let mut messages = self.messages.lock();
         earlier.append(&mut messages);
         *messages = earlier;
@@ -82,7 +78,7 @@ pub(super) fn spawn(
     rest: BytesMut,
 ) {
     let reader = Reader { mesh: mesh.clone(), connection: connection.clone(), io: io.0, buffer: rest };
-    let writer = Writer { mesh: mesh.clone(), connection: connection.clone(), io: io.1 };
+    let writer = writer::run(mesh.clone(), connection.clone(), io.1);
     let reading = alive.clone();
     tokio::spawn(async move {
         reader.run().await;
@@ -90,7 +86,7 @@ pub(super) fn spawn(
     });
     let writing = alive.clone();
     tokio::spawn(async move {
-        writer.run().await;
+        writer.await;
         drop(writing);
     });
 }
@@ -146,10 +142,9 @@ impl Reader {
                 result = self.io.read_buf(&mut self.buffer) => result,
                 () = self.connection.handle.expired() => return,
             };
-            match result {
-                Ok(0) | Err(_) => return,
-                Ok(bytes) => self.mesh.counters.read(bytes),
-            }
+            let Ok(bytes @ 1..) = result else { return };
+            self.mesh.counters.read(bytes);
+            self.connection.read_since_write.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
@@ -177,109 +172,6 @@ impl Reader {
             tracing::warn!(%me, %node, %error, "unexpected input from a peer; repeats are only counted");
         }
     }
-}
-
-struct Writer {
-    mesh: Arc<Mesh>,
-    connection: Arc<Connection>,
-    io: WriteHalf,
-}
-
-impl Writer {
-    async fn run(mut self) {
-        if self.write_all().await.is_err() {
-            // give the reader time for data that the peer sent before the failure
-            self.connection.handle.end_soon();
-        }
-    }
-
-    async fn write_all(&mut self) -> io::Result<()> {
-        let mut batch = Batch::default();
-        let mut yielder = BoundedYield::new();
-        loop {
-            // take the messages before polling the link but write them after its output, so that none
-            // overtakes the packet that establishes the link
-            let messages = std::mem::take(&mut *self.connection.messages.lock());
-            let handle = &self.connection.handle;
-            let polled = self.mesh.driver.output(handle, |links| take(links, handle.raw, &mut batch));
-            if polled == WriterStep::Closed {
-                self.mesh.forget(&self.connection);
-            }
-            if polled == WriterStep::Later {
-                self.connection.put_back(messages);
-            } else {
-                messages.into_iter().for_each(|message| batch.message(message));
-            }
-            self.write(&mut batch).await?;
-            match polled {
-                WriterStep::More => {}
-                WriterStep::Closed => {
-                    // half-close after the final records. The reader continues until the peer closes too:
-                    // closing with unread input would reset the connection and could discard those records
-                    return tokio::select! {
-                        biased;
-                        done = self.io.shutdown() => done,
-                        () = self.connection.handle.expired() => Err(io::ErrorKind::TimedOut.into()),
-                    };
-                }
-                WriterStep::Idle | WriterStep::Later => {
-                    let rest = Instant::now();
-                    tokio::select! {
-                        biased;
-                        () = self.connection.handle.wake.notified() => {}
-                        () = self.connection.handle.expired() => return Ok(()),
-                    }
-                    if rest.elapsed() < BUSY_THRESHOLD {
-                        // other tasks are likely to queue more frames; yield so that they share one write
-                        yielder.yield_now().await;
-                    }
-                }
-            }
-        }
-    }
-
-    async fn write(&mut self, batch: &mut Batch) -> io::Result<()> {
-        while !batch.is_empty() {
-            let mut slices: Vec<IoSlice<'_>> = Vec::new();
-            batch.slices(&mut slices);
-            let written = tokio::select! {
-                biased;
-                written = self.io.write_vectored(&slices) => written?,
-                () = self.connection.handle.expired() => return Err(io::ErrorKind::TimedOut.into()),
-            };
-            if written == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
-            self.mesh.counters.written(written);
-            batch.written(written);
-        }
-        // TLS may have buffered the data
-        tokio::select! {
-            biased;
-            flushed = self.io.flush() => flushed,
-            () = self.connection.handle.expired() => Err(io::ErrorKind::TimedOut.into()),
-        }
-    }
-}
-
-/// Moves a bounded amount of output into `into`, most urgent first.
-fn take(links: &mut Links, raw: RawId, into: &mut Batch) -> WriterStep {
-    // link control packets are few and precede the frames
-    loop {
-        match links.poll_output(raw, false) {
-            Output::Packet(packet) => into.packet(packet),
-            Output::Close => return WriterStep::Closed,
-            Output::Idle => break,
-        }
-    }
-    let (mut bytes, mut count) = (0, 0);
-    links.poll_chunks(raw, |number, chunk| {
-        into.chunk(number, chunk);
-        bytes += chunk.part.len();
-        count += 1;
-        bytes < OUTPUT_BYTES && count < OUTPUT_PACKETS
-    });
-    if into.is_empty() { WriterStep::Idle } else { WriterStep::More }
 }
 
 #[cfg(test)]

@@ -64,6 +64,7 @@ mod record;
 mod resolver;
 mod stats;
 pub(crate) mod tls;
+mod writer;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -143,6 +144,7 @@ impl TcpTransport {
         self.slot.begin(|last| {
             let me = Peer::new(settings.node.clone(), next_incarnation(settings.incarnation, last));
             let (driver, alive) = LinkDriver::new(me, inbound, settings.link.clone());
+            driver.links(crate::transport::link::Links::delay_acks);
             Ok((Arc::new(Mesh::new(driver, settings.clone(), self.counters.clone())), alive))
         })
     }

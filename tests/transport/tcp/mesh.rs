@@ -93,6 +93,24 @@ fn pair_of(nodes: &[(Arc<TcpTransport>, Arc<Recorder>)]) -> (Arc<TcpTransport>, 
 }
 
 #[tokio::test]
+async fn a_lone_frame_is_written_by_its_sender() {
+    let nodes = start(2).await;
+    all_up(&nodes).await;
+    let (a, to, recorder) = pair_of(&nodes);
+    let mut at_once = 0;
+    for number in 1..=10 {
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        let before = a.stats().writes;
+        a.try_send(&to, Frame::new(Lane::Data, "lone", "")).unwrap();
+        // The runtime has one thread, so no task has run since.
+        at_once += a.stats().writes - before;
+        recorder.until("the frame", |log| log.frames.values().sum::<usize>() == number).await.unwrap();
+    }
+    // A frame may meet a discovery message, for which the writer task is awake.
+    assert!(at_once >= 5, "{at_once} of 10 frames were written at once");
+}
+
+#[tokio::test]
 async fn many_frames_are_coalesced_into_few_writes() {
     let nodes = start(2).await;
     all_up(&nodes).await;

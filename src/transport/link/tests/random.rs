@@ -87,6 +87,9 @@ fn one_random_run(seed: u64) -> (usize, usize, u64) {
     let piece_bytes = if seed.is_multiple_of(2) { usize::MAX } else { 3 };
     let config = LinkConfig { piece_bytes, ..LinkConfig::default() };
     let mut w = World::with(&[peer("a", 1), peer("b", 2)], &config);
+    if seed % 4 >= 2 {
+        w.ends.iter_mut().for_each(Links::delay_acks);
+    }
     let mut value = 0;
     // The values that each end sent, by session and lane.
     let mut sent: [Vec<[Vec<u64>; 3]>; 2] = Default::default();

@@ -19,6 +19,27 @@ fn a_peer_that_pings_without_reading_has_one_pending_pong() {
 }
 
 #[test]
+fn a_delayed_acknowledgement_leaves_with_a_response_or_at_a_limit() {
+    let mut w =
+        World::with(&[peer("a", 1), peer("b", 2)], &LinkConfig { queue_frames: 16, ..LinkConfig::default() });
+    w.ends.iter_mut().for_each(Links::delay_acks);
+    w.open(0, 1);
+    w.settle();
+    let unacknowledged_after = |w: &mut World, from: usize, frames: u64| {
+        (0..frames).for_each(|value| assert!(w.send(from, 1 - from, Lane::Data, value)));
+        w.settle();
+        [w.ends[0].queued(&peer("b", 2)), w.ends[1].queued(&peer("a", 1))]
+    };
+    assert_eq!(unacknowledged_after(&mut w, 0, 1), [1, 0]);
+    assert_eq!(unacknowledged_after(&mut w, 1, 1), [0, 1], "a response carries the acknowledgement");
+    assert_eq!(unacknowledged_after(&mut w, 1, 3), [0, 0], "a quarter of the peer's queue");
+    assert_eq!(unacknowledged_after(&mut w, 0, 1), [1, 0]);
+    w.pass(25 * MS);
+    assert_eq!(unacknowledged_after(&mut w, 0, 0), [0, 0]);
+    assert!(w.reported.iter().flatten().all(|report| *report != Report::Suspect));
+}
+
+#[test]
 fn a_duplicate_frame_is_delivered_once() {
     let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
     let raw = w.open(0, 1);

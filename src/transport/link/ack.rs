@@ -1,0 +1,55 @@
+//! Decides when a session acknowledges the chunks that it has received.
+//!
+//! A pending acknowledgement leaves with any other output of its connection. With an [`AckDelay`], it waits for
+//! such output, as in TCP. Most frames get a response, so this saves a write and a wake-up of the peer for each.
+
+use super::{LinkConfig, Time};
+
+/// The limits at which a pending acknowledgement is written alone. The default is no delay.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AckDelay {
+    time: Time,
+    chunks: usize,
+    bytes: usize,
+}
+
+impl AckDelay {
+    /// Returns limits well within the timeouts and the send queue of a peer with the same configuration.
+    #[cfg_attr(
+        not(any(test, feature = "tcp-no-provider", feature = "nats-no-provider")),
+        allow(dead_code, reason = "only network transports delay")
+    )]
+    pub(crate) fn within(config: &LinkConfig) -> Self {
+        let timeout = config.suspect_after.min(config.ping_timeout).min(config.stall_timeout);
+        Self {
+            time: (timeout / 20).min(Time::from_millis(25)),
+            chunks: (config.queue_frames / 4).min(256),
+            bytes: (config.queue_bytes / 4).min(256 << 10),
+        }
+    }
+
+    /// Returns the next multiple of the delay, so that all sessions share their timer's wake-up.
+    fn deadline(&self, now: Time) -> Option<Time> {
+        let elapsed = now.as_nanos().checked_rem(self.time.as_nanos())?;
+        Some(now + self.time - Time::from_nanos(u64::try_from(elapsed).ok()?))
+    }
+}
+
+/// The chunks that a session has received since its last acknowledgement.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PendingAck {
+    chunks: usize,
+    bytes: usize,
+    /// When to write the acknowledgement if no other output has carried it.
+    pub(super) deadline: Option<Time>,
+}
+
+impl PendingAck {
+    /// Records a chunk. Returns `true` if the acknowledgement must not wait.
+    pub(super) fn add(&mut self, bytes: usize, delay: &AckDelay, now: Time) -> bool {
+        (self.chunks, self.bytes) = (self.chunks.saturating_add(1), self.bytes.saturating_add(bytes));
+        let may_wait = self.chunks < delay.chunks && self.bytes < delay.bytes;
+        self.deadline = may_wait.then(|| self.deadline.or_else(|| delay.deadline(now))).flatten();
+        self.deadline.is_none()
+    }
+}

@@ -1,0 +1,195 @@
+//! Drains a connection's output into vectored writes.
+//!
+//! While the writer task sleeps, it lends its socket to the threads that produce output. Such a thread writes
+//! a request or a response itself, because waking another thread takes longer than the write. A stream of frames
+//! goes through the task, which gathers them into few writes.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::time::Instant;
+
+use super::connection::{Connection, WriteHalf};
+use super::mesh::Mesh;
+use super::record::Batch;
+use crate::bounded_yield::BoundedYield;
+use crate::sync::Mutex;
+use crate::transport::driver::{DirectWriter, WriterStep};
+use crate::transport::link::{Links, Output, RawId};
+
+/// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
+const OUTPUT_BYTES: usize = 128 << 10;
+/// The frames taken from the link layer per write.
+const OUTPUT_PACKETS: usize = 1024;
+/// Output within this time of the last write is part of a stream, and more is likely to follow.
+const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
+/// After this time without a write, the connection is idle or its task has missed every pause between effects.
+const OVERDUE: Duration = Duration::from_millis(10);
+/// A longer read or write probably holds several frames, which shows that the connection is under load.
+const LONE_FRAME_BYTES: usize = 512;
+
+struct Writer {
+    mesh: Arc<Mesh>,
+    connection: Arc<Connection>,
+    /// The socket, while the task sleeps.
+    lent: Mutex<Option<Socket>>,
+}
+
+struct Socket {
+    io: WriteHalf,
+    batch: Batch,
+    /// True if the last [`Socket::fill`] left output in the link layer.
+    has_more: bool,
+    /// True once the link layer has closed the connection, which it reports only once.
+    closed: bool,
+    last_write: Instant,
+    last_bytes: usize,
+}
+
+/// The writer task.
+pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteHalf) {
+    let writer = Arc::new(Writer { mesh, connection, lent: Mutex::default() });
+    let direct: Weak<Writer> = Arc::downgrade(&writer);
+    writer.connection.handle.direct.get_or_init(|| direct);
+    let (batch, last_write) = (Batch::default(), Instant::now());
+    if writer
+        .write_all(Socket { io, batch, has_more: false, closed: false, last_write, last_bytes: 0 })
+        .await
+        .is_err()
+    {
+        // Give the reader time for data that the peer sent before the failure.
+        writer.connection.handle.end_soon();
+    }
+}
+
+impl Writer {
+    async fn write_all(&self, mut socket: Socket) -> io::Result<()> {
+        let (handle, mut yielder) = (&self.connection.handle, BoundedYield::new());
+        loop {
+            // Take the messages before polling the link but write them after its output, so that none
+            // overtakes the packet that establishes the link.
+            let messages = self.connection.take_messages();
+            let step = self.fill(&mut socket);
+            if step == WriterStep::Closed {
+                self.mesh.forget(&self.connection);
+            }
+            if step == WriterStep::Later {
+                self.connection.put_back(messages);
+            } else {
+                messages.into_iter().for_each(|message| socket.batch.message(message));
+            }
+            self.until_expired(std::future::poll_fn(|cx| self.poll_write(&mut socket, cx))).await?;
+            match step {
+                WriterStep::More => {}
+                // Half-close after the final records. The reader continues until the peer closes too: closing
+                // with unread input would reset the connection and could discard those records.
+                WriterStep::Closed => return self.until_expired(socket.io.shutdown()).await,
+                WriterStep::Idle | WriterStep::Later => {
+                    *self.lent.lock() = Some(socket);
+                    tokio::select! {
+                        biased;
+                        () = handle.wake.notified() => {}
+                        () = handle.expired() => return Ok(()),
+                    }
+                    let Some(returned) = self.lent.lock().take() else { return Ok(()) };
+                    socket = returned;
+                    if socket.last_write.elapsed() < BUSY_THRESHOLD {
+                        // Other tasks are likely to queue more frames. Yield so that they share one write.
+                        yielder.yield_now().await;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn until_expired(&self, io: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+        tokio::select! {
+            biased;
+            result = io => result,
+            () = self.connection.handle.expired() => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+
+    fn fill(&self, socket: &mut Socket) -> WriterStep {
+        let handle = &self.connection.handle;
+        match socket.closed {
+            true => WriterStep::Closed,
+            false => self.mesh.driver.output(handle, |links| socket.fill(links, handle.raw)),
+        }
+    }
+
+    /// Writes and flushes the batch.
+    fn poll_write(&self, socket: &mut Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !socket.batch.is_empty() {
+            let mut slices: Vec<IoSlice<'_>> = Vec::new();
+            socket.batch.slices(&mut slices);
+            self.connection.read_since_write.store(0, Ordering::Relaxed);
+            let written = ready!(Pin::new(&mut socket.io).poll_write_vectored(cx, &slices))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.mesh.counters.written(written);
+            socket.batch.written(written);
+            (socket.last_write, socket.last_bytes) = (Instant::now(), written);
+        }
+        // TLS may have buffered the data.
+        Pin::new(&mut socket.io).poll_flush(cx)
+    }
+}
+
+impl DirectWriter for Writer {
+    fn try_write(&self) -> bool {
+        let Some(mut lent) = self.lent.try_lock() else { return false };
+        let Some(socket) = lent.as_mut().filter(|socket| socket.batch.is_empty()) else { return false };
+        if !socket.should_write_now(self.connection.read_since_write.load(Ordering::Relaxed)) {
+            return false;
+        }
+        match self.fill(socket) {
+            WriterStep::Idle | WriterStep::Later => true,
+            WriterStep::Closed => false,
+            // The task continues a write that would block, and meets an error again.
+            WriterStep::More => {
+                let written = self.poll_write(socket, &mut Context::from_waker(Waker::noop()));
+                matches!(written, Poll::Ready(Ok(()))) && !socket.has_more
+            }
+        }
+    }
+}
+
+impl Socket {
+    /// True if waiting for more output is unlikely to pay. `read` is the bytes received since the last write.
+    fn should_write_now(&self, read: usize) -> bool {
+        let idle = self.last_write.elapsed();
+        let is_light = read.max(self.last_bytes) <= LONE_FRAME_BYTES;
+        idle >= OVERDUE || (is_light && (read > 0 || idle >= BUSY_THRESHOLD))
+    }
+
+    /// Moves a bounded amount of output into the batch, most urgent first.
+    fn fill(&mut self, links: &mut Links, raw: RawId) -> WriterStep {
+        // Link control packets are few and precede the frames.
+        loop {
+            match links.poll_output(raw, false) {
+                Output::Packet(packet) => self.batch.packet(packet),
+                Output::Close => {
+                    self.closed = true;
+                    return WriterStep::Closed;
+                }
+                Output::Idle => break,
+            }
+        }
+        let (mut bytes, mut count) = (0, 0);
+        self.has_more = false;
+        links.poll_chunks(raw, |number, chunk| {
+            self.batch.chunk(number, chunk);
+            (bytes, count) = (bytes + chunk.part.len(), count + 1);
+            self.has_more = bytes >= OUTPUT_BYTES || count >= OUTPUT_PACKETS;
+            !self.has_more
+        });
+        if self.batch.is_empty() { WriterStep::Idle } else { WriterStep::More }
+    }
+}
