@@ -4,6 +4,7 @@
 //! versions and broadcast numbers are scoped to one incarnation, so they can restart from 1 without
 //! persistent state and are never confused with those of an earlier incarnation.
 
+mod group;
 pub(crate) mod intern;
 mod lane;
 
@@ -16,6 +17,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+pub use group::Group;
 pub use lane::Lane;
 
 /// The maximum length of a [`NodeId`], in bytes.
@@ -236,110 +238,6 @@ impl fmt::Display for Peer {
 impl fmt::Debug for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
-    }
-}
-
-/// The name of a group: opaque bytes, compared bytewise, with no normalisation and no special meaning for
-/// NUL.
-///
-/// The scope limits the length (`Config::max_group_len`), and calls that store a name check it. Cloning does
-/// not copy the bytes.
-///
-/// ```
-/// use muster_router::Group;
-/// assert_eq!(Group::from("room:1"), Group::from(b"room:1".as_slice()));
-/// ```
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Group(Arc<[u8]>);
-
-impl Group {
-    /// Returns the name's bytes, which need not be UTF-8.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    /// Checks that the name is 1 to `max` bytes long.
-    ///
-    /// # Errors
-    /// [`NameError::GroupLength`] if the name is empty or too long.
-    pub fn check(&self, max: usize) -> Result<(), NameError> {
-        if self.0.is_empty() || self.0.len() > max {
-            return Err(NameError::GroupLength { given: self.0.len(), max });
-        }
-        Ok(())
-    }
-}
-
-impl<T: AsRef<[u8]> + ?Sized> From<&T> for Group {
-    fn from(name: &T) -> Self {
-        Self(name.as_ref().into())
-    }
-}
-
-impl From<String> for Group {
-    fn from(name: String) -> Self {
-        Self(name.into_bytes().into())
-    }
-}
-
-impl From<Vec<u8>> for Group {
-    fn from(name: Vec<u8>) -> Self {
-        Self(name.into())
-    }
-}
-
-impl From<bytes::Bytes> for Group {
-    fn from(name: bytes::Bytes) -> Self {
-        Self(name.as_ref().into())
-    }
-}
-
-impl Borrow<[u8]> for Group {
-    fn borrow(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl AsRef<[u8]> for Group {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Serialize for Group {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
-    }
-}
-
-impl<'de> Deserialize<'de> for Group {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
-        impl<'de> serde::de::Visitor<'de> for Visitor {
-            type Value = Group;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("the bytes of a group name")
-            }
-            fn visit_bytes<E: serde::de::Error>(self, name: &[u8]) -> Result<Group, E> {
-                Ok(Group(name.into()))
-            }
-            fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<Group, E> {
-                Ok(Group(name.as_bytes().into()))
-            }
-        }
-        deserializer.deserialize_bytes(Visitor)
-    }
-}
-
-impl fmt::Display for Group {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0.escape_ascii(), f)
-    }
-}
-
-impl fmt::Debug for Group {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.0.escape_ascii().to_string())
     }
 }
 
