@@ -8,10 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use crate::plan::{Call, Cell, NODES, System, Work};
+use crate::plan::{Call, Cell, System, Work};
 use crate::{Res, clock, now, numbers};
 
 const SECOND: u64 = 1_000_000_000;
+const TIMEOUT_SECONDS: u64 = 120;
 
 /// A child that ends when this is dropped, or when the harness ends.
 struct Process {
@@ -42,7 +43,7 @@ impl Process {
     }
 
     fn line(&self, after: &str) -> Res<String> {
-        let timeout = Duration::from_secs_f64(30.0 + crate::seconds());
+        let timeout = Duration::from_secs_f64(TIMEOUT_SECONDS as f64 + crate::seconds());
         Ok(self.lines.recv_timeout(timeout).map_err(|error| format!("no answer for `{after}`: {error}"))?)
     }
 
@@ -59,12 +60,18 @@ impl Process {
         clock(id)
     }
 
-    fn peak_mib(&self) -> f64 {
+    /// A memory figure of the process's status, in MiB.
+    fn memory_mib(&self, field: &str) -> f64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
         status
             .lines()
-            .find(|line| line.starts_with("VmHWM"))
+            .find(|line| line.starts_with(field))
             .map_or(0.0, |line| numbers(line)[0] as f64 / 1024.0)
+    }
+
+    fn tell(&mut self, command: &str) -> Res<()> {
+        let stdin = self.child.stdin.as_mut().ok_or("the process has no standard input")?;
+        Ok(stdin.write_all(format!("{command}\n").as_bytes())?)
     }
 }
 
@@ -76,10 +83,54 @@ impl Drop for Process {
 }
 
 fn ask(nodes: &mut [Process], command: &str) -> Res<Vec<Vec<u64>>> {
-    for node in nodes.iter_mut() {
-        node.child.stdin.as_mut().unwrap().write_all(format!("{command}\n").as_bytes())?;
+    ask_each(nodes, |_| command.to_owned())
+}
+
+fn ask_each(nodes: &mut [Process], command: impl Fn(usize) -> String) -> Res<Vec<Vec<u64>>> {
+    nodes.iter_mut().enumerate().try_for_each(|(index, node)| node.tell(&command(index)))?;
+    nodes.iter().enumerate().map(|(index, node)| Ok(numbers(&node.line(&command(index))?))).collect()
+}
+
+/// The CPU time of the applications and the servers, in ns.
+fn cpu(nodes: &[Process], servers: &[(Process, u16)]) -> u64 {
+    nodes.iter().chain(servers.iter().map(|server| &server.0)).map(Process::cpu).sum()
+}
+
+/// The bytes sent on the loopback interface, by any process and with TCP/IP headers.
+fn loopback_bytes() -> Res<u64> {
+    let devices = std::fs::read_to_string("/proc/net/dev")?;
+    let line = devices.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
+    Ok(*numbers(line.unwrap_or_default()).first().ok_or("/proc/net/dev lists no loopback interface")?)
+}
+
+/// Waits until every node has received a message from every other one, which shows that its joins are in effect.
+fn greet(nodes: &mut [Process]) -> Res<()> {
+    let (began, all) = (now(), nodes.len() as u64);
+    while ask(nodes, "greet")?.iter().any(|greeted| greeted[0] < all) {
+        if now() - began > TIMEOUT_SECONDS * SECOND {
+            return Err("the nodes receive nothing from each other".into());
+        }
+        std::thread::sleep(Duration::from_millis(nodes.len() as u64));
     }
-    nodes.iter().map(|node| Ok(numbers(&node.line(command)?))).collect()
+    Ok(())
+}
+
+/// Lets the nodes of the sparse row join their groups.
+fn join(cell: Cell, nodes: &mut [Process], servers: &[(Process, u16)]) -> Res<Joins> {
+    nodes.iter().try_for_each(|node| node.until("connected"))?;
+    let memory = |process: &Process| process.memory_mib("VmRSS");
+    let mean = |nodes: &[Process]| nodes.iter().map(memory).sum::<f64>() / nodes.len() as f64;
+    let (memory_before, cpu_before, began) = (mean(nodes), cpu(nodes, servers), now());
+    nodes.iter_mut().try_for_each(|node| node.tell("join"))?;
+    nodes.iter().try_for_each(|node| node.until("ready"))?;
+    greet(nodes)?;
+    let joins = cell.row.groups as f64 * cell.row.holders() as f64;
+    Ok(Joins {
+        seconds: (now() - began) as f64 / 1e9,
+        cpu_us: (cpu(nodes, servers) - cpu_before) as f64 / 1e3 / joins,
+        node_mib: mean(nodes) - memory_before,
+        server_mib: servers.iter().fold(0.0, |sum, server| sum + memory(&server.0)),
+    })
 }
 
 fn free_port() -> Res<u16> {
@@ -110,6 +161,20 @@ pub struct Sample {
     pub drain_ms: f64,
     pub expected: u64,
     pub lost: u64,
+    /// Loopback bytes per message.
+    pub bytes: f64,
+    pub joins: Joins,
+}
+
+/// The cost of the sparse row's joins.
+#[derive(Default)]
+pub struct Joins {
+    pub seconds: f64,
+    /// CPU time per join.
+    pub cpu_us: f64,
+    /// The mean growth of an application process.
+    pub node_mib: f64,
+    pub server_mib: f64,
 }
 
 impl Lab {
@@ -171,13 +236,17 @@ impl Lab {
             System::Redis => Some(Broker::Redis),
             _ => None,
         };
+        if cell.row.work == Work::Sparse {
+            // The row reports the memory of its server, which must therefore be new.
+            self.servers.clear();
+        }
         if let Some(broker) = broker.filter(|broker| !self.servers.contains_key(broker)) {
             self.servers.insert(broker, self.start(broker)?);
         }
         let servers = broker.map_or(&[][..], |broker| &self.servers[&broker]);
         let mut ports: Vec<_> = servers.iter().map(|server| server.1).collect();
         let mut nodes = Vec::new();
-        for me in 0..NODES {
+        for me in 0..cell.row.nodes() {
             if broker.is_none() {
                 ports.push(free_port()?);
             }
@@ -187,17 +256,15 @@ impl Lab {
             nodes.push(Process::start(command, false)?);
             nodes[me].until("up")?;
         }
-        nodes.iter().try_for_each(|node| node.until("ready"))?;
+        let mut joins = Joins::default();
+        match cell.row.work {
+            Work::Sparse => joins = join(cell, &mut nodes, servers)?,
+            _ => nodes.iter().try_for_each(|node| node.until("ready"))?,
+        }
         if cell.is_cache() {
             ask(&mut nodes[..1], "fill")?;
         } else {
-            let began = now();
-            while ask(&mut nodes, "greet")?.iter().any(|greeted| greeted[0] < NODES as u64) {
-                if now() - began > 20 * SECOND {
-                    return Err("the nodes do not hear each other".into());
-                }
-                std::thread::sleep(Duration::from_millis(3));
-            }
+            greet(&mut nodes)?;
             run(cell, &mut nodes, servers, SECOND / 25, 1000 / cell.row.callers as u64)?;
         }
         let sample = run(cell, &mut nodes, servers, (crate::seconds() * 1e9) as u64, u64::MAX)?;
@@ -208,7 +275,7 @@ impl Lab {
                 .flat_map(|server| server.0.lines.try_iter())
                 .for_each(|line| eprintln!("    server: {line}"));
         }
-        Ok(sample)
+        Ok(Sample { joins, ..sample })
     }
 }
 
@@ -220,17 +287,14 @@ impl Drop for Lab {
 }
 
 fn run(cell: Cell, nodes: &mut [Process], servers: &[(Process, u16)], length: u64, most: u64) -> Res<Sample> {
-    let cpu = |nodes: &[Process]| {
-        nodes.iter().chain(servers.iter().map(|server| &server.0)).map(Process::cpu).sum::<u64>()
-    };
-    let (cpu_before, began) = (cpu(nodes), now());
+    let (bytes_before, cpu_before, began) = (loopback_bytes()?, cpu(nodes, servers), now());
     let callers = ask(nodes, &format!("run {} {most}", began + length))?;
     let sent: u64 = callers.iter().map(|caller| caller[0]).sum();
     let sum = callers.iter().fold(0u64, |sum, caller| sum.wrapping_add(caller[1]));
     let mut sample = Sample::default();
     let (done, ended, cpu_after);
     if cell.is_cache() {
-        (ended, cpu_after) = (callers[0][2], cpu(nodes));
+        (ended, cpu_after) = (callers[0][2], cpu(nodes, servers));
         let mut found = sum;
         while cell.row.work == Work::Put && found != sent && now() - ended < 3 * SECOND {
             found = ask(&mut nodes[1..2], "audit")?[0][0];
@@ -238,20 +302,31 @@ fn run(cell: Cell, nodes: &mut [Process], servers: &[(Process, u16)], length: u6
         (done, sample.expected, sample.lost) = (found, sent, sent.abs_diff(found));
     } else {
         let timeout = if cell.promises_delivery() { 10 * SECOND } else { SECOND * 7 / 10 };
-        let heard = ask(nodes, &format!("collect {sent} {timeout}"))?;
-        cpu_after = cpu(nodes);
-        let counts: Vec<_> = heard.iter().map(|node| node[0]).collect();
-        if heard.iter().any(|node| node[0] > sent || (node[0] == sent && node[1] != sum)) {
-            return Err(format!("duplicates or wrong messages: sent {sent}, heard {counts:?}").into());
+        let expected = |node: usize| match cell.row.work {
+            Work::Sparse => callers.iter().map(|caller| caller[3 + node]).sum(),
+            _ => sent,
+        };
+        let received = ask_each(nodes, |node| format!("collect {} {timeout}", expected(node)))?;
+        cpu_after = cpu(nodes, servers);
+        let counts: Vec<_> = received.iter().map(|node| node[0]).collect();
+        sample.expected = sent * cell.row.holders();
+        let (deliveries, ids) =
+            received.iter().fold((0, 0u64), |(n, ids), node| (n + node[0], ids.wrapping_add(node[1])));
+        let wrong_ids = deliveries == sample.expected && ids != sum.wrapping_mul(cell.row.holders());
+        if wrong_ids || counts.iter().enumerate().any(|(node, count)| *count > expected(node)) {
+            return Err(format!("duplicates or wrong messages: sent {sent}, received {counts:?}").into());
         }
         if crate::verbose() && most == u64::MAX {
-            eprintln!("    sent {sent}, heard {counts:?}");
+            eprintln!("    sent {sent}, received {counts:?}");
         }
-        (done, ended) = (*counts.iter().min().unwrap(), heard.iter().map(|node| node[2]).max().unwrap());
-        sample.expected = sent * NODES as u64;
-        sample.lost = sample.expected - counts.iter().sum::<u64>();
+        done = match cell.row.work {
+            Work::Sparse => deliveries / cell.row.holders(),
+            _ => counts.iter().copied().min().unwrap_or(0),
+        };
+        ended = received.iter().map(|node| node[2]).max().unwrap_or(began);
+        sample.lost = sample.expected - deliveries;
         let mut slowest = HashMap::new();
-        for times in heard.iter().flat_map(|node| node[3..].chunks(2)) {
+        for times in received.iter().flat_map(|node| node[3..].chunks(2)) {
             let took = slowest.entry(times[0]).or_insert(0);
             *took = times[1].saturating_sub(times[0]).max(*took);
         }
@@ -262,7 +337,8 @@ fn run(cell: Cell, nodes: &mut [Process], servers: &[(Process, u16)], length: u6
     }
     sample.rate = done as f64 * 1e9 / (ended - began) as f64;
     sample.cpu_us = (cpu_after - cpu_before) as f64 / 1e3 / done as f64;
+    sample.bytes = (loopback_bytes()? - bytes_before) as f64 / done as f64;
     sample.drain_ms = ended.saturating_sub(began + length) as f64 / 1e6;
-    sample.peak_mib = nodes.iter().map(Process::peak_mib).fold(0.0, f64::max);
+    sample.peak_mib = nodes.iter().map(|node| node.memory_mib("VmHWM")).fold(0.0, f64::max);
     Ok(sample)
 }

@@ -73,10 +73,10 @@ fn main() -> Res<()> {
     let (mut lab, began, mut faults) = (Lab::new()?, now(), Vec::new());
     for round in 0..rounds {
         for row in cells.chunk_by_mut(|a, b| a.0.row.name == b.0.row.name) {
-            let entrants = row.len();
-            for turn in 0..entrants {
-                // another entrant goes first in each round
-                let (cell, samples) = &mut row[(turn + round * entrants / rounds) % entrants];
+            let candidates = row.len();
+            for turn in 0..candidates {
+                // another candidate goes first in each round
+                let (cell, samples) = &mut row[(turn + round * candidates / rounds) % candidates];
                 let (name, start) = (format!("round {} {}", round + 1, cell.name()), now());
                 match lab.measure(*cell) {
                     Ok(sample) => {
@@ -121,12 +121,16 @@ fn spread(samples: &[Sample], measure: Measure) -> [f64; 3] {
 fn table(row: &[(Cell, Vec<Sample>)]) {
     let paced = row[0].0.row.work == Work::Paced;
     let head = match paced {
-        true => "entrant|p50 us|min..max|p50 ratio|p99 us|p99 ratio|CPU us/msg|CPU ratio|lost",
+        true => "candidate|p50 us|min..max|p50 ratio|p99 us|p99 ratio|CPU us/msg|CPU ratio|lost",
         false => {
-            "entrant|k/s|min..max|rate ratio|to confirming peer|drain ms|peak MiB|CPU us/msg|CPU ratio|lost"
+            "candidate|k/s|min..max|rate ratio|to confirming peer|drain ms|peak MiB|CPU us/msg|CPU ratio|lost"
         }
     };
+    let sparse = row[0].0.row.work == Work::Sparse;
     let mut lines: Vec<Vec<String>> = vec![head.split('|').map(String::from).collect()];
+    if sparse {
+        lines[0].extend(["B/msg", "joins s", "CPU us/join", "node MiB", "server MiB"].map(String::from));
+    }
     for (cell, samples) in row {
         let median = |measure| spread(samples, measure)[1];
         // `sign` is 1 where more is better
@@ -140,12 +144,12 @@ fn table(row: &[(Cell, Vec<Sample>)]) {
                 let mark = if samples.iter().chain(theirs).any(|sample| sample.lost > 0) { "!" } else { "" };
                 let ratio = median(measure) / best;
                 let digits = if ratio < 0.1 { 3 } else { 2 };
-                format!("{ratio:.digits$}{mark} {}", peer.entrant().split('/').next().unwrap())
+                format!("{ratio:.digits$}{mark} {}", peer.candidate().split('/').next().unwrap())
             })
         };
         let first: Measure = if paced { |s| s.p50_us } else { |s| s.rate / 1e3 };
         let [least, middle, most] = spread(samples, first);
-        let mut line = vec![cell.entrant(), format!("{middle:.1}"), format!("{least:.1}..{most:.1}")];
+        let mut line = vec![cell.candidate(), format!("{middle:.1}"), format!("{least:.1}..{most:.1}")];
         if paced {
             line.extend([
                 ratio(first, -1.0, false),
@@ -163,6 +167,12 @@ fn table(row: &[(Cell, Vec<Sample>)]) {
         } else {
             format!("{lost} ({:.1} %)", 100.0 * lost as f64 / of as f64)
         });
+        if sparse {
+            line.push(format!("{:.0}", median(|s| s.bytes)));
+            let joins: [Measure; 4] =
+                [|s| s.joins.seconds, |s| s.joins.cpu_us, |s| s.joins.node_mib, |s| s.joins.server_mib];
+            line.extend(joins.map(|measure| format!("{:.1}", median(measure))));
+        }
         lines.push(line);
     }
     let widths: Vec<_> =

@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use crate::plan::{Call, Cell, KEYS, NODES, Row, Work};
+use crate::plan::{Call, Cell, KEYS, Row, SPARSE_NODES, Work};
 use crate::systems::{Client, connect};
 use crate::{Res, now};
 
 static ROW: OnceLock<Row> = OnceLock::new();
 static GREETED_BY: AtomicU64 = AtomicU64::new(0);
-static HEARD: AtomicU64 = AtomicU64::new(0);
-/// Of the ids heard: a loss cannot hide behind a duplicate.
+static RECEIVED: AtomicU64 = AtomicU64::new(0);
+/// The sum of the received ids, so that a duplicate cannot hide a loss.
 static SUM: AtomicU64 = AtomicU64::new(0);
-/// Sent at, heard at, sent at, ...
+/// In the sparse row, the messages that this node has sent to each holder.
+static ADDRESSED: [AtomicU64; SPARSE_NODES] = [const { AtomicU64::new(0) }; SPARSE_NODES];
+/// The send time and the receive time of each message, alternating.
 static TIMES: Mutex<Vec<u64>> = Mutex::new(Vec::new());
 /// A value says how often its key was put, so all values add up to the number of puts.
 static PUTS: [AtomicU64; KEYS] = [const { AtomicU64::new(0) }; KEYS];
@@ -33,8 +35,17 @@ fn id_of(payload: &[u8]) -> u64 {
     payload.first_chunk().map_or(0, |id| u64::from_le_bytes(*id))
 }
 
-/// What every subscriber does with a message.
-pub fn heard(payload: &[u8]) {
+/// In the sparse row, waits for the command to join, so that the joins can be measured.
+pub fn before_joins(row: Row) -> Res<()> {
+    if row.work == Work::Sparse {
+        println!("connected");
+        std::io::stdin().read_line(&mut String::new())?;
+    }
+    Ok(())
+}
+
+/// The handler of every subscriber.
+pub fn received(payload: &[u8]) {
     let row = ROW.get().unwrap();
     if let [node] = payload {
         GREETED_BY.fetch_or(1 << node, Relaxed);
@@ -43,7 +54,7 @@ pub fn heard(payload: &[u8]) {
             TIMES.lock().unwrap().extend([id_of(payload), now()]);
         }
         SUM.fetch_add(id_of(payload), Relaxed);
-        HEARD.fetch_add(1, std::sync::atomic::Ordering::Release);
+        RECEIVED.fetch_add(1, std::sync::atomic::Ordering::Release);
     }
 }
 
@@ -75,6 +86,10 @@ async fn caller(
             Work::Get => sum += u64::from(client.get(key()).await?.is_some_and(|value| value.len() == size)),
             _ => {
                 sum = sum.wrapping_add(id);
+                if work == Work::Sparse {
+                    let holders = (0..SPARSE_NODES).filter(|node| cell.row.holds(*node, random % groups));
+                    holders.for_each(|node| _ = ADDRESSED[node].fetch_add(1, Relaxed));
+                }
                 if cell.call != Call::Pipeline {
                     client.publish(cell.call, random % groups, payload(id, size)).await?;
                 } else {
@@ -158,7 +173,7 @@ pub fn main(cell: Cell, me: usize, ports: &[u16]) -> Res<()> {
         let line = line?;
         let answer = match (line.split(' ').next().unwrap_or(""), &crate::numbers(&line)[..]) {
             ("greet", []) => {
-                runtime.block_on(clients[0].publish(Call::Usual, cell.row.groups - 1, vec![me as u8]))?;
+                runtime.block_on(clients[0].publish(Call::Usual, cell.row.lobby(), vec![me as u8]))?;
                 vec![GREETED_BY.load(Relaxed).count_ones().into()]
             }
             ("fill", []) => vec![runtime.block_on(sweep(&clients[0], Some(cell.row.size)))?],
@@ -170,7 +185,7 @@ pub fn main(cell: Cell, me: usize, ports: &[u16]) -> Res<()> {
                     stop.store(true, Relaxed);
                 });
                 let mine = (0..cell.row.callers)
-                    .filter(|index| me == if cell.is_cache() { 0 } else { index % NODES });
+                    .filter(|index| me == if cell.is_cache() { 0 } else { index % cell.row.nodes() });
                 let tasks: Vec<_> =
                     mine.map(|i| runtime.spawn(caller(cell, clients[i].clone(), i, most, stop))).collect();
                 let (mut count, mut sum) = (0, 0u64);
@@ -178,10 +193,13 @@ pub fn main(cell: Cell, me: usize, ports: &[u16]) -> Res<()> {
                     let done = runtime.block_on(task)??;
                     (count, sum) = (count + done.0, sum.wrapping_add(done.1));
                 }
-                vec![count, sum, now()]
+                [count, sum, now()]
+                    .into_iter()
+                    .chain(ADDRESSED.iter().map(|count| count.swap(0, Relaxed)))
+                    .collect()
             }
             ("collect", &[expected, timeout]) => {
-                let count = || HEARD.load(std::sync::atomic::Ordering::Acquire);
+                let count = || RECEIVED.load(std::sync::atomic::Ordering::Acquire);
                 let (mut seen, mut last) = (count(), now());
                 while seen < expected && now() - last < timeout {
                     std::thread::sleep(Duration::from_millis(2));
@@ -189,7 +207,7 @@ pub fn main(cell: Cell, me: usize, ports: &[u16]) -> Res<()> {
                         (seen, last) = (count(), now());
                     }
                 }
-                let mut answer = vec![HEARD.swap(0, Relaxed), SUM.swap(0, Relaxed), last];
+                let mut answer = vec![RECEIVED.swap(0, Relaxed), SUM.swap(0, Relaxed), last];
                 answer.append(&mut TIMES.lock().unwrap());
                 answer
             }

@@ -15,12 +15,12 @@ use redis::IntoConnectionInfo;
 use redis::aio::MultiplexedConnection;
 
 use crate::Res;
-use crate::node::heard;
-use crate::plan::{Call, Cell, KEYS, NODES, System};
+use crate::node::{before_joins, received};
+use crate::plan::{Call, Cell, KEYS, NODES, System, Work};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One caller's handle. A node lives for one measurement, so what is shared is leaked.
+/// One caller's handle. A node lives for one measurement, so shared data is leaked.
 #[derive(Clone)]
 pub enum Client {
     Muster(MusterCaller),
@@ -28,6 +28,9 @@ pub enum Client {
     Redis(MultiplexedConnection, &'static [String]),
     #[cfg(feature = "zenoh")]
     Zenoh(&'static [zenoh::pubsub::Publisher<'static>]),
+    /// For the sparse row, where a publisher for each group would be declared to every peer.
+    #[cfg(feature = "zenoh")]
+    ZenohSession(zenoh::Session, &'static [String]),
     History(History, &'static [Group]),
     Cache(KeyValue<String, Bytes>, &'static [String]),
 }
@@ -54,11 +57,12 @@ impl MusterCaller {
     async fn publish(&mut self, call: Call, group: usize, payload: Vec<u8>) -> Res<()> {
         let (group, options) = (self.groups[group].clone(), BroadcastOptions::default());
         let options = match call {
-            Call::Publisher | Call::PublisherMailbox => {
+            Call::Publisher | Call::PublisherMailbox | Call::AtMostOnce => {
+                let options =
+                    if call == Call::AtMostOnce { options.delivery(Delivery::AtMostOnce) } else { options };
                 let publisher = self.publisher.get_or_insert_with(|| Box::new(self.muster.publisher()));
-                return Ok(publisher.publish(group, payload).await?);
+                return Ok(publisher.publish_with(group, payload, options).await?);
             }
-            Call::AtMostOnce => options.delivery(Delivery::AtMostOnce),
             Call::Except => options.except(self.member.clone()),
             Call::Header => options.header("trace", Bytes::copy_from_slice(&payload[..8])),
             _ => options,
@@ -79,9 +83,18 @@ fn names(cell: Cell) -> Res<&'static [String]> {
             let ring = Ring::of(nodes.clone(), RingConfig::default());
             all.filter(|name| ring.router_for(name) == Some(&nodes[1])).take(1).collect()
         }
+        // A hierarchy, because Zenoh compares a new key with all its siblings.
+        groups if cell.row.work == Work::Sparse => {
+            (0..=groups).map(|n| format!("room/{}/{}/{}", n / 2500, n / 50 % 50, n % 50)).collect()
+        }
         groups => all.take(groups).collect(),
     };
     Ok(names.leak())
+}
+
+/// The groups that node `me` joins.
+fn held(cell: Cell, me: usize, names: &'static [String]) -> impl Iterator<Item = &'static String> {
+    names.iter().enumerate().filter(move |(group, _)| cell.row.holds(me, *group)).map(|(_, name)| name)
 }
 
 /// Connects and subscribes; a handle for each caller. Says `up` as soon as the next node may dial this one.
@@ -90,7 +103,7 @@ pub async fn connect(cell: Cell, me: usize, ports: &[u16]) -> Res<Vec<Client>> {
     let names = names(cell)?;
     let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let client = match cell.system {
-        System::Nats => nats(&addresses[0], names).await?,
+        System::Nats => nats(cell, me, &addresses[0], names).await?,
         System::Redis => return redis(cell, me, &addresses, names).await,
         #[cfg(feature = "zenoh")]
         System::Zenoh => zenoh(cell, me, &addresses, names).await?,
@@ -115,7 +128,10 @@ async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [St
         println!("up");
         muster
     };
-    muster.until(TIMEOUT, |state| state.status == Status::Ready && state.view.len() == NODES).await?;
+    muster
+        .until(TIMEOUT, |state| state.status == Status::Ready && state.view.len() == cell.row.nodes())
+        .await?;
+    before_joins(cell.row)?;
     if cell.is_cache() {
         let mode = if cell.call == Call::AsyncWrite { WriteMode::Async } else { WriteMode::Sync };
         let cache = muster.cache(CacheConfig::new("peers").replicas(2).write_mode(mode)).await?;
@@ -131,7 +147,7 @@ async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [St
             tokio::spawn(async move {
                 while let Some(event) = messages.recv().await {
                     if let HistoryEvent::Message(message) = event {
-                        heard(message.payload());
+                        received(message.payload());
                     }
                 }
             });
@@ -144,26 +160,29 @@ async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [St
             let mut inbox = muster.subscribe(name).await?;
             tokio::spawn(async move {
                 while let Some(message) = inbox.recv().await {
-                    heard(message.payload());
+                    received(message.payload());
                 }
             });
         }
     } else {
-        let joins = names.iter().map(|name| muster.join_fn(name, |message| heard(message.payload())));
-        std::mem::forget(futures_util::future::try_join_all(joins).await?);
+        for names in held(cell, me, names).collect::<Vec<_>>().chunks(1000) {
+            let joins = names.iter().map(|name| muster.join_fn(*name, |message| received(message.payload())));
+            std::mem::forget(futures_util::future::try_join_all(joins).await?);
+        }
     }
     Ok(Client::Muster(MusterCaller::new(muster, Vec::leak(names.iter().map(Group::from).collect()))))
 }
 
 /// A connection for each direction, as Redis has; no flush by hand; the client's own default queue lengths.
-async fn nats(address: &str, names: &'static [String]) -> Res<Client> {
+async fn nats(cell: Cell, me: usize, address: &str, names: &'static [String]) -> Res<Client> {
     println!("up");
     let reader = async_nats::connect(address).await?;
-    for name in names {
+    before_joins(cell.row)?;
+    for name in held(cell, me, names) {
         let mut inbox = reader.subscribe(name.as_str()).await?;
         tokio::spawn(async move {
             while let Some(message) = inbox.next().await {
-                heard(&message.payload);
+                received(&message.payload);
             }
         });
     }
@@ -181,11 +200,14 @@ async fn redis(cell: Cell, me: usize, addresses: &[String], names: &'static [Str
         redis::Client::open(format!("redis://{address}").into_connection_info()?.set_tcp_settings(tcp))?;
     if !cell.is_cache() {
         let mut reader = client.get_async_pubsub().await?;
-        reader.subscribe(names).await?;
+        before_joins(cell.row)?;
+        for names in held(cell, me, names).collect::<Vec<_>>().chunks(1000) {
+            reader.subscribe(names).await?;
+        }
         tokio::spawn(async move {
             let mut inbox = reader.on_message();
             while let Some(message) = inbox.next().await {
-                heard(message.get_payload_bytes());
+                received(message.get_payload_bytes());
             }
         });
     }
@@ -216,19 +238,24 @@ async fn zenoh(cell: Cell, me: usize, addresses: &[String], names: &'static [Str
     config.insert_json5("connect/endpoints", &format!("{:?}", &endpoints[..me]))?;
     let session = zenoh::open(config).await?;
     println!("up");
-    while session.info().peers_zid().await.count() < NODES - 1 {
+    while session.info().peers_zid().await.count() < cell.row.nodes() - 1 {
         tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    before_joins(cell.row)?;
+    for name in held(cell, me, names) {
+        let subscriber = session.declare_subscriber(name.as_str());
+        subscriber.callback(|sample| received(&sample.payload().to_bytes())).background().await?;
+    }
+    if cell.row.work == Work::Sparse {
+        return Ok(Client::ZenohSession(session, names));
     }
     let mut publishers = Vec::new();
     for name in names {
         let publisher = session
             .declare_publisher(name.as_str())
             .congestion_control(zenoh::qos::CongestionControl::Block)
-            .express(cell.row.work == crate::plan::Work::Paced);
+            .express(cell.row.work == Work::Paced);
         publishers.push(publisher.await?);
-        let subscriber =
-            session.declare_subscriber(name.as_str()).callback(|sample| heard(&sample.payload().to_bytes()));
-        subscriber.background().await?;
     }
     std::mem::forget(session);
     Ok(Client::Zenoh(publishers.leak()))
@@ -254,6 +281,11 @@ impl Client {
             }
             #[cfg(feature = "zenoh")]
             Self::Zenoh(publishers) => publishers[group].put(payload).await?,
+            #[cfg(feature = "zenoh")]
+            Self::ZenohSession(session, names) => {
+                let put = session.put(names[group].as_str(), payload);
+                put.congestion_control(zenoh::qos::CongestionControl::Block).await?
+            }
             Self::Cache(..) => unreachable!(),
         }
         Ok(())
@@ -308,7 +340,7 @@ impl Client {
         }
     }
 
-    /// The product's own account, to set beside the harness's.
+    /// The library's own counters, for comparison with those of the harness.
     pub fn account(&self) -> Option<String> {
         let Self::Muster(MusterCaller { muster, .. }) = self else { return None };
         let summary = muster.summary();
