@@ -59,7 +59,7 @@
     feature = "cache",
     doc = "* [`cache`] is a partitioned, replicated cache on the same ring. [`Muster::cache`] opens one."
 )]
-#![cfg_attr(feature = "presence", doc = "* [`presence`] tracks who is online in a group.")]
+#![cfg_attr(feature = "presence", doc = "* [`presence`] tracks the users online in a group.")]
 #![cfg_attr(feature = "history", doc = "* [`history`] adds ordered groups that subscribers can resume.")]
 //! * [`Muster::first_hop`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
 //!   applications that carry payloads themselves. [`Ring`], [`View`] and [`ViewHash`] are their inputs.
@@ -71,7 +71,7 @@
 //! |---|---|
 //! | `cache` (default) | the replicated cache |
 //! | `history` (default) | ordered groups that subscribers can resume |
-//! | `presence` (default) | who is online in a group |
+//! | `presence` (default) | the users online in a group |
 //! | `tcp` | a TCP mesh, with TLS or a shared secret |
 //! | `gossip` | SWIM failure detection for the TCP mesh |
 //! | `nats` | a transport over an existing NATS cluster |

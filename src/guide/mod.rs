@@ -3,7 +3,7 @@
 //! * [`protocol`]: how broadcasts are routed while the cluster changes, and the exact guarantees.
 //! * [`gaps`]: how members learn that they have missed broadcasts, and how to resynchronize.
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
-#![cfg_attr(feature = "presence", doc = "* [`presence`]: tracking who is online in a group.")]
+#![cfg_attr(feature = "presence", doc = "* [`presence`]: tracking the users online in a group.")]
 #![cfg_attr(feature = "history", doc = "* [`history`]: ordered groups, and resuming after a disconnect.")]
 //! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]

@@ -1,4 +1,4 @@
-//! Who is online in a group, across the cluster.
+//! The users online in a group, across the cluster.
 //!
 //! [`Muster::track`](crate::Muster::track) adds an entry, which lives as long as its [`Tracked`] guard.
 //! [`Muster::presence`](crate::Muster::presence) lists, counts or watches the entries of a group. The
