@@ -222,7 +222,7 @@ impl<T> FanOut<T> {
             node.complete(&frame.frame, frame.duplicates);
         }
         let shares = if frame.cast.at_most_once { 1 } else { 2 + node.with_published(|p| p.connected.len()) };
-        for (group, job) in Job::split(frame, Remainder::whole(node, frame), recipients) {
+        for (group, job) in Job::split(frame, Remainder::WHOLE, recipients) {
             let full =
                 is_over_limit(self.bytes, self.max_bytes.saturating_mul(shares), self.has_backlog(&group));
             match (&job.content, &job.source) {

@@ -6,19 +6,16 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::unpack::{Item, items};
 use super::{Gap, Message, OVERHEAD};
 use crate::node::relay::{FrameId, Places, Received};
 use crate::node::{LocalMembers, MemberRef, Mutation, Node, Time};
-use crate::types::{BroadcastId, Group, MemberId};
+use crate::types::{Group, MemberId};
 
 /// The number of members that are prefetched together.
 const PREFETCH: usize = 16;
-/// A shorter payload is copied out of its frame. As a slice it would keep a whole batch or read buffer,
-/// typically 64 KiB, alive for as long as any member holds the message.
-const COPY_BELOW: usize = 16 << 10;
 
 /// The local members, as the fan-out reaches them.
 pub(crate) trait Recipients {
@@ -113,7 +110,7 @@ fn visit<R: Recipients>(
 }
 
 /// The position of a delivery within its group.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor {
     /// The number of the member that the sender has excluded.
     except: Option<u64>,
@@ -173,36 +170,12 @@ impl OwnDelivery {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Remainder {
     place: usize,
-    cursor: Cursor,
+    next_member: u64,
     pub(super) pause: Pause,
 }
 
 impl Remainder {
-    pub(super) fn whole<M: Clone>(node: &Node<M>, frame: &Received) -> Self {
-        Self { place: 0, cursor: Cursor::new(node, frame.cast.except.as_ref()), pause: Pause::TurnOver }
-    }
-}
-
-/// Iterates over the sequence number, group and payload of each broadcast.
-fn items(frame: &Received) -> impl Iterator<Item = (u64, &Group, &[u8])> {
-    let (mut lengths, mut rest) = (frame.cast.lengths.iter(), &frame.body[..]);
-    frame.cast.items().map(move |(seq, group)| {
-        // A single broadcast has no length. The decoder has validated those of a batch against the body.
-        let length = lengths.next().map_or(rest.len(), |length| rest.len().min(*length as usize));
-        let payload;
-        (payload, rest) = rest.split_at(length);
-        (seq, group, payload)
-    })
-}
-
-/// `payload` must be a part of the frame's body.
-fn detach(frame: &Received, payload: &[u8]) -> Bytes {
-    if payload.len() < COPY_BELOW { Bytes::copy_from_slice(payload) } else { frame.body.slice_ref(payload) }
-}
-
-fn message_of(frame: &Received, seq: u64, group: &Group, payload: &[u8]) -> Message {
-    let id = BroadcastId::new(frame.cast.id.origin.clone(), seq);
-    Message::new(group.clone(), detach(frame, payload), id, frame.cast.headers.clone())
+    pub(super) const WHOLE: Self = Self { place: 0, next_member: 0, pause: Pause::TurnOver };
 }
 
 /// Delivers a frame for which [`FanOut::receive`](super::FanOut::receive) allowed it, and completes the part
@@ -212,9 +185,9 @@ pub(crate) fn deliver_frame<R: Recipients>(
     work: &mut Work,
     recipients: &mut R,
 ) -> Option<Remainder> {
-    let mut cursor = Cursor::new(recipients.node(), frame.cast.except.as_ref());
     let (mut previous, mut vacant) = (None::<Message>, None);
-    for (place, (seq, group, payload)) in items(frame).enumerate() {
+    for item in items(frame) {
+        let Item { place, group, .. } = item;
         if frame.duplicates.contains(place) || vacant == Some(group) {
             continue;
         }
@@ -224,16 +197,12 @@ pub(crate) fn deliver_frame<R: Recipients>(
             vacant = Some(group);
             continue;
         }
-        let message = match &mut previous {
-            Some(message) => {
-                message.advance(group, detach(frame, payload), seq);
-                message
-            }
-            none => none.insert(message_of(frame, seq, group, payload)),
-        };
+        let message = item.message(previous.take());
+        let message = previous.insert(message);
+        let mut cursor = Cursor::new(recipients.node(), item.except());
         if let Err(pause) = cursor.deliver(&members, message, work, recipients) {
             recipients.node().complete(&frame.frame, Places::range(0..place));
-            return Some(Remainder { place, cursor, pause });
+            return Some(Remainder { place, next_member: cursor.next_member, pause });
         }
     }
     recipients.node().complete(&frame.frame, Places::ALL);
@@ -285,22 +254,27 @@ impl<T> Job<T> {
         Self { content, source: Source::None, cursor: Cursor::default(), bytes: OVERHEAD }
     }
 
-    /// Splits the remainder of a frame into one job for each run of broadcasts to one group. Completes the
-    /// runs of groups without local members instead.
+    /// Splits the remainder of a frame into one job for each run of broadcasts with the same group and exclusion.
+    /// Completes the runs of groups without local members instead.
     pub(super) fn split<R: Recipients>(
         frame: &Received,
         rest: Remainder,
         recipients: &R,
     ) -> Vec<(Group, Self)> {
-        let mut items = items(frame).enumerate().skip(rest.place).peekable();
+        let mut items = items(frame).skip(rest.place).peekable();
         let (mut jobs, mut vacant) = (Vec::new(), Places::NONE);
-        while let Some(&(first, (_, group, _))) = items.peek() {
+        while let Some(item) = items.peek() {
+            let (first, group, cursor) =
+                (item.place, item.group, Cursor::new(recipients.node(), item.except()));
+            let is_alike = |next: &Item<'_>| {
+                next.group == group && Cursor::new(recipients.node(), next.except()) == cursor
+            };
             let held = recipients.node().holds(group.as_bytes());
             let (mut messages, mut places) = (SmallVec::<[Message; 1]>::new(), Places::NONE);
-            while let Some((place, (seq, _, payload))) = items.next_if(|(_, (_, next, _))| *next == group) {
-                places.insert(place);
-                if held && !frame.duplicates.contains(place) {
-                    messages.push(message_of(frame, seq, group, payload));
+            while let Some(item) = items.next_if(is_alike) {
+                places.insert(item.place);
+                if held && !frame.duplicates.contains(item.place) {
+                    messages.push(item.message(None));
                 }
             }
             if !held {
@@ -310,11 +284,11 @@ impl<T> Job<T> {
             }
             messages.reverse();
             let bytes = messages.iter().map(|message| OVERHEAD + message.size()).sum::<usize>().max(OVERHEAD);
-            let next_member = if first == rest.place { rest.cursor.next_member } else { 0 };
+            let next_member = if first == rest.place { rest.next_member } else { 0 };
             let (content, source) = (Content::Messages(messages), Source::Frame(frame.frame.clone(), places));
             jobs.push((
                 group.clone(),
-                Self { content, source, cursor: Cursor { next_member, ..rest.cursor }, bytes },
+                Self { content, source, cursor: Cursor { next_member, ..cursor }, bytes },
             ));
         }
         if !vacant.is_empty() {

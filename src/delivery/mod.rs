@@ -20,6 +20,8 @@ mod options;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod unpack;
+mod window;
 
 pub(crate) use admission::{Admission, Mode, Refusal};
 pub(crate) use fanout::{FanOut, Next};
@@ -29,6 +31,7 @@ pub(crate) use mailbox::{Mailbox, Offer, ReaderWait};
 pub use message::Message;
 pub use options::{ClosedReason, MailboxOptions, Overflow};
 pub(crate) use sweep::{SHARDS, shard_of};
+pub(crate) use window::SendWindow;
 
 /// The approximate memory of a queued broadcast apart from its name, payload and headers, in bytes.
 const OVERHEAD: usize = 256;

@@ -230,18 +230,16 @@ impl Driver {
         if for_here && !self.deliveries.accepts_own(&cast.group) {
             return Err(NotStarted::Refused(Box::new(cast), Refusal::FanOut));
         }
-        let (group, body) = (cast.group.clone(), cast.body.clone());
-        let (headers, except) = (cast.headers.clone(), cast.except.clone());
-        // Only this node delivers to its own members, and a broadcast without an exclusion can be batched.
-        cast.except.take_if(|member| member.peer == *self.node.me());
+        // Only this node delivers to its own members, so the other nodes need not know of the exclusion.
+        let local_except = cast.except.take_if(|member| member.peer == *self.node.me());
         let attempt = self.update_if(|node, wire| {
-            let attempt = node.try_broadcast(cast, wire);
+            let attempt = node.try_broadcast(&cast, wire);
             (attempt.effects, attempt)
         });
         let (id, deliver_here) = match attempt.begun {
             Begun::Sent { id, deliver_here } => (id, deliver_here),
             Begun::Busy(mut cast) => {
-                cast.except = except;
+                cast.except = cast.except.or(local_except);
                 return Err(NotStarted::Refused(cast, Refusal::Relay(attempt.blocker)));
             }
             Begun::NoLink(cast) => {
@@ -252,10 +250,10 @@ impl Driver {
             }
         };
         self.stats.broadcasts.add(1);
-        let members = deliver_here.then(|| self.node.local_members(group.as_bytes()));
+        let members = deliver_here.then(|| self.node.local_members(cast.group.as_bytes()));
         let delivered = members.filter(|members| !members.is_empty()).and_then(|members| {
-            let message = Message::new(group, body, id.clone(), headers);
-            self.deliver_own(&members, OwnDelivery::new(&self.node, message, except.as_ref()), terms)
+            let message = Message::new(cast.group, cast.body, id.clone(), cast.headers);
+            self.deliver_own(&members, OwnDelivery::new(&self.node, message, local_except.as_ref()), terms)
         });
         Ok(Started { id, delivered })
     }

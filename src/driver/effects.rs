@@ -67,10 +67,11 @@ impl Driver {
         loop {
             let events = self.node.poll_actions(&mut actions);
             let more = !actions.is_empty();
-            self.broadcasts.receipts.record(actions.iter().filter_map(|action| match action {
+            let receipts = actions.iter().filter_map(|action| match action {
                 Action::Receipt(receipt) => Some(receipt),
-                Action::Effect(_) => None,
-            }));
+                Action::Effect(_) | Action::Acknowledge(_) => None,
+            });
+            self.broadcasts.receipts.record(receipts, || self.now());
             actions.drain(..).for_each(|action| self.carry_out(action));
             if events {
                 self.publish_events();
@@ -87,6 +88,7 @@ impl Driver {
     fn carry_out(&self, action: Action) {
         match action {
             Action::Effect(Effect::Transmit(peer)) => self.wake_senders(&peer),
+            Action::Acknowledge(peer) => self.send_control_now(&peer),
             Action::Effect(Effect::Work) => self.work.notify_one(),
             Action::Effect(Effect::Joined { ticket, result }) => self.joins.answer(ticket, result),
             Action::Effect(Effect::Changed) => self.publish_change(),

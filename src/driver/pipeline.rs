@@ -11,16 +11,12 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use super::broadcasts::{Beginning, Queued, Started};
+use crate::delivery::SendWindow;
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::message::MOST_IN_RUN;
 use crate::node::relay::NewCast;
 use crate::types::NodeId;
-
-/// The most bytes that a pipeline has without a receipt, apart from one broadcast.
-const WINDOW_BYTES: usize = 8 << 20;
-/// The bytes that a broadcast counts against the window besides its payload.
-const OVERHEAD_BYTES: usize = 256;
 
 /// See [`Publisher`](crate::Publisher).
 pub(crate) struct Pipeline {
@@ -28,12 +24,7 @@ pub(crate) struct Pipeline {
     ticket: Ticket,
     /// The broadcast that waits for capacity, and its size if it will get a receipt.
     queued: Option<(Queued, Option<usize>)>,
-    /// The number of started broadcasts that get a receipt.
-    started: u64,
-    /// The sizes of the newest of them, for which no receipt has been seen. Receipts of different groups come
-    /// in any order, and each is credited to the oldest size.
-    sizes: VecDeque<usize>,
-    bytes: usize,
+    window: SendWindow,
     /// The unfinished deliveries to this node's members.
     local: VecDeque<oneshot::Receiver<()>>,
     /// The broadcasts since the task last yielded.
@@ -43,17 +34,15 @@ pub(crate) struct Pipeline {
 impl Pipeline {
     pub(crate) fn new(driver: &Arc<Driver>) -> Self {
         let ticket = driver.broadcasts.receipts.insert();
-        let (sizes, local) = Default::default();
-        let driver = driver.clone();
-        Self { driver, ticket, queued: None, started: 0, sizes, bytes: 0, local, streak: 0 }
+        let (driver, window) = (driver.clone(), SendWindow::new());
+        Self { driver, ticket, queued: None, window, local: VecDeque::new(), streak: 0 }
     }
 
     /// Waits until [`Pipeline::push`] may be called.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
         ready!(self.poll_started(cx))?;
-        while self.bytes >= WINDOW_BYTES {
-            // Resuming at every receipt would send batches of one.
-            ready!(self.poll_receipts(self.sizes.len() - self.sizes.len().div_ceil(4), cx))?;
+        while let Some(total) = self.window.wanted() {
+            ready!(self.poll_receipts(total, cx))?;
         }
         if self.streak >= MOST_IN_RUN {
             // Lets the transport and this node's readers run beside a loop that never has to wait.
@@ -71,7 +60,7 @@ impl Pipeline {
         }
         self.streak += 1;
         cast.ticket = (!cast.at_most_once).then_some(self.ticket);
-        let size = cast.ticket.map(|_| cast.body.len() + OVERHEAD_BYTES);
+        let size = cast.ticket.map(|_| cast.body.len());
         match self.driver.begin_broadcast(cast)? {
             Beginning::Started(started) => return self.record(started, size),
             Beginning::Queued(queued) => self.queued = Some((queued, size)),
@@ -95,7 +84,7 @@ impl Pipeline {
             self.local.pop_front();
             result.map_err(|_| BroadcastError::Interrupted)?;
         }
-        self.poll_receipts(0, cx)
+        self.poll_receipts(self.window.started(), cx)
     }
 
     /// Returns the nodes that receipts have skipped since the last call, sorted.
@@ -105,9 +94,7 @@ impl Pipeline {
 
     fn record(&mut self, started: Started, size: Option<usize>) -> Result<(), BroadcastError> {
         if let Some(size) = size {
-            self.started += 1;
-            self.bytes += size;
-            self.sizes.push_back(size);
+            self.window.handle_start(size, self.driver.now());
         }
         if let Some(delivered) = started.delivered {
             while self.local.front_mut().is_some_and(|earlier| earlier.try_recv().is_ok()) {
@@ -118,12 +105,10 @@ impl Pipeline {
         if self.driver.gaps.is_closed() { Err(BroadcastError::Interrupted) } else { Ok(()) }
     }
 
-    /// Waits until at most `open` started broadcasts have no receipt.
-    fn poll_receipts(&mut self, open: usize, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
-        let receipts =
-            ready!(self.driver.broadcasts.receipts.poll(self.ticket, self.started - open as u64, cx))?;
-        let open = usize::try_from(self.started.saturating_sub(receipts)).unwrap_or(usize::MAX);
-        self.bytes -= self.sizes.drain(..self.sizes.len().saturating_sub(open)).sum::<usize>();
+    /// Waits until `total` broadcasts have their receipts.
+    fn poll_receipts(&mut self, total: u64, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
+        let (total, at) = ready!(self.driver.broadcasts.receipts.poll(self.ticket, total, cx))?;
+        self.window.handle_receipts(total, at);
         Poll::Ready(Ok(()))
     }
 }

@@ -41,9 +41,19 @@ pub(crate) struct Session {
 struct LaneState {
     /// Wakes the lane's sender when the node has a message for the peer.
     wake: Notify,
-    /// True once the session has ended. Held while the node is polled for a message and while the transport takes a
-    /// frame, so a sender neither takes a message of the next session nor sends into it.
-    ended: Mutex<bool>,
+    /// Held while the node is polled for a message and while the transport takes a frame, so a sender neither takes a
+    /// message of the next session nor sends into it.
+    sender: Mutex<Sender>,
+}
+
+#[derive(Default)]
+struct Sender {
+    /// True once the session has ended.
+    ended: bool,
+    /// True while the lane's task has a frame, or is about to take `refused`. No other frame may overtake it.
+    busy: bool,
+    /// The frame that the transport has refused in [`Driver::send_control_now`].
+    refused: Option<Frame>,
 }
 
 impl Session {
@@ -80,8 +90,8 @@ impl Session {
     pub(crate) async fn while_open<F: Future>(&self, lane: Lane, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         poll_fn(|context| {
-            let ended = self.lane(lane).ended.lock();
-            if *ended { Poll::Ready(None) } else { future.as_mut().poll(context).map(Some) }
+            let sender = self.lane(lane).sender.lock();
+            if sender.ended { Poll::Ready(None) } else { future.as_mut().poll(context).map(Some) }
         })
         .await
     }
@@ -111,8 +121,8 @@ impl Session {
 
     fn end(&self) {
         self.transfers.end();
-        *self.control.ended.lock() = true;
-        *self.bulk.ended.lock() = true;
+        self.control.sender.lock().ended = true;
+        self.bulk.sender.lock().ended = true;
         let tasks = self.tasks.lock().take();
         tasks.iter().flatten().for_each(AbortHandle::abort);
     }
@@ -155,6 +165,32 @@ impl Driver {
         }
     }
 
+    /// Sends the node's control-lane messages for `peer` from this thread, or else leaves them to the lane's task.
+    pub(super) fn send_control_now(&self, peer: &Peer) {
+        let Some(session) = self.session(peer) else { return };
+        let lane = &session.control;
+        if let Some(mut sender) = lane.sender.try_lock().filter(|sender| !sender.ended) {
+            while !sender.busy {
+                let Some(frame) = self.poll_frame(peer, Lane::Control) else { return };
+                match self.try_send(peer, frame) {
+                    Ok(()) => {}
+                    Err(SendError::TooLarge(frame)) => self.refused_as_too_large(peer, &frame),
+                    Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
+                        (sender.busy, sender.refused) = (true, Some(frame));
+                    }
+                }
+            }
+        }
+        lane.wake.notify_one();
+    }
+
+    /// Takes the node's next message. The node counts it as sent, so it must arrive unless the session ends.
+    fn poll_frame(&self, peer: &Peer, lane: Lane) -> Option<Frame> {
+        let mut messages = std::iter::from_fn(|| self.node.poll_outbound(peer, lane, self.now()));
+        let head = messages.find_map(|message| wire::encode_outbound(&message))?;
+        Some(Frame::new(lane, head, Bytes::new()))
+    }
+
     pub(crate) fn refused_as_too_large(&self, peer: &Peer, frame: &Frame) {
         self.stats.frames_too_large.add(1);
         let (bytes, limit) = (frame.len(), self.carrier.max_frame());
@@ -162,25 +198,25 @@ impl Driver {
     }
 }
 
-/// Sends the node's messages for one peer and lane. The node counts a polled message as sent, so the message must
-/// arrive unless the session ends.
+/// Sends the node's messages for one peer and lane.
 async fn send_messages(driver: Arc<Driver>, session: Arc<Session>, lane: Lane) {
     let state = session.lane(lane);
     loop {
-        let outgoing = {
-            let ended = state.ended.lock();
-            if *ended {
+        let frame = {
+            let mut sender = state.sender.lock();
+            if sender.ended {
                 return;
             }
-            driver.node.poll_outbound(&session.peer, lane, driver.now())
+            let frame = sender.refused.take().or_else(|| driver.poll_frame(&session.peer, lane));
+            sender.busy = frame.is_some();
+            frame
         };
-        let Some(outgoing) = outgoing else {
-            state.wake.notified().await;
-            continue;
-        };
-        if let Some(head) = wire::encode_outbound(&outgoing) {
-            if !session.send(&driver, Frame::new(lane, head, Bytes::new())).await {
-                return;
+        match frame {
+            None => state.wake.notified().await,
+            Some(frame) => {
+                if !session.send(&driver, frame).await {
+                    return;
+                }
             }
         }
     }
@@ -192,6 +228,8 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
     let Some(learned) = session.while_open(Lane::Bulk, driver.ask_capabilities(peer)).await else { return };
     if session.capabilities.set(learned).is_ok() {
         tracing::debug!(%peer, capabilities = ?learned, "learned the peer's capabilities");
+        let annotates = learned.has(Capability::AnnotatedBatches);
+        driver.update(|node, wire| node.set_annotation_support(peer, annotates, wire));
         driver.update_gaps(|gaps, now| {
             gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now)
         });

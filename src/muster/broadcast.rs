@@ -28,9 +28,9 @@ pub enum Delivery {
     /// The broadcast is sent once and never resent. It can be lost if the router or a link fails, or if a
     /// queue on the way is full.
     ///
-    /// Use this mode to avoid waiting for acknowledgements, not for throughput: these broadcasts are never
-    /// batched, and they measure slower than acknowledged ones. No acknowledgement slows the sender down, so
-    /// it must limit its own rate. Ordering relative to acknowledged broadcasts is not guaranteed.
+    /// Use this mode so that a slow node does not slow the sender down. It is hardly faster than a
+    /// [`Publisher`](crate::Publisher), and the sender must limit its own rate. Ordering relative to acknowledged
+    /// broadcasts is not guaranteed.
     AtMostOnce,
 }
 

@@ -16,10 +16,13 @@ use crate::types::{Group, NodeId};
 
 /// Sends a stream of broadcasts, waiting only for capacity. Created by [`Muster::publisher`].
 ///
-/// A loop over [`Muster::broadcast`] takes a round trip per message. A publisher keeps up to 8 MiB in flight,
-/// so its broadcasts are batched. They are acknowledged and resent like any other, and those to one group
+/// A loop over [`Muster::broadcast`] takes a round trip per message. A publisher keeps many in flight, so its
+/// broadcasts are batched. They are acknowledged and resent like any other, and those to one group
 /// arrive in order. When [`flush`](Self::flush) returns `Ok`, the guarantee of [`Muster::broadcast`] holds for
 /// all earlier ones.
+///
+/// The amount in flight starts at 16 KiB. It grows up to 8 MiB while receipts are prompt, and shrinks when they
+/// queue for 25 ms, so that publishers do not overload the cluster.
 ///
 /// A slow group or node holds up the whole publisher, so use one per independent stream. Like a [`Muster`], a
 /// publisher keeps the scope running. Broadcasts that have started complete even if it is dropped.

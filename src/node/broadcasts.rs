@@ -11,11 +11,11 @@ use crate::types::Peer;
 impl<M: Clone> Node<M> {
     /// Starts a broadcast; see [`Relay::broadcast`](super::relay::Relay::broadcast).
     pub fn broadcast(&self, cast: NewCast, wire: &mut impl Wire) -> Begun {
-        self.try_broadcast(cast, wire).begun
+        self.try_broadcast(&cast, wire).begun
     }
 
     /// Like [`Node::broadcast`], but also returns the cause of a refusal and whether effects are pending.
-    pub(crate) fn try_broadcast(&self, cast: NewCast, wire: &mut impl Wire) -> Attempt {
+    pub(crate) fn try_broadcast(&self, cast: &NewCast, wire: &mut impl Wire) -> Attempt {
         self.relay.with(|relay| relay.try_broadcast(cast, self, wire))
     }
 
@@ -79,6 +79,12 @@ impl<M: Clone> Node<M> {
     /// then poll with [`Node::poll_outbound`].
     pub fn enable_selective_acks(&self, peer: &Peer) {
         self.relay.with(|relay| relay.enable_selective_acks(peer));
+    }
+
+    /// Records whether `peer` understands [annotated batches](super::annotations). A driver that announces the
+    /// capability must call this in each session.
+    pub(crate) fn set_annotation_support(&self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.set_annotation_support(peer, reads, wire));
     }
 
     /// Handles a data-lane frame: forwards it if it is a route request, and marks its duplicates.

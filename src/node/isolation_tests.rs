@@ -123,7 +123,7 @@ impl Net {
             audience: Audience::Group,
             ticket: (!at_most_once).then_some(Ticket(0)),
         };
-        let attempt = self.nodes[A].try_broadcast(cast, &mut self.out[A]);
+        let attempt = self.nodes[A].try_broadcast(&cast, &mut self.out[A]);
         match attempt.begun {
             Begun::Sent { id, .. } => Ok(id.seq),
             _ => Err(attempt.blocker.unwrap()),
@@ -177,10 +177,12 @@ impl Net {
                 Action::Receipt(receipt) => self.receipts.push(receipt),
                 Action::Effect(Effect::Work) => while self.nodes[at].work(NOW) {},
                 Action::Effect(Effect::Release) => self.nodes[at].release(&mut self.out[at]),
-                Action::Effect(Effect::Transmit(to)) if self.frozen != Some(index(&to)) => {
+                Action::Effect(Effect::Transmit(to)) | Action::Acknowledge(to)
+                    if self.frozen != Some(index(&to)) =>
+                {
                     self.transmit(at, index(&to));
                 }
-                Action::Effect(_) => {}
+                Action::Effect(_) | Action::Acknowledge(_) => {}
             }
         }
         while let Some((to, message, body)) = self.out[at].queue.pop_front() {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::annotations::table_as_headers;
 use super::places::Places;
 use crate::types::{BroadcastId, Group, MemberId, Peer};
 use crate::view::{View, ViewHash};
@@ -316,10 +317,11 @@ pub struct Cast {
     pub except: Option<MemberId>,
     /// True for `Delivery::AtMostOnce`: the broadcast is not retained, resent or deduplicated.
     pub at_most_once: bool,
-    /// Application-defined headers, as name and value.
+    /// Application-defined headers, as name and value. Between upgraded nodes, a batch may instead have one header
+    /// with an empty name, which holds the exclusion and the headers of each broadcast.
     pub headers: Vec<(String, bytes::Bytes)>,
     /// For a batch, the length in bytes of each payload; the payloads are concatenated in the frame body.
-    /// Empty for a single broadcast. The broadcasts of a batch differ only in number, group and payload.
+    /// Empty for a single broadcast.
     pub lengths: Vec<u32>,
     /// The positions at which a batch changes group or skips sequence numbers, in ascending order.
     pub turns: Vec<Turn>,
@@ -352,6 +354,7 @@ impl Cast {
             count => {
                 count <= MOST_IN_RUN
                     && lengths == body as u64
+                    && self.has_valid_annotations()
                     && places.clone().zip(places.skip(1)).all(|(one, next)| one < next && next < count)
             }
         }
@@ -403,13 +406,22 @@ impl Cast {
     /// Builds a batch of the broadcasts whose index satisfies `wanted`, copying their payloads. Returns
     /// `None` if there are none, or if `self` is not a batch.
     pub fn only(&self, body: &Bytes, wanted: impl Fn(usize) -> bool) -> Option<(Self, Bytes)> {
-        let (mut lengths, mut payloads) = (self.lengths.iter(), Vec::new());
-        let mut part = Self { lengths: Vec::new(), turns: Vec::new(), ..self.clone() };
-        for (place, (seq, group, payload)) in self.payloads(body).enumerate() {
-            let Some(length) = lengths.next().filter(|_| wanted(place)) else { continue };
-            part.push(seq, group, *length);
-            payloads.extend_from_slice(&payload);
+        let (id, group, except) = (self.id.clone(), self.group.clone(), self.except.clone());
+        let (headers, lengths, turns) = Default::default();
+        let mut part = Self { id, group, except, headers, lengths, turns, ..*self };
+        let (mut rest, mut payloads, mut table) = (&body[..], Vec::new(), Vec::new());
+        let items = self.items().zip(&self.lengths).zip(self.annotations());
+        for (place, (((seq, group), length), annotation)) in items.enumerate() {
+            let payload;
+            (payload, rest) = rest.split_at(rest.len().min(*length as usize));
+            if wanted(place) {
+                annotation.inspect(|annotation| annotation.copy_to(&mut table, part.lengths.len()));
+                part.push(seq, group, *length);
+                payloads.extend_from_slice(payload);
+            }
         }
+        part.headers =
+            self.annotation_table().map_or_else(|| self.headers.clone(), |_| table_as_headers(table));
         (!part.lengths.is_empty()).then(|| (part, payloads.into()))
     }
 }

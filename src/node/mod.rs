@@ -47,6 +47,7 @@
 //! while a broadcast is delivered to members.
 
 mod agreement;
+pub(crate) mod annotations;
 mod broadcasts;
 mod claims;
 mod coordinator;

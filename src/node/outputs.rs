@@ -8,17 +8,20 @@ use super::relay::{Confirmed, Relay};
 use super::{Effect, Node, NodeEvent, Outgoing, Time};
 use crate::types::{Lane, Peer};
 
-/// An [`Effect`], or a receipt with more detail than [`Effect::Settled`] has.
+/// An [`Effect`], in some cases with more detail.
 #[derive(Debug)]
 pub(crate) enum Action {
     Effect(Effect),
     Receipt(Confirmed),
+    /// An [`Effect::Transmit`] for acknowledgements of broadcasts, which a caller is waiting for.
+    Acknowledge(Peer),
 }
 
 impl From<Action> for Effect {
     fn from(action: Action) -> Self {
         match action {
             Action::Effect(effect) => effect,
+            Action::Acknowledge(peer) => Effect::Transmit(peer),
             Action::Receipt(receipt) => Effect::Settled(receipt.settled),
         }
     }

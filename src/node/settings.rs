@@ -38,7 +38,7 @@ pub struct Settings {
     pub max_unacknowledged: usize,
     /// The number of open broadcasts at which new ones are held for batching.
     pub run_from: usize,
-    /// The number of consecutive broadcasts to one group, at the end of the newest open batch, at which the
+    /// The number of consecutive broadcasts to one group, in one batch or one timer tick, at which the
     /// origin starts sending directly to that group's holders.
     pub hot_from: usize,
     /// The number of groups that one gather or sweep step visits. Digest and repair scans visit four times as

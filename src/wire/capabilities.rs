@@ -26,6 +26,8 @@ pub(crate) enum Capability {
     FloodsOnRequest = 1,
     /// The node accepts selective acknowledgements, interim routing results and holder lookups.
     SelectiveAcks = 2,
+    /// The node accepts batches whose broadcasts have their own exclusions and headers.
+    AnnotatedBatches = 3,
     /// The node sends and accepts reports of the broadcasts that a peer may have missed.
     GapReports = 5,
     /// The node applies the cache's loss policy, replaces lost Raft groups and accepts other size limits.
@@ -41,10 +43,11 @@ pub(crate) enum Capability {
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 9] = [
+const ALL: [(Capability, &str); 10] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
+    (Capability::AnnotatedBatches, "annotated-batches"),
     (Capability::GapReports, "gap-reports"),
     (Capability::CacheHeals, "cache-heals"),
     (Capability::CacheExpiry, "cache-expiry"),
@@ -118,10 +121,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [167, 78, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [175, 78, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence"]"#
         );
     }
 

@@ -58,10 +58,10 @@ async fn a_publisher_waits_for_capacity_and_resumes_in_order() {
     let mut publisher = a.publisher();
     gates.block("b", Lane::Data);
     let mut accepted = 0;
-    while timeout(BRIEFLY, publisher.publish(&room, vec![accepted; 1 << 20])).await.is_ok() {
+    while timeout(BRIEFLY, publisher.publish(&room, vec![accepted; 2 << 10])).await.is_ok() {
         accepted += 1;
     }
-    assert_eq!(accepted, 8);
+    assert_eq!(accepted, 8, "the initial window");
     assert!(timeout(BRIEFLY, publisher.flush()).await.is_err());
     gates.unblock("b", Lane::Data);
     publisher.publish(&room, vec![accepted]).await.unwrap();
@@ -131,4 +131,44 @@ async fn errors_do_not_leave_a_flush_waiting() {
     let (flushed, _) = tokio::join!(publisher.flush(), a.shutdown());
     assert_eq!(flushed, Err(BroadcastError::Interrupted));
     assert_eq!(publisher.publish(&room, "x").await, Err(BroadcastError::Stopped));
+}
+
+// Catches: a batch that gives a broadcast its neighbour's headers or exclusion, also after a router has split it
+#[tokio::test(start_paused = true)]
+async fn batched_broadcasts_keep_their_own_headers_and_exclusions() {
+    const COUNT: usize = 3000;
+    let [a, b, c] = cluster(&Network::new(), ["a", "b", "c"]).await;
+    let rooms = ["shared", "small"].map(|prefix| group_routed_by(&a, "b", prefix));
+    let holders = [(&b, 0), (&c, 0), (&c, 0), (&b, 1)];
+    let mut inboxes = Vec::new();
+    for (node, room) in holders {
+        inboxes.push(node.subscribe(&rooms[room]).await.unwrap());
+    }
+    let excluded = inboxes[1].id().clone();
+    let options = |n: usize| {
+        let headers = (0..n % 3).map(|index| (["", "trace"][index], n.to_string()));
+        let options = BroadcastOptions::default().headers(headers);
+        if n.is_multiple_of(5) { options.except(excluded.clone()) } else { options }
+    };
+    let room_of = |n: usize| usize::from(n.is_multiple_of(7));
+    let readers = inboxes.into_iter().enumerate().map(|(index, inbox)| {
+        let due =
+            (0..COUNT).filter(|n| room_of(*n) == holders[index].1 && !(index == 1 && n.is_multiple_of(5)));
+        let due: Vec<_> = due.map(|n| (Bytes::from(n.to_string()), options(n).headers)).collect();
+        let received = inbox.take(due.len()).map(|it| (it.payload().clone(), it.headers().to_vec()));
+        (due, tokio::spawn(received.collect::<Vec<_>>()))
+    });
+    let readers: Vec<_> = readers.collect();
+    advance_time(BRIEFLY).await;
+
+    let (mut publisher, frames_before) = (a.publisher(), b.summary().counters.frames_in);
+    for n in 0..COUNT {
+        publisher.publish_with(&rooms[room_of(n)], n.to_string(), options(n)).await.unwrap();
+    }
+    publisher.flush().await.unwrap();
+    for (due, reader) in readers {
+        assert!(timeout(WATCHDOG, reader).await.unwrap().unwrap() == due);
+    }
+    let frames = b.summary().counters.frames_in - frames_before;
+    assert!(frames < COUNT as u64 / 10, "{frames} frames");
 }

@@ -247,6 +247,7 @@ async fn the_frames_of_an_ended_session_are_delivered_and_not_acknowledged_in_th
     let fixture = LargeGroup::open().await;
     fixture.feed("b", frames(1..=100, 1));
     fixture.muster.driver().peer_down(&peer("b"));
+    fixture.network.sent.lock().clear();
     fixture.muster.driver().peer_up(peer("b"));
     fixture.feed("b", frames(101..=200, 1));
     fixture.watch(|received| assert!(fixture.acknowledged("b") <= received.saturating_sub(100) as u64)).await;

@@ -13,6 +13,8 @@
 //! * A broadcast is appended only if it would take the same path on its own: the same router and view hash,
 //!   or the same targets. Otherwise it could follow a routing decision that predates a completed join.
 //! * Appending never lets a broadcast overtake an earlier one to the same group.
+//! * A batch is annotated, and an annotated one grows, only while every peer can read it. Any peer that was
+//!   connected when a broadcast began may get it in a flood.
 //! * A router splits a batch whose groups have different holders. Receivers therefore deduplicate individual
 //!   broadcasts, not batches.
 
@@ -20,51 +22,75 @@ use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
 use crate::types::{BroadcastId, Peer};
 
-use super::open::OpenBatch;
+use super::open::{OpenBatch, content_bytes};
 use super::origin::{FrameKind, Plan, RouteRequest};
 use super::streams::Path;
 use super::{Audience, NewCast, Reach, Relay, Wire, World};
 
-/// Maximum bytes of payloads and group names in a batch. With the header, this stays below the frame size
+/// Maximum bytes of content and group names in a batch. With the header, this stays below the frame size
 /// that every transport must accept.
 const MAX_BATCH_BYTES: usize = 32 << 10;
-/// Maximum payload size in bytes for batching. A larger payload is sent alone, without being copied.
-const MAX_BATCHED_PAYLOAD: usize = 2 << 10;
+/// Maximum bytes of a batched broadcast's payload and headers. A larger one is sent alone, without being copied.
+const MAX_BATCHED_CONTENT: usize = 8 << 10;
+/// Maximum number of a batched broadcast's headers, whose length fields are not part of its content.
+const MAX_BATCHED_HEADERS: usize = 64;
 
 /// Maximum number of batches held on one link. The next broadcast releases them, so a caller that never
 /// yields still sends and sees backpressure.
 const MAX_HELD_BATCHES: usize = 32;
 
 /// True if the batch is unsealed and has capacity for this broadcast.
-fn fits(batch: &OpenBatch, cast: &NewCast) -> bool {
-    let more = cast.group.as_bytes().len() + cast.body.len();
+pub(super) fn fits(batch: &OpenBatch, cast: &NewCast) -> bool {
+    let more = cast.group.as_bytes().len() + content_bytes(&cast.headers, &cast.body);
     !batch.is_sealed() && batch.count() < MOST_IN_RUN && batch.load().bytes + more <= MAX_BATCH_BYTES
 }
 
-/// True if a broadcast is eligible for batching: small, acknowledged, for the whole group, and without
-/// headers or an excluded member.
-pub(super) fn is_batchable(cast: &NewCast) -> bool {
-    !cast.at_most_once
-        && cast.audience == Audience::Group
-        && cast.except.is_none()
-        && cast.headers.is_empty()
-        && cast.body.len() <= MAX_BATCHED_PAYLOAD
+/// True for a broadcast to the whole group that is small enough for a batch.
+pub(super) fn is_small(cast: &NewCast) -> bool {
+    cast.audience == Audience::Group
+        && cast.headers.len() <= MAX_BATCHED_HEADERS
+        && content_bytes(&cast.headers, &cast.body) <= MAX_BATCHED_CONTENT
+}
+
+/// True if the broadcast needs an annotation in a batch.
+pub(super) fn is_annotated(cast: &NewCast) -> bool {
+    cast.except.is_some() || !cast.headers.is_empty()
 }
 
 impl Relay {
+    /// Records whether `peer` understands annotated batches, and sends or fails those that wait for it.
+    pub(in crate::node) fn set_annotation_support(&mut self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
+        let Some(link) = self.link_mut(peer) else { return };
+        link.reads_annotations = Some(reads);
+        if link.forwards.iter().any(|frame| frame.cast.annotation_table().is_some()) {
+            if reads { self.handle_room(peer, wire) } else { self.fail_relay_target(peer) }
+        }
+        self.check_annotation_support();
+    }
+
+    /// Must be called after each change to the links.
+    pub(super) fn check_annotation_support(&mut self) {
+        self.may_annotate = self.links.iter().all(|link| link.reads_annotations == Some(true));
+    }
+
+    /// True if an acknowledged broadcast is eligible for batching.
+    pub(super) fn is_batchable(&self, cast: &NewCast) -> bool {
+        is_small(cast) && (self.may_annotate || !is_annotated(cast))
+    }
+
     /// True if this broadcast may be held or appended to a held batch.
     pub(super) fn may_batch(&self, cast: &NewCast, plan: &Plan) -> bool {
         let first_link = plan.frames.first().and_then(|(peer, _)| self.link(peer));
         plan.reach == Reach::Targeted
             && self.open_load.count >= self.run_from
-            && is_batchable(cast)
+            && self.is_batchable(cast)
             && first_link.is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES)
     }
 
     /// Fast path: appends to the newest batch if that is held for a router and ends with the same group.
     /// Skips the ring lookup. The group has no deferred batch then, because that would be newer.
     pub(super) fn append_to_newest(&mut self, cast: &NewCast, world: &impl World) -> Option<BroadcastId> {
-        if !self.held || !is_batchable(cast) {
+        if !self.held || !self.is_batchable(cast) {
             return None;
         }
         let (first, last) = self.open.last()?;
@@ -113,22 +139,21 @@ impl Relay {
         plan: &Plan,
     ) -> Option<BroadcastId> {
         let batch = self.open.get(first)?;
-        let may = is_batchable(cast) && fits(batch, cast) && batch.follows(plan);
+        let may = self.is_batchable(cast) && fits(batch, cast) && batch.follows(plan);
         may.then(|| self.append(first, cast, None)).flatten()
     }
 
     /// Returns the last batch held for `peer` with the same kind of frame, if its parameters equal `kind`.
     /// Earlier batches are not candidates: appending to one could overtake a broadcast to the same group.
     fn last_held(&self, peer: &Peer, kind: FrameKind) -> Option<u64> {
-        let is_route = |kind| matches!(kind, FrameKind::Route(_));
         let mut late = self.link(peer).filter(|link| link.held)?.unsent.iter().rev();
-        let (first, there) = late.find(|(_, there)| is_route(*there) == is_route(kind))?;
+        let (first, there) = late.find(|(_, there)| there.is_route() == kind.is_route())?;
         (*there == kind).then_some(*first)
     }
 
     fn append(&mut self, first: u64, cast: &NewCast, path: Option<Path>) -> Option<BroadcastId> {
         let id = self.next_id();
-        let batch = self.open.get_mut(first)?;
+        let batch = self.open.get_mut(first).filter(|batch| self.may_annotate || !batch.has_annotations())?;
         let load = batch.append(id.seq, cast)?;
         for receiver in batch.receivers.iter().filter(|receiver| receiver.charged) {
             if let Some(link) = self.links.get_mut(&receiver.peer) {
@@ -145,7 +170,7 @@ impl Relay {
     }
 
     /// Opens a batch with one broadcast and queues its frames, unsent.
-    pub(super) fn hold(&mut self, cast: NewCast, plan: &Plan) -> BroadcastId {
+    pub(super) fn hold(&mut self, cast: &NewCast, plan: &Plan) -> BroadcastId {
         let id = self.next_id();
         let mut open = OpenBatch::new(cast, id.clone(), plan);
         open.start_batch();
@@ -155,13 +180,17 @@ impl Relay {
             // frames.
             link.held |= link.unsent.is_empty();
             link.unsent.push_back((id.seq, *kind));
-            self.release_due |= !self.held;
-            self.held = true;
+            self.request_release();
         }
         self.insert_open(open, plan.path);
         self.note_hot_batch(id.seq);
         self.check_completion(id.seq);
         id
+    }
+
+    pub(super) fn request_release(&mut self) {
+        self.release_due |= !self.held;
+        self.held = true;
     }
 
     /// Sends the batches that are held for more broadcasts.

@@ -115,6 +115,121 @@ fn sent(to: &str, numbers: &[u64], payloads: &'static str) -> (String, Vec<u64>,
     (to.into(), numbers.to_vec(), payloads.into())
 }
 
+fn request(payload: &'static str) -> NewCast {
+    let (group, body, audience) = (Group::from("g"), payload.into(), Audience::Group);
+    NewCast { group, body, except: None, headers: Vec::new(), at_most_once: false, audience, ticket: None }
+}
+
+fn with_header(payload: &'static str) -> NewCast {
+    NewCast { headers: vec![("trace".to_owned(), payload.into())], ..request(payload) }
+}
+
+fn start(relay: &mut Relay, cast: NewCast, world: &FixedWorld, out: &mut RecordingWire) {
+    assert!(matches!(relay.broadcast(cast, world, out), Begun::Sent { .. }));
+    relay.check_invariants().unwrap();
+}
+
+#[test]
+fn headers_are_batched_only_while_every_peer_can_read_them() {
+    let (mut out, world) = (RecordingWire::default(), routed_by("b"));
+    let mut relay = relay(&mut out);
+    relay.set_annotation_support(&peer("b"), true, &mut out);
+    ["1", "2", "3"].iter().for_each(|it| start(&mut relay, with_header(it), &world, &mut out));
+    assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("b", &[2], "2"), sent("b", &[3], "3")]);
+    relay.set_annotation_support(&peer("c"), true, &mut out);
+    [request("4"), with_header("5")].into_iter().for_each(|it| start(&mut relay, it, &world, &mut out));
+    relay.handle_peer_up(&peer("old"), &mut out);
+    start(&mut relay, request("6"), &world, &mut out);
+    relay.release(&mut out);
+    assert_eq!(out.take_sent(), [sent("b", &[4, 5], "45"), sent("b", &[6], "6")]);
+    // The router leaves the newcomer to the origin, which may send it only the plain frame.
+    let outcome = RoutedOutcome::Targeted { nodes: 2, turns: Vec::new(), failed: vec![peer("old")] };
+    let routed = [4, 6].map(|seq| Routed { seq, outcome: outcome.clone() }).to_vec();
+    relay.handle_progress(&peer("b"), Progress { hop: 5, routed }, &mut out);
+    assert_eq!(out.take_sent(), [sent("old", &[6], "6")]);
+    assert_eq!(relay.drops().given_up, 2);
+}
+
+#[test]
+fn a_router_forwards_annotations_in_order_and_only_to_peers_that_read_them() {
+    let (mut out, mut world) = (RecordingWire::default(), routed_by("b"));
+    let mut origin = relay(&mut out);
+    ["b", "c"].iter().for_each(|name| origin.set_annotation_support(&peer(name), true, &mut out));
+    ["1", "2", "3"].iter().for_each(|it| start(&mut origin, with_header(it), &world, &mut out));
+    origin.release(&mut out);
+    start(&mut origin, request("4"), &world, &mut out);
+    origin.release(&mut out);
+    let frames = std::mem::take(&mut out.0);
+    let mut router = Relay::new(peer("b"), &Settings::from(&Config::default()));
+    ["a", "c", "old"].iter().for_each(|name| router.handle_peer_up(&peer(name), &mut out));
+    world.holders = vec![peer("c"), peer("old")].into();
+    for (_, message, body) in frames {
+        router.handle_data(&peer("a"), message, body, &world, &mut out, Time::ZERO);
+    }
+    assert_eq!(out.take_sent(), [sent("c", &[1], "1"), sent("old", &[1], "1")], "no capabilities are known");
+    router.set_annotation_support(&peer("c"), true, &mut out);
+    router.set_annotation_support(&peer("old"), false, &mut out);
+    assert_eq!(out.take_sent(), [sent("c", &[2, 3], "23"), sent("c", &[4], "4")]);
+    router.handle_progress(&peer("c"), Progress { hop: 3, routed: Vec::new() }, &mut out);
+    assert_eq!(router.serving(), 0, "the old peer is left to the origin");
+}
+
+#[test]
+fn at_most_once_broadcasts_are_batched_per_link_and_not_retained() {
+    let (mut out, world) = (RecordingWire::default(), routed_by("a"));
+    world.holders.replace(vec![peer("b"), peer("c")]);
+    let mut relay = relay(&mut out);
+    let once = |cast| NewCast { at_most_once: true, ..cast };
+    ["1", "2", "3"].iter().for_each(|it| start(&mut relay, once(request(it)), &world, &mut out));
+    assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("c", &[1], "1")]);
+    assert_eq!(relay.poll_effect(), Some(Effect::Release));
+    // A broadcast that travels alone must not overtake the held ones.
+    start(&mut relay, once(with_header("4")), &world, &mut out);
+    let both = ["b", "c"].map(|to| [sent(to, &[2, 3], "23"), sent(to, &[4], "4")]);
+    assert_eq!(out.take_sent(), both.concat());
+    start(&mut relay, once(request("5")), &world, &mut out);
+    relay.handle_peer_down(&peer("c"), &mut out);
+    relay.release(&mut out);
+    assert_eq!(out.take_sent(), [sent("b", &[5], "5")]);
+    assert_eq!((relay.open(), relay.drops().at_most_once), (0, 1));
+}
+
+#[test]
+fn an_at_most_once_batch_waits_for_a_full_link_and_then_refuses_more() {
+    struct FullWire;
+    impl Wire for FullWire {
+        fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &Bytes) -> Sent {
+            Sent::Busy
+        }
+    }
+    let (mut out, world) = (RecordingWire::default(), routed_by("b"));
+    let mut relay = relay(&mut out);
+    let once = |payload| NewCast { at_most_once: true, ..request(payload) };
+    ["1", "2", "3"].iter().for_each(|it| start(&mut relay, once(it), &world, &mut out));
+    relay.release(&mut FullWire);
+    assert!(matches!(relay.broadcast(once("4"), &world, &mut FullWire), Begun::Busy(_)));
+    relay.handle_progress(&peer("b"), Progress { hop: 1, routed: Vec::new() }, &mut out);
+    assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("b", &[2, 3], "23")]);
+    assert_eq!(relay.drops().at_most_once, 0);
+}
+
+#[test]
+fn a_sender_that_awaits_each_receipt_goes_direct_after_enough_repeats() {
+    let (mut out, world) = (RecordingWire::default(), routed_by("b"));
+    let mut relay = relay(&mut out);
+    let mut is_direct = |relay: &mut Relay, group: &str| {
+        let seq = relay.next_seq;
+        cast(relay, group, "x", &world, &mut out);
+        let (_, message, _) = out.0.pop().unwrap();
+        relay.handle_progress(&peer("b"), Progress { hop: seq, routed: vec![forwarded(seq)] }, &mut out);
+        matches!(message, DataMessage::Route { sent_to: Some(_), .. })
+    };
+    assert!(!(0..40).any(|n| is_direct(&mut relay, ["g", "h"][n % 2])), "alternating groups");
+    assert!(!(0..16).any(|_| is_direct(&mut relay, "g")));
+    relay.handle_timeout(&mut RecordingWire::default(), Time::ZERO);
+    assert_eq!((0..40).position(|_| is_direct(&mut relay, "g")), Some(16), "each tick starts a new count");
+}
+
 #[test]
 fn held_broadcasts_form_one_batch_with_separate_receipts() {
     let (mut out, world) = (RecordingWire::default(), routed_by("b"));

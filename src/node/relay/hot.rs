@@ -1,7 +1,7 @@
 //! Hot groups: an origin that broadcasts heavily to one group sends directly to its holders.
 //!
-//! This moves the fan-out from the router to the origins. A group that the whole cluster sends to then costs
-//! its router one frame per batch, like any holder.
+//! This saves a hop, and moves the fan-out from the router to the origins. A group that the whole cluster sends to
+//! then costs its router one frame per batch, like any holder.
 //!
 //! # Safety
 //!
@@ -86,10 +86,23 @@ impl Relay {
         plan.frames.extend(hot.holders.iter().map(|peer| (peer.clone(), kind)));
     }
 
-    /// True if the newest open batch ends with at least `hot_from` broadcasts to `group`.
-    fn is_hot(&self, group: &Group) -> bool {
-        let trailing_count = self.open.last().map_or(0, |(_, open)| open.trailing_count(group));
-        trailing_count >= self.hot_from
+    /// Counts a broadcast to `group`. Returns `true` if at least `hot_from` to the same group precede it, in the
+    /// newest open batch or since the last timer tick.
+    fn is_hot(&mut self, group: &Group) -> bool {
+        if self.open.last().map_or(0, |(_, open)| open.trailing_count(group)) >= self.hot_from {
+            return true;
+        }
+        match &mut self.streak {
+            Some((last, repeats)) if last == group => {
+                *repeats += 1;
+                // With broadcasts in flight, the change of path would cost a round trip.
+                *repeats >= self.hot_from && !self.streams.contains(group)
+            }
+            other => {
+                *other = Some((group.clone(), 0));
+                false
+            }
+        }
     }
 
     /// Records batch `seq` as the one that further broadcasts to its hot group may be appended to.
@@ -138,6 +151,7 @@ impl Relay {
     /// Evicts hot groups that were idle for a whole timer tick and have no open broadcast, and those whose router
     /// is disconnected.
     pub(super) fn evict_hot_groups(&mut self) {
+        self.streak = None;
         let idle_below = std::mem::replace(&mut self.seq_at_last_tick, self.next_seq);
         // A broadcast refused as busy set `last` to a number that has not been assigned yet.
         let (links, streams, last_assigned) = (&self.links, &self.streams, self.next_seq - 1);

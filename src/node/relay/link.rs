@@ -9,17 +9,18 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::node::hashing::shrink_queue;
-use crate::node::message::{Interim, Routed};
+use crate::node::message::{Cast, Interim, Routed};
 use crate::types::{Group, Peer};
 
 use super::budget::Load;
+use super::open::OpenBatch;
 use super::origin::FrameKind;
 use super::receiver::Inbox;
 use super::router::{Forward, RelayedBatch};
 use super::seq_map::SeqMap;
 
-/// What an at-most-once frame costs its receiver besides its content, in bytes.
-const FRAME_OVERHEAD: usize = 256;
+/// What an at-most-once broadcast costs its receiver besides its content, in bytes.
+const BROADCAST_OVERHEAD: usize = 256;
 /// At-most-once frames are accounted for in spans of about this many bytes, not one by one.
 const SPAN_BYTES: usize = 64 << 10;
 
@@ -40,6 +41,8 @@ pub(super) struct Link {
     /// The number of the first own broadcast that began while this link was up.
     pub(super) since: u64,
     pub(super) suspect: bool,
+    /// Whether the peer understands annotated batches. `None` until its capabilities are known.
+    pub(super) reads_annotations: Option<bool>,
     /// The number of the last frame that the transport accepted.
     sent: u64,
     /// The highest cumulative acknowledgement from the peer.
@@ -49,9 +52,11 @@ pub(super) struct Link {
     /// The unacknowledged at-most-once frames, as the last frame number and the bytes of each span.
     at_most_once: VecDeque<(u64, usize)>,
     at_most_once_bytes: usize,
+    /// This node's at-most-once batches that are held or wait for send capacity, in send order.
+    pub(super) at_most_once_batches: Vec<(FrameKind, OpenBatch)>,
     /// This node's batches that wait for send capacity or are held for batching, in send order.
     pub(super) unsent: VecDeque<(u64, FrameKind)>,
-    /// True if `unsent` is waiting for a release rather than for send capacity.
+    /// True if the unsent batches wait for a release rather than for send capacity.
     pub(super) held: bool,
     /// Other origins' batches that wait for send capacity, in send order.
     pub(super) forwards: VecDeque<Forward>,
@@ -82,11 +87,13 @@ impl Link {
             session,
             since,
             suspect: false,
+            reads_annotations: None,
             sent: 0,
             confirmed: 0,
             in_flight: SeqMap::new(),
             at_most_once: VecDeque::new(),
             at_most_once_bytes: 0,
+            at_most_once_batches: Vec::new(),
             unsent: VecDeque::new(),
             held: false,
             forwards: VecDeque::new(),
@@ -110,7 +117,22 @@ impl Link {
 
     /// True if any frame is queued because the transport had no capacity.
     pub(super) fn is_backlogged(&self) -> bool {
-        self.is_full() || !self.forwards.is_empty()
+        self.is_full() || !self.forwards.is_empty() || (!self.held && !self.at_most_once_batches.is_empty())
+    }
+
+    /// True if any frame is queued or held.
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty() || !self.forwards.is_empty() || !self.at_most_once_batches.is_empty()
+    }
+
+    /// Whether the peer understands `cast`, if that is known.
+    pub(super) fn can_read(&self, cast: &Cast) -> Option<bool> {
+        if cast.annotation_table().is_some() { self.reads_annotations } else { Some(true) }
+    }
+
+    /// The number of frames beyond the peer's cumulative acknowledgement.
+    pub(super) fn unconfirmed(&self) -> u64 {
+        self.sent - self.confirmed
     }
 
     /// True if fewer than `window` bytes of at-most-once frames are unacknowledged.
@@ -127,7 +149,7 @@ impl Link {
     pub(super) fn footprint(&self) -> usize {
         let outgoing = self.in_flight() + self.at_most_once.len() + self.unsent.len() + self.forwards.len();
         let results = self.answers.len() + self.interim_due.len() + self.last_interims.len();
-        outgoing + results + self.inbox.len() + self.relayed.len()
+        outgoing + self.at_most_once_batches.len() + results + self.inbox.len() + self.relayed.len()
     }
 
     pub(super) fn shrink(&mut self) {
@@ -152,10 +174,10 @@ impl Link {
         self.in_flight.insert(self.sent, owner);
     }
 
-    /// Like [`Link::sent`], for an at-most-once frame with `bytes` of content.
-    pub(super) fn sent_at_most_once(&mut self, bytes: usize) {
+    /// Like [`Link::sent`], for an at-most-once frame.
+    pub(super) fn sent_at_most_once(&mut self, load: Load) {
         self.sent += 1;
-        let bytes = bytes + FRAME_OVERHEAD;
+        let bytes = load.bytes + load.count * BROADCAST_OVERHEAD;
         self.at_most_once_bytes += bytes;
         match self.at_most_once.back_mut() {
             Some(span) if span.1 < SPAN_BYTES => *span = (self.sent, span.1 + bytes),

@@ -56,6 +56,7 @@
 #[cfg(test)]
 mod accounting_tests;
 mod acks;
+mod at_most_once;
 mod batch;
 #[cfg(test)]
 mod batch_tests;
@@ -128,6 +129,8 @@ pub struct Relay {
     streams: Streams,
     lookups: lookup::Lookups,
     run_from: usize,
+    /// True if every peer understands annotated batches.
+    may_annotate: bool,
     /// True if a batch has been held since the last [`Relay::release`].
     held: bool,
     /// True if an [`Effect::Release`] is due.
@@ -139,6 +142,8 @@ pub struct Relay {
     /// The groups whose holders this node sends to directly.
     hot: BTreeMap<Group, HotGroup>,
     hot_from: usize,
+    /// The group of the last broadcast through a router, and the number of its repeats.
+    streak: Option<(Group, usize)>,
     /// The value of `next_seq` at the previous timer tick.
     seq_at_last_tick: u64,
     links: Links,
@@ -172,11 +177,13 @@ impl Relay {
             streams: Streams::new(settings.hash_seed),
             lookups: BTreeMap::new(),
             run_from: settings.run_from,
+            may_annotate: true,
             held: false,
             release_due: false,
             single_group_batches: false,
             hot: BTreeMap::new(),
             hot_from: settings.hot_from,
+            streak: None,
             seq_at_last_tick: 1,
             links: Links::default(),
             sessions: 0,
@@ -274,6 +281,7 @@ impl Relay {
         }
         self.sessions += 1;
         self.links.insert(Link::new(peer.clone(), self.sessions, self.next_seq));
+        self.check_annotation_support();
     }
 
     /// Marks a link as suspect. Broadcasts that wait for the peer as router are flooded. Receipts and routing
@@ -305,6 +313,8 @@ impl Relay {
     pub fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.links.remove(peer) else { return };
         self.wake.remove(peer);
+        self.check_annotation_support();
+        self.drop_at_most_once(&link);
         self.forget_origin(&link);
         self.fail_relay_target(peer);
         self.forget_target(peer, link.since, wire);
@@ -319,8 +329,10 @@ impl Relay {
         let Some(link) = self.link_mut(peer) else { return };
         let was_full = link.is_full();
         link.held = false;
+        let own_first = !link.next_hop().is_multiple_of(2);
+        self.flush_at_most_once(peer, wire);
         // With capacity for only one frame at a time, the same queue must not always be first.
-        if link.next_hop().is_multiple_of(2) {
+        if !own_first {
             self.send_queued_forward(peer, wire);
         }
         loop {
@@ -357,7 +369,7 @@ impl Relay {
         self.windows.retain(|origin, window| {
             links.get(origin).is_some() || window.last_used.saturating_add(ttl) > now
         });
-        let waiting = self.links.iter().filter(|link| !link.unsent.is_empty() || !link.forwards.is_empty());
+        let waiting = self.links.iter().filter(|link| link.has_unsent());
         let waiting: Vec<Peer> = waiting.map(|link| link.peer.clone()).collect();
         waiting.iter().for_each(|peer| self.handle_room(peer, wire));
         self.open.shrink();
@@ -393,7 +405,7 @@ impl Relay {
     /// notification.
     pub(super) fn poll_action(&mut self) -> Option<Action> {
         if let Some(peer) = self.poll_wake() {
-            return Some(Action::Effect(Effect::Transmit(peer)));
+            return Some(Action::Acknowledge(peer));
         }
         if std::mem::take(&mut self.release_due) {
             return Some(Action::Effect(Effect::Release));

@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
+use crate::node::annotations::{annotate, table_as_headers};
 use crate::node::effect::Ticket;
 use crate::node::message::{Cast, DataMessage};
 use crate::types::{BroadcastId, Group, Peer};
@@ -17,7 +18,7 @@ use super::budget::Load;
 use super::link::{FrameOwner, Link};
 use super::origin::{FrameKind, Plan, RouteRequest};
 use super::peers::Receivers;
-use super::{Audience, NewCast, Places, Reach, Sent, Wire};
+use super::{NewCast, Places, Reach, Sent, Wire};
 
 /// An open batch of this node's broadcasts. A single broadcast is a batch of one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -25,8 +26,8 @@ pub(super) struct OpenBatch {
     /// The frame header. `hop` and `floor` are set for each send and are 0 otherwise.
     pub(super) cast: Cast,
     body: Bytes,
-    /// The concatenated payloads while the batch is unsealed. `body` is empty until then.
-    unsealed: Option<Vec<u8>>,
+    /// The content while the batch is unsealed. `body` and the headers are empty until then.
+    unsealed: Option<Unsealed>,
     /// Total bytes of the group names in `cast.turns`.
     turn_name_bytes: usize,
     /// One item per broadcast.
@@ -44,6 +45,12 @@ pub(super) struct OpenBatch {
     /// True while the frames wait for earlier broadcasts on another path; see the `streams` module.
     pub(super) deferred: bool,
     pub(super) delays: Option<Box<Delays>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Unsealed {
+    payloads: Vec<u8>,
+    annotations: Vec<u8>,
 }
 
 /// The state of a batch that meets a slow or failed node. Most batches have none.
@@ -70,8 +77,8 @@ pub(super) fn content_bytes(headers: &[(String, Bytes)], body: &Bytes) -> usize 
 }
 
 impl OpenBatch {
-    pub(super) fn new(cast: NewCast, id: BroadcastId, plan: &Plan) -> Self {
-        let NewCast { group, body, except, headers, ticket, at_most_once, audience: _ } = cast;
+    pub(super) fn new(cast: &NewCast, id: BroadcastId, plan: &Plan) -> Self {
+        let NewCast { group, body, except, headers, ticket, at_most_once, audience: _ } = cast.clone();
         let (lengths, turns) = (Vec::new(), Vec::new());
         let mut receivers = Receivers::default();
         for (peer, kind) in &plan.frames {
@@ -96,17 +103,10 @@ impl OpenBatch {
         }
     }
 
-    /// Converts a broadcast that its router's link has refused back into the caller's request.
-    pub(super) fn into_request(self) -> NewCast {
-        let Self { cast: Cast { group, except, at_most_once, headers, .. }, body, mut tickets, .. } = self;
-        let ticket = tickets.pop().flatten();
-        NewCast { group, body, except, headers, at_most_once, audience: Audience::Group, ticket }
-    }
-
     /// The amount that the batch counts against a budget.
     pub(super) fn load(&self) -> Load {
         let names = self.cast.group.as_bytes().len() + self.turn_name_bytes;
-        let unsealed = self.unsealed.as_ref().map_or(0, Vec::len);
+        let unsealed = self.unsealed.as_ref().map_or(0, |it| it.payloads.len() + it.annotations.len());
         Load { bytes: names + content_bytes(&self.cast.headers, &self.body) + unsealed, count: self.count() }
     }
 
@@ -115,7 +115,7 @@ impl OpenBatch {
         self.tickets.len()
     }
 
-    /// The bytes of the payload and headers of the broadcast at index `place`.
+    /// The bytes of the broadcast at index `place`: its payload and, outside a batch, its headers.
     pub(super) fn bytes_at(&self, place: usize) -> usize {
         let batched = self.cast.lengths.get(place).map(|length| *length as usize);
         batched.unwrap_or_else(|| content_bytes(&self.cast.headers, &self.body))
@@ -129,7 +129,15 @@ impl OpenBatch {
     pub(super) fn start_batch(&mut self) {
         let body = std::mem::take(&mut self.body);
         self.cast.lengths = vec![length(&body)];
-        self.unsealed = Some(body.into());
+        let (except, headers) = (self.cast.except.take(), std::mem::take(&mut self.cast.headers));
+        let mut annotations = Vec::new();
+        annotate(&mut annotations, 0, except.as_ref(), &headers);
+        self.unsealed = Some(Unsealed { payloads: body.into(), annotations });
+    }
+
+    /// True if the batch is unsealed and will be an annotated one.
+    pub(super) fn has_annotations(&self) -> bool {
+        self.unsealed.as_ref().is_some_and(|unsealed| !unsealed.annotations.is_empty())
     }
 
     pub(super) fn is_sealed(&self) -> bool {
@@ -138,7 +146,11 @@ impl OpenBatch {
 
     /// Appends a broadcast and returns the load that it adds. Returns `None` if the batch is sealed.
     pub(super) fn append(&mut self, seq: u64, cast: &NewCast) -> Option<Load> {
-        self.unsealed.as_mut()?.extend_from_slice(&cast.body);
+        let Unsealed { payloads, annotations } = self.unsealed.as_mut()?;
+        payloads.extend_from_slice(&cast.body);
+        let before = annotations.len();
+        annotate(annotations, self.tickets.len(), cast.except.as_ref(), &cast.headers);
+        let annotation = annotations.len() - before;
         let turns = self.cast.turns.len();
         self.cast.push(seq, &cast.group, length(&cast.body));
         let name = if self.cast.turns.len() > turns { cast.group.as_bytes().len() } else { 0 };
@@ -146,14 +158,14 @@ impl OpenBatch {
         self.unsettled.insert(self.tickets.len());
         self.unfinished.insert(self.tickets.len());
         self.tickets.push(cast.ticket);
-        Some(Load::one(name + cast.body.len()))
+        Some(Load::one(name + cast.body.len() + annotation))
     }
 
-    /// Closes the batch to further broadcasts. A batch of one reverts to the single-broadcast encoding.
+    /// Closes the batch to further broadcasts. A plain batch of one reverts to the single-broadcast encoding.
     pub(super) fn seal(&mut self) {
-        let Some(unsealed) = self.unsealed.take() else { return };
-        self.body = unsealed.into();
-        if self.cast.lengths.len() == 1 {
+        let Some(Unsealed { payloads, annotations }) = self.unsealed.take() else { return };
+        (self.body, self.cast.headers) = (payloads.into(), table_as_headers(annotations));
+        if self.cast.lengths.len() == 1 && self.cast.headers.is_empty() {
             self.cast.lengths = Vec::new();
         }
     }
@@ -197,7 +209,7 @@ impl OpenBatch {
         let sent = wire.try_send(&link.peer, message, &self.body);
         (self.cast.hop, self.cast.floor) = (0, 0);
         match sent {
-            Sent::Accepted if self.cast.at_most_once => link.sent_at_most_once(self.load().bytes),
+            Sent::Accepted if self.cast.at_most_once => link.sent_at_most_once(self.load()),
             Sent::Accepted => link.sent(FrameOwner::Own(self.cast.id.seq)),
             Sent::Busy | Sent::NoLink => {}
         }

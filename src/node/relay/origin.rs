@@ -38,6 +38,12 @@ pub(super) enum FrameKind {
     Deliver { targeted: bool },
 }
 
+impl FrameKind {
+    pub(super) fn is_route(self) -> bool {
+        matches!(self, Self::Route(_))
+    }
+}
+
 /// The parameters of a route request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RouteRequest {
@@ -70,21 +76,20 @@ impl Plan {
     }
 }
 
-/// A broadcast that was not accepted, with the reason.
-type Refusal = (Box<NewCast>, Blocker);
-
 // Commands.
 impl Relay {
     /// Starts a broadcast: sends it, queues it, or adds it to a batch.
     ///
     /// The relay does not deliver to this node's members; see [`Begun::Sent`].
     pub fn broadcast(&mut self, cast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
-        self.try_broadcast(cast, world, wire).begun
+        self.try_broadcast(&cast, world, wire).begun
     }
 
+    /// Borrows the request, so that its caller need not clone it for the local members. Most join a batch, which
+    /// copies their content.
     pub(in crate::node) fn try_broadcast(
         &mut self,
-        cast: NewCast,
+        cast: &NewCast,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Attempt {
@@ -94,17 +99,16 @@ impl Relay {
         };
         let deliver_here = remote.is_none();
         let recorded = cast.audience == Audience::Group && !cast.at_most_once && wire.records_broadcasts();
-        let announced = recorded.then(|| cast.group.clone());
         let (begun, blocker) = if remote.is_some_and(|peer| self.link(peer).is_none()) {
-            (Begun::NoLink(Box::new(cast)), None)
+            (Begun::NoLink(Box::new(cast.clone())), None)
         } else {
             match self.admit(cast, world, wire) {
                 Ok(id) => (Begun::Sent { id, deliver_here }, None),
-                Err((cast, blocker)) => (Begun::Busy(cast), Some(blocker)),
+                Err(blocker) => (Begun::Busy(Box::new(cast.clone())), Some(blocker)),
             }
         };
-        if let (Some(group), Begun::Sent { .. }) = (&announced, &begun) {
-            wire.broadcast_accepted(group);
+        if recorded && matches!(begun, Begun::Sent { .. }) {
+            wire.broadcast_accepted(&cast.group);
         }
         Attempt { begun, blocker, effects: self.effects() > 0 }
     }
@@ -125,48 +129,48 @@ impl Relay {
 
     fn admit(
         &mut self,
-        cast: NewCast,
+        cast: &NewCast,
         world: &impl World,
         wire: &mut impl Wire,
-    ) -> Result<BroadcastId, Refusal> {
+    ) -> Result<BroadcastId, Blocker> {
         if cast.at_most_once {
             return self.send_at_most_once(cast, world, wire);
         }
         let load = Load::one(cast.group.as_bytes().len() + content_bytes(&cast.headers, &cast.body));
         let spare = self.has_spare_capacity(load);
-        if spare && let Some(id) = self.append_to_newest(&cast, world) {
+        if spare && let Some(id) = self.append_to_newest(cast, world) {
             return Ok(id);
         }
-        let mut plan = self.plan(&cast, world);
+        let mut plan = self.plan(cast, world);
         self.add_hot_holders(&cast.group, &mut plan);
         let ordered = !self.rules.breaks(Mutation::PathChangeOvertakes);
         let new_path = plan.path.filter(|path| ordered && self.streams.must_defer(&cast.group, *path));
         if !spare && let Some(blocker) = self.blocker(&cast.group, load, &plan, new_path.is_some()) {
-            return Err((Box::new(cast), blocker));
+            return Err(blocker);
         }
         if !spare && let Some(blocker) = self.require_lookup(&cast.group, &plan) {
-            return Err((Box::new(cast), blocker));
+            return Err(blocker);
         }
         if let Some(path) = new_path {
             return Ok(self.defer(cast, plan, path));
         }
-        let batching = self.may_batch(&cast, &plan);
+        let batching = self.may_batch(cast, &plan);
         if !batching {
             // Send the held batches first, to preserve order.
             self.release(wire);
-        } else if let Some(id) = self.append_to_held(&cast, &plan) {
+        } else if let Some(id) = self.append_to_held(cast, &plan) {
             return Ok(id);
         }
         if let Some((router, _)) = plan.router()
             && self.link(router).is_some_and(Link::is_full)
         {
-            return Err((Box::new(cast), Blocker::Queue(router.clone())));
+            return Err(Blocker::Queue(router.clone()));
         }
         if batching { Ok(self.hold(cast, &plan)) } else { self.send_now(cast, &plan, wire) }
     }
 
     /// Chooses the first hop. Uses a router only if this node is `Ready` and the router's link is not suspect.
-    fn plan(&self, cast: &NewCast, world: &impl World) -> Plan {
+    pub(super) fn plan(&self, cast: &NewCast, world: &impl World) -> Plan {
         if let Audience::Node(peer) = &cast.audience {
             return Plan { path: None, ..self.plan_targets(vec![peer.clone()]) };
         }
@@ -206,7 +210,7 @@ impl Relay {
         Plan { frames, path: Some(Path::Direct), reach: Reach::Targeted, nodes, unreachable }
     }
 
-    fn plan_flood(&self) -> Plan {
+    pub(super) fn plan_flood(&self) -> Plan {
         let kind = FrameKind::Deliver { targeted: false };
         let frames = self.links.iter().map(|link| (link.peer.clone(), kind)).collect();
         Plan { frames, path: Some(Path::Direct), reach: Reach::Flooded, nodes: 1, unreachable: Vec::new() }
@@ -228,7 +232,12 @@ impl Relay {
         self.open.insert(open.cast.id.seq, open);
     }
 
-    fn send_now(&mut self, cast: NewCast, plan: &Plan, wire: &mut impl Wire) -> Result<BroadcastId, Refusal> {
+    fn send_now(
+        &mut self,
+        cast: &NewCast,
+        plan: &Plan,
+        wire: &mut impl Wire,
+    ) -> Result<BroadcastId, Blocker> {
         let (id, floor) = (self.next_id(), self.low_watermark());
         let mut open = OpenBatch::new(cast, id.clone(), plan);
         // Try the route request before the sequence number is consumed, so that the caller can retry.
@@ -240,7 +249,7 @@ impl Relay {
             )
         });
         if let Some((router, Sent::Busy)) = routed {
-            return Err((Box::new(open.into_request()), Blocker::Queue(router.clone())));
+            return Err(Blocker::Queue(router.clone()));
         }
         self.insert_open(open, plan.path);
         for (peer, kind) in plan.frames.iter().skip(usize::from(routed.is_some())) {
@@ -254,39 +263,6 @@ impl Relay {
         Ok(id)
     }
 
-    /// Sends an at-most-once broadcast with one attempt per peer. Only a full link to the router refuses it.
-    fn send_at_most_once(
-        &mut self,
-        cast: NewCast,
-        world: &impl World,
-        wire: &mut impl Wire,
-    ) -> Result<BroadcastId, Refusal> {
-        self.release(wire);
-        let mut plan = self.plan(&cast, world);
-        let (id, floor, window) = (self.next_id(), self.low_watermark(), self.budget.at_most_once_bytes());
-        let mut open = OpenBatch::new(cast, id.clone(), &plan);
-        let mut try_send = |link: Option<&mut Link>, kind| match link {
-            // Queued frames must not be overtaken.
-            Some(link) if !link.unsent.is_empty() || !link.takes_at_most_once(window) => Sent::Busy,
-            Some(link) => open.send(link, floor, kind, wire),
-            None => Sent::NoLink,
-        };
-        if let Some((router, request)) = plan.router() {
-            match try_send(self.links.get_mut(router), FrameKind::Route(request)) {
-                Sent::Accepted => plan.frames.clear(),
-                Sent::Busy => {
-                    return Err((Box::new(open.into_request()), Blocker::AtMostOnce(router.clone())));
-                }
-                Sent::NoLink => plan = self.plan_flood(),
-            }
-        }
-        let unsent = |(peer, kind): &&(Peer, _)| try_send(self.links.get_mut(peer), *kind) != Sent::Accepted;
-        let dropped = plan.frames.iter().filter(unsent).count() + plan.unreachable.len();
-        self.drops.at_most_once += dropped as u64;
-        self.next_seq += 1;
-        Ok(id)
-    }
-
     /// Adds `peer` as a receiver of open batch `seq` and sends to it. No-op if it is already a receiver. A peer
     /// that is not connected is recorded as unreachable.
     pub(super) fn send_or_queue(&mut self, seq: u64, peer: &Peer, wire: &mut impl Wire) {
@@ -294,7 +270,8 @@ impl Relay {
         // Seal even if the frame is only queued: later broadcasts are not meant for this additional receiver.
         open.seal();
         let kind = FrameKind::Deliver { targeted: false };
-        match self.links.get(peer) {
+        // A peer that cannot read the batch has connected since it began.
+        match self.links.get(peer).filter(|link| link.can_read(&open.cast) == Some(true)) {
             Some(link) if open.receivers.insert(link.peer.clone(), kind) && !open.deferred => {
                 self.transmit(seq, peer, kind, wire);
             }

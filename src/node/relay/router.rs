@@ -1,8 +1,9 @@
 //! The router's role: forwards a broadcast to the holders of its group and reports the result to the origin.
 //!
-//! A target that is suspect or disconnected is left to the origin. A frame for a target without send capacity is
-//! queued instead, because the origin's copy could arrive after frames that the router forwards later. The
-//! origin's budgets bound that queue, and the router enforces the same limit itself.
+//! A target that is suspect, disconnected or unable to read the batch is left to the origin. A frame that waits for
+//! send capacity or for the target's capabilities is queued instead, because the origin's copy could arrive after
+//! frames that the router forwards later. The origin's budgets bound that queue, and the router enforces the same
+//! limit itself.
 //!
 //! An origin with the capability also gets *interim results*: when some groups of a batch are complete before the
 //! others, and when a holder is slow. For a hot group the router only verifies the origin's holder list; see the
@@ -65,7 +66,7 @@ pub(super) struct Target {
 /// A frame that waits for send capacity.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Forward {
-    cast: Cast,
+    pub(super) cast: Cast,
     body: Bytes,
     targeted: bool,
     /// The first number of the original batch, of which `cast` may be a part.
@@ -150,6 +151,9 @@ fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, F
 
 /// Tries to send `cast` as the next frame on `link`.
 fn send(link: &mut Link, cast: &mut Cast, body: &Bytes, targeted: bool, wire: &mut impl Wire) -> Sent {
+    if link.can_read(cast) != Some(true) {
+        return Sent::Busy;
+    }
     cast.hop = link.next_hop();
     wire.try_send(&link.peer, DataMessage::Deliver { cast: &*cast, targeted }, body)
 }
@@ -249,14 +253,16 @@ impl Relay {
             let mut part =
                 (places.len() < load.count).then(|| cast.only(body, |at| places.contains(at))).flatten();
             let (cast, body) = part.as_mut().map_or((&mut *cast, body), |(cast, body)| (cast, &*body));
-            let link = self.links.get_mut(&peer).filter(|link| !link.suspect);
+            let link =
+                self.links.get_mut(&peer).filter(|link| !link.suspect && link.can_read(cast) != Some(false));
             if cast.at_most_once {
                 let window = self.budget.at_most_once_bytes();
                 if let Some(link) =
                     link.filter(|link| !link.is_backlogged() && link.takes_at_most_once(window))
                     && send(link, cast, body, targeted, wire) == Sent::Accepted
                 {
-                    link.sent_at_most_once(cast.group.as_bytes().len() + load.bytes);
+                    let bytes = cast.group.as_bytes().len() + content_bytes(&cast.headers, body);
+                    link.sent_at_most_once(Load { bytes, count: places.len() });
                 } else {
                     self.drops.at_most_once += places.len() as u64;
                 }

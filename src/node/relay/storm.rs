@@ -281,7 +281,6 @@ impl Storm {
             group: Group::from(&[group as u8]),
             body,
             except: None,
-            // Headers exclude a broadcast from batching.
             headers: if self.random.one_in(8) { vec![("h".to_owned(), Bytes::new())] } else { Vec::new() },
             at_most_once: once,
             audience: Audience::Group,
@@ -354,6 +353,9 @@ impl Storm {
         self.net.channels[a][b] = Channel { connected: true, ..Channel::default() };
         let peer = self.net.peer(b);
         self.step(a, |relay, out| relay.handle_peer_up(&peer, out));
+        // In every third run, node 0 lacks the capability.
+        let reads = a.min(b) > 0 || !self.seed.is_multiple_of(3);
+        self.step(a, |relay, out| relay.set_annotation_support(&peer, reads, out));
         // As in the real handshake, both ends see the new session before any frame is sent.
         if !self.net.channels[b][a].connected {
             self.up(b, a);

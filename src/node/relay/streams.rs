@@ -167,21 +167,20 @@ impl Streams {
 impl Relay {
     /// Accepts a broadcast without sending it. It joins the group's last deferred batch if that has the same
     /// recipients.
-    pub(super) fn defer(&mut self, cast: NewCast, plan: Plan, path: Path) -> BroadcastId {
+    pub(super) fn defer(&mut self, cast: &NewCast, plan: Plan, path: Path) -> BroadcastId {
         let last = self.streams.groups.get(&cast.group).and_then(|stream| stream.deferred.back().copied());
-        if let Some(id) = last.and_then(|(first, _)| self.append_to_deferred(first, &cast, &plan)) {
+        if let Some(id) = last.and_then(|(first, _)| self.append_to_deferred(first, cast, &plan)) {
             return id;
         }
-        let (group, batchable) = (cast.group.clone(), super::batch::is_batchable(&cast));
         let mut open = OpenBatch::new(cast, self.next_id(), &plan);
         open.deferred = true;
-        if batchable {
+        if self.is_batchable(cast) {
             open.start_batch();
         }
         let id = open.cast.id.clone();
         self.deferred_load += open.load();
         self.insert_open(open, None);
-        if let Some(stream) = self.streams.groups.get_mut(&group) {
+        if let Some(stream) = self.streams.groups.get_mut(&cast.group) {
             stream.deferred.push_back((id.seq, path));
         }
         id

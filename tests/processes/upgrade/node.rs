@@ -14,7 +14,7 @@ use std::time::Duration;
 use muster_router::cache::{CacheConfig, CacheError, KeyValue, SessionToken, WriteMode};
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::tcp::{Secret, TcpTransport};
-use muster_router::{Membership, Message, Muster, Status};
+use muster_router::{BroadcastOptions, Delivery, Membership, Message, Muster, Status};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -24,7 +24,7 @@ const WATCHDOG: Duration = Duration::from_secs(50);
 const GROUPS: u64 = 12;
 const PACE: Duration = Duration::from_millis(10);
 /// Concurrent broadcasts per round, so that some travel as a batch.
-const BURST: u64 = 8;
+const BURST: u64 = 16;
 
 /// Describes the peers' capabilities, for which the released library has no call.
 pub(crate) type Describe = fn(&Muster) -> String;
@@ -126,7 +126,11 @@ impl Node {
         for group in 0..GROUPS {
             let received = self.received.clone();
             let keep = move |message: &Message| {
-                received.lock().unwrap().push(String::from_utf8_lossy(message.payload()).into_owned());
+                // A message with the wrong headers counts as missed.
+                let payload = String::from_utf8_lossy(message.payload()).into_owned();
+                if message.headers() == options_for(&payload).headers {
+                    received.lock().unwrap().push(payload);
+                }
             };
             self.members.push(self.muster.join_fn(format!("g{group}"), keep).await.unwrap());
         }
@@ -183,13 +187,26 @@ async fn retried<T, F: Future<Output = Result<T, CacheError>>>(call: impl Fn() -
     }
 }
 
+/// Gives some broadcasts a header, which only upgraded nodes can batch.
+fn options_for(payload: &str) -> BroadcastOptions {
+    let header = payload.ends_with(['3', '7']).then(|| ("trace", payload.to_owned()));
+    BroadcastOptions::default().headers(header)
+}
+
 async fn broadcast(label: String, muster: Muster, progress: Arc<Progress>) {
     while !progress.stop.load(SeqCst) {
         let first = progress.begun.fetch_add(BURST, SeqCst);
         let mut calls = tokio::task::JoinSet::new();
         for number in first..first + BURST {
             let (muster, payload) = (muster.clone(), format!("{label}/{number}"));
-            calls.spawn(async move { muster.broadcast(format!("g{}", number / 4 % GROUPS), payload).await });
+            let (group, options) = (format!("g{}", number / 4 % GROUPS), options_for(&payload));
+            calls.spawn(async move { muster.broadcast_with(group, payload, options).await });
+        }
+        // These are not due, but must be understood and must not arrive twice.
+        for number in first..first + BURST {
+            let options = BroadcastOptions::default().delivery(Delivery::AtMostOnce);
+            let group = format!("g{}", first / BURST % GROUPS);
+            muster.broadcast_with(group, format!("{label}/{number}/once"), options).await.unwrap();
         }
         calls.join_all().await.into_iter().for_each(|receipt| drop(receipt.unwrap()));
         progress.confirmed.fetch_add(BURST, SeqCst);

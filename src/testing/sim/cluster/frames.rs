@@ -6,6 +6,12 @@ use super::*;
 use crate::delivery::{self, Refusal};
 use crate::node::message::SelectiveProgress;
 
+/// Returns the headers of the run's broadcast number `index`. Every fifth has one.
+pub(super) fn headers_of(index: u64) -> Vec<(String, Bytes)> {
+    let header = || ("index".to_owned(), Bytes::copy_from_slice(&index.to_le_bytes()));
+    (index % 5 == 4).then(header).into_iter().collect()
+}
+
 impl Cluster {
     /// Encodes a control message as on the wire, without the envelope.
     pub(in crate::testing::sim) fn encode(message: &Outbound) -> Result<Bytes, Violation> {
@@ -16,14 +22,16 @@ impl Cluster {
         head.map(Bytes::from).map_err(|_| Violation::new("wire", format!("{message:?} cannot be encoded")))
     }
 
-    /// Tells a node the capabilities of a new peer. In a quarter of the seeded runs, place 0 acknowledges only
-    /// cumulatively, like a released node.
-    pub(super) fn negotiate(&self, place: usize, peer: &Peer) {
+    /// Tells a node the capabilities of a new peer. In a quarter of the seeded runs, place 0 has none,
+    /// like a released node.
+    pub(super) fn negotiate(&mut self, place: usize, peer: &Peer) -> Checked {
         let mixed = (self.settings.hash_seed >> 24) % 4 == 3;
         let released = mixed && (place == 0 || self.names.get(&peer.node) == Some(&0));
         if let Some(node) = self.node(place).filter(|_| !released) {
             node.enable_selective_acks(peer);
         }
+        let sent = self.act(place, |node, wire| node.set_annotation_support(peer, !released, wire));
+        self.count_payload(place, sent)
     }
 
     pub(super) fn send(&mut self, from: usize, to: usize) -> Checked {
@@ -126,7 +134,7 @@ impl Cluster {
             group: self.groups[group].clone(),
             body: Bytes::copy_from_slice(&(self.oracle.tally().broadcasts).to_le_bytes()),
             except: except.map(|m| MemberId::new(self.peer(m.at.place), m.number)),
-            headers: Vec::new(),
+            headers: headers_of(self.oracle.tally().broadcasts),
             at_most_once,
             audience: only.map_or(Audience::Group, |only| Audience::Node(self.peer(only.place))),
             ticket: (!at_most_once).then_some(Ticket(number)),
@@ -141,7 +149,7 @@ impl Cluster {
             return Ok(Outcome::Refused(Box::new(request), Refusal::FanOut));
         }
         let mut attempt = None;
-        let sent = self.act(place, |node, wire| attempt = Some(node.try_broadcast(request.clone(), wire)));
+        let sent = self.act(place, |node, wire| attempt = Some(node.try_broadcast(&request, wire)));
         let (id, deliver_here) = match attempt.map(|attempt| (attempt.begun, attempt.blocker)) {
             Some((Begun::Sent { id, deliver_here }, _)) => (id, deliver_here),
             refused => {

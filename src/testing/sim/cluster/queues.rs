@@ -126,8 +126,9 @@ impl Cluster {
         };
         let origin = Life { place: from, life: id.origin.incarnation.get() };
         let index = self.oracle.find(origin, id.seq).map_or(u64::MAX, |cast| cast.0 as u64);
-        if **message.payload() != index.to_le_bytes() {
-            return Err(Violation::new("payload", format!("{origin}:{} has the wrong payload", id.seq)));
+        if **message.payload() != index.to_le_bytes() || message.headers() != super::frames::headers_of(index)
+        {
+            return Err(Violation::new("payload", format!("{origin}:{} has the wrong content", id.seq)));
         }
         let member = Joined { at: self.life(place), number };
         self.check_order(origin, id.seq, group, member)?;

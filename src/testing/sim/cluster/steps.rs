@@ -419,7 +419,7 @@ impl Cluster {
                 }
                 Effect::Room => self.retry_broadcasts(place),
                 Effect::Event(NodeEvent::Superseded { .. }) => self.slots[place].superseded = true,
-                Effect::Event(NodeEvent::PeerUp(peer)) => self.negotiate(place, &peer),
+                Effect::Event(NodeEvent::PeerUp(peer)) => outcome = outcome.and(self.negotiate(place, &peer)),
                 Effect::Event(event) => self.order_sees_event(&event),
             }
         }

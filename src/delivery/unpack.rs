@@ -1,0 +1,58 @@
+//! Turns the broadcasts of a received frame into [`Message`]s.
+
+use bytes::Bytes;
+
+use super::Message;
+use crate::node::annotations::Annotation;
+use crate::node::relay::Received;
+use crate::types::{BroadcastId, Group, MemberId};
+
+/// A shorter payload is copied out of its frame. As a slice it would keep a whole batch or read buffer,
+/// typically 64 KiB, alive for as long as any member holds the message.
+const COPY_BELOW: usize = 16 << 10;
+
+/// One broadcast of a frame.
+pub(super) struct Item<'a> {
+    pub(super) place: usize,
+    pub(super) group: &'a Group,
+    frame: &'a Received,
+    seq: u64,
+    payload: &'a [u8],
+    annotation: Option<Annotation<'a>>,
+}
+
+pub(super) fn items(frame: &Received) -> impl Iterator<Item = Item<'_>> {
+    let (mut lengths, mut rest) = (frame.cast.lengths.iter(), &frame.body[..]);
+    frame.cast.items().zip(frame.cast.annotations()).enumerate().map(
+        move |(place, ((seq, group), annotation))| {
+            // A single broadcast has no length. The decoder has validated those of a batch against the body.
+            let length = lengths.next().map_or(rest.len(), |length| rest.len().min(*length as usize));
+            let payload;
+            (payload, rest) = rest.split_at(length);
+            Item { place, group, frame, seq, payload, annotation }
+        },
+    )
+}
+
+impl Item<'_> {
+    pub(super) fn except(&self) -> Option<&MemberId> {
+        self.annotation.as_ref().map_or(&self.frame.cast.except, |own| &own.except).as_ref()
+    }
+
+    /// Builds the message. Reuses `previous`, a message of the same frame, if no member has kept it.
+    pub(super) fn message(&self, previous: Option<Message>) -> Message {
+        let Received { cast, body, .. } = self.frame;
+        let copied = self.payload.len() < COPY_BELOW;
+        let payload =
+            if copied { Bytes::copy_from_slice(self.payload) } else { body.slice_ref(self.payload) };
+        let headers = match (cast.annotation_table(), previous) {
+            (Some(_), _) => self.annotation.as_ref().map(Annotation::headers).unwrap_or_default(),
+            (None, Some(mut message)) => {
+                message.advance(self.group, payload, self.seq);
+                return message;
+            }
+            (None, None) => cast.headers.clone(),
+        };
+        Message::new(self.group.clone(), payload, BroadcastId::new(cast.id.origin.clone(), self.seq), headers)
+    }
+}
