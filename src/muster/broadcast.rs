@@ -14,7 +14,7 @@ use crate::error::{BroadcastError, TryBroadcastError};
 use crate::node::relay::{Audience, NewCast, Reach};
 use crate::types::{BroadcastId, Group, MemberId, NodeId};
 
-/// The maximum total size of a broadcast's header names and values, in bytes.
+/// The maximum total size of a broadcast's header names and values, in bytes. An empty header counts as one byte.
 pub const MAX_HEADERS_LEN: usize = 8 * 1024;
 
 /// The delivery guarantee of a broadcast.
@@ -151,7 +151,7 @@ pub(super) fn prepare_broadcast(
     if given > max {
         return Err(TryBroadcastError::PayloadTooLarge { given, max });
     }
-    let given: usize = options.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    let given: usize = options.headers.iter().map(|(name, value)| (name.len() + value.len()).max(1)).sum();
     if given > MAX_HEADERS_LEN {
         return Err(TryBroadcastError::HeadersTooLarge { given, max: MAX_HEADERS_LEN });
     }

@@ -27,7 +27,8 @@ use crate::types::{Group, NodeId};
 /// A slow group or node holds up the whole publisher, so use one per independent stream. Like a [`Muster`], a
 /// publisher keeps the scope running. Broadcasts that have started complete even if it is dropped.
 ///
-/// A publisher is also a [`Sink`] of groups and payloads.
+/// A publisher is also a [`Sink`] of groups and payloads. A sink cannot return the skipped nodes, so the next
+/// [`flush`](Self::flush) does.
 ///
 /// # Examples
 /// ```

@@ -215,6 +215,8 @@ async fn tr_01_a_payload_over_the_limit_is_refused_where_it_is_sent() {
     let options = BroadcastOptions::default().header("n", huge);
     let too_large = BroadcastError::HeadersTooLarge { given: MAX_HEADERS_LEN + 1, max: MAX_HEADERS_LEN };
     assert_eq!(a.broadcast_with("g", "x", options).await.unwrap_err(), too_large);
+    let options = BroadcastOptions::default().headers(vec![("", ""); MAX_HEADERS_LEN + 1]);
+    assert_eq!(a.broadcast_with("g", "x", options).await.unwrap_err(), too_large);
     let options = BroadcastOptions::default().header("n", "v".repeat(MAX_HEADERS_LEN - 1));
     a.broadcast_with("g", "x", options).await.unwrap();
     assert_eq!(inbox.recv().await.unwrap().headers().len(), 1);
