@@ -58,6 +58,10 @@ impl Connection {
         has_capacity
     }
 
+    pub(super) fn has_messages(&self) -> bool {
+        !self.messages.lock().is_empty()
+    }
+
     pub(super) fn take_messages(&self) -> VecDeque<Bytes> {
         std::mem::take(&mut *self.messages.lock())
     }

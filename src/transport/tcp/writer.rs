@@ -56,12 +56,7 @@ pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteH
     let writer = Arc::new(Writer { mesh, connection, lent: Mutex::default() });
     let direct: Weak<Writer> = Arc::downgrade(&writer);
     writer.connection.handle.direct.get_or_init(|| direct);
-    let (batch, last_write) = (Batch::default(), Instant::now());
-    if writer
-        .write_all(Socket { io, batch, has_more: false, closed: false, last_write, last_bytes: 0 })
-        .await
-        .is_err()
-    {
+    if writer.write_all(Socket::new(io)).await.is_err() {
         // Give the reader time for data that the peer sent before the failure.
         writer.connection.handle.end_soon();
     }
@@ -146,7 +141,9 @@ impl DirectWriter for Writer {
     fn try_write(&self) -> bool {
         let Some(mut lent) = self.lent.try_lock() else { return false };
         let Some(socket) = lent.as_mut().filter(|socket| socket.batch.is_empty()) else { return false };
-        if !socket.should_write_now(self.connection.read_since_write.load(Ordering::Relaxed)) {
+        let read = self.connection.read_since_write.load(Ordering::Relaxed);
+        // Only the task writes discovery messages. It may have put some back, and waits for this wake-up.
+        if !socket.should_write_now(read) || self.connection.has_messages() {
             return false;
         }
         match self.fill(socket) {
@@ -162,6 +159,17 @@ impl DirectWriter for Writer {
 }
 
 impl Socket {
+    fn new(io: WriteHalf) -> Self {
+        Self {
+            io,
+            batch: Batch::default(),
+            has_more: false,
+            closed: false,
+            last_write: Instant::now(),
+            last_bytes: 0,
+        }
+    }
+
     /// True if waiting for more output is unlikely to pay. `read` is the bytes received since the last write.
     fn should_write_now(&self, read: usize) -> bool {
         let idle = self.last_write.elapsed();
@@ -191,5 +199,28 @@ impl Socket {
             !self.has_more
         });
         if self.batch.is_empty() { WriterStep::Idle } else { WriterStep::More }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::driver::tests::no_inbound;
+    use crate::transport::tcp::TcpTransport;
+    use crate::types::NodeId;
+
+    // Catches: a peer list that stays queued, so that the peer's start waits for all of `settle_within`
+    #[tokio::test(start_paused = true)]
+    async fn a_direct_write_leaves_no_discovery_message_behind() {
+        let transport = TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap();
+        let (mesh, _alive) = transport.begin(no_inbound()).unwrap();
+        let connection = mesh.open(NodeId::new("b").unwrap(), "127.0.0.1:2".parse().unwrap(), false).unwrap();
+        let lent = Mutex::new(Some(Socket::new(Box::new(tokio::io::sink()))));
+        let writer = Writer { mesh, connection: connection.clone(), lent };
+        tokio::time::advance(OVERDUE).await;
+        assert!(writer.try_write());
+        tokio::time::advance(OVERDUE).await;
+        connection.put_back(["peers".into()].into());
+        assert!(!writer.try_write(), "the task must be woken");
     }
 }
