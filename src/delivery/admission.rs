@@ -45,6 +45,13 @@ pub(crate) enum Refusal {
     FanOut,
 }
 
+impl Refusal {
+    /// False if the broadcast only waits for the router to name its holders, none of which may be slow.
+    pub(crate) fn is_pressure(&self) -> bool {
+        !matches!(self, Self::Relay(Some(Blocker::Lookup(_))))
+    }
+}
+
 /// A queued broadcast without its content. `T` identifies it to its caller.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry<T> {
@@ -166,7 +173,10 @@ impl<T> Admission<T> {
         let size = OVERHEAD + cast.group.as_bytes().len() + content_size(&cast.body, &cast.headers);
         let (refused, bytes) = match mode {
             Mode::Waiting => (false, 0),
-            Mode::Detached => (full || lane.is_some_and(|lane| lane.refusal.is_some()), size),
+            Mode::Detached => (
+                full || lane.is_some_and(|lane| lane.refusal.as_ref().is_some_and(Refusal::is_pressure)),
+                size,
+            ),
             Mode::Deferred => (full, size),
         };
         if refused {

@@ -135,7 +135,12 @@ impl Driver {
         let accepted = if reentry::is_delivering() || self.broadcasts.has_queued(&cast.group) {
             self.enqueue(cast, Caller::Detached).is_ok()
         } else {
-            self.start_broadcast(cast, Local::Detached).is_ok()
+            match self.start_broadcast(cast, Local::Detached) {
+                Err(NotStarted::Refused(cast, refusal)) if !refusal.is_pressure() => {
+                    self.enqueue(*cast, Caller::Detached).is_ok()
+                }
+                started => started.is_ok(),
+            }
         };
         self.stats.busy.add(u64::from(!accepted));
         accepted

@@ -98,15 +98,43 @@ async fn a_burst_for_a_large_group_delays_no_other_group() {
     assert_eq!(deliveries.load(Ordering::Relaxed), MEMBERS * (BURST + 1));
 }
 
-// Catches: callers that queue by router or share one budget.
-#[tokio::test(start_paused = true)]
-async fn a_slow_node_delays_only_the_groups_that_it_holds() {
+/// Returns three nodes, of which the first has a budget of 2 MiB and the last has gates.
+async fn cluster_with_small_budget() -> ([Muster; 3], LaneGates) {
     let network = Network::new();
     let a = Muster::builder("rooms").transport(network.node("a")).max_unacknowledged(2 << 20);
     let (a, b) = (a.start().await.unwrap(), start(&network, "b").await);
     let (transport, gates) = GatedTransport::new(&network, "c");
     let c = Muster::builder("rooms").transport(transport).start().await.unwrap();
-    settle(&[a.clone(), b.clone(), c.clone()]).await;
+    let all = [a, b, c];
+    settle(&all).await;
+    (all, gates)
+}
+
+// Catches: `Busy` for an unrelated group while the origin asks the router for its holders.
+#[tokio::test(start_paused = true)]
+async fn a_slow_node_with_many_groups_makes_no_other_group_busy() {
+    let ([a, b, c], gates) = cluster_with_small_budget().await;
+    let (other, received) = (group_routed_by(&a, "b", "other"), Counter::default());
+    let mut members = vec![b.join(&other, received.clone()).await.unwrap()];
+    let slow: Vec<String> = (0..80).map(|n| group_routed_by(&a, "b", &format!("slow{n}-"))).collect();
+    for group in &slow {
+        members.push(c.join(group, Counter::default()).await.unwrap());
+    }
+    ["a", "b"].iter().for_each(|node| gates.block(node, Lane::Control));
+    for group in &slow {
+        let _ = a.try_broadcast(group, vec![0; 64 << 10]);
+        advance_time(Duration::from_millis(1)).await;
+    }
+    assert_eq!(a.try_broadcast(&slow[0], vec![0; 64 << 10]), Err(TryBroadcastError::Busy));
+    (0..3).for_each(|_| a.try_broadcast(&other, "x").unwrap());
+    advance_time(Duration::from_millis(1)).await;
+    assert_eq!(received.deliveries(), 3);
+}
+
+// Catches: callers that queue by router or share one budget.
+#[tokio::test(start_paused = true)]
+async fn a_slow_node_delays_only_the_groups_that_it_holds() {
+    let ([a, b, c], gates) = cluster_with_small_budget().await;
     let [slow, other] = ["slow", "other"].map(|prefix| group_routed_by(&a, "b", prefix));
     let received = Counter::default();
     let _members =
