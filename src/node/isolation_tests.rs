@@ -281,6 +281,21 @@ fn the_groups_of_one_batch_get_their_receipts_separately() {
     }
 }
 
+// Catches: a burst of all waiting broadcasts, which delays other groups on the link to the router
+#[test]
+fn a_slow_holder_admits_only_as_much_as_it_has_completed() {
+    const PAYLOAD: usize = 64 << 10;
+    let mut net = Net::new(small_budget());
+    let slow = [net.slow_group(B, C)];
+    net.saturate(&slow, PAYLOAD);
+    for (at, frame, place) in net.backlog.drain(..3) {
+        net.nodes[at].complete(&frame, Places::one(place));
+    }
+    net.run();
+    assert_eq!((0..20).take_while(|_| net.start(&slow[0], PAYLOAD, false).is_ok()).count(), 3);
+    net.catch_up();
+}
+
 // Catches: one budget for all peers, or a slow holder's backlog charged to its router
 #[test]
 fn a_slow_holder_blocks_only_its_own_groups() {
@@ -290,8 +305,7 @@ fn a_slow_holder_blocks_only_its_own_groups() {
         let slow: Vec<Group> = (0..groups).map(|_| net.slow_group(router, C)).collect();
         let other = net.group(router, &[B]);
         let (accepted, blocker) = net.saturate(&slow, PAYLOAD);
-        // The first broadcast reached c before the router counted it as slow, and stays charged to b.
-        assert_eq!((accepted, full_peer(&blocker)), (15 + usize::from(router == B), Some(&peer(C))));
+        assert_eq!((accepted, full_peer(&blocker)), (15, Some(&peer(C))));
         // The other group has the rest of the budget of b, and gets its receipts.
         let started: Vec<u64> = (0..14).map(|_| net.start(&other, PAYLOAD, false).unwrap()).collect();
         net.run();

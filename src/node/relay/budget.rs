@@ -158,9 +158,18 @@ impl Relay {
         let light = (in_flight + extra).within(self.budget.per_peer.map(|limit| limit / LIGHT_DIVISOR));
         let limit = self.budget.per_peer(light);
         let looked_up = self.lookups.get(group).into_iter().flatten().flatten();
-        let mut peers = slow.iter().chain(looked_up).chain(plan.frames.iter().map(|(peer, _)| peer));
-        let full = |peer: &&Peer| self.link(peer).is_some_and(|link| !link.charged.admits(extra, limit));
-        if let Some(peer) = peers.find(full) {
+        // Until the router names their holders, broadcasts are charged to it alone. They count against a slow holder
+        // too, or its first free byte would release all waiting broadcasts as one burst on the router's link.
+        let router = plan.router().and_then(|(router, _)| self.link(router));
+        let unattributed = router.map_or(Load::default(), |link| link.charged);
+        let behind_router =
+            slow.iter().chain(looked_up).filter(|peer| plan.frames.iter().all(|(to, _)| to != *peer));
+        let first_hops = plan.frames.iter().map(|(peer, _)| (peer, extra));
+        let mut peers = behind_router.map(|peer| (peer, extra + unattributed)).chain(first_hops);
+        let full = |(peer, extra): &(&Peer, Load)| {
+            self.link(peer).is_some_and(|link| !link.charged.admits(*extra, limit))
+        };
+        if let Some((peer, _)) = peers.find(full) {
             Some(Blocker::Peer { peer: peer.clone(), light })
         } else if deferred && !self.deferred_load.admits(extra, limit) {
             Some(Blocker::Deferred { light })
