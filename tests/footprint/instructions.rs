@@ -23,7 +23,7 @@ fn instructions_per_call_are_bounded() {
     }
     let counts = [
         ("router", "`router(group)`", 280.0),
-        ("targets", "`targets(group)`, 3 holders", 1110.0),
+        ("targets", "`targets(group)`, 3 holders", 1200.0),
         ("join", "join of a held group and leave", 5400.0),
         ("fan_out", "broadcast to a mailbox, read", 385.0),
     ]

@@ -170,8 +170,8 @@ fn retained_bytes(count: usize) -> (f64, f64) {
     (per_item(cluster.counted[0].bytes_current, count), per_item(cluster.counted[1].bytes_current, count))
 }
 
-/// Each group has one member on `a` and a row on its router `b`. Both share the caller's name bytes, which
-/// are not counted. Tables grow by doubling, so several sizes are measured.
+/// Each group has one member on `a` and a row on its router `b`. The figures include its name, which is
+/// short enough to be inline. Tables grow by doubling, so several sizes are measured.
 #[test]
 fn a_row_and_a_held_group_are_small() {
     for count in (4..=8).map(|quarters| GROUPS * quarters / 4) {
@@ -316,7 +316,7 @@ fn the_whole_handle_keeps_little() {
     for count in (4..=8).map(|eighths| GROUPS * eighths / 8) {
         let kept = pair::RetainedBytes::of(count);
         println!("bytes of the whole handle, {count} of each: {kept:.1?}");
-        assert!(kept.row <= 80.0 && kept.group <= 250.0 && kept.member <= 197.0, "{kept:.1?}");
+        assert!(kept.row <= 80.0 && kept.group <= 266.0 && kept.member <= 197.0, "{kept:.1?}");
     }
 }
 
