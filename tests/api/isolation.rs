@@ -125,7 +125,7 @@ async fn a_slow_node_with_many_groups_makes_no_other_group_busy() {
         let _ = a.try_broadcast(group, vec![0; 64 << 10]);
         advance_time(Duration::from_millis(1)).await;
     }
-    assert_eq!(a.try_broadcast(&slow[0], vec![0; 64 << 10]), Err(TryBroadcastError::Busy));
+    assert_eq!(a.try_broadcast(&slow[79], vec![0; 64 << 10]), Err(TryBroadcastError::Busy));
     (0..3).for_each(|_| a.try_broadcast(&other, "x").unwrap());
     advance_time(Duration::from_millis(1)).await;
     assert_eq!(received.deliveries(), 3);
