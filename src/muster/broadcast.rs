@@ -28,9 +28,8 @@ pub enum Delivery {
     /// The broadcast is sent once and never resent. It can be lost if the router or a link fails, or if a
     /// queue on the way is full.
     ///
-    /// Use this mode so that a slow node does not slow the sender down. It is hardly faster than a
-    /// [`Publisher`](crate::Publisher), and the sender must limit its own rate. Ordering relative to acknowledged
-    /// broadcasts is not guaranteed.
+    /// Use this mode where a lost message is better than waiting for acknowledgements. The sender must limit
+    /// its own rate. Ordering relative to acknowledged broadcasts is not guaranteed.
     AtMostOnce,
 }
 
@@ -255,8 +254,9 @@ impl Muster {
     ///
     /// Delivery is still acknowledged and retried in the background. When called from a
     /// [`Subscriber`](crate::Subscriber), the broadcast is queued and starts after the current delivery. It
-    /// is also queued behind earlier broadcasts to the same group that have not started. [`Muster::drain`]
-    /// waits for accepted broadcasts; a shutdown without it may discard queued ones.
+    /// is also queued behind earlier broadcasts to the same group that have not started, and while the router
+    /// is asked whether a slow node holds the group. [`Muster::drain`] waits for accepted broadcasts; a
+    /// shutdown without it may discard queued ones.
     ///
     /// After `Busy`, let other tasks run before you try again: they may be the readers that free the
     /// capacity.
