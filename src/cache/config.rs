@@ -563,7 +563,10 @@ impl CacheConfig {
 
     /// Validates a record as [`Self::check_record`] does and returns its partition.
     pub(crate) fn checked_partition(&self, record: &Record) -> Result<PartitionId, CacheError> {
-        let (_, partition) = self.key_and_partition(record)?;
+        let partition = PartitionId::of_record(record, self.partition_field, self.partitions)?;
+        if record.len() <= self.key_field {
+            return Err(self.lacks_key(record));
+        }
         if let Some(allowed) = self.arity.filter(|arity| *arity != record.len()) {
             return Err(CacheError::Arity { given: record.len(), allowed });
         }
@@ -583,13 +586,11 @@ impl CacheConfig {
     /// Returns [`CacheError::RecordTooShort`] if the record lacks the key field or the partition field.
     pub fn key_and_partition<'a>(&self, record: &'a Record) -> Result<(&'a Term, PartitionId), CacheError> {
         let partition = PartitionId::of_record(record, self.partition_field, self.partitions)?;
-        match record.get(self.key_field) {
-            Some(key) => Ok((key, partition)),
-            None => {
-                let (given, field, option) = (record.len(), self.key_field, "key_field".into());
-                Err(CacheError::RecordTooShort { given, field, option })
-            }
-        }
+        Ok((record.get(self.key_field).ok_or_else(|| self.lacks_key(record))?, partition))
+    }
+
+    fn lacks_key(&self, record: &Record) -> CacheError {
+        CacheError::RecordTooShort { given: record.len(), field: self.key_field, option: "key_field".into() }
     }
 
     /// Returns the partition of the records whose partition field equals `term`.

@@ -25,6 +25,7 @@ pub mod config;
 pub mod consensus;
 pub(crate) mod driver;
 pub mod error;
+mod id_map;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]

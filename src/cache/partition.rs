@@ -35,7 +35,12 @@ impl PartitionId {
     /// assert_eq!(PartitionId::of(&Term::from("user:1"), 64), PartitionId::of(&Term::from("user:1"), 64));
     /// ```
     pub fn of(term: &Term, partitions: u32) -> Self {
-        let within = term.stable_hash() % u64::from(partitions.max(1));
+        Self::of_hash(term.stable_hash(), partitions)
+    }
+
+    /// Returns the partition of the term that has this stable hash.
+    pub(crate) fn of_hash(hash: u64, partitions: u32) -> Self {
+        let within = hash % u64::from(partitions.max(1));
         // The remainder is less than `partitions`, so the conversion cannot fail.
         Self(u32::try_from(within).unwrap_or(0))
     }
@@ -45,8 +50,8 @@ impl PartitionId {
     /// # Errors
     /// Returns [`CacheError::RecordTooShort`] if the record has no field at that index.
     pub fn of_record(record: &Record, field: usize, partitions: u32) -> Result<Self, CacheError> {
-        match record.get(field) {
-            Some(term) => Ok(Self::of(term, partitions)),
+        match record.hash_field(field) {
+            Some(hash) => Ok(Self::of_hash(hash, partitions)),
             None => {
                 let option = "partition_field".into();
                 Err(CacheError::RecordTooShort { given: record.len(), field, option })

@@ -376,15 +376,20 @@ impl Store {
 
     /// Returns copies of the records of a key, in value order, and counts that as a use of the key.
     pub(crate) fn records_of(&self, key: &Term) -> Vec<Record> {
+        self.lookup(ScratchBuffer::of(key).bytes())
+    }
+
+    /// Like [`Store::records_of`], for an encoded key.
+    pub(crate) fn lookup(&self, key: &[u8]) -> Vec<Record> {
         match self.use_slot(key) {
             Some(Slot::Bag(bag)) => bag.live().map(|(record, _)| record).collect(),
-            slot => slot.and_then(Slot::record).into_iter().collect(),
+            slot => slot.and_then(Slot::record).map_or_else(Vec::new, |record| vec![record]),
         }
     }
 
-    /// Looks up a key on behalf of a caller, which protects it from eviction.
-    fn use_slot(&self, key: &Term) -> Option<&Slot> {
-        let id = self.slots.find_term(key)?;
+    /// Looks up an encoded key on behalf of a caller, which protects it from eviction.
+    fn use_slot(&self, key: &[u8]) -> Option<&Slot> {
+        let id = self.slots.find(key)?;
         let slot = self.slots.at(id).filter(|slot| !matches!(slot, Slot::Deleted { .. }))?;
         self.policy.iter().for_each(|policy| policy.record_use(id));
         Some(slot)
@@ -442,7 +447,7 @@ impl Store {
     ) -> Result<impl Iterator<Item = (Record, Version)> + use<'a>, PatternError> {
         pattern.reaches(self.key_field, "key_field")?;
         let (one, all) = match pattern.exact(self.key_field) {
-            Some(key) => (self.use_slot(&key), None),
+            Some(key) => (self.use_slot(ScratchBuffer::of(&key).bytes()), None),
             None => (None, Some(self.slots.values())),
         };
         let arity = pattern.arity();

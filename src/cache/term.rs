@@ -73,9 +73,10 @@ pub use record::Record;
 pub use ser::to_term;
 
 pub(in crate::cache) use codec::{
-    Reader, ScratchBuffer, Sink, deeper, deserialize, serialize, write_term, write_varint,
+    Reader, ScratchBuffer, Sink, deeper, deserialize, serialize, utf8, write_term, write_varint,
 };
-pub(in crate::cache) use encoded::{compare_encoded, encoded_field};
+pub(crate) use encoded::EncodedTerm;
+pub(in crate::cache) use encoded::{compare_encoded, encoded_field, encoded_from_field};
 pub(in crate::cache) use iterative_drop::{Nested, drop_iteratively};
 pub(in crate::cache) use record::Deadline;
 
@@ -305,6 +306,11 @@ impl Term {
     pub fn stable_hash(&self) -> u64 {
         codec::hash(|sink| write_term(self, sink))
     }
+}
+
+/// Like [`Term::check`] for the tuple of `fields`.
+fn check_fields(fields: &[Term]) -> Result<(), TermError> {
+    fields.iter().try_for_each(|field| field.check_within(MAX_TERM_DEPTH - 1))
 }
 
 /// Maps -0.0 to 0.0, and every NaN to the positive NaN, which `total_cmp` sorts after all other floats.

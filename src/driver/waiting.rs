@@ -1,10 +1,12 @@
 //! The callers that wait for a result from the node, by ticket.
 
-use std::hash::{BuildHasherDefault, Hash, Hasher};
+use std::hash::{BuildHasherDefault, Hash};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dashmap::DashMap;
 use tokio::sync::oneshot;
+
+use crate::node::hashing::CounterHasher;
 
 /// The unused slots that a map keeps.
 const SPARE_SLOTS: usize = 4096;
@@ -21,27 +23,6 @@ pub(crate) struct Waiter<'a, K: Eq + Hash, V> {
     /// `None` once the entry is gone.
     key: Option<K>,
     result: oneshot::Receiver<V>,
-}
-
-/// A fast hasher for keys from this node's own counters, which no peer can choose.
-#[derive(Default)]
-struct CounterHasher(u64);
-
-impl Hasher for CounterHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.write_u64(u64::from(*byte));
-        }
-    }
-
-    fn write_u64(&mut self, number: u64) {
-        self.0 = (self.0.rotate_left(5) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 ^= self.0 >> 32;
-    }
 }
 
 impl<K: Copy + Eq + Hash, V> Waiting<K, V> {

@@ -37,6 +37,27 @@ impl Hasher for SeededHasher {
     fn write_usize(&mut self, _length: usize) {}
 }
 
+/// A fast hasher for keys from this node's own counters, which no peer can choose.
+#[derive(Default)]
+pub(crate) struct CounterHasher(u64);
+
+impl Hasher for CounterHasher {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        for byte in bytes {
+            self.write_u64(u64::from(*byte));
+        }
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        self.0 = (self.0.rotate_left(5) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.0 ^= self.0 >> 32;
+    }
+}
+
 /// Reserves capacity for one more entry. Grows a full table by an eighth, because doubling would leave about
 /// a third of a large, long-lived table unused on average.
 pub(crate) fn reserve_one<K: Hash + Eq, V>(table: &mut IndexMap<K, V, SeededState>) {

@@ -53,7 +53,7 @@ mod claims;
 mod coordinator;
 mod digest;
 mod effect;
-mod hashing;
+pub(crate) mod hashing;
 mod inputs;
 mod inspect;
 mod invariants;

@@ -16,12 +16,24 @@ thread_local! {
     static CACHE: RefCell<[Option<NodeId>; SLOTS]> = const { RefCell::new([const { None }; SLOTS]) };
 }
 
+fn slot_of(name: &[u8]) -> usize {
+    xxh3_64(name) as usize % SLOTS
+}
+
+/// Returns the cached id with this name, if there is one. That saves validating the bytes.
+#[cfg(feature = "cache")]
+pub(crate) fn known_node_id(name: &[u8]) -> Option<NodeId> {
+    let find = |known: &RefCell<[Option<NodeId>; SLOTS]>| {
+        known.try_borrow().ok()?.get(slot_of(name))?.as_ref().filter(|node| node.as_bytes() == name).cloned()
+    };
+    CACHE.try_with(find).ok()?
+}
+
 /// Like [`NodeId::new`], but reuses the cached allocation for `name` if there is one.
 pub(crate) fn intern_node_id(name: &str) -> Result<NodeId, NameError> {
     let known = CACHE.try_with(|known| {
         let Ok(mut known) = known.try_borrow_mut() else { return NodeId::new(name) };
-        let slot = xxh3_64(name.as_bytes()) as usize % SLOTS;
-        let Some(slot) = known.get_mut(slot) else { return NodeId::new(name) };
+        let Some(slot) = known.get_mut(slot_of(name.as_bytes())) else { return NodeId::new(name) };
         match slot {
             Some(node) if node.as_str() == name => Ok(node.clone()),
             _ => Ok(slot.insert(NodeId::new(name)?).clone()),

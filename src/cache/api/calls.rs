@@ -9,8 +9,9 @@ use std::time::Duration;
 use super::{Cache, CallOptions, Partition};
 use crate::cache::driver::{Answer, Begun};
 use crate::cache::operation::{Command, Key, ReadCommand};
+use crate::cache::term::EncodedTerm;
 use crate::cache::{
-    Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, ReadOp, Record,
+    Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, Record,
     RecordPattern, Reply, Term, Version,
 };
 
@@ -93,22 +94,26 @@ impl Cache {
 
     /// Reads the records of a key: locally if the read mode allows, and otherwise from another owner.
     pub(super) async fn read_key(&self, key: Key) -> Result<Vec<Record>, CacheError> {
+        if key.scope.is_none() {
+            return self.lookup(EncodedTerm::new(&key.key)?).await;
+        }
         let partition = key.partition(self.config());
-        if key.scope.is_some() {
-            let mut found =
-                self.records(self.call(partition, ReadCommand::Get(Box::new(key.clone()))).await?)?;
-            // A node of release 0.1.0 selects by key alone.
-            found.retain(|record| key.is_in_scope(record, self.config()));
-            return Ok(found);
-        }
-        if let Some(found) = self.try_get_local(partition, &key.key) {
-            return Ok(found);
-        }
-        let reply = self.call_and_wait(partition, Operation::Read(ReadOp::Get(key.key)).into()).await?;
-        self.records(reply)
+        let mut found = self.records(self.call(partition, ReadCommand::Get(Box::new(key.clone()))).await?)?;
+        // A node of release 0.1.0 selects by key alone.
+        found.retain(|record| key.is_in_scope(record, self.config()));
+        Ok(found)
     }
 
-    fn try_get_local(&self, partition: PartitionId, key: &Term) -> Option<Vec<Record>> {
+    /// Like [`Self::read_key`], in a cache that is partitioned by key.
+    pub(super) async fn lookup(&self, key: EncodedTerm) -> Result<Vec<Record>, CacheError> {
+        let partition = PartitionId::of_hash(key.stable_hash(), self.config().partitions);
+        if let Some(found) = self.try_get_local(partition, &key) {
+            return Ok(found);
+        }
+        self.records(self.call_and_wait(partition, ReadCommand::Lookup(key).into()).await?)
+    }
+
+    fn try_get_local(&self, partition: PartitionId, key: &EncodedTerm) -> Option<Vec<Record>> {
         let read_mode = self.options.fast_path_read_mode(self.config())?;
         if self.driver.is_stopped() {
             return None;

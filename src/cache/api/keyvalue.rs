@@ -18,8 +18,9 @@ use serde::de::DeserializeOwned;
 use smol_str::SmolStr;
 
 use super::{Cache, CacheStream, CallOptions, Partition, Session};
-use crate::cache::operation::Key;
-use crate::cache::{CacheError, Found, Operation, Pattern, ReadOp, Record, Term, TermError, var};
+use crate::cache::operation::{Key, ReadCommand};
+use crate::cache::term::EncodedTerm;
+use crate::cache::{CacheError, Found, PartitionId, Pattern, Record, Term, TermError, var};
 use crate::config::ConfigError;
 
 /// A typed map in a [`Cache`], for keys and values that implement serde's traits.
@@ -169,6 +170,18 @@ where
         Ok(Term::Tuple(vec![Term::Str(self.namespace.clone()), encoding::encode_key(key)?]))
     }
 
+    /// Reads the entry of a key, and counts a hit or a miss.
+    async fn lookup(cache: &Cache, key: EncodedTerm) -> Result<Option<Record>, CacheError> {
+        let found = cache.lookup(key).await?.pop();
+        cache.hosted.stats.looked_up(found.is_some());
+        Ok(found)
+    }
+
+    /// Returns the encoding of [`Self::key`].
+    fn encoded_key(&self, key: &K) -> Result<EncodedTerm, TermError> {
+        EncodedTerm::tuple(&[Term::Str(self.namespace.clone()), encoding::encode_key(key)?])
+    }
+
     fn identity(&self, key: &K) -> Result<Key, CacheError> {
         Key::alone(self.key(key)?, self.cache.config())
     }
@@ -178,7 +191,7 @@ where
         let room = self.cache.config().max_record_len.saturating_sub(2 + key.encoded_len());
         let value = encoding::encode_value(value, room)?;
         let packed = encoding::is_packed(&value) || is_packed_key(&key);
-        Ok(Encoded { record: Record::new([key, value]), packed })
+        Ok(Encoded { record: Record::packed(&[key, value])?, packed })
     }
 
     /// Returns the record of an entry once all nodes can read it.
@@ -191,7 +204,7 @@ where
 
     fn value(record: &Record) -> Result<V, CacheError> {
         let missing = || TermError::Custom("the record has no value".into());
-        Ok(encoding::decode_value(record.get(1).ok_or_else(missing)?)?)
+        Ok(encoding::decode_value(&*record.decode_field(1).ok_or_else(missing)?)?)
     }
 
     fn key_and_value(record: &Record) -> Result<(K, V), CacheError> {
@@ -225,8 +238,8 @@ where
     /// # }
     /// ```
     pub async fn get(&self, key: &K) -> Result<Option<V>, CacheError> {
-        let records = self.cache.get_key(self.key(key)?).await?;
-        records.first().map(Self::value).transpose()
+        let found = Self::lookup(&self.cache, self.encoded_key(key)?).await?;
+        found.as_ref().map(Self::value).transpose()
     }
 
     /// Reads several keys concurrently, and returns their values in the order of `keys`.
@@ -255,10 +268,9 @@ where
             if operations.len() == max {
                 return Err(self.cache.too_many("the number of keys"));
             }
-            let key = self.key(key)?;
-            key.check()?;
-            let partition = self.cache.config().partition_of(&key);
-            operations.push((partition, Operation::Read(ReadOp::Get(key)).into()));
+            let key = self.encoded_key(key)?;
+            let partition = PartitionId::of_hash(key.stable_hash(), self.cache.config().partitions);
+            operations.push((partition, ReadCommand::Lookup(key).into()));
         }
         let mut found = Vec::with_capacity(operations.len());
         let mut missing = BTreeMap::new();
@@ -287,7 +299,7 @@ where
     /// # Cancel safety
     /// This method is cancel safe: a read has no effect on the cache.
     pub async fn contains(&self, key: &K) -> Result<bool, CacheError> {
-        Ok(!self.cache.get_key(self.key(key)?).await?.is_empty())
+        Ok(Self::lookup(&self.cache, self.encoded_key(key)?).await?.is_some())
     }
 
     /// Sets the value of `key`, replacing any previous value.

@@ -179,14 +179,14 @@ impl Caches {
         };
         hosted.stats.frames_in.add(1);
         match head {
-            CacheHead::NotOpen { .. } => hosted.not_open(driver, from, late),
-            CacheHead::Messages { .. } => match Body::decode(body, shards::SHARDS) {
+            CacheHead::NotOpen { .. } => hosted.not_open(driver, from),
+            CacheHead::Messages { .. } => match Body::new(body, shards::SHARDS) {
                 Ok(body) => {
-                    if body.skipped > 0 {
-                        hosted.stats.messages_skipped.add(body.skipped);
+                    let skipped = hosted.messages(driver, from, body, late);
+                    if skipped > 0 {
+                        hosted.stats.messages_skipped.add(skipped);
                         driver.log_once(from, WireError::UnknownCacheMessage);
                     }
-                    hosted.messages(driver, from, body, late);
                 }
                 Err(_) => {
                     hosted.stats.frames_ignored.add(1);

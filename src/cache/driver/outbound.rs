@@ -289,6 +289,12 @@ mod tests {
         wire::encode_cache(&CacheHead::Messages { cache: cache.into() }).unwrap()
     }
 
+    fn shards_of(frame: &Frame) -> Vec<u8> {
+        let mut shards = Vec::new();
+        Body::new(&frame.body, SHARDS).unwrap().decode(|shard, _| shards.push(shard));
+        shards
+    }
+
     fn say(out: &Outbound, lane: Lane, cache: &str, shard: u8) {
         out.push(lane, &head(cache), shard, &CacheMessage::Bye.into());
     }
@@ -302,7 +308,7 @@ mod tests {
         say(&out, Lane::Control, "one", 1);
         let mut batch = out.claim(Lane::Control).unwrap();
         let frame = out.next_frame(Lane::Control, &mut batch).unwrap();
-        assert_eq!(Body::decode(&frame.body, SHARDS).unwrap().shards, [(0, 1), (3, 3)]);
+        assert_eq!(shards_of(&frame), [3, 3, 0, 3]);
         let heads: Vec<_> = std::iter::from_fn(|| out.next_frame(Lane::Control, &mut batch))
             .map(|frame| wire::decode(&frame).unwrap())
             .collect();
@@ -323,8 +329,7 @@ mod tests {
         (0..5).for_each(|_| out.push(Lane::Bulk, &head, 0, &large().into()));
         let mut batch = out.claim(Lane::Bulk).unwrap();
         let frames = std::iter::from_fn(|| out.next_frame(Lane::Bulk, &mut batch));
-        let counts: Vec<_> =
-            frames.map(|frame| Body::decode(&frame.body, SHARDS).unwrap().messages.len()).collect();
+        let counts: Vec<_> = frames.map(|frame| shards_of(&frame).len()).collect();
         assert_eq!(counts, [2, 2, 1]);
         assert_eq!(out.weight.load(Ordering::Relaxed), 0);
     }

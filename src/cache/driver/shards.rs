@@ -17,12 +17,14 @@ use super::events::CacheHub;
 use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
 use super::turns::Turns;
+use crate::cache::id_map::IdMap;
 use crate::cache::node::codec::body::Body;
-use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Output, Shard};
+use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
 use crate::cache::operation::{Command, ReadCommand};
 use crate::cache::replica::{Budget, CacheEvent};
+use crate::cache::term::EncodedTerm;
 use crate::cache::{
-    CacheConfig, CacheError, Options, PartitionId, PartitionStatus, ReadMode, Record, Reply, Term, Version,
+    CacheConfig, CacheError, Options, PartitionId, PartitionStatus, ReadMode, Record, Reply, Version,
 };
 use crate::driver::Driver;
 use crate::muster::FOREVER;
@@ -35,8 +37,6 @@ use crate::wire::{self, CacheHead};
 pub(crate) const SHARDS: u8 = 16;
 /// No timer is armed.
 const NEVER: u64 = u64::MAX;
-/// Messages that are handled before others may have the shard, and before what they ask for is counted.
-const STEP: usize = 16;
 
 /// How an operation ended.
 pub(crate) type Answer = Result<Reply, CacheError>;
@@ -87,7 +87,7 @@ struct ShardState {
     node: CacheNode,
     /// The sessions that are open, as this shard has heard of them.
     links: BTreeMap<Peer, Arc<Outbound>>,
-    waiting: BTreeMap<u64, oneshot::Sender<Answer>>,
+    waiting: IdMap<oneshot::Sender<Answer>>,
     /// Reads that were answered at once: counted under the lock, which is taken in any case.
     at_once: u64,
     closed: bool,
@@ -101,8 +101,8 @@ pub(super) type Sends = SmallVec<[(Peer, Arc<Outbound>); 2]>;
 pub(super) struct After {
     sends: Sends,
     answers: Vec<(oneshot::Sender<Answer>, Answer)>,
-    /// Answers of operations that nobody waits for yet.
-    at_once: Vec<(u64, Answer)>,
+    /// The answer of an operation that ended in the step that began it, before anybody waited.
+    at_once: Option<Box<Answer>>,
     events: Vec<CacheEvent>,
     changed: bool,
     /// Others are about to say something too: it shall travel together.
@@ -162,6 +162,13 @@ impl ShardState {
         self.node.handle_view(&members, settled, driver.now());
     }
 
+    /// Passes on a message, unless its session is over.
+    fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
+        if self.links.contains_key(from) {
+            self.node.receive(from, message, now);
+        }
+    }
+
     /// Takes out what the machine asks for. Under the lock, so that messages are queued in the order of its steps.
     fn collect(&mut self, hosted: &Hosted, driver: &Driver, shard: u8, after: &mut After) {
         while let Some(output) = self.node.poll_output() {
@@ -187,12 +194,12 @@ impl ShardState {
             match effect {
                 // Messages arrive as `Output::Send`.
                 CacheEffect::Send { .. } => {}
-                CacheEffect::Done { ticket, result } => match self.waiting.remove(&ticket) {
+                CacheEffect::Done { ticket, result } => match self.waiting.remove(ticket) {
                     Some(waiter) => {
                         hosted.pending.fetch_sub(1, Ordering::Relaxed);
                         after.answers.push((waiter, result));
                     }
-                    None => after.at_once.push((ticket, result)),
+                    None => after.at_once = Some(Box::new(result)),
                 },
                 // every shard hears of it, and one tells
                 CacheEffect::Event(CacheEvent::Disagrees { .. }) if shard != 0 => {}
@@ -245,7 +252,7 @@ impl Hosted {
             let seed = seed.wrapping_add(u64::from(index));
             let node = CacheNode::new(me.clone(), config.clone(), shard, seed, now);
             let node = node.within(budget.clone(), max_message);
-            let (links, waiting) = (BTreeMap::new(), BTreeMap::new());
+            let (links, waiting) = (BTreeMap::new(), IdMap::default());
             let state = ShardState { node, links, waiting, at_once: 0, closed: false };
             ShardCell { state: Mutex::new(state), due: AtomicU64::new(NEVER), demand: AtomicU64::new(0) }
         };
@@ -324,6 +331,10 @@ impl Hosted {
     fn arm(&self, cell: &ShardCell, state: &ShardState) {
         self.publish_demand(cell, &state.node);
         let due = state.node.poll_timeout().map_or(NEVER, nanoseconds);
+        // Only the holder of the shard's lock writes it.
+        if due == cell.due.load(Ordering::Relaxed) {
+            return;
+        }
         // sequentially consistent, here and in the timer: one of the two sees what the other has written
         cell.due.store(due, Ordering::SeqCst);
         if due < self.armed.load(Ordering::SeqCst) {
@@ -380,28 +391,17 @@ impl Hosted {
         self.each(driver, |state| state.read_view(driver));
     }
 
-    /// What a peer says, shard after shard, each shard's in its order.
-    pub(super) fn messages(&self, driver: &Driver, from: &Peer, body: Body, late: &mut Late) {
+    /// Handles the messages of one frame in order. Returns the number of groups that were cut short.
+    pub(super) fn messages(&self, driver: &Driver, from: &Peer, body: Body<'_>, late: &mut Late) -> u64 {
         let mut after = After::default();
         let now = driver.now();
-        let mut messages = body.messages.into_iter();
-        for (index, count) in body.shards {
-            let cell = self.shards.get(usize::from(index));
-            for begun in (0..count).step_by(STEP) {
-                let mut said = messages.by_ref().take(STEP.min(count - begun));
-                if let Some(cell) = cell {
-                    self.step(driver, (index, cell), &mut after, |state| {
-                        // nothing of a session that is over
-                        let up = state.links.contains_key(from);
-                        let said = said.by_ref().filter(|_| up);
-                        said.for_each(|message| state.node.receive(from, message, now));
-                    });
-                }
-                said.for_each(drop);
-            }
-        }
+        let skipped = body.decode(|index, message| {
+            let Some(cell) = self.shards.get(usize::from(index)) else { return };
+            self.step(driver, (index, cell), &mut after, |state| state.receive(from, message, now));
+        });
         late.add(std::mem::take(&mut after.sends));
         after.carry_out(driver, self);
+        skipped
     }
 
     pub(crate) fn drain(&self, driver: &Driver) {
@@ -433,10 +433,8 @@ impl Hosted {
     }
 
     /// The peer has no such cache open.
-    pub(super) fn not_open(&self, driver: &Driver, from: &Peer, late: &mut Late) {
-        let messages = vec![CacheMessage::NotOpen.into(); SHARDS.into()];
-        let shards = (0..SHARDS).map(|shard| (shard, 1)).collect();
-        self.messages(driver, from, Body { shards, messages, skipped: 0 }, late);
+    pub(super) fn not_open(&self, driver: &Driver, from: &Peer) {
+        self.each(driver, |state| state.receive(from, CacheMessage::NotOpen.into(), driver.now()));
     }
 
     /// The end: says goodbye, and every operation that waits ends with `Stopped`. Returns `false` only if
@@ -453,9 +451,9 @@ impl Hosted {
                 state.closed = true;
                 state.node.close(driver.now());
             }
-            waiters.extend(std::mem::take(&mut state.waiting));
+            waiters.extend(std::mem::take(&mut state.waiting).into_values());
         });
-        for (_, waiter) in waiters {
+        for waiter in waiters {
             self.pending.fetch_sub(1, Ordering::Relaxed);
             let _ = waiter.send(Err(CacheError::Stopped));
         }
@@ -518,12 +516,12 @@ impl Hosted {
     pub(crate) fn try_get(
         &self,
         partition: PartitionId,
-        key: &Term,
+        key: &EncodedTerm,
         read_mode: ReadMode,
         at_least: &[Version],
     ) -> Option<Vec<Record>> {
         let mut state = self.lock_to_read(partition);
-        let found = state.node.try_get(partition, key, read_mode, at_least)?;
+        let found = state.node.try_lookup(partition, key, read_mode, at_least)?;
         state.at_once += 1;
         Some(found)
     }
@@ -594,12 +592,10 @@ impl Hosted {
             return Begun::Done(Box::new(Err(CacheError::Stopped)));
         }
         state.node.execute_command(ticket, partition, operation, options, driver.now());
-        after.at_once.clear();
         state.collect(self, driver, index, after);
         self.arm(cell, &state);
-        let at_once = after.at_once.iter().position(|(done, _)| *done == ticket);
-        if let Some(at) = at_once {
-            return Begun::Done(Box::new(after.at_once.swap_remove(at).1));
+        if let Some(answer) = after.at_once.take() {
+            return Begun::Done(answer);
         }
         let (waiter, receiver) = oneshot::channel();
         state.waiting.insert(ticket, waiter);
@@ -611,7 +607,7 @@ impl Hosted {
     fn cancel(&self, driver: &Driver, partition: PartitionId, ticket: u64) {
         let mut after = After::default();
         let waiter = self.step(driver, self.cell(partition), &mut after, |state| {
-            let waiter = state.waiting.remove(&ticket);
+            let waiter = state.waiting.remove(ticket);
             if waiter.is_some() {
                 state.node.cancel(ticket);
             }

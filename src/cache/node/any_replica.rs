@@ -338,6 +338,7 @@ impl Replica {
         Ok(())
     }
 
+    #[inline]
     pub(super) fn poll_effect(&mut self) -> Option<AnyEffect> {
         match self {
             Replica::Plain(replica) => replica.poll_effect().map(|effect| match effect {

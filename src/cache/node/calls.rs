@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cache::config::{ReadMode, WriteMode};
 use crate::cache::error::{Applied, CacheError};
+use crate::cache::id_map::IdMap;
 use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::Coverage;
@@ -74,7 +75,7 @@ impl CacheNode {
         let id = self.next_id();
         let mut pending = Box::new(Pending::new(ticket, partition, operation, options));
         if !pending.is_write() && pending.options.read_mode == ReadMode::Local {
-            pending.own_write = self.own_writes.get(&partition).cloned();
+            pending.own_write = self.own_write(partition).cloned();
         }
         self.pending.insert(id, pending);
         self.attempt(id, now);
@@ -144,7 +145,7 @@ impl CacheNode {
         }
     }
 
-    /// Tells the replica that no caller waits for this write any more, which also removes the write's timer.
+    /// Tells the replica that no caller waits for this write any more.
     fn forget_write(&mut self, index: usize, id: u64) {
         if let Some(replica) = self.replicas.get_mut(index) {
             replica.forget(id);
@@ -155,7 +156,7 @@ impl CacheNode {
     /// Fails all pending operations because the cache is closing.
     pub(super) fn fail_all(&mut self) {
         self.ready.clear();
-        self.forwarded_writes.clear();
+        self.forwarded_writes = IdMap::default();
         self.reply_caches.clear();
         for id in self.pending.ids() {
             let unknown = self.pending.get(id).is_some_and(|pending| {

@@ -10,10 +10,10 @@
 //! single-partition operation fails with one.
 
 use super::message::CacheMessage;
-use crate::cache::term::Reader;
+use super::tagged::Message;
 
 pub(crate) mod body;
-mod compact;
+pub(super) mod compact;
 
 /// A cache message could not be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,9 +37,6 @@ pub enum CodecError {
 /// one. A decoded message takes hundreds, so without the limit a frame of one-byte messages would take gigabytes.
 pub(crate) const MAX_MESSAGES: usize = 128 << 10;
 
-/// Typical encoded size of the messages of a put.
-const TYPICAL_LEN: usize = 100;
-
 /// Appends the encoding of a message to `out`.
 ///
 /// # Errors
@@ -62,39 +59,22 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
 /// # Errors
 /// [`CodecError::Malformed`] if any of them cannot be decoded.
 pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
-    let mut messages = allocate_for(bytes);
-    decode_into(bytes, &mut messages, read_base)?;
-    Ok(messages)
-}
-
-fn allocate_for<M>(bytes: &[u8]) -> Vec<M> {
-    Vec::with_capacity(bytes.len().div_ceil(TYPICAL_LEN).min(MAX_MESSAGES))
-}
-
-/// Like [`decode`], but appends, and keeps the messages that precede an error.
-fn decode_into<M>(
-    bytes: &[u8],
-    messages: &mut Vec<M>,
-    read: impl Fn(&[u8]) -> Result<(M, &[u8]), CodecError>,
-) -> Result<(), CodecError> {
-    let mut rest = bytes;
+    let (mut messages, mut rest) = (Vec::new(), bytes);
     while !rest.is_empty() {
         if messages.len() == MAX_MESSAGES {
             return Err(malformed("too many messages in one frame"));
         }
-        let (message, after) = read(rest)?;
+        let (message, after) = read_base(rest)?;
         messages.push(message);
         rest = after;
     }
-    Ok(())
+    Ok(messages)
 }
 
 /// Decodes the first message of `bytes`, which must be one that release 0.1.0 knows.
-pub(super) fn read_base(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
-    match bytes.first() {
-        Some(first) if compact::begins_with(*first) => read_compact(bytes),
-        _ => read(bytes),
-    }
+fn read_base(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
+    let (message, rest) = Message::decode(bytes)?;
+    Ok((message.into_base().ok_or_else(|| malformed("a message of a later release"))?, rest))
 }
 
 /// Appends a tag and the postcard encoding of a new message. `out` is unchanged after an error.
@@ -116,13 +96,7 @@ pub(super) fn read<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<(T, &
     postcard::take_from_bytes(bytes).map_err(malformed)
 }
 
-fn read_compact(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
-    let mut reader = Reader::new(bytes);
-    let message = compact::read(&mut reader).map_err(malformed)?;
-    Ok((message, reader.rest()))
-}
-
-fn malformed(error: impl std::fmt::Display) -> CodecError {
+pub(super) fn malformed(error: impl std::fmt::Display) -> CodecError {
     CodecError::Malformed { reason: error.to_string() }
 }
 

@@ -238,3 +238,20 @@ fn a_frame_with_too_many_messages_is_refused() {
     bytes.push(bytes[0]);
     assert!(matches!(decode(&bytes), Err(CodecError::Malformed { .. })));
 }
+
+/// A difference breaks rolling upgrades.
+#[test]
+fn a_lookup_has_the_bytes_of_a_forwarded_get() {
+    let mut lookups = 0;
+    for message in samples() {
+        let mut bytes = Vec::new();
+        encode(&message, &mut bytes).unwrap();
+        if let (lookup @ Message::Command(_), []) = Message::decode(&bytes).unwrap() {
+            let mut again = Vec::new();
+            lookup.encode(&mut again).unwrap();
+            assert_eq!((again, lookup.into_base()), (bytes, Some(message)));
+            lookups += 1;
+        }
+    }
+    assert!(lookups > 0);
+}

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::operation::log::CACHE_PREFIX;
-use crate::cache::operation::{Command, Reply, WriteCommand};
+use crate::cache::operation::{Command, ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
 use crate::types::Peer;
@@ -35,6 +35,22 @@ pub(crate) struct ForwardCommand {
 impl ForwardCommand {
     /// The first byte of the message.
     pub(super) const TAG: u8 = 96;
+
+    pub(super) fn is_lookup(&self) -> bool {
+        matches!(self.command, Command::Read(ReadCommand::Lookup(_)))
+    }
+
+    /// Converts the command as [`Command::into_operation`] does.
+    pub(super) fn into_base(self) -> Option<CacheMessage> {
+        let Self { request, partition, command, options, epoch } = self;
+        Some(CacheMessage::Forward {
+            request,
+            partition,
+            operation: command.into_operation().ok()?,
+            options,
+            epoch,
+        })
+    }
 }
 
 impl CacheNode {
@@ -61,12 +77,11 @@ impl CacheNode {
     /// Sends a command to a peer that [understands](Self::understands) it.
     pub(super) fn send_command(&mut self, to: Peer, forward: ForwardCommand) {
         let lane = lane_for(forward.command.wire_len());
-        if !forward.command.is_basic() && self.peers.has(&to, Capability::CacheCommands) == Some(true) {
-            return self.send(to, lane, Message::Command(Box::new(forward)));
-        }
-        let ForwardCommand { request, partition, command, options, epoch } = forward;
-        if let Ok(operation) = command.into_operation() {
-            self.send(to, lane, CacheMessage::Forward { request, partition, operation, options, epoch });
+        let is_upgraded = || self.peers.has(&to, Capability::CacheCommands) == Some(true);
+        if forward.is_lookup() || (!forward.command.is_basic() && is_upgraded()) {
+            self.send(to, lane, Message::Command(forward));
+        } else if let Some(message) = forward.into_base() {
+            self.send(to, lane, message);
         }
     }
 

@@ -91,7 +91,7 @@ impl Net {
         let Some((from, to, bytes)) = self.wire.pop_front() else { return false };
         let (message, _) = Message::decode(&bytes).unwrap();
         if to == peer("old") {
-            assert!(matches!(message, Message::Base(_)), "sent to an old node: {message:?}");
+            assert!(message.clone().into_base().is_some(), "sent to an old node: {message:?}");
             self.to_old.push(message.clone());
         }
         let lost = self.lose_answers && matches!(message, Message::Base(CacheMessage::Answer { .. }));
@@ -274,7 +274,7 @@ fn golden_bytes_of_the_commands() {
         };
         let forward =
             ForwardCommand { request: 7, partition: PartitionId::new(3), command, options, epoch: None };
-        let (message, mut bytes) = (Message::Command(Box::new(forward)), Vec::new());
+        let (message, mut bytes) = (Message::Command(forward), Vec::new());
         message.encode(&mut bytes).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, format!("600703{golden}01020009010800"));

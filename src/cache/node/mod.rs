@@ -46,16 +46,16 @@ use std::time::Duration;
 
 use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
+use super::id_map::IdMap;
 use super::operation::{Command, Operation, Options, ReadCommand, ReadOp, Reply, scope};
 use super::partition::PartitionId;
-use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, OwnerState, Rules};
+use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, OwnerState, Rules, earliest};
 use super::store::Store;
-use super::term::{Record, Term};
+use super::term::{EncodedTerm, Record, Term};
 use super::version::Version;
-use crate::ring::{Ring, RingConfig};
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
-use crate::wire::capabilities::{Capabilities, Capability};
+use crate::wire::capabilities::Capabilities;
 
 mod absences;
 mod any_replica;
@@ -66,6 +66,7 @@ mod commands;
 mod effect;
 mod expiry;
 mod loads;
+mod membership;
 mod memory;
 pub mod message;
 mod peers;
@@ -87,10 +88,10 @@ pub(crate) use loads::LOAD_LEASE;
 pub use message::{CacheMessage, ForwardOptions};
 pub(crate) use tagged::{Message, Output};
 
-use absences::{Absences, Fate};
+use absences::Absences;
 use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};
 use commands::ForwardCommand;
-use peers::{Hello, PeerUpdate, Peers};
+use peers::{Hello, Peers};
 use pending::PendingTable;
 use reply_cache::ReplyCache;
 use serve::ForwardedWrite;
@@ -123,7 +124,8 @@ pub struct CacheNode {
     /// The consensus and lease state. Present only in a `Strong` cache.
     #[cfg(feature = "consensus")]
     strong: Option<Box<strong::Strong>>,
-    /// The replicas' timers, as deadline and replica index.
+    /// The replicas' timers, as deadline and replica index. A timer is only ever moved to an earlier time,
+    /// so it may expire before its replica has anything to do.
     alarms: BTreeSet<(Duration, usize)>,
     /// The deadline under which each replica is listed in `alarms`.
     alarm_of: Vec<Option<Duration>>,
@@ -133,12 +135,12 @@ pub struct CacheNode {
     /// The pending operations to attempt before the current input returns.
     ready: BTreeSet<u64>,
     /// Other nodes' writes that a local replica is executing, by the local ID that the replica knows.
-    forwarded_writes: BTreeMap<u64, ForwardedWrite>,
+    forwarded_writes: IdMap<ForwardedWrite>,
     /// The deduplication state for forwarded writes, per origin.
     reply_caches: BTreeMap<Peer, ReplyCache>,
     load_leases: loads::LoadLeases,
-    /// The latest write to each partition that was started on this node, which `Local` reads must reflect.
-    own_writes: BTreeMap<PartitionId, Version>,
+    /// By replica index, the latest write that was started on this node, which `Local` reads must reflect.
+    own_writes: Vec<Option<Version>>,
     clocks: clocks::Clocks,
     expiry: expiry::Expiry,
     memory: memory::Memory,
@@ -189,10 +191,10 @@ impl CacheNode {
             touched: VecDeque::new(),
             pending: PendingTable::default(),
             ready: BTreeSet::new(),
-            forwarded_writes: BTreeMap::new(),
+            forwarded_writes: IdMap::default(),
             reply_caches: BTreeMap::new(),
             load_leases: loads::LoadLeases::default(),
-            own_writes: BTreeMap::new(),
+            own_writes: vec![None; count],
             clocks: clocks::Clocks::new(),
             expiry: expiry::Expiry::default(),
             memory: memory::Memory::default(),
@@ -279,7 +281,9 @@ impl CacheNode {
         read: &ReadCommand,
         options: &Options,
     ) -> Option<Result<Reply, CacheError>> {
-        let (ReadCommand::Basic(_) | ReadCommand::Get(_)) = read else { return None };
+        let (ReadCommand::Basic(_) | ReadCommand::Lookup(_) | ReadCommand::Get(_)) = read else {
+            return None;
+        };
         let replica = self.readable(partition, options.read_mode, &options.at_least)?;
         Some(self.read_replica(replica, read))
     }
@@ -295,6 +299,17 @@ impl CacheNode {
         Some(self.readable(partition, read_mode, at_least)?.store().records_of(key))
     }
 
+    /// Like [`CacheNode::try_get`], for an encoded key.
+    pub(crate) fn try_lookup(
+        &self,
+        partition: PartitionId,
+        key: &EncodedTerm,
+        read_mode: ReadMode,
+        at_least: &[Version],
+    ) -> Option<Vec<Record>> {
+        Some(self.readable(partition, read_mode, at_least)?.store().lookup(key.bytes()))
+    }
+
     /// Returns the local replica if it may answer such a read immediately.
     fn readable(
         &self,
@@ -308,7 +323,7 @@ impl CacheNode {
             ReadMode::Primary => replica.serving().is_some() && !replica.is_strong(),
             ReadMode::Local => {
                 replica.serving().is_some()
-                    || (replica.is_active() && replica.end() >= self.own_writes.get(&partition))
+                    || (replica.is_active() && replica.end() >= self.own_write(partition))
             }
             ReadMode::Quorum => false,
         };
@@ -517,9 +532,15 @@ impl CacheNode {
             self.members_changed(now);
         }
         self.expire_absences(now);
-        let due: Vec<usize> = self.alarms.range(..=(now, usize::MAX)).map(|(_, index)| *index).collect();
-        for index in due {
-            self.with_replica(index, now, |replica, context| replica.handle_timeout(context));
+        let due: Vec<(Duration, usize)> = self.alarms.range(..=(now, usize::MAX)).copied().collect();
+        for (at, index) in due {
+            self.alarms.remove(&(at, index));
+            self.alarm_of.get_mut(index).map(Option::take);
+            self.with_replica(index, now, |replica, context| {
+                if replica.poll_timeout().is_some_and(|wanted| wanted <= now) {
+                    replica.handle_timeout(context);
+                }
+            });
         }
         // Process the replicas' results first: their `NotEnoughAcks` is more informative than the plain
         // timeout with which the operation would end below.
@@ -528,125 +549,6 @@ impl CacheNode {
             self.handle_wake(id, now);
         }
         self.settle(now);
-    }
-
-    /// Acts on a change of a peer's handshake state.
-    fn apply_peer_update(&mut self, peer: &Peer, outcome: PeerUpdate, now: Duration) {
-        if let Some(reply) = outcome.reply {
-            self.send(peer.clone(), Lane::Control, reply);
-        }
-        if let Some(error) = outcome.mismatch {
-            self.effects.push_back(CacheEffect::Event(CacheEvent::Disagrees { error }));
-        }
-        if outcome.down {
-            self.on_peer_down(peer, now);
-        }
-        if outcome.ended {
-            self.absences.record(peer, Fate::Ended);
-            self.share_departures(None);
-        }
-        if outcome.changed || outcome.down || outcome.up {
-            self.members_changed(now);
-        }
-        if outcome.up {
-            self.on_peer_up(peer, now);
-        }
-    }
-
-    /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
-    fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
-        self.members.up.insert(peer.clone());
-        self.share_departures(Some(peer));
-        #[cfg(feature = "consensus")]
-        self.strong_peer_up(peer, now);
-        for index in 0..self.replicas.len() {
-            self.with_replica(index, now, |replica, context| replica.handle_peer_up(peer, context));
-        }
-        self.ready.extend(self.pending.waiting());
-        self.changed = true;
-    }
-
-    /// Notifies the replicas and the pending operations that all messages in flight to or from `peer` are
-    /// lost.
-    fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
-        self.members.up.remove(peer);
-        self.clocks.remove(peer);
-        #[cfg(feature = "consensus")]
-        self.strong_peer_down(peer, now);
-        for index in 0..self.replicas.len() {
-            self.with_replica(index, now, |replica, context| replica.handle_peer_down(peer, context));
-        }
-        self.lose_peer(peer, now);
-        self.changed = true;
-    }
-
-    /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
-    fn members_changed(&mut self, now: Duration) {
-        let live = self.peers.participants().cloned().collect();
-        self.absences.handle_members(self.peers.view(), &live, self.grace_end(now));
-        let members = Members {
-            live,
-            up: self.peers.up().cloned().collect(),
-            draining: self
-                .peers
-                .participants()
-                .filter(|peer| self.peers.is_draining(peer))
-                .cloned()
-                .collect(),
-            complete: self.peers.is_complete(),
-            ended: self.absences.with_fate(Fate::Ended).cloned().collect(),
-            given_up: self.absences.with_fate(Fate::GivenUp).cloned().collect(),
-            heals: self.config.continues_after_loss() && self.support(Capability::CacheHeals).is_unanimous(),
-        };
-        let outvoted = self.peers.outvoted();
-        if outvoted != self.outvoted {
-            self.outvoted = outvoted;
-            self.ready.extend(self.pending.waiting());
-            self.changed = true;
-        }
-        // The replicas learn of links from `on_peer_up` and `on_peer_down`.
-        self.members.up.clone_from(&members.up);
-        let same = members == self.members;
-        self.members = members;
-        #[cfg(feature = "consensus")]
-        self.update_consensus_members(now);
-        if same {
-            return;
-        }
-        self.place_on_ring();
-        for index in 0..self.replicas.len() {
-            let Some(wanted) = self.wanted.get(index).cloned() else { continue };
-            self.with_replica(index, now, |replica, context| replica.handle_members(&wanted, context));
-        }
-        for peer in self.pending.departed_targets(&self.members.live) {
-            self.lose_peer(&peer, now);
-        }
-        self.expire_reply_caches(now);
-        self.ready.extend(self.pending.waiting());
-        self.changed = true;
-    }
-
-    /// Recomputes `wanted` from a ring of the participants that are not draining, or of all participants if
-    /// all are draining.
-    fn place_on_ring(&mut self) {
-        let stays = |peer: &&Peer| !self.members.draining.contains(*peer);
-        let mut on_ring: Vec<&Peer> = self.members.live.iter().filter(stays).collect();
-        if on_ring.is_empty() {
-            on_ring = self.members.live.iter().collect();
-        }
-        let peers: BTreeMap<NodeId, Peer> =
-            on_ring.into_iter().map(|peer| (peer.node.clone(), peer.clone())).collect();
-        let same = self.ring.len() == peers.len() && self.ring.iter().eq(peers.keys());
-        let placed = self.wanted.iter().flatten().all(|owner| peers.get(&owner.node) == Some(owner));
-        if same && placed {
-            return;
-        }
-        self.ring = peers.keys().cloned().collect();
-        let ring = Ring::of(self.ring.iter().cloned(), RingConfig::default());
-        for (partition, wanted) in self.shard.partitions(self.config.partitions).zip(&mut self.wanted) {
-            let owners = ring.owners(partition.ring_key(&self.config.name), self.config.replicas);
-            *wanted = owners.into_iter().filter_map(|node| peers.get(node).cloned()).collect();
-        }
     }
 
     /// Passes an input to a replica, and marks the replica so that [`Self::settle`] polls its effects.
@@ -759,18 +661,15 @@ impl CacheNode {
     }
 
     fn set_alarm(&mut self, index: usize) {
-        let wanted = self.replicas.get(index).and_then(Replica::poll_timeout);
+        let Some(wanted) = self.replicas.get(index).and_then(Replica::poll_timeout) else { return };
         let Some(alarm) = self.alarm_of.get_mut(index) else { return };
-        if *alarm == wanted {
+        if alarm.is_some_and(|at| at <= wanted) {
             return;
         }
-        if let Some(old) = alarm.take() {
+        if let Some(old) = alarm.replace(wanted) {
             self.alarms.remove(&(old, index));
         }
-        if let Some(at) = wanted {
-            self.alarms.insert((at, index));
-        }
-        *alarm = wanted;
+        self.alarms.insert((wanted, index));
     }
 
     /// Returns the partition of the replica at an index.
@@ -876,12 +775,10 @@ impl CacheNode {
         if self.closed {
             return None;
         }
-        let replicas = self.alarms.first().map(|(at, _)| *at);
-        let wakes = replicas.into_iter().chain(self.pending.next_wake()).chain(self.peers.next_wake());
-        let wakes = wakes.chain(self.absences.next_wake());
-        let wakes = wakes.chain(self.expiry.wake).chain(self.memory.wake);
+        let mut next = earliest(self.alarms.first().map(|(at, _)| *at), self.pending.next_wake());
+        next = earliest(next, earliest(self.peers.next_wake(), self.absences.next_wake()));
         #[cfg(feature = "consensus")]
-        let wakes = wakes.chain(self.strong_wake());
-        wakes.min()
+        let next = earliest(next, self.strong_wake());
+        earliest(next, earliest(self.expiry.wake, self.memory.wake))
     }
 }

@@ -17,15 +17,20 @@
 //! goes to another node only if it is idempotent and the cache is not `Strong`.
 //!
 //! # Invariants
-//! * Every operation has exactly one timer, which is never later than its deadline.
+//! * Every operation has exactly one timer, which is never later than its deadline. New operations share one,
+//!   because nearly all finish long before it expires. An operation gets its own when it backs off, or when
+//!   the shared one expires.
 //! * Between inputs, an operation is in the per-partition waiting index exactly if its state is `Waiting`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::cache::error::CacheError;
+use crate::cache::id_map::IdMap;
 use crate::cache::operation::{Command, Options};
 use crate::cache::partition::PartitionId;
+use crate::cache::replica::earliest;
 use crate::cache::version::{Epoch, Version};
 use crate::types::Peer;
 
@@ -84,15 +89,14 @@ pub(super) struct Pending {
     pub(super) last_error: Option<CacheError>,
     /// For a `Local` read, this node's last write to the partition when the read began.
     pub(super) own_write: Option<Version>,
-    /// The time of the operation's timer.
-    wake: Duration,
+    /// The time of the operation's own timer, or `None` while it uses the shared one.
+    wake: Option<Duration>,
     /// `true` while the operation is in [`PendingTable::waiting`].
     listed: bool,
 }
 
 impl Pending {
     pub(super) fn new(ticket: u64, partition: PartitionId, operation: Command, options: Options) -> Self {
-        let wake = options.deadline;
         Self {
             ticket,
             partition,
@@ -110,7 +114,7 @@ impl Pending {
             repeated: false,
             last_error: None,
             own_write: None,
-            wake,
+            wake: None,
             listed: false,
         }
     }
@@ -129,13 +133,24 @@ impl Pending {
     }
 }
 
+/// The timer of the operations that have none of their own.
+#[derive(Debug)]
+struct SharedTimer {
+    /// No later than any of their deadlines.
+    deadline: Duration,
+    /// Contains their IDs.
+    ids: RangeInclusive<u64>,
+}
+
 /// The operations in flight, by request ID. Peers and local replicas know an operation by that ID.
 #[derive(Debug, Default)]
 pub(super) struct PendingTable {
-    /// Boxed, because a B-tree moves its values on insertion and removal.
-    all: BTreeMap<u64, Box<Pending>>,
-    by_ticket: BTreeMap<u64, u64>,
+    /// Boxed, so that the table's unused slots are small.
+    all: IdMap<Box<Pending>>,
+    by_ticket: IdMap<u64>,
+    /// The operations' own timers.
     wakes: BTreeSet<(Duration, u64)>,
+    shared: Option<SharedTimer>,
     /// The `Waiting` operations of each partition. A new operation is added only after its first attempt,
     /// which usually moves it to another state.
     waiting: BTreeMap<PartitionId, BTreeSet<u64>>,
@@ -147,39 +162,59 @@ impl PendingTable {
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&Pending> {
-        self.all.get(&id).map(|pending| &**pending)
+        self.all.get(id).map(|pending| &**pending)
     }
 
     pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Pending> {
-        self.all.get_mut(&id).map(|pending| &mut **pending)
+        self.all.get_mut(id).map(|pending| &mut **pending)
     }
 
     pub(super) fn id_of(&self, ticket: u64) -> Option<u64> {
-        self.by_ticket.get(&ticket).copied()
+        self.by_ticket.get(ticket).copied()
     }
 
-    /// Adds an operation and its timer. The caller must then attempt it and call [`Self::wait`], or set its
-    /// state with [`Self::enter`].
+    /// Adds an operation, whose ID must be the highest so far, under the shared timer. The caller must then
+    /// attempt it and call [`Self::wait`], or set its state with [`Self::enter`].
     pub(super) fn insert(&mut self, id: u64, pending: Box<Pending>) {
+        let deadline = pending.options.deadline;
+        let shared = self.shared.get_or_insert(SharedTimer { deadline, ids: id..=id });
+        (shared.deadline, shared.ids) = (shared.deadline.min(deadline), *shared.ids.start()..=id);
         self.by_ticket.insert(pending.ticket, id);
-        self.wakes.insert((pending.wake, id));
         self.all.insert(id, pending);
     }
 
     /// Adds an operation to the waiting index if its state is `Waiting`.
     pub(super) fn wait(&mut self, id: u64) {
-        let Some(pending) = self.all.get_mut(&id) else { return };
+        let Some(pending) = self.all.get_mut(id) else { return };
         if matches!(pending.state, State::Waiting) && !std::mem::replace(&mut pending.listed, true) {
             self.waiting.entry(pending.partition).or_default().insert(id);
         }
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<Box<Pending>> {
-        let mut pending = self.all.remove(&id)?;
+        let mut pending = self.all.remove(id)?;
         Self::unlist(&mut self.waiting, id, &mut pending);
-        self.by_ticket.remove(&pending.ticket);
-        self.wakes.remove(&(pending.wake, id));
+        self.by_ticket.remove(pending.ticket);
+        if let Some(wake) = pending.wake.take() {
+            self.wakes.remove(&(wake, id));
+        }
+        self.drop_unused_timer();
         Some(pending)
+    }
+
+    fn drop_unused_timer(&mut self) {
+        if self.wakes.len() == self.all.len() {
+            self.shared = None;
+        }
+    }
+
+    /// Gives an operation its own timer, at `wake` or at its deadline, whichever is earlier.
+    fn set_timer(wakes: &mut BTreeSet<(Duration, u64)>, id: u64, pending: &mut Pending, wake: Duration) {
+        let wake = wake.min(pending.options.deadline);
+        if let Some(old) = pending.wake.replace(wake) {
+            wakes.remove(&(old, id));
+        }
+        wakes.insert((wake, id));
     }
 
     fn unlist(waiting: &mut BTreeMap<PartitionId, BTreeSet<u64>>, id: u64, pending: &mut Pending) {
@@ -196,7 +231,7 @@ impl PendingTable {
 
     /// Moves an operation to `state`, and sets its timer to `wake` or to its deadline, whichever is earlier.
     pub(super) fn enter(&mut self, id: u64, state: State, wake: Option<Duration>) {
-        let Some(pending) = self.all.get_mut(&id) else { return };
+        let Some(pending) = self.all.get_mut(id) else { return };
         match &state {
             State::Waiting if pending.listed => {}
             State::Waiting => {
@@ -208,17 +243,15 @@ impl PendingTable {
             }
         }
         pending.state = state;
-        let wake = wake.unwrap_or(pending.options.deadline).min(pending.options.deadline);
-        if wake != pending.wake {
-            self.wakes.remove(&(pending.wake, id));
-            self.wakes.insert((wake, id));
-            pending.wake = wake;
+        if wake.is_some() || pending.wake.is_some() {
+            Self::set_timer(&mut self.wakes, id, pending, wake.unwrap_or(Duration::MAX));
+            self.drop_unused_timer();
         }
     }
 
     /// Updates the state of a quorum read. Does nothing for an operation in another state.
     pub(super) fn change_quorum(&mut self, id: u64, change: impl FnOnce(&mut Quorum)) {
-        if let Some(State::Quorum(quorum)) = self.all.get_mut(&id).map(|pending| &mut pending.state) {
+        if let Some(State::Quorum(quorum)) = self.all.get_mut(id).map(|pending| &mut pending.state) {
             change(quorum);
         }
     }
@@ -236,14 +269,13 @@ impl PendingTable {
     /// Returns the operations whose current attempt involves `peer`. A full scan is cheaper overall than an
     /// index, because losing a peer is rare compared with starting an operation.
     pub(super) fn sent_to(&self, peer: &Peer) -> Vec<u64> {
-        let sent = self.all.iter().filter(|(_, pending)| pending.is_sent_to(peer));
-        sent.map(|(id, _)| *id).collect()
+        self.all.ids_where(|pending| pending.is_sent_to(peer))
     }
 
     /// Returns the peers that have been sent a request but are not in `live`.
     pub(super) fn departed_targets(&self, live: &BTreeSet<Peer>) -> BTreeSet<Peer> {
         let mut gone = BTreeSet::new();
-        for pending in self.all.values() {
+        for (_, pending) in self.all.iter() {
             match &pending.state {
                 State::Waiting | State::AtReplica => {}
                 State::Sent { to, .. } if live.contains(to) => {}
@@ -257,26 +289,48 @@ impl PendingTable {
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.wakes.first().map(|(wake, _)| *wake)
+        earliest(
+            self.wakes.first().map(|(wake, _)| *wake),
+            self.shared.as_ref().map(|shared| shared.deadline),
+        )
     }
 
     /// Returns the operations whose timers have expired.
-    pub(super) fn due(&self, now: Duration) -> Vec<u64> {
+    pub(super) fn due(&mut self, now: Duration) -> Vec<u64> {
+        for id in
+            self.shared.take_if(|shared| shared.deadline <= now).into_iter().flat_map(|shared| shared.ids)
+        {
+            if let Some(pending) = self.all.get_mut(id).filter(|pending| pending.wake.is_none()) {
+                Self::set_timer(&mut self.wakes, id, pending, Duration::MAX);
+            }
+        }
         self.wakes.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect()
     }
 
     pub(super) fn ids(&self) -> Vec<u64> {
-        self.all.keys().copied().collect()
+        self.all.ids_where(|_| true)
     }
 
     /// Checks the invariants in the [module documentation](self).
     pub(super) fn check(&self) -> Result<(), String> {
-        if self.wakes.len() != self.all.len() || self.by_ticket.len() > self.all.len() {
-            return Err(format!("{} operations but {} timers", self.all.len(), self.wakes.len()));
+        let has_timer = |id: u64, pending: &Pending| match (pending.wake, &self.shared) {
+            (Some(wake), _) => wake <= pending.options.deadline && self.wakes.contains(&(wake, id)),
+            (None, Some(shared)) => shared.deadline <= pending.options.deadline && shared.ids.contains(&id),
+            (None, None) => false,
+        };
+        if let Some((id, _)) = self.all.iter().find(|(id, pending)| !has_timer(*id, pending)) {
+            return Err(format!("operation {id} has no timer by its deadline"));
         }
-        let waits = self.all.values().filter(|pending| matches!(pending.state, State::Waiting)).count();
+        let with_timer = self.all.iter().filter(|(_, pending)| pending.wake.is_some()).count();
+        if self.wakes.len() != with_timer || self.by_ticket.len() > self.all.len() {
+            return Err(format!(
+                "{with_timer} operations with their own timer but {} timers",
+                self.wakes.len()
+            ));
+        }
+        let waits = self.all.iter().filter(|(_, pending)| matches!(pending.state, State::Waiting)).count();
         let listed: usize = self.waiting.values().map(BTreeSet::len).sum();
-        if let Some(id) = self.waiting.values().flatten().find(|id| !self.all.contains_key(id)) {
+        if let Some(id) = self.waiting.values().flatten().find(|id| self.all.get(**id).is_none()) {
             return Err(format!("finished operation {id} is still in the waiting index"));
         }
         if waits == listed {

@@ -16,6 +16,7 @@ use crate::cache::error::CacheError;
 use crate::cache::operation::{Command, ReadCommand, Reply};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation};
+use crate::cache::version::Version;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -40,16 +41,20 @@ impl CacheNode {
         if !pending.is_write() && pending.own_write.is_none() {
             return;
         }
-        let last = self.own_writes.get(&pending.partition);
+        let index = self.index_of(pending.partition);
+        let Some(last) = index.and_then(|index| self.own_writes.get_mut(index)) else { return };
         let replaces = match pending.is_write() {
-            true => version.as_ref() > last,
-            false => version.as_ref() < last && last == pending.own_write.as_ref(),
+            true => version > last,
+            false => version < last && *last == pending.own_write,
         };
-        match version {
-            Some(version) if replaces => drop(self.own_writes.insert(pending.partition, version.clone())),
-            None if replaces => drop(self.own_writes.remove(&pending.partition)),
-            Some(_) | None => {}
+        if replaces {
+            last.clone_from(version);
         }
+    }
+
+    /// Returns this node's last write to a partition.
+    pub(super) fn own_write(&self, partition: PartitionId) -> Option<&Version> {
+        self.own_writes.get(self.index_of(partition)?)?.as_ref()
     }
 
     /// Repeats a read at the primary, without a backoff.

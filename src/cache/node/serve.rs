@@ -199,7 +199,7 @@ impl CacheNode {
         result: Result<Reply, CacheError>,
         now: Duration,
     ) {
-        let Some(ForwardedWrite { origin, request, partition }) = self.forwarded_writes.remove(&id) else {
+        let Some(ForwardedWrite { origin, request, partition }) = self.forwarded_writes.remove(id) else {
             return;
         };
         let result = self.confirm_write(partition, result);

@@ -157,8 +157,9 @@ impl CacheNode {
             };
             let sound = replica.check_invariants();
             sound.map_err(|broken| format!("partition {partition} of {}: {broken}", self.me))?;
-            if replica.poll_timeout() != self.alarm_of.get(index).copied().flatten() {
-                return Err(format!("stale timer for partition {partition} on {}", self.me));
+            let alarm = self.alarm_of.get(index).copied().flatten();
+            if replica.poll_timeout().is_some_and(|wanted| alarm.is_none_or(|at| at > wanted)) {
+                return Err(format!("late timer for partition {partition} on {}", self.me));
             }
         }
         let executing: usize = self.reply_caches.values().map(ReplyCache::executing).sum();

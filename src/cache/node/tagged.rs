@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use super::absences::Departures;
 use super::clocks::ClockMessage;
-use super::codec::{self, CodecError};
+use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
 use super::memory::Evict;
 use super::{CacheEffect, CacheMessage, CacheNode};
+use crate::cache::term::Reader;
+use crate::node::hashing::shrink_queue;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -34,7 +36,9 @@ pub(crate) enum Message {
     /// The sender's configs, for the founder of a consensus group. Needs the capability `CacheHeals`.
     #[cfg(feature = "consensus")]
     Inheritance(super::strong::Inheritance),
-    Command(Box<ForwardCommand>),
+    /// A forwarded command. A lookup is encoded as the `Forward` of release 0.1.0; any other needs the
+    /// capability `CacheCommands`.
+    Command(ForwardCommand),
     Clock(ClockMessage),
     Evict(Evict),
 }
@@ -55,6 +59,7 @@ impl Message {
             Message::Inheritance(configs) => codec::write_tagged(INHERITANCE, configs, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
+            Message::Command(forward) if compact::write_lookup(forward, out) => Ok(()),
             Message::Command(forward) => codec::write_tagged(ForwardCommand::TAG, forward, out),
         }
     }
@@ -62,6 +67,10 @@ impl Message {
     /// Decodes the first message of `bytes`, and returns it with the remaining bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), CodecError> {
         match bytes.split_first() {
+            Some((&first, _)) if compact::begins_with(first) => {
+                let mut reader = Reader::new(bytes);
+                Ok((compact::read(&mut reader).map_err(codec::malformed)?, reader.rest()))
+            }
             Some((&ClockMessage::TAG, rest)) => {
                 codec::read(rest).map(|(it, rest)| (Message::Clock(it), rest))
             }
@@ -76,7 +85,16 @@ impl Message {
             Some((&DEPARTURES, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::Departures(body), rest))
             }
-            _ => codec::read_base(bytes).map(|(message, rest)| (Message::Base(message), rest)),
+            _ => codec::read(bytes).map(|(message, rest)| (Message::Base(message), rest)),
+        }
+    }
+
+    /// Returns the message as release 0.1.0 reads it, or `None` if that release does not know it.
+    pub(crate) fn into_base(self) -> Option<CacheMessage> {
+        match self {
+            Message::Base(message) => Some(message),
+            Message::Command(forward) if forward.is_lookup() => forward.into_base(),
+            _ => None,
         }
     }
 
@@ -127,6 +145,7 @@ impl Outputs {
         self.0.push_back(Output::Effect(effect));
     }
 
+    #[inline]
     pub(super) fn send(&mut self, to: Peer, lane: Lane, message: Message) {
         self.0.push_back(Output::Send { to, lane, message });
     }
@@ -151,12 +170,18 @@ impl CacheNode {
             Message::Inheritance(configs) => self.handle_inheritance(configs),
             Message::Clock(clock) => self.handle_clock(from, clock, now),
             Message::Evict(request) => self.handle_evict(from, &request, now),
-            Message::Command(forward) => self.handle_command(from, *forward, now),
+            Message::Command(forward) => self.handle_command(from, forward, now),
         }
     }
 
     /// Like [`CacheNode::poll_effect`], but includes the new messages.
+    #[inline]
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
+        if self.effects.0.is_empty() {
+            // Rewinds the ring, so that the next output goes to memory that is still in the CPU cache.
+            self.effects.0.clear();
+            shrink_queue(&mut self.effects.0);
+        }
         self.effects.0.pop_front()
     }
 
@@ -164,10 +189,9 @@ impl CacheNode {
     pub fn poll_effect(&mut self) -> Option<CacheEffect> {
         // A driver outside this crate cannot report capabilities, so its node sends no new message.
         std::iter::from_fn(|| self.poll_output()).find_map(|output| match output {
-            Output::Send { to, lane, message: Message::Base(message) } => {
-                Some(CacheEffect::Send { to, lane, message })
+            Output::Send { to, lane, message } => {
+                message.into_base().map(|message| CacheEffect::Send { to, lane, message })
             }
-            Output::Send { .. } => None,
             Output::Effect(effect) => Some(effect),
         })
     }

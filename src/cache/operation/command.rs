@@ -17,13 +17,13 @@ use super::log::LogCommand;
 use super::page::Page;
 use super::scope::{self, Key};
 use super::touch::Touch;
-use super::{Operation, Outcome, ReadOp, WriteOp, check_batch_len, check_capacity};
+use super::{Operation, Outcome, ReadOp, WriteOp, belongs, check_batch_len, check_capacity};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
 use crate::cache::partition::PartitionId;
 use crate::cache::pattern::RecordPattern;
 use crate::cache::store::{Store, Write};
-use crate::cache::term::{Record, Term};
+use crate::cache::term::{EncodedTerm, Record, Term};
 
 /// The estimated wire size of a command's numbers and tags, in bytes.
 const FIXED_LEN: usize = 64;
@@ -55,6 +55,10 @@ pub(crate) enum ReadCommand {
         key: Box<Key>,
         holder: u64,
     },
+    /// [`ReadOp::Get`] with a valid key, and sent as that operation. Having no encoding of its own, this
+    /// variant must stay last.
+    #[serde(skip)]
+    Lookup(EncodedTerm),
 }
 
 /// A command that only the primary can execute.
@@ -87,6 +91,11 @@ impl Plan {
 impl From<Operation> for Command {
     fn from(operation: Operation) -> Self {
         match operation {
+            Operation::Read(ReadOp::Get(key)) => Command::Read(match EncodedTerm::new(&key) {
+                Ok(key) => ReadCommand::Lookup(key),
+                // `check` reports the error.
+                Err(_) => ReadCommand::Basic(ReadOp::Get(key)),
+            }),
             Operation::Read(read) => Command::Read(ReadCommand::Basic(read)),
             Operation::Write(write) => Command::Write(WriteCommand::Basic(write)),
         }
@@ -116,6 +125,11 @@ impl Command {
     pub(crate) fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
         match self {
             Command::Read(ReadCommand::Basic(read)) => read.check(config, partition),
+            // If the cache is partitioned by another field, the key's partition cannot be checked.
+            Command::Read(ReadCommand::Lookup(_)) if config.key_field != config.partition_field => Ok(()),
+            Command::Read(ReadCommand::Lookup(key)) => {
+                belongs(PartitionId::of_hash(key.stable_hash(), config.partitions), partition)
+            }
             Command::Read(
                 ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
             ) => key.check(config, partition),
@@ -153,6 +167,7 @@ impl Command {
     pub(crate) fn wire_len(&self) -> usize {
         match self {
             Command::Read(ReadCommand::Basic(read)) => read.wire_len(),
+            Command::Read(ReadCommand::Lookup(key)) => key.bytes().len(),
             Command::Read(
                 ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
             ) => key.wire_len(),
@@ -165,7 +180,7 @@ impl Command {
     /// Names the feature for an error, if the command works only once all nodes have been upgraded.
     pub(crate) fn new_feature(&self) -> Option<&'static str> {
         match self {
-            Command::Read(ReadCommand::Basic(_) | ReadCommand::Get(_))
+            Command::Read(ReadCommand::Basic(_) | ReadCommand::Lookup(_) | ReadCommand::Get(_))
             | Command::Write(WriteCommand::Basic(_)) => None,
             Command::Read(ReadCommand::Count(_)) => Some("counting"),
             Command::Read(ReadCommand::Page(_)) => Some("streaming"),
@@ -181,7 +196,11 @@ impl Command {
 
     /// Returns `true` if the command is an operation of release 0.1.0.
     pub(crate) fn is_basic(&self) -> bool {
-        matches!(self, Command::Read(ReadCommand::Basic(_)) | Command::Write(WriteCommand::Basic(_)))
+        matches!(
+            self,
+            Command::Read(ReadCommand::Basic(_) | ReadCommand::Lookup(_))
+                | Command::Write(WriteCommand::Basic(_))
+        )
     }
 
     /// Converts a command without a [`new_feature`](Self::new_feature) into the operation that release 0.1.0
@@ -190,6 +209,7 @@ impl Command {
     pub(crate) fn into_operation(self) -> Result<Operation, Self> {
         match self {
             Command::Read(ReadCommand::Basic(read)) => Ok(Operation::Read(read)),
+            Command::Read(ReadCommand::Lookup(key)) => Ok(Operation::Read(ReadOp::Get(key.decode()))),
             Command::Read(ReadCommand::Get(key)) => Ok(Operation::Read(ReadOp::Get(key.key))),
             Command::Write(WriteCommand::Basic(write)) => Ok(Operation::Write(write)),
             other => Err(other),
@@ -202,6 +222,7 @@ impl ReadCommand {
     pub(crate) fn read(&self, store: &Store, config: &CacheConfig) -> Result<Outcome, CacheError> {
         Ok(match self {
             ReadCommand::Basic(read) => return scope::read(read, store, config),
+            ReadCommand::Lookup(key) => Outcome::Records(store.lookup(key.bytes())),
             ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } => {
                 let found = key.find(store, config).into_iter();
                 Outcome::Records(found.map(|record| scope::user_form(record, config)).collect())

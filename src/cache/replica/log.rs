@@ -108,11 +108,11 @@ impl Log {
         (reaches_back || fills_a_new_copy) && self.bytes <= max_bytes / RETENTION_DIVISOR
     }
 
-    /// Evicts the entries up to `all_have`, which all owners have, unless the log [is
+    /// Evicts the entries up to the sequence number `all_have`, which all owners have, unless the log [is
     /// retained](Log::is_retained). `settled` is the current epoch, or `None` if other nodes are known to be
     /// about to become owners.
-    pub(super) fn evict_through(&mut self, all_have: &Version, settled: Option<&Epoch>, max_bytes: usize) {
-        let is_replicated = |oldest: &LogEntry| oldest.version.seq <= all_have.seq;
+    pub(super) fn evict_through(&mut self, all_have: u64, settled: Option<&Epoch>, max_bytes: usize) {
+        let is_replicated = |oldest: &LogEntry| oldest.version.seq <= all_have;
         while self.entries.front().is_some_and(is_replicated) && !self.is_retained(settled, max_bytes) {
             self.evict_oldest();
         }

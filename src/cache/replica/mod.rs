@@ -113,6 +113,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 mod upkeep;
+mod waiters;
 
 pub use budget::Budget;
 #[cfg(feature = "consensus")]
@@ -520,12 +521,14 @@ impl Replica {
     // ---- outputs
 
     /// Returns the next effect. `Changed` comes last, once for any number of changes.
+    #[inline]
     pub(crate) fn poll_effect(&mut self) -> Option<ReplicaEffect> {
-        let effect = self.effects.pop_front();
-        if effect.is_none() && std::mem::take(&mut self.changed) {
-            return Some(ReplicaEffect::Changed);
+        if self.effects.is_empty() {
+            // Rewinds the ring, so that a partition keeps few lines of the CPU cache in use.
+            self.effects.clear();
+            return std::mem::take(&mut self.changed).then_some(ReplicaEffect::Changed);
         }
-        effect
+        self.effects.pop_front()
     }
 
     /// Returns when to call [`Replica::handle_timeout`] next.
@@ -539,6 +542,7 @@ impl Replica {
 
     // ---- internals
 
+    #[inline]
     fn send(&mut self, to: &Peer, lane: Lane, message: ReplicaMessage) {
         self.effects.push_back(ReplicaEffect::Send { to: to.clone(), lane, message });
     }
@@ -703,7 +707,7 @@ fn initial_counter(ctx: Context<'_>) -> u64 {
 }
 
 /// Returns the earlier of two optional deadlines.
-fn earliest(a: Option<Duration>, b: Option<Duration>) -> Option<Duration> {
+pub(crate) fn earliest(a: Option<Duration>, b: Option<Duration>) -> Option<Duration> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),
         (a, b) => a.or(b),

@@ -16,77 +16,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use super::history::{majority, quorum, with_epoch};
 use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage, next_counter};
 use super::stream::{Phase, Stream};
 use super::takeover::BACK_OFF;
+use super::waiters::{Waiter, Waiters};
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role, Rules};
 use crate::cache::config::WriteMode;
 use crate::cache::error::CacheError;
-use crate::cache::operation::{Outcome, Reply, WriteCommand};
+use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::store::{Step, Store, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
-
-/// A caller that waits for its write to be committed.
-#[derive(Debug)]
-struct Waiter {
-    version: Version,
-    ticket: u64,
-    outcome: Outcome,
-    deadline: Duration,
-}
-
-/// The uncommitted writes that have a caller, by sequence number, by deadline and by ticket.
-#[derive(Debug, Default)]
-pub(super) struct Waiters {
-    by_seq: BTreeMap<u64, Waiter>,
-    by_deadline: BTreeSet<(Duration, u64)>,
-    by_ticket: BTreeMap<u64, u64>,
-}
-
-impl Waiters {
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_seq.is_empty()
-    }
-
-    pub(super) fn deadline(&self) -> Option<Duration> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
-    }
-
-    fn push(&mut self, waiter: Waiter) {
-        let seq = waiter.version.seq;
-        self.by_deadline.insert((waiter.deadline, seq));
-        self.by_ticket.insert(waiter.ticket, seq);
-        self.by_seq.insert(seq, waiter);
-    }
-
-    fn remove(&mut self, seq: u64) -> Option<Waiter> {
-        let waiter = self.by_seq.remove(&seq)?;
-        self.by_deadline.remove(&(waiter.deadline, seq));
-        self.by_ticket.remove(&waiter.ticket);
-        Some(waiter)
-    }
-
-    pub(super) fn forget(&mut self, ticket: u64) {
-        if let Some(seq) = self.by_ticket.get(&ticket).copied() {
-            self.remove(seq);
-        }
-    }
-
-    /// Removes the first waiter, if its sequence number is at most `seq`.
-    fn pop_through(&mut self, seq: u64) -> Option<Waiter> {
-        let first = *self.by_seq.first_key_value()?.0;
-        if first <= seq { self.remove(first) } else { None }
-    }
-
-    fn pop_expired(&mut self, now: Duration) -> Option<Waiter> {
-        let (deadline, seq) = *self.by_deadline.first()?;
-        if deadline <= now { self.remove(seq) } else { None }
-    }
-}
 
 /// A hand-over in progress. The primary accepts no operations until it completes or is aborted, at `until` at
 /// the latest.
@@ -452,8 +397,8 @@ impl Replica {
             Err(_) => return Err(CacheError::NotActive { partition: self.id }),
         };
         self.log.push(version, write, ctx.config.max_log_bytes);
-        if let Some(all_have) = self.stream_watermark(ctx) {
-            self.log.evict_through(&all_have, leading.settled.then_some(epoch), ctx.config.max_log_bytes);
+        if let Some(all_have) = self.stream_watermark(ctx).map(|all_have| all_have.seq) {
+            self.log.evict_through(all_have, leading.settled.then_some(epoch), ctx.config.max_log_bytes);
         }
         Ok(removed)
     }
@@ -470,7 +415,7 @@ impl Replica {
             return;
         }
         let has = |owner: &Peer| leading.acked_by(owner, ctx.me, end).unwrap_or(0);
-        let mut ends: Vec<u64> = leading.config.owners.iter().map(has).collect();
+        let mut ends: SmallVec<[u64; 8]> = leading.config.owners.iter().map(has).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
         let of = |copies: usize| ends.get(copies.saturating_sub(1)).copied().unwrap_or(0);
         let merges = of(majority(ends.len()));
@@ -480,7 +425,9 @@ impl Replica {
             let result = Ok(Reply { outcome, version: Some(version) });
             self.effects.push_back(ReplicaEffect::Written { ticket, result });
         }
-        self.acknowledge_offers(merges);
+        if !leading.merges.is_empty() {
+            self.acknowledge_offers(merges);
+        }
     }
 
     /// Purges tombstones if that is due, and fails the writes whose deadline has passed.

@@ -179,7 +179,7 @@ impl Replica {
             // Already armed. The conditions are checked again when it fires.
             return self.wake_at(at);
         }
-        let all_have = self.low_watermark(ctx);
+        let all_have = self.low_watermark(ctx).cloned();
         let tombstones = self.store.tombstones() > 0;
         let now =
             ctx.now.saturating_add((ctx.config.tombstone_ttl / 4).clamp(PURGE_INTERVAL.0, PURGE_INTERVAL.1));
@@ -214,7 +214,7 @@ impl Replica {
             Role::Following(following) if following.incoming.is_none() => following.all_have.clone(),
             Role::Following(_) | Role::Idle => None,
             Role::Leading(_) => {
-                let all_have = self.low_watermark(ctx);
+                let all_have = self.low_watermark(ctx).cloned();
                 self.probe_for_watermark(&all_have);
                 let early = ctx.rules.breaks(Mutation::TombstoneDroppedEarly);
                 self.end().cloned().filter(|_| early).or(all_have)

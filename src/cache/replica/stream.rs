@@ -324,7 +324,7 @@ impl Replica {
         let open = leading.streams.iter().filter(|(_, stream)| stream.phase == Phase::Open);
         let peers: SmallVec<[Peer; 4]> =
             open.filter(|(_, stream)| stream.has_unsent(end)).map(|(peer, _)| peer.clone()).collect();
-        let all_have = if peers.is_empty() { None } else { self.low_watermark(ctx) };
+        let all_have = if peers.is_empty() { None } else { self.low_watermark(ctx).cloned() };
         for peer in peers {
             self.send_writes(&peer, all_have.as_ref(), ctx);
             self.send_snapshot(&peer, ctx);
@@ -335,12 +335,12 @@ impl Replica {
         let window = WINDOW_BYTES.min(ctx.config.max_log_bytes);
         loop {
             let Role::Leading(leading) = &mut self.role else { return };
-            let epoch = leading.config.epoch.clone();
             let quiet = leading.waiters.is_empty() && leading.is_steady(&self.wanted, ctx.me);
             let Some(stream) = leading.streams.get_mut(peer) else { return };
             if stream.last_sent.as_ref() == self.store.applied() && !stream.probe {
                 return;
             }
+            let epoch = leading.config.epoch.clone();
             let Some(after) = self.log.after(stream.last_sent.as_ref()) else {
                 // The log no longer reaches back to the follower's position.
                 stream.restart();
@@ -373,7 +373,11 @@ impl Replica {
             stream.probe = false;
             let all_have = all_have.cloned();
             stream.sent_watermark.clone_from(&all_have);
+            let is_done = stream.last_sent.as_ref() == self.store.applied();
             self.send(peer, Lane::Bulk, ReplicaMessage::Append { epoch, prev, entries, all_have, awaited });
+            if is_done {
+                return;
+            }
         }
     }
 
@@ -382,7 +386,7 @@ impl Replica {
     ///
     /// Returns `None` if the config is not effective, an owner does not count, too few nodes are in the view,
     /// or a snapshot or merge is in progress, because that replica may have missed the deletes.
-    pub(super) fn low_watermark(&self, ctx: Context<'_>) -> Option<Version> {
+    pub(super) fn low_watermark(&self, ctx: Context<'_>) -> Option<&Version> {
         let Role::Leading(leading) = &self.role else { return None };
         let busy = leading.streams.values().any(|stream| stream.snapshot.is_some());
         // A minority side must not purge: the majority would then have missed purged deletes, and the merge
@@ -390,20 +394,20 @@ impl Replica {
         if !leading.effective || busy || !leading.merges.is_empty() || check_expected_nodes(ctx).is_err() {
             return None;
         }
-        let mut all = self.store.applied()?.clone();
+        let mut all = self.store.applied()?;
         for owner in leading.config.owners.iter().filter(|owner| *owner != ctx.me) {
             let stream = leading.streams.get(owner).filter(|stream| stream.counts())?;
-            all = all.min(stream.acked.clone()?);
+            all = all.min(stream.acked.as_ref()?);
         }
         Some(all)
     }
 
     /// Returns the low watermark over all open streams, including learners. Evicting log entries beyond it
     /// would force a learner to take a snapshot.
-    pub(super) fn stream_watermark(&self, ctx: Context<'_>) -> Option<Version> {
+    pub(super) fn stream_watermark(&self, ctx: Context<'_>) -> Option<&Version> {
         let Role::Leading(leading) = &self.role else { return None };
         let mut open = leading.streams.values().filter(|stream| stream.phase == Phase::Open);
-        open.try_fold(self.low_watermark(ctx)?, |all, stream| Some(all.min(stream.acked.clone()?)))
+        open.try_fold(self.low_watermark(ctx)?, |all, stream| Some(all.min(stream.acked.as_ref()?)))
     }
 
     /// Schedules a probe for each follower that lacks this low watermark, so that an idle partition purges

@@ -40,7 +40,7 @@ impl Replica {
             Role::Leading(leading) => {
                 let open = leading.streams.values().filter(|stream| stream.phase == Phase::Open);
                 let sent = open.map(|stream| stream.last_sent.as_ref().map_or(0, |sent| sent.seq)).min();
-                (self.low_watermark(ctx), sent)
+                (self.low_watermark(ctx).cloned(), sent)
             }
             Role::Following(following) if following.incoming.is_none() => (following.all_have.clone(), None),
             Role::Following(_) | Role::Idle => (None, None),
@@ -56,16 +56,16 @@ impl Replica {
     pub(super) fn evict_large_log(&mut self, ctx: Context<'_>) {
         if let Role::Leading(leading) = &self.role
             && self.log.heap_bytes() > LARGE_LOG_BYTES
-            && let Some(all_have) = self.stream_watermark(ctx)
+            && let Some(all_have) = self.stream_watermark(ctx).map(|all_have| all_have.seq)
         {
             let settled = leading.settled.then_some(&leading.config.epoch);
-            self.log.evict_through(&all_have, settled, ctx.config.max_log_bytes);
+            self.log.evict_through(all_have, settled, ctx.config.max_log_bytes);
         }
     }
 
     /// Sends the low watermark to the followers that lack it, so that they can purge in an idle partition.
     pub(crate) fn share_watermark(&mut self, ctx: Context<'_>) {
-        self.probe_for_watermark(&self.low_watermark(ctx));
+        self.probe_for_watermark(&self.low_watermark(ctx).cloned());
         self.advance_replication(ctx);
     }
 

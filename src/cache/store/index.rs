@@ -79,7 +79,8 @@ impl Slots {
 
     /// Looks up an encoded key.
     pub(super) fn find(&self, key: &[u8]) -> Option<SlotId> {
-        self.by_hash.find(self.hash(key), |id| self.key(*id) == key).copied()
+        let has_key = |id: &SlotId| self.at(*id).is_some_and(|slot| slot.has_key(key, self.key_field));
+        self.by_hash.find(self.hash(key), has_key).copied()
     }
 
     pub(super) fn find_term(&self, key: &Term) -> Option<SlotId> {

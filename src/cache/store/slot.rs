@@ -11,7 +11,7 @@ use super::bag::Bag;
 use super::ledger::{Ledger, OVERHEAD};
 use super::stamp::Stamp;
 use crate::cache::config::Table;
-use crate::cache::term::{Deadline, Record, Term, encoded_field};
+use crate::cache::term::{Deadline, Record, Term, encoded_field, encoded_from_field};
 use crate::cache::version::Version;
 
 /// The effect of absorbing one entry.
@@ -49,6 +49,16 @@ impl Slot {
             Slot::Live { record, .. } => encoded_field(record, key_field).unwrap_or_default(),
             Slot::Deleted { key, .. } => key,
             Slot::Bag(bag) => bag.key(),
+        }
+    }
+
+    /// Returns the same as comparing [`Self::key`] with `key`, without finding the end of the key field.
+    pub(super) fn has_key(&self, key: &[u8], key_field: usize) -> bool {
+        match self {
+            Slot::Live { record, .. } => {
+                encoded_from_field(record, key_field).is_some_and(|it| it.starts_with(key))
+            }
+            Slot::Deleted { .. } | Slot::Bag(_) => self.key(key_field) == key,
         }
     }
 

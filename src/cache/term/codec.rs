@@ -281,9 +281,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length-prefixed UTF-8 string.
-    pub(crate) fn text(&mut self) -> Result<&'a str, TermError> {
-        let length = self.varint()?;
-        std::str::from_utf8(self.take(length)?).map_err(|_| TermError::malformed("string is not valid UTF-8"))
+    fn text(&mut self) -> Result<&'a str, TermError> {
+        utf8(self.slice()?)
     }
 
     pub(super) fn float(&mut self) -> Result<f64, TermError> {
@@ -323,6 +322,10 @@ impl<'a> Reader<'a> {
         }
         Ok(map)
     }
+}
+
+pub(crate) fn utf8(bytes: &[u8]) -> Result<&str, TermError> {
+    str::from_utf8(bytes).map_err(|_| TermError::malformed("string is not valid UTF-8"))
 }
 
 /// Consumes one level of the depth budget.

@@ -1,12 +1,55 @@
-//! Operations on encoded terms that neither decode nor allocate: validation, field access and comparison.
+//! Terms in their encoded form: validation, field access and comparison without decoding.
 //!
 //! Validation accepts exactly the input that [`Reader::term`] accepts, and comparison agrees with the order of
 //! [`Term`](super::Term).
 
 use std::cmp::Ordering;
 
-use super::TermError;
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::codec::{BYTES, FALSE, FLOAT, INT, LIST, MAP, NIL, Reader, STR, TRUE, TUPLE, deeper};
+use super::codec::{ScratchBuffer, utf8, write_term, write_tuple};
+use super::{MAX_TERM_DEPTH, Term, TermError, check_fields};
+
+/// The encoding of a valid term. A key in this form is hashed, sent and looked up without being encoded again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EncodedTerm(SmallVec<[u8; 48]>);
+
+impl EncodedTerm {
+    /// # Errors
+    /// Fails if [`Term::check`] fails.
+    pub(crate) fn new(term: &Term) -> Result<Self, TermError> {
+        term.check()?;
+        Ok(Self::written_by(|out| write_term(term, out)))
+    }
+
+    /// Like [`EncodedTerm::new`] for the tuple of `items`.
+    pub(crate) fn tuple(items: &[Term]) -> Result<Self, TermError> {
+        check_fields(items)?;
+        Ok(Self::written_by(|out| write_tuple(items, out)))
+    }
+
+    fn written_by(write: impl FnOnce(&mut ScratchBuffer)) -> Self {
+        let mut encoding = ScratchBuffer::new();
+        write(&mut encoding);
+        Self(SmallVec::from_slice(encoding.bytes()))
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Returns the same as [`Term::stable_hash`].
+    pub(crate) fn stable_hash(&self) -> u64 {
+        xxh3_64(&self.0)
+    }
+
+    pub(crate) fn decode(&self) -> Term {
+        // The encoding has been validated, so decoding cannot fail.
+        Term::decode(&self.0).unwrap_or_default()
+    }
+}
 
 impl<'a> Reader<'a> {
     /// Validates a term with at most `levels` levels of nesting, and returns its encoding.
@@ -16,7 +59,12 @@ impl<'a> Reader<'a> {
             NIL | FALSE | TRUE => {}
             INT => _ = self.varint()?,
             FLOAT => _ = self.float()?,
-            STR => _ = self.text()?,
+            STR => {
+                let text = self.slice()?;
+                if !text.is_ascii() {
+                    utf8(text)?;
+                }
+            }
             BYTES => _ = self.slice()?,
             LIST | TUPLE => {
                 let inner = deeper(levels)?;
@@ -39,30 +87,20 @@ impl<'a> Reader<'a> {
         Ok(self.read_since(start))
     }
 
-    fn slice(&mut self) -> Result<&'a [u8], TermError> {
+    /// Validates a term, and returns a copy of its encoding.
+    pub(crate) fn encoded_term(&mut self) -> Result<EncodedTerm, TermError> {
+        Ok(EncodedTerm(SmallVec::from_slice(self.validate(MAX_TERM_DEPTH)?)))
+    }
+
+    /// Reads a length-prefixed byte string.
+    #[inline]
+    pub(crate) fn slice(&mut self) -> Result<&'a [u8], TermError> {
         let length = self.varint()?;
         self.take(length)
     }
 
     fn read_since(&self, start: &'a [u8]) -> &'a [u8] {
         start.get(..start.len() - self.rest().len()).unwrap_or_default()
-    }
-
-    /// Skips a valid term, and returns its encoding.
-    fn skip(&mut self) -> Result<&'a [u8], TermError> {
-        let (start, mut terms) = (self.rest(), 1);
-        while terms > 0 {
-            terms -= 1;
-            match self.byte()? {
-                INT => _ = self.varint()?,
-                FLOAT => _ = self.take(8)?,
-                STR | BYTES => _ = self.slice()?,
-                LIST | TUPLE => terms += self.count(1)?,
-                MAP => terms += 2 * self.count(2)?,
-                _ => {}
-            }
-        }
-        Ok(self.read_since(start))
     }
 
     /// Compares the next terms of two readers. Both terms are consumed only if they are equal.
@@ -98,14 +136,50 @@ pub(crate) fn compare_encoded(a: &[u8], b: &[u8]) -> Ordering {
     Reader::new(a).compare(&mut Reader::new(b)).unwrap_or(Ordering::Equal)
 }
 
-/// Returns the encoding of one field of an encoded record, or `None` if the record is too short.
+/// Splits a varint off valid input.
+#[inline]
+fn split_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    if let (short @ 0..0x80, rest) = bytes.split_first()? {
+        return Some((usize::from(*short), rest));
+    }
+    let mut reader = Reader::new(bytes);
+    // An integer's value may be truncated, but is not used. A length is bounded by the input.
+    Some((reader.varint().ok()? as usize, reader.rest()))
+}
+
+/// Returns what follows the first `terms` terms of valid input.
+#[inline]
+fn skip(mut bytes: &[u8], mut terms: usize) -> Option<&[u8]> {
+    while terms > 0 {
+        let (tag, rest) = bytes.split_first()?;
+        terms -= 1;
+        bytes = match *tag {
+            NIL | FALSE | TRUE => rest,
+            FLOAT => rest.get(8..)?,
+            tag => {
+                let (number, rest) = split_varint(rest)?;
+                match tag {
+                    LIST | TUPLE => terms += number,
+                    MAP => terms += 2 * number,
+                    _ => {}
+                }
+                if let STR | BYTES = tag { rest.get(number..)? } else { rest }
+            }
+        };
+    }
+    Some(bytes)
+}
+
+/// Returns the end of a valid record's encoding, starting at one field, or `None` if the record is too short.
+/// No term's encoding is a prefix of another's, so this begins with a key exactly if the field equals it.
+#[inline]
+pub(crate) fn encoded_from_field(record: &[u8], field: usize) -> Option<&[u8]> {
+    let (_, fields) = split_varint(record.get(1..)?).filter(|(count, _)| field < *count)?;
+    skip(fields, field)
+}
+
+/// Returns the encoding of one field of a valid record, or `None` if the record is too short.
 pub(crate) fn encoded_field(record: &[u8], field: usize) -> Option<&[u8]> {
-    let mut reader = Reader::new(record.get(1..)?);
-    if reader.count(1).ok()? <= field {
-        return None;
-    }
-    for _ in 0..field {
-        reader.skip().ok()?;
-    }
-    reader.skip().ok()
+    let start = encoded_from_field(record, field)?;
+    start.get(..start.len() - skip(start, 1)?.len())
 }

@@ -12,6 +12,7 @@
 //! 0f deadline-varint tuple
 //! ```
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -22,7 +23,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::codec::{self, NEWTYPE_NAME, Reader, ScratchBuffer, TUPLE, write_tuple, write_varint};
-use super::{MAX_TERM_DEPTH, Term, TermError, compare_encoded, tuple};
+use super::{
+    MAX_TERM_DEPTH, Term, TermError, check_fields, compare_encoded, encoded_field, encoded_from_field, tuple,
+};
 
 /// The tag that precedes a record's deadline on the wire.
 const DEADLINE: u8 = 0x0f;
@@ -168,15 +171,41 @@ impl Record {
     }
 }
 
-fn check_fields(fields: &[Term]) -> Result<(), TermError> {
-    fields.iter().try_for_each(|field| field.check_within(MAX_TERM_DEPTH - 1))
-}
-
 // The packed form, and the deadline.
 impl Record {
     /// Creates a record from the encoding of a valid one.
     pub(crate) fn from_parts(encoded: Arc<[u8]>, deadline: Deadline) -> Self {
         Self { encoded, fields: OnceLock::new(), deadline, valid: true, for_wire: false }
+    }
+
+    /// Like [`Record::new`], but keeps only the encoding.
+    ///
+    /// # Errors
+    /// Fails if [`Record::check`] would.
+    pub(crate) fn packed(fields: &[Term]) -> Result<Self, TermError> {
+        check_fields(fields)?;
+        let mut encoding = ScratchBuffer::new();
+        write_tuple(fields, &mut encoding);
+        Ok(Self::from_parts(encoding.bytes().into(), Deadline::NEVER))
+    }
+
+    /// Like [`Record::get`], but decodes no other field and caches nothing.
+    pub(crate) fn decode_field(&self, field: usize) -> Option<Cow<'_, Term>> {
+        match self.fields.get() {
+            Some(fields) => fields.get(field).map(Cow::Borrowed),
+            None => Reader::new(encoded_from_field(&self.encoded, field)?)
+                .term(MAX_TERM_DEPTH)
+                .ok()
+                .map(Cow::Owned),
+        }
+    }
+
+    /// Returns the [stable hash](Term::stable_hash) of a field, without decoding it.
+    pub(crate) fn hash_field(&self, field: usize) -> Option<u64> {
+        match self.valid {
+            true => encoded_field(&self.encoded, field).map(xxh3_64),
+            false => self.get(field).map(Term::stable_hash),
+        }
     }
 
     pub(crate) fn encoded(&self) -> &Arc<[u8]> {

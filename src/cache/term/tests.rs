@@ -439,6 +439,19 @@ proptest! {
         prop_assert_eq!(record.cmp(&Record::new([c, b.clone()])), a.cmp(&b).then(Ordering::Greater));
     }
 
+    // Catches: a key that moves to another partition when encoded; a stored key that matches a longer one.
+    #[test]
+    fn an_encoded_key_behaves_like_its_term(a in any_term(), b in any_term(), c in any_term()) {
+        let (fields, other) = ([c.clone(), a.clone(), c], EncodedTerm::new(&b).unwrap());
+        let (record, key) = (Record::packed(&fields).unwrap(), EncodedTerm::new(&a).unwrap());
+        prop_assert_eq!(&record, &Record::new(fields.clone()));
+        prop_assert_eq!(EncodedTerm::tuple(&fields).unwrap().decode(), record.clone().to_term());
+        prop_assert_eq!((key.stable_hash(), record.hash_field(1)), (a.stable_hash(), Some(a.stable_hash())));
+        prop_assert_eq!(record.decode_field(1).map(|field| field.into_owned()), Some(a.clone()));
+        let rest = encoded_from_field(record.encoded(), 1).unwrap();
+        prop_assert_eq!((rest.starts_with(key.bytes()), rest.starts_with(other.bytes())), (true, a == b));
+    }
+
     // Catches: a record that is accepted without decoding, and whose fields then cannot be decoded.
     #[test]
     fn validation_agrees_with_decoding(bytes in proptest::collection::vec(0u8..10, 0..12)) {

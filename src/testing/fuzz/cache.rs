@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Input, peer};
 use crate::cache::node::codec::body::{Body, BodyWriter};
-use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Shard, codec};
+use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Shard, codec};
 use crate::cache::store::{Cursor, SnapshotHeader};
 use crate::cache::{
     CacheConfig, Entry, Epoch, Operation, Options, PartitionId, ReadMode, ReadOp, Record, RecordPattern,
@@ -112,15 +112,20 @@ pub fn cache_message(input: &[u8]) -> bool {
 /// Decodes the body of a cache frame. The messages that are kept must survive being written and read again.
 pub fn cache_frame(input: &[u8]) -> bool {
     const SHARDS: u8 = 16;
-    let Ok(body) = Body::decode(input, SHARDS) else { return false };
-    let shards = body.shards.iter().flat_map(|(shard, count)| std::iter::repeat_n(*shard, *count));
-    let mut writer = BodyWriter::with_capacity(input.len());
-    for (shard, message) in shards.zip(&body.messages) {
-        writer.add(shard, message);
-    }
-    let again = Body::decode(&writer.finish(), SHARDS).map(|again| (again.messages, again.skipped));
-    assert_eq!(again, Ok((body.messages.clone(), 0)));
-    !body.messages.is_empty()
+    let Ok(body) = Body::new(input, SHARDS) else { return false };
+    // A lookup has two encodings and two representations, which must agree as a message of release 0.1.0.
+    let normal = |message: Message| message.clone().into_base().map_or(message, Message::Base);
+    let (mut writer, mut messages, mut again) =
+        (BodyWriter::with_capacity(input.len()), Vec::new(), Vec::new());
+    body.decode(|shard, message| {
+        writer.add(shard, &message);
+        messages.push((shard, normal(message)));
+    });
+    let written = writer.finish();
+    let skipped =
+        Body::new(&written, SHARDS).map(|body| body.decode(|shard, it| again.push((shard, normal(it)))));
+    assert_eq!((skipped, &again), (Ok(0), &messages));
+    !messages.is_empty()
 }
 
 /// Decodes a session token, as text and as bytes. It must survive a round trip through its text.

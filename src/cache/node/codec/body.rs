@@ -9,9 +9,7 @@
 //! not know must therefore be the last of its group, and may go only to a peer with the capability
 //! `CacheSkipsUnknown`; release 0.1.0 discards the whole frame.
 
-use smallvec::SmallVec;
-
-use super::{CodecError, MAX_MESSAGES, allocate_for, decode_into, malformed};
+use super::{CodecError, MAX_MESSAGES, malformed};
 use crate::cache::node::Message;
 
 /// Length of a group's shard number and length field.
@@ -67,61 +65,48 @@ impl BodyWriter {
     }
 }
 
-/// A decoded body.
-#[derive(Debug, Default)]
-pub(crate) struct Body {
-    /// Each shard, ascending, with the number of its messages.
-    pub(crate) shards: Vec<(u8, usize)>,
-    /// The messages of all shards, in the order of `shards`; each shard's in the order sent.
-    pub(crate) messages: Vec<Message>,
-    /// The number of groups that ended early, at a message that could not be decoded.
-    pub(crate) skipped: u64,
-}
+/// A received body whose framing is valid.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Body<'a>(&'a [u8]);
 
-impl Body {
-    /// Decodes a body for a cache with `shard_count` shards.
+impl<'a> Body<'a> {
+    /// Checks the framing of a body, for a cache with `shard_count` shards.
     ///
     /// # Errors
-    /// If the framing is broken or the body holds more messages than any sender writes.
-    pub(crate) fn decode(bytes: &[u8], shard_count: u8) -> Result<Self, CodecError> {
-        let mut groups = split(bytes, shard_count)?;
-        // The sort is stable, so the groups of one shard keep their order.
-        groups.sort_by_key(|(shard, _)| *shard);
-        let mut body = Self { messages: allocate_for(bytes), ..Self::default() };
-        for (shard, group) in groups {
-            let before = body.messages.len();
-            match decode_into(group, &mut body.messages, Message::decode) {
-                Ok(()) => {}
-                Err(error) if body.messages.len() == MAX_MESSAGES => return Err(error),
-                Err(_) => body.skipped += 1,
-            }
-            let count = body.messages.len() - before;
-            match body.shards.last_mut() {
-                Some((last, total)) if *last == shard => *total += count,
-                _ => body.shards.push((shard, count)),
+    /// If the framing is broken or the body holds more groups than any sender writes.
+    pub(crate) fn new(bytes: &'a [u8], shard_count: u8) -> Result<Self, CodecError> {
+        let (mut rest, mut groups) = (Self(bytes), 0);
+        while !rest.0.is_empty() {
+            let (shard, group) = rest.next_group().ok_or_else(|| malformed("truncated group"))?;
+            groups += 1;
+            if shard >= shard_count || group.is_empty() || groups > MAX_MESSAGES {
+                return Err(malformed("unknown shard, empty group or too many groups"));
             }
         }
-        Ok(body)
+        Ok(Self(bytes))
     }
-}
 
-type Groups<'a> = SmallVec<[(u8, &'a [u8]); 64]>;
+    fn next_group(&mut self) -> Option<(u8, &'a [u8])> {
+        let (&[shard, a, b, c, d], rest) = self.0.split_first_chunk::<PREFIX>()?;
+        let (group, rest) = rest.split_at_checked(u32::from_le_bytes([a, b, c, d]) as usize)?;
+        self.0 = rest;
+        Some((shard, group))
+    }
 
-/// Checks the framing before any message is decoded, so a body never costs more than its messages.
-fn split(mut rest: &[u8], shard_count: u8) -> Result<Groups<'_>, CodecError> {
-    let truncated = || malformed("truncated group");
-    let mut groups = Groups::new();
-    while !rest.is_empty() {
-        let (&[shard, a, b, c, d], after) = rest.split_first_chunk::<PREFIX>().ok_or_else(truncated)?;
-        let length = u32::from_le_bytes([a, b, c, d]) as usize;
-        if shard >= shard_count || length == 0 || groups.len() == MAX_MESSAGES {
-            return Err(malformed("unknown shard, empty group or too many groups"));
+    /// Passes each message to `visit`, with its shard and in the order sent. Returns the number of groups that
+    /// ended early, at a message that could not be decoded or is beyond the most that any sender writes.
+    pub(crate) fn decode(mut self, mut visit: impl FnMut(u8, Message)) -> u64 {
+        let (mut messages, mut skipped) = (0, 0);
+        while let Some((shard, mut group)) = self.next_group() {
+            while !group.is_empty() && messages < MAX_MESSAGES {
+                let Ok((message, rest)) = Message::decode(group) else { break };
+                (group, messages) = (rest, messages + 1);
+                visit(shard, message);
+            }
+            skipped += u64::from(!group.is_empty());
         }
-        let (group, after) = after.split_at_checked(length).ok_or_else(truncated)?;
-        groups.push((shard, group));
-        rest = after;
+        skipped
     }
-    Ok(groups)
 }
 
 #[cfg(test)]
@@ -137,8 +122,11 @@ mod tests {
         [&[shard][..], &(messages.len() as u32).to_le_bytes(), messages].concat()
     }
 
-    fn decode(bytes: &[u8]) -> Option<Body> {
-        Body::decode(bytes, SHARDS).ok()
+    /// Returns the messages with their shards, and the number of skipped groups.
+    fn decode(bytes: &[u8]) -> Option<(Vec<(u8, Message)>, u64)> {
+        let mut messages = Vec::new();
+        let skipped = Body::new(bytes, SHARDS).ok()?.decode(|shard, message| messages.push((shard, message)));
+        Some((messages, skipped))
     }
 
     /// A change here breaks rolling upgrades.
@@ -156,19 +144,14 @@ mod tests {
         let unknown = [0x70, 9, 9, 9];
         let after_bye = [&[2][..], &unknown].concat();
         let bytes = [group(1, &[1]), group(1, &unknown), group(0, &after_bye), group(1, &[2])].concat();
-        let body = decode(&bytes).unwrap();
-        assert_eq!(body.shards, [(0, 1), (1, 2)]);
-        assert_eq!(
-            body.messages,
-            [CacheMessage::Bye, CacheMessage::NotOpen, CacheMessage::Bye].map(Message::Base)
-        );
-        assert_eq!(body.skipped, 2);
+        let kept = [(1, CacheMessage::NotOpen), (0, CacheMessage::Bye), (1, CacheMessage::Bye)];
+        assert_eq!(decode(&bytes), Some((kept.map(|(shard, message)| (shard, message.into())).into(), 2)));
     }
 
     #[test]
     fn hazard_22_a_truncated_or_overlong_body_is_refused() {
         let bytes: Vec<u8> = (0..4).flat_map(|shard| group(shard, &[1])).collect();
-        assert_eq!(decode(&bytes).unwrap().messages.len(), 4);
+        assert_eq!(decode(&bytes).unwrap().0.len(), 4);
         let whole: Vec<usize> = (0..bytes.len()).filter(|end| decode(&bytes[..*end]).is_some()).collect();
         assert_eq!(whole, [0, 6, 12, 18], "only whole groups");
         assert!(decode(&[&bytes[..], &[1]].concat()).is_none());
@@ -180,7 +163,8 @@ mod tests {
         assert!(decode(&group(SHARDS - 1, &[1])).is_some());
         assert!(decode(&group(SHARDS, &[1])).is_none(), "unknown shard");
         assert!(decode(&[group(1, &[1]), group(2, &[])].concat()).is_none(), "empty group");
-        assert!(decode(&group(0, &vec![1; MAX_MESSAGES + 1])).is_none(), "too many messages");
+        let (messages, skipped) = decode(&group(0, &vec![1; MAX_MESSAGES + 1])).unwrap();
+        assert_eq!((messages.len(), skipped), (MAX_MESSAGES, 1), "too many messages");
         assert!(decode(&group(0, &[0x70]).repeat(MAX_MESSAGES + 1)).is_none(), "too many groups");
     }
 

@@ -17,15 +17,19 @@
 //! overlap with those of the general encoding, which carries all other messages, including errors, deletes,
 //! matches and appends that contain a delete.
 
+use std::borrow::Cow;
+
 use crate::cache::config::{ReadMode, WriteMode};
+use crate::cache::node::commands::ForwardCommand;
 use crate::cache::node::message::{CacheMessage, ForwardOptions};
-use crate::cache::operation::{Operation, Outcome, ReadOp, Reply, WriteOp};
+use crate::cache::node::tagged::Message;
+use crate::cache::operation::{Command, Operation, Outcome, ReadCommand, ReadOp, Reply, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{ReplicaMessage, Writes};
 use crate::cache::store::Write;
-use crate::cache::term::{MAX_TERM_DEPTH, Reader, Record, TermError, write_term, write_varint};
+use crate::cache::term::{Reader, Record, TermError, utf8, write_term, write_varint};
 use crate::cache::version::{Epoch, Version};
-use crate::types::{Incarnation, Peer, intern};
+use crate::types::{Incarnation, NodeId, Peer, intern};
 
 const FORWARD: u8 = 0x40;
 const ANSWER: u8 = 0x41;
@@ -50,7 +54,7 @@ const AGAIN: u8 = 1 << 4;
 const EPOCH: u8 = 1 << 5;
 
 /// Returns `true` if `first` is the tag of a compact message.
-pub(super) fn begins_with(first: u8) -> bool {
+pub(in crate::cache::node) fn begins_with(first: u8) -> bool {
     matches!(first, FORWARD | ANSWER | APPEND | ACK)
 }
 
@@ -68,10 +72,7 @@ pub(super) fn write(message: &CacheMessage, out: &mut Vec<u8>) -> Result<bool, T
                 Operation::Read(ReadOp::Get(key)) => Err(key),
                 Operation::Read(_) | Operation::Write(_) => return Ok(false),
             };
-            out.push(FORWARD);
-            write_varint(*request, out);
-            write_varint(partition.get().into(), out);
-            write_options(options, epoch.as_ref(), out);
+            write_forward_header(*request, *partition, options, epoch.as_ref(), out);
             match operand {
                 Ok(records) => {
                     out.push(PUT);
@@ -95,7 +96,25 @@ pub(super) fn write(message: &CacheMessage, out: &mut Vec<u8>) -> Result<bool, T
     }
 }
 
-fn write_options(options: &ForwardOptions, epoch: Option<&Epoch>, out: &mut Vec<u8>) {
+/// Appends `forward` if it is a lookup. Otherwise returns `false` and appends nothing.
+pub(in crate::cache::node) fn write_lookup(forward: &ForwardCommand, out: &mut Vec<u8>) -> bool {
+    let Command::Read(ReadCommand::Lookup(key)) = &forward.command else { return false };
+    write_forward_header(forward.request, forward.partition, &forward.options, forward.epoch.as_ref(), out);
+    out.push(GET);
+    out.extend_from_slice(key.bytes());
+    true
+}
+
+fn write_forward_header(
+    request: u64,
+    partition: PartitionId,
+    options: &ForwardOptions,
+    epoch: Option<&Epoch>,
+    out: &mut Vec<u8>,
+) {
+    out.push(FORWARD);
+    write_varint(request, out);
+    write_varint(partition.get().into(), out);
     write_varint(options.attempt.into(), out);
     write_varint(options.patience_ms.into(), out);
     let write = match options.write_mode {
@@ -228,12 +247,13 @@ impl<'a> VersionEncoder<'a> {
 ///
 /// # Errors
 /// Reports all malformed input as a [`TermError`], even outside a term.
-pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
+pub(in crate::cache::node) fn read(reader: &mut Reader<'_>) -> Result<Message, TermError> {
     match reader.byte()? {
         FORWARD => read_forward(reader),
         ANSWER => read_answer(reader),
         APPEND => {
-            let (partition, session, epoch, mut decoder) = read_replica_header(reader)?;
+            let (partition, session, epoch) = read_replica_header(reader)?;
+            let mut decoder = VersionDecoder(Some((Cow::Borrowed(&epoch), 0)));
             let all_have = decoder.version(reader)?;
             let prev = decoder.version(reader)?;
             let awaited = read_flag(reader)?;
@@ -249,17 +269,15 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
                 entries.push((version, Write::Put(reader.record()?)));
             }
             let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
-            Ok(CacheMessage::Replica { partition, session, message })
+            Ok(CacheMessage::Replica { partition, session, message }.into())
         }
         ACK => {
-            let (partition, session, epoch, mut decoder) = read_replica_header(reader)?;
+            let (partition, session, epoch) = read_replica_header(reader)?;
+            let mut decoder = VersionDecoder(Some((Cow::Borrowed(&epoch), 0)));
             let end = decoder.version(reader)?;
             let whole = read_flag(reader)?;
-            Ok(CacheMessage::Replica {
-                partition,
-                session,
-                message: ReplicaMessage::Ack { epoch, end, whole },
-            })
+            let message = ReplicaMessage::Ack { epoch, end, whole };
+            Ok(CacheMessage::Replica { partition, session, message }.into())
         }
         _ => Err(TermError::malformed("unknown compact message tag")),
     }
@@ -268,17 +286,11 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
 /// The most items to preallocate for, since counts are untrusted.
 const MAX_PREALLOC: usize = 4;
 
-fn read_replica_header(
-    reader: &mut Reader<'_>,
-) -> Result<(PartitionId, u32, Epoch, VersionDecoder), TermError> {
-    let partition = PartitionId::new(read_u32(reader)?);
-    let session = read_u32(reader)?;
-    let epoch = read_epoch(reader)?;
-    let decoder = VersionDecoder(Some(Version::new(epoch.clone(), 0)));
-    Ok((partition, session, epoch, decoder))
+fn read_replica_header(reader: &mut Reader<'_>) -> Result<(PartitionId, u32, Epoch), TermError> {
+    Ok((PartitionId::new(read_u32(reader)?), read_u32(reader)?, read_epoch(reader)?))
 }
 
-fn read_forward(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
+fn read_forward(reader: &mut Reader<'_>) -> Result<Message, TermError> {
     let request = reader.varint()?;
     let partition = PartitionId::new(read_u32(reader)?);
     let (attempt, patience_ms, modes) = (read_u32(reader)?, read_u32(reader)?, reader.byte()?);
@@ -299,23 +311,28 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
         return Err(unknown());
     }
     let epoch = if modes & EPOCH != 0 { Some(read_epoch(reader)?) } else { None };
-    let mut decoder = VersionDecoder(epoch.as_ref().map(|epoch| Version::new(epoch.clone(), 0)));
     let count = reader.count(1)?;
     let mut at_least = Vec::with_capacity(count.min(MAX_PREALLOC));
+    let mut decoder = VersionDecoder(epoch.as_ref().map(|epoch| (Cow::Borrowed(epoch), 0)));
     for _ in 0..count {
         at_least.push(decoder.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?);
     }
-    let operation = match reader.byte()? {
-        PUT => Operation::Write(WriteOp::Put(read_records(reader)?)),
-        GET => Operation::Read(ReadOp::Get(reader.term(MAX_TERM_DEPTH)?)),
-        _ => return Err(TermError::malformed("unknown operation")),
-    };
     let again = modes & AGAIN != 0;
     let options = ForwardOptions { write_mode, read_mode, at_least, patience_ms, again, attempt };
-    Ok(CacheMessage::Forward { request, partition, operation, options, epoch })
+    match reader.byte()? {
+        PUT => {
+            let operation = Operation::Write(WriteOp::Put(read_records(reader)?));
+            Ok(CacheMessage::Forward { request, partition, operation, options, epoch }.into())
+        }
+        GET => {
+            let command = ReadCommand::Lookup(reader.encoded_term()?).into();
+            Ok(Message::Command(ForwardCommand { request, partition, command, options, epoch }))
+        }
+        _ => Err(TermError::malformed("unknown operation")),
+    }
 }
 
-fn read_answer(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
+fn read_answer(reader: &mut Reader<'_>) -> Result<Message, TermError> {
     let (request, attempt) = (reader.varint()?, read_u32(reader)?);
     let version = VersionDecoder(None).version(reader)?;
     let outcome = match reader.byte()? {
@@ -324,7 +341,7 @@ fn read_answer(reader: &mut Reader<'_>) -> Result<CacheMessage, TermError> {
         RECORDS => Outcome::Records(read_records(reader)?),
         _ => return Err(TermError::malformed("unknown outcome")),
     };
-    Ok(CacheMessage::Answer { request, attempt, result: Ok(Reply { outcome, version }) })
+    Ok(CacheMessage::Answer { request, attempt, result: Ok(Reply { outcome, version }) }.into())
 }
 
 fn read_records(reader: &mut Reader<'_>) -> Result<Vec<Record>, TermError> {
@@ -352,36 +369,35 @@ fn read_epoch(reader: &mut Reader<'_>) -> Result<Epoch, TermError> {
     let counter = reader.u64_le()?;
     let incarnation =
         Incarnation::new(reader.u64_le()?).ok_or_else(|| TermError::malformed("incarnation is zero"))?;
-    let node =
-        intern::intern_node_id(reader.text()?).map_err(|error| TermError::malformed(&error.to_string()))?;
+    let name = reader.slice()?;
+    let node = intern::known_node_id(name).map_or_else(|| read_node_id(name), Ok)?;
     Ok(Epoch::new(counter, Peer::new(node, incarnation)))
 }
 
-/// The state of the delta decoding: the version that was read last.
-struct VersionDecoder(Option<Version>);
+fn read_node_id(name: &[u8]) -> Result<NodeId, TermError> {
+    intern::intern_node_id(utf8(name)?).map_err(|error| TermError::malformed(&error.to_string()))
+}
 
-impl VersionDecoder {
+/// The state of the delta decoding: the epoch and sequence number that were read last.
+struct VersionDecoder<'a>(Option<(Cow<'a, Epoch>, u64)>);
+
+impl VersionDecoder<'_> {
     fn version(&mut self, reader: &mut Reader<'_>) -> Result<Option<Version>, TermError> {
         let kind = reader.byte()?;
-        if kind == NEW_EPOCH {
-            let epoch = read_epoch(reader)?;
-            self.0 = Some(Version::new(epoch, reader.varint()?));
-            return Ok(self.0.clone());
+        match kind {
+            NONE => return Ok(None),
+            NEW_EPOCH => self.0 = Some((Cow::Owned(read_epoch(reader)?), 0)),
+            _ => {}
         }
-        if kind == NONE {
-            return Ok(None);
-        }
-        let Some(last) = &mut self.0 else {
+        let Some((epoch, seq)) = &mut self.0 else {
             return Err(TermError::malformed("delta-encoded version without a preceding epoch"));
         };
-        last.seq = match kind {
-            SAME => last.seq,
-            NEXT => {
-                last.seq.checked_add(1).ok_or_else(|| TermError::malformed("sequence number overflow"))?
-            }
-            SAME_EPOCH => reader.varint()?,
+        *seq = match kind {
+            SAME => *seq,
+            NEXT => seq.checked_add(1).ok_or_else(|| TermError::malformed("sequence number overflow"))?,
+            SAME_EPOCH | NEW_EPOCH => reader.varint()?,
             _ => return Err(TermError::malformed("unknown version tag")),
         };
-        Ok(self.0.clone())
+        Ok(Some(Version::new(Epoch::clone(epoch), *seq)))
     }
 }

@@ -155,6 +155,28 @@ fn a_stale_rejection_does_not_affect_the_next_attempt() {
     });
 }
 
+// Catches: a shared timer that keeps the first deadline, or that ends every operation when it expires.
+#[test]
+fn each_operation_ends_at_its_own_deadline() {
+    each_seed(|seed| {
+        let mut net = Net::of(seed, &["a", "b"], &config());
+        let key = key_at(&net, "b");
+        let (partition, _) = put_of(&config(), &key, 1);
+        net.hold = held("Forward", "a");
+        let (start, timeouts) = (net.now, [3, 1, 4, 2]);
+        let tickets = timeouts.map(|seconds| {
+            net.begin("a", partition, get_of(&key), |options| options.deadline = start + SECOND * seconds)
+        });
+        for elapsed in 1..=4 {
+            net.run_for(SECOND);
+            let timeout = Err(CacheError::Timeout { applied: Applied::No });
+            let expected = timeouts.map(|seconds| (seconds <= elapsed).then(|| timeout.clone()));
+            assert_eq!(tickets.map(|ticket| net.answer(ticket)), expected, "after {elapsed} s");
+        }
+        assert_eq!(net.node("a").pending.next_wake(), None);
+    });
+}
+
 // Catches: a full send queue that clears the doubt about an earlier attempt.
 #[test]
 fn an_unsent_retry_does_not_resolve_an_in_doubt_write() {

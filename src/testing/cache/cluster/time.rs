@@ -320,7 +320,7 @@ impl Cluster {
         if target == from {
             return broken("address", format!("n{from} sends to itself: {message:?}"));
         }
-        if self.setup.is_released(target) && !matches!(message, Message::Base(_)) {
+        if self.setup.is_released(target) && message.clone().into_base().is_none() {
             return broken("codec", format!("n{from} sends a new message to release 0.1.0: {message:?}"));
         }
         let known = self.session_peer(from, target) == *to;

@@ -1,0 +1,135 @@
+//! The consequences of a change among the peers: the participants, the placement of the partitions on the ring,
+//! and the notification of replicas and pending operations.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::absences::Fate;
+use super::peers::PeerUpdate;
+use super::{CacheEffect, CacheNode};
+use crate::cache::replica::{CacheEvent, Members};
+use crate::ring::{Ring, RingConfig};
+use crate::transport::Lane;
+use crate::types::{NodeId, Peer};
+use crate::wire::capabilities::Capability;
+
+impl CacheNode {
+    /// Acts on a change of a peer's handshake state.
+    pub(super) fn apply_peer_update(&mut self, peer: &Peer, outcome: PeerUpdate, now: Duration) {
+        if let Some(reply) = outcome.reply {
+            self.send(peer.clone(), Lane::Control, reply);
+        }
+        if let Some(error) = outcome.mismatch {
+            self.effects.push_back(CacheEffect::Event(CacheEvent::Disagrees { error }));
+        }
+        if outcome.down {
+            self.on_peer_down(peer, now);
+        }
+        if outcome.ended {
+            self.absences.record(peer, Fate::Ended);
+            self.share_departures(None);
+        }
+        if outcome.changed || outcome.down || outcome.up {
+            self.members_changed(now);
+        }
+        if outcome.up {
+            self.on_peer_up(peer, now);
+        }
+    }
+
+    /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
+    pub(super) fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
+        self.members.up.insert(peer.clone());
+        self.share_departures(Some(peer));
+        #[cfg(feature = "consensus")]
+        self.strong_peer_up(peer, now);
+        for index in 0..self.replicas.len() {
+            self.with_replica(index, now, |replica, context| replica.handle_peer_up(peer, context));
+        }
+        self.ready.extend(self.pending.waiting());
+        self.changed = true;
+    }
+
+    /// Notifies the replicas and the pending operations that all messages in flight to or from `peer` are
+    /// lost.
+    pub(super) fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
+        self.members.up.remove(peer);
+        self.clocks.remove(peer);
+        #[cfg(feature = "consensus")]
+        self.strong_peer_down(peer, now);
+        for index in 0..self.replicas.len() {
+            self.with_replica(index, now, |replica, context| replica.handle_peer_down(peer, context));
+        }
+        self.lose_peer(peer, now);
+        self.changed = true;
+    }
+
+    /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
+    pub(super) fn members_changed(&mut self, now: Duration) {
+        let live = self.peers.participants().cloned().collect();
+        self.absences.handle_members(self.peers.view(), &live, self.grace_end(now));
+        let members = Members {
+            live,
+            up: self.peers.up().cloned().collect(),
+            draining: self
+                .peers
+                .participants()
+                .filter(|peer| self.peers.is_draining(peer))
+                .cloned()
+                .collect(),
+            complete: self.peers.is_complete(),
+            ended: self.absences.with_fate(Fate::Ended).cloned().collect(),
+            given_up: self.absences.with_fate(Fate::GivenUp).cloned().collect(),
+            heals: self.config.continues_after_loss() && self.support(Capability::CacheHeals).is_unanimous(),
+        };
+        let outvoted = self.peers.outvoted();
+        if outvoted != self.outvoted {
+            self.outvoted = outvoted;
+            self.ready.extend(self.pending.waiting());
+            self.changed = true;
+        }
+        // The replicas learn of links from `on_peer_up` and `on_peer_down`.
+        self.members.up.clone_from(&members.up);
+        let same = members == self.members;
+        self.members = members;
+        #[cfg(feature = "consensus")]
+        self.update_consensus_members(now);
+        if same {
+            return;
+        }
+        self.place_on_ring();
+        for index in 0..self.replicas.len() {
+            let Some(wanted) = self.wanted.get(index).cloned() else { continue };
+            self.with_replica(index, now, |replica, context| replica.handle_members(&wanted, context));
+        }
+        for peer in self.pending.departed_targets(&self.members.live) {
+            self.lose_peer(&peer, now);
+        }
+        self.expire_reply_caches(now);
+        self.ready.extend(self.pending.waiting());
+        self.changed = true;
+    }
+
+    /// Recomputes `wanted` from a ring of the participants that are not draining, or of all participants if
+    /// all are draining.
+    fn place_on_ring(&mut self) {
+        let stays = |peer: &&Peer| !self.members.draining.contains(*peer);
+        let mut on_ring: Vec<&Peer> = self.members.live.iter().filter(stays).collect();
+        if on_ring.is_empty() {
+            on_ring = self.members.live.iter().collect();
+        }
+        let peers: BTreeMap<NodeId, Peer> =
+            on_ring.into_iter().map(|peer| (peer.node.clone(), peer.clone())).collect();
+        let same = self.ring.len() == peers.len() && self.ring.iter().eq(peers.keys());
+        let placed = self.wanted.iter().flatten().all(|owner| peers.get(&owner.node) == Some(owner));
+        if same && placed {
+            return;
+        }
+        self.ring = peers.keys().cloned().collect();
+        let ring = Ring::of(self.ring.iter().cloned(), RingConfig::default());
+        for (partition, wanted) in self.shard.partitions(self.config.partitions).zip(&mut self.wanted) {
+            let owners = ring.owners(partition.ring_key(&self.config.name), self.config.replicas);
+            *wanted = owners.into_iter().filter_map(|node| peers.get(node).cloned()).collect();
+        }
+    }
+}
