@@ -352,81 +352,66 @@ impl Inbound {
         &self.terms
     }
 
+    /// Calls the receiver, unless it has been dropped.
+    fn report(&self, call: impl FnOnce(&dyn Receiver)) {
+        if let Some(receiver) = self.receiver.upgrade() {
+            call(&*receiver);
+        }
+    }
+
     /// Reports a new session. See [`Receiver::peer_up`].
     pub fn peer_up(&self, peer: Peer) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.peer_up(peer);
-        }
+        self.report(|receiver| receiver.peer_up(peer));
     }
 
     /// Reports a broken or unresponsive connection. See [`Receiver::peer_suspect`].
     pub fn peer_suspect(&self, peer: &Peer) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.peer_suspect(peer);
-        }
+        self.report(|receiver| receiver.peer_suspect(peer));
     }
 
     /// Reports that a suspect session has recovered. See [`Receiver::peer_resumed`].
     pub fn peer_resumed(&self, peer: &Peer) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.peer_resumed(peer);
-        }
+        self.report(|receiver| receiver.peer_resumed(peer));
     }
 
     /// Reports the end of a session. See [`Receiver::peer_down`].
     pub fn peer_down(&self, peer: &Peer) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.peer_down(peer);
-        }
+        self.report(|receiver| receiver.peer_down(peer));
     }
 
     /// Reports an orderly shutdown of a peer. See [`Receiver::peer_left`].
     pub fn peer_left(&self, peer: &Peer) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.peer_left(peer);
-        }
+        self.report(|receiver| receiver.peer_left(peer));
     }
 
     /// Reports the transport's current problem. See [`Receiver::problem`].
     pub fn problem(&self, problem: Option<Problem>) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.problem(problem);
-        }
+        self.report(|receiver| receiver.problem(problem));
     }
 
     /// Reports a refused handshake. See [`Receiver::link_refused`].
     pub fn link_refused(&self) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.link_refused();
-        }
+        self.report(|receiver| receiver.link_refused());
     }
 
     /// Reports that initial discovery has begun. See [`Receiver::discovery_started`].
     pub fn discovery_started(&self) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.discovery_started();
-        }
+        self.report(|receiver| receiver.discovery_started());
     }
 
     /// Reports that initial discovery is complete. See [`Receiver::discovery_settled`].
     pub fn discovery_settled(&self) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.discovery_settled();
-        }
+        self.report(|receiver| receiver.discovery_settled());
     }
 
     /// Delivers one frame. See [`Receiver::frame`].
     pub fn frame(&self, peer: &Peer, frame: Frame) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.frame(peer, frame);
-        }
+        self.report(|receiver| receiver.frame(peer, frame));
     }
 
     /// Delivers a batch of frames. See [`Receiver::frames`].
     pub fn frames(&self, peer: &Peer, frames: Vec<Frame>) {
-        if let Some(receiver) = self.receiver.upgrade() {
-            receiver.frames(peer, frames);
-        }
+        self.report(|receiver| receiver.frames(peer, frames));
     }
 }
 

@@ -88,9 +88,7 @@ impl<T: AsRef<LinkDriver>> Slot<T> {
         driver.stop(how);
         driver.ended().await;
     }
-}
 
-impl<T: AsRef<LinkDriver>> Slot<T> {
     /// Starts an orderly shutdown of the latest incarnation, without waiting for it.
     pub(crate) fn begin_shutdown(&self) {
         if let Some(latest) = self.latest() {

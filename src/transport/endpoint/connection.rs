@@ -19,13 +19,8 @@ use crate::transport::driver::{LinkDriver, RawHandle, WriterStep};
 use crate::transport::link::{Links, Output, Packet, RawId};
 use crate::types::NodeId;
 
-/// The size at which a batch of either direction is full, in units of [`weight`] (about 1 KiB).
+/// The size at which a batch of either direction is full, in units of [`Packet::weight`] (about 1 KiB).
 const BATCH: usize = 512;
-
-/// Returns one unit per packet plus one per KiB.
-fn weight(packet: &Packet) -> usize {
-    packet.len() / 1024 + 1
-}
 
 /// Tells the driver that the connection has ended, however that happens.
 struct ConnectionGuard<'a>(&'a LinkDriver, Arc<RawHandle>);
@@ -81,7 +76,7 @@ async fn read<R: Stream<Item = Result<Bytes, E>>, E>(driver: &LinkDriver, raw: R
                         // An empty packet makes the link layer count the error and close the connection.
                         let malformed = || Packet { head: Bytes::new(), body: Bytes::new() };
                         let packet = Packet::from_bytes(bytes).unwrap_or_else(malformed);
-                        size += weight(&packet);
+                        size += packet.weight();
                         packets.push(packet);
                     }
                     Poll::Ready(Some(Err(_)) | None) => ended = true,
@@ -133,7 +128,7 @@ fn take(links: &mut Links, raw: RawId, packets: &mut Vec<Packet>) -> WriterStep 
     while size < BATCH {
         match links.poll_output(raw, true) {
             Output::Packet(packet) => {
-                size += weight(&packet);
+                size += packet.weight();
                 packets.push(packet);
             }
             Output::Close => return WriterStep::Closed,

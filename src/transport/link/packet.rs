@@ -82,6 +82,11 @@ impl Packet {
         Some(Self { head: bytes.slice(4..body), body: bytes.slice(body..) })
     }
 
+    /// Returns the packet's share of a batch or window: 1, plus 1 per KiB.
+    pub(crate) fn weight(&self) -> usize {
+        1 + self.len() / 1024
+    }
+
     /// Returns `true` for an `Ack`. Acknowledgements are cumulative, so a later one replaces a lost one.
     pub(crate) fn is_acknowledgement(&self) -> bool {
         self.head.first() == Some(&ACK)
@@ -220,7 +225,8 @@ fn decode_hello(head: &[u8]) -> Result<Decoded, PacketError> {
     }
 }
 
-fn fields<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, PacketError> {
+/// Decodes postcard fields that must fill `bytes` exactly.
+pub(crate) fn fields<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, PacketError> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         Ok(_) | Err(_) => Err(PacketError::Malformed),

@@ -167,12 +167,12 @@ impl Connection {
     }
 
     pub(super) fn sent(&self, side: usize, packet: &Packet) {
-        self.in_flight[side].fetch_add(weight(packet), Ordering::SeqCst);
+        self.in_flight[side].fetch_add(packet.weight(), Ordering::SeqCst);
     }
 
     /// Releases the window share of a frame from `side` that has been received or dropped.
     pub(super) fn release(&self, side: usize, packet: &Packet) {
-        let weight = weight(packet);
+        let weight = packet.weight();
         let before = self.in_flight[side].fetch_sub(weight, Ordering::SeqCst);
         if before.saturating_sub(weight) < WINDOW / 2 {
             self.unblock(side);
@@ -184,10 +184,6 @@ impl Connection {
             self.ends[side].wake();
         }
     }
-}
-
-fn weight(packet: &Packet) -> usize {
-    1 + packet.len() / 1024
 }
 
 /// The latest delivery time on each lane of one direction, which keeps delayed packets in order.

@@ -14,6 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::subject::InstanceId;
+use crate::transport::link::packet;
 use crate::types::{Incarnation, NodeId};
 
 const VERSION: u8 = 1;
@@ -129,10 +130,9 @@ impl Envelope {
             Envelope::Open { from, dialer, window } => fields(&mut out, OPEN, &(from, dialer, window)),
             Envelope::Accept { key, window } => fields(&mut out, ACCEPT, &(key, window)),
             Envelope::Data { key, number, taken, segment } => {
-                put_key(&mut out, DATA, *key);
-                out.put_u64_le(*number);
-                out.put_u64_le(*taken);
-                out.extend_from_slice(segment);
+                return encode_data(*key, *number, *taken, segment.len(), |out| {
+                    out.extend_from_slice(segment)
+                });
             }
             Envelope::Credit { key, taken } => {
                 put_key(&mut out, CREDIT, *key);
@@ -204,10 +204,7 @@ fn read<'a, T: Deserialize<'a>>(bytes: &'a Bytes) -> Result<T, EnvelopeError> {
     if bytes.len() > MAX_FIELDS {
         return Err(EnvelopeError::Malformed);
     }
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) | Err(_) => Err(EnvelopeError::Malformed),
-    }
+    packet::fields(bytes).map_err(|_| EnvelopeError::Malformed)
 }
 
 fn number(bytes: &mut Bytes) -> Result<u64, EnvelopeError> {
