@@ -29,6 +29,7 @@ pub use gap::{Gap, GapCause, Received};
 pub(crate) use job::{OwnDelivery, Recipients, Work, deliver_frame};
 pub(crate) use mailbox::{Mailbox, Offer, ReaderWait};
 pub use message::Message;
+pub(crate) use message::content_size;
 pub use options::{ClosedReason, MailboxOptions, Overflow};
 pub(crate) use sweep::{SHARDS, shard_of};
 pub(crate) use window::SendWindow;

@@ -6,12 +6,11 @@
 
 use std::collections::VecDeque;
 
+use super::OVERHEAD;
 use crate::node::Time;
 
 const MIN_BYTES: usize = 16 << 10;
 const MAX_BYTES: usize = 8 << 20;
-/// The bytes that a broadcast counts besides its content.
-const OVERHEAD_BYTES: usize = 256;
 /// The delay beyond the fastest receipt at which the window shrinks. Half the fastest is allowed besides, because
 /// a burst on a long path queues behind itself.
 const MAX_QUEUEING: Time = Time::from_millis(25);
@@ -45,8 +44,8 @@ impl SendWindow {
     }
 
     pub(crate) fn handle_start(&mut self, content_bytes: usize, now: Time) {
-        self.bytes += content_bytes + OVERHEAD_BYTES;
-        self.open.push_back((content_bytes + OVERHEAD_BYTES, now));
+        self.bytes += content_bytes + OVERHEAD;
+        self.open.push_back((content_bytes + OVERHEAD, now));
     }
 
     /// Records that there are `total` receipts, of which the last came at time `at`.

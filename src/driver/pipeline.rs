@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use super::broadcasts::{Beginning, Queued, Started};
-use crate::delivery::SendWindow;
+use crate::delivery::{SendWindow, content_size};
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::message::MOST_IN_RUN;
@@ -60,7 +60,7 @@ impl Pipeline {
         }
         self.streak += 1;
         cast.ticket = (!cast.at_most_once).then_some(self.ticket);
-        let size = cast.ticket.map(|_| cast.body.len());
+        let size = cast.ticket.map(|_| content_size(&cast.body, &cast.headers));
         match self.driver.begin_broadcast(cast)? {
             Beginning::Started(started) => return self.record(started, size),
             Beginning::Queued(queued) => self.queued = Some((queued, size)),
@@ -116,5 +116,38 @@ impl Pipeline {
 impl Drop for Pipeline {
     fn drop(&mut self) {
         self.driver.broadcasts.receipts.remove(self.ticket);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::node::relay::Audience;
+    use crate::transport::memory::Network;
+    use crate::{MAX_HEADERS_LEN, Muster};
+
+    // Catches: a window that counts only payloads
+    #[tokio::test]
+    async fn headers_fill_the_window() {
+        let muster = Muster::builder("s").transport(Network::new().node("a")).start().await.unwrap();
+        let mut pipeline = Pipeline::new(muster.driver());
+        let cast = NewCast {
+            group: "room".into(),
+            body: Bytes::new(),
+            except: None,
+            headers: vec![("k".into(), vec![0; MAX_HEADERS_LEN - 1].into())],
+            at_most_once: false,
+            audience: Audience::Group,
+            ticket: None,
+        };
+        for is_full in [false, true] {
+            pipeline.push(cast.clone()).unwrap();
+            poll_fn(|cx| pipeline.poll_started(cx)).await.unwrap();
+            assert_eq!(pipeline.window.wanted().is_some(), is_full);
+        }
     }
 }
