@@ -5,9 +5,9 @@
 //! the missing chunks are retransmitted. The chunks of one frame are consecutive on their lane, so reassembly
 //! needs one buffer per lane.
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
-use crate::transport::{Frame, Lane};
+use crate::transport::Frame;
 
 /// A chunk of a frame, or a whole frame that was not split.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,19 +62,15 @@ impl Reassembler {
         self.begun = true;
         self.head.extend_from_slice(&part.head);
         self.body.extend_from_slice(&part.body);
-        Ok((!more).then(|| self.finish(part.lane)))
-    }
-
-    fn finish(&mut self, lane: Lane) -> Frame {
-        let whole = std::mem::take(self);
-        let (head, body): (Bytes, Bytes) = (whole.head.freeze(), whole.body.freeze());
-        Frame { lane, head, body }
+        let whole = (!more).then(|| std::mem::take(self));
+        Ok(whole.map(|whole| Frame::new(part.lane, whole.head, whole.body)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::Lane;
     use proptest::prelude::*;
 
     proptest! {

@@ -307,12 +307,12 @@ impl Links {
     /// Registers a new raw connection, dialled by either end, and begins its handshake.
     pub fn handle_opened(&mut self, raw: RawId, now: Time) {
         self.tick(now);
+        self.raws.insert(raw, RawConnection::default());
         if self.stopped {
-            self.raws.insert(raw, RawConnection::new(Phase::Closing));
+            self.set_phase(raw, Phase::Closing);
             self.dirty.insert(raw);
             return;
         }
-        self.raws.insert(raw, RawConnection::new(Phase::Greeting));
         let (terms, peer, settled) = (self.terms.clone(), self.me.clone(), self.settled);
         let max_frame = self.max_frame();
         self.send_control(raw, &ControlMessage::Hello(Hello { terms, peer, settled, max_frame }));
@@ -379,10 +379,7 @@ impl Links {
     /// Fires the timers that are due. Call this whenever `now` has reached [`Links::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
-        while let Some((at, timer)) = self.timers.first().cloned() {
-            if at > self.now {
-                return;
-            }
+        while let Some((_, timer)) = self.timers.first().filter(|(at, _)| *at <= self.now).cloned() {
             self.timers.pop_first();
             match timer {
                 Timer::Raw(raw) => self.on_raw_timer(raw),
@@ -428,13 +425,10 @@ impl Links {
         frame: Frame,
         clock: impl FnOnce() -> Time,
     ) -> Result<(), SendError> {
-        let session = self.sessions.get_mut(&to.node);
+        let session = self.sessions.get_mut(&to.node).filter(|_| !self.stopped);
         let Some(session) = session.filter(|session| session.peer == *to && session.reported) else {
             return Err(SendError::NoLink(frame));
         };
-        if self.stopped {
-            return Err(SendError::NoLink(frame));
-        }
         if frame.len() > self.config.max_frame {
             return Err(SendError::TooLarge(frame));
         }
@@ -471,10 +465,7 @@ impl Links {
         self.stopped = true;
         for session in std::mem::take(&mut self.sessions).values_mut() {
             let Some(raw) = session.raw.and_then(|raw| self.raws.get_mut(&raw)) else { continue };
-            if session.pending_ack.is_some() {
-                raw.out
-                    .push_back(packet::encode_control(&ControlMessage::Ack { received: session.received }));
-            }
+            raw.out.extend(session.take_ack());
             while session.confirmed
                 && let Some((number, chunk)) = session.next_chunk()
             {

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use super::chunks::Chunk;
 use super::packet::ControlMessage;
 use super::raw::Phase;
-use super::{Effect, Links, Output, RawId, Time, packet};
+use super::{Effect, Links, Output, Packet, RawId, Time, packet};
 use crate::types::Peer;
 
 impl Links {
@@ -90,7 +90,7 @@ impl Links {
                 self.forget(raw);
                 Output::Close
             }
-            Phase::Live => self.poll_session(raw, frames),
+            Phase::Live => self.poll_session(raw, frames).map_or(Output::Idle, Output::Packet),
             Phase::Greeting
             | Phase::Probing { .. }
             | Phase::Ready
@@ -108,7 +108,7 @@ impl Links {
     /// Passes the chunks that [`Links::poll_output`] would return to `write`, with their sequence numbers,
     /// until `write` returns `false`. The chunk of that last call also counts as written.
     ///
-    /// This lets a driver encode chunks in place, without a [`Packet`](super::Packet) for each. Drain the
+    /// This lets a driver encode chunks in place, without a [`Packet`] for each. Drain the
     /// control messages first, with `frames: false`.
     #[cfg(feature = "tcp-no-provider")]
     pub(crate) fn poll_chunks(&mut self, raw: RawId, mut write: impl FnMut(u64, &Chunk) -> bool) {
@@ -123,24 +123,13 @@ impl Links {
         }
     }
 
-    fn poll_session(&mut self, raw: RawId, frames: bool) -> Output {
-        let Some(node) = self.raws.get(&raw).and_then(|state| state.peer.as_ref()).map(|peer| &peer.node)
-        else {
-            return Output::Idle;
-        };
-        let session = self.sessions.get_mut(node).filter(|session| session.raw == Some(raw));
-        let Some(session) = session else { return Output::Idle };
-        if session.pending_ack.take().is_some() {
-            return Output::Packet(packet::encode_control(&ControlMessage::Ack {
-                received: session.received,
-            }));
+    fn poll_session(&mut self, raw: RawId, frames: bool) -> Option<Packet> {
+        let node = &self.raws.get(&raw)?.peer.as_ref()?.node;
+        let session = self.sessions.get_mut(node).filter(|session| session.raw == Some(raw))?;
+        if session.pending_ack.is_some() || !frames || !session.confirmed {
+            return session.take_ack();
         }
-        if !frames || !session.confirmed {
-            return Output::Idle;
-        }
-        match session.next_chunk() {
-            Some((number, chunk)) => Output::Packet(packet::encode_chunk(number, chunk, &mut self.scratch)),
-            None => Output::Idle,
-        }
+        let (number, chunk) = session.next_chunk()?;
+        Some(packet::encode_chunk(number, chunk, &mut self.scratch))
     }
 }

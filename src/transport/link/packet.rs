@@ -159,15 +159,10 @@ pub(crate) enum PacketError {
 }
 
 pub(crate) fn encode_control(message: &ControlMessage) -> Packet {
-    let bytes = postcard::to_allocvec(message).unwrap_or_default();
-    let mut head = Vec::with_capacity(bytes.len() + MAGIC.len() + 1);
-    let (kind, fields) = bytes.split_at(bytes.len().min(1));
-    head.extend_from_slice(kind);
-    if kind == [HELLO] {
-        head.extend_from_slice(&MAGIC);
-        head.push(LINK_VERSION);
+    let mut head = postcard::to_allocvec(message).unwrap_or_default();
+    if head.first() == Some(&HELLO) {
+        head.splice(1..1, MAGIC.into_iter().chain([LINK_VERSION]));
     }
-    head.extend_from_slice(fields);
     Packet { head: head.into(), body: Bytes::new() }
 }
 

@@ -8,9 +8,10 @@ use super::{Effect, Links, Packet, RawId, Time, Timer, packet};
 use crate::types::{NodeId, Peer};
 
 /// The handshake phase of a connection. The parent module shows the transitions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Waiting for the peer's `Hello`.
+    #[default]
     Greeting,
     /// The name already has the connection `of`, which was pinged with `token`. `asked` records that the
     /// leader's `Ask` arrived during the wait.
@@ -30,7 +31,7 @@ pub(super) enum Phase {
 }
 
 /// The state of one raw connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 pub(super) struct RawConnection {
     pub(super) phase: Phase,
@@ -47,20 +48,6 @@ pub(super) struct RawConnection {
     pub(super) pong: Option<u64>,
     /// The deadline of the handshake step or of the probe.
     pub(super) timer: Option<Time>,
-}
-
-impl RawConnection {
-    pub(super) fn new(phase: Phase) -> Self {
-        Self {
-            phase,
-            peer: None,
-            authenticated: None,
-            settled: false,
-            out: VecDeque::new(),
-            pong: None,
-            timer: None,
-        }
-    }
 }
 
 impl Links {

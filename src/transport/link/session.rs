@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use super::ack::PendingAck;
 use super::chunks::{Chunk, Reassembler, split};
-use super::packet::PerLane;
+use super::packet::{ControlMessage, Packet, PerLane, encode_control};
 use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
 use crate::transport::{Frame, Lane};
 use crate::types::Peer;
@@ -192,6 +192,11 @@ impl Session {
         Some((lane.acked + lane.written as u64, chunk))
     }
 
+    /// Takes the pending acknowledgement, if there is one.
+    pub(crate) fn take_ack(&mut self) -> Option<Packet> {
+        self.pending_ack.take().map(|_| encode_control(&ControlMessage::Ack { received: self.received }))
+    }
+
     /// Applies a cumulative acknowledgement, and returns whether it covered any new chunk.
     pub(crate) fn acknowledge(&mut self, received: PerLane, now: Time) -> Result<bool, InvalidAck> {
         let possible = |(lane, to): (&SendQueue, u64)| to <= lane.acked + lane.written as u64;
@@ -270,7 +275,7 @@ impl Session {
             return Some(self.last_received_at);
         }
         let stuck = self.outstanding().then_some(self.progress_at);
-        let due = [self.ping_at, stuck].into_iter().flatten().min()?;
+        let due = earliest([self.ping_at, stuck])?;
         Some(due.max(self.last_received_at))
     }
 
@@ -281,20 +286,20 @@ impl Session {
         let remind = (self.suspect && self.outstanding()).then_some(self.last_ping_at + reminder);
         let idle =
             config.ping_interval.filter(|_| self.ping_at.is_none()).map(|wait| self.last_received_at + wait);
-        [remind, idle].into_iter().flatten().min()
+        earliest([remind, idle])
     }
 
     /// Returns when the peer becomes suspect, unless it responds first.
     fn suspect_deadline(&self, config: &LinkConfig) -> Option<Time> {
         let stuck = self.outstanding().then_some(self.progress_at);
-        let since = [self.ping_at, stuck].into_iter().flatten().min().filter(|_| !self.suspect)?;
+        let since = earliest([self.ping_at, stuck]).filter(|_| !self.suspect)?;
         Some(since + config.suspect_after)
     }
 
     /// Returns when the session ends as stalled, unless an acknowledgement arrives first.
     fn stall_deadline(&self, config: &LinkConfig) -> Option<Time> {
         let plain = self.outstanding().then_some(self.progress_at + config.stall_timeout);
-        [plain, self.total_stall_deadline(config)].into_iter().flatten().min()
+        earliest([plain, self.total_stall_deadline(config)])
     }
 
     /// Returns the stall deadline across reconnects. It allows for the worst case of one connection that
@@ -307,17 +312,12 @@ impl Session {
     /// Returns when [`Session::due`] must be called next, if at all.
     pub(crate) fn deadline(&self, config: &LinkConfig) -> Option<Time> {
         if let Some(at) = self.detached_at {
-            return [Some(at + config.reconnect_grace), self.total_stall_deadline(config)]
-                .into_iter()
-                .flatten()
-                .min();
+            return earliest([Some(at + config.reconnect_grace), self.total_stall_deadline(config)]);
         }
         let silence = self.silent_since(config).map(|at| at + config.ping_timeout);
         let ack = self.pending_ack.and_then(|ack| ack.deadline);
-        [ack, silence, self.next_ping(config), self.suspect_deadline(config), self.stall_deadline(config)]
-            .into_iter()
-            .flatten()
-            .min()
+        let liveness = earliest([silence, self.suspect_deadline(config), self.stall_deadline(config)]);
+        earliest([ack, self.next_ping(config), liveness])
     }
 
     /// Returns the most severe action that is due at `now`.
@@ -344,6 +344,10 @@ impl Session {
             Due::Nothing
         }
     }
+}
+
+fn earliest<const N: usize>(times: [Option<Time>; N]) -> Option<Time> {
+    times.into_iter().flatten().min()
 }
 
 #[cfg(test)]
