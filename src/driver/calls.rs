@@ -65,11 +65,10 @@ impl Calls {
         self.end(Err(CallError::TimedOut), |table| table.handle_timeout(now));
     }
 
+    /// Drops the waiters outside the lock. Their calls fail with [`CallError::Unreachable`].
     pub(super) fn close(&self) {
         let table = self.0.lock().take();
-        for waiter in table.map(|mut table| table.close()).unwrap_or_default() {
-            let _ = waiter.send(Err(CallError::Unreachable));
-        }
+        drop(table);
     }
 
     /// Returns the number of open calls.
@@ -86,7 +85,7 @@ struct Entry<'a> {
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        let waiter = self.calls.with(|table| table.forget(self.call));
+        let waiter = self.calls.with(|table| table.end(self.call));
         drop(waiter);
     }
 }
@@ -106,7 +105,7 @@ impl Driver {
         let begun = self.calls.with(|table| table.begin(to, waiter, idle_timeout, self.now()));
         let call = begun.ok_or(CallError::Unreachable)?.map_err(|_| CallError::Busy)?;
         let _entry = Entry { calls: &self.calls, call };
-        let message = CallMessage::Request { call, service: service.number() };
+        let message = CallMessage::Request { call, service: service as u8 };
         let sent = async {
             match self.send_call(to, &message, request).await {
                 // The table completes the call, on a response or when the peer goes down.
@@ -141,15 +140,19 @@ impl Driver {
     }
 
     async fn send_call(&self, to: &Peer, message: &CallMessage, body: Bytes) -> Result<(), CallError> {
-        let Some(frame) = call_frame(message, body) else { return Err(CallError::TooLarge) };
-        match self.send(to, frame).await {
-            Ok(()) => Ok(()),
-            Err(SendError::TooLarge(_)) => {
+        let frame = call_frame(message, body).ok_or(CallError::TooLarge)?;
+        self.send(to, frame).await.map_err(|error| self.call_refused(error))
+    }
+
+    /// Converts the transport's refusal of a call frame, and counts an oversized frame.
+    fn call_refused(&self, error: SendError) -> CallError {
+        match error {
+            SendError::TooLarge(_) => {
                 self.stats.frames_too_large.add(1);
-                Err(CallError::TooLarge)
+                CallError::TooLarge
             }
-            Err(SendError::NoLink(_)) => Err(CallError::Unreachable),
-            Err(SendError::Busy(_)) => Err(CallError::Busy),
+            SendError::NoLink(_) => CallError::Unreachable,
+            SendError::Busy(_) => CallError::Busy,
         }
     }
 }
@@ -226,13 +229,6 @@ impl Driver {
     /// Returns false if the transport's queue is full, and true if the frame was sent or never can be.
     fn try_answer(&self, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
         let Some(frame) = call_frame(message, body) else { return true };
-        match self.try_send(to, frame) {
-            Ok(()) | Err(SendError::NoLink(_)) => true,
-            Err(SendError::TooLarge(_)) => {
-                self.stats.frames_too_large.add(1);
-                true
-            }
-            Err(SendError::Busy(_)) => false,
-        }
+        self.try_send(to, frame).map_err(|error| self.call_refused(error)) != Err(CallError::Busy)
     }
 }

@@ -22,21 +22,22 @@ pub(crate) const MAX_OPEN: usize = 4096;
 /// Bodies longer than this many bytes use the bulk lane, so that they do not delay control messages.
 const MAX_CONTROL_BODY: usize = 8 << 10;
 
-/// The handler of a request. Service numbers are on the wire: add new ones, but never change them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The handler of a request. The discriminant is its number on the wire: never change one. Add a new service to
+/// [`Service::of`] too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Service {
     /// The holders of a group, or its member count on one node.
-    Members,
+    Members = 0,
     /// The peer's capabilities. Release 0.1.0 declines it as unknown.
-    Capabilities,
+    Capabilities = 1,
     /// Floods the broadcasts that wait for the caller as their router. Needs the capability `FloodsOnRequest`.
-    Flood,
+    Flood = 2,
     /// An origin's report of the broadcasts that the peer may lack. Needs the capability `GapReports`.
-    Gaps,
+    Gaps = 5,
     /// The peer's health and counters, for the status page. Release 0.1.0 declines it as unknown.
-    Status,
+    Status = 7,
     /// A batch of presence messages. Needs the capability `Presence`.
-    Presence,
+    Presence = 10,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -70,29 +71,10 @@ pub(crate) fn lane_for(bytes: usize) -> Lane {
 }
 
 impl Service {
-    /// Returns the service's number on the wire.
-    pub(crate) const fn number(self) -> u8 {
-        match self {
-            Service::Members => 0,
-            Service::Capabilities => 1,
-            Service::Flood => 2,
-            Service::Gaps => 5,
-            Service::Status => 7,
-            Service::Presence => 10,
-        }
-    }
-
     /// Returns the service with this number, or `None` if this version does not have it.
-    pub(crate) const fn of(number: u8) -> Option<Self> {
-        match number {
-            0 => Some(Service::Members),
-            1 => Some(Service::Capabilities),
-            2 => Some(Service::Flood),
-            5 => Some(Service::Gaps),
-            7 => Some(Service::Status),
-            10 => Some(Service::Presence),
-            _ => None,
-        }
+    pub(crate) fn of(number: u8) -> Option<Self> {
+        let all = [Self::Members, Self::Capabilities, Self::Flood, Self::Gaps, Self::Status, Self::Presence];
+        all.into_iter().find(|service| *service as u8 == number)
     }
 }
 
@@ -106,7 +88,7 @@ struct OpenCall<T> {
 
 /// A node's open calls, and the number of requests that it is serving for each peer.
 ///
-/// `T` is the caller's completion handle (the waiter). Each waiter is returned exactly once.
+/// `T` is the caller's completion handle (the waiter). Each waiter is returned once, or dropped with the table.
 #[derive(Debug)]
 pub(crate) struct Calls<T> {
     last: u64,
@@ -179,28 +161,14 @@ impl<T> Calls<T> {
     /// Ends the calls whose deadline is at or before `now`.
     pub(crate) fn handle_timeout(&mut self, now: Duration) -> Vec<T> {
         let mut ended = Vec::new();
-        while let Some(&(deadline, call)) = self.deadlines.first() {
-            if deadline > now {
-                break;
-            }
+        while let Some(&(_, call)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now) {
             ended.extend(self.end(call));
         }
         ended
     }
 
-    /// Ends a call that the caller has abandoned.
-    pub(crate) fn forget(&mut self, call: u64) -> Option<T> {
-        self.end(call)
-    }
-
-    /// Ends all calls. Call numbers are not reused afterwards.
-    pub(crate) fn close(&mut self) -> Vec<T> {
-        let open = std::mem::take(&mut self.open);
-        *self = Self { last: self.last, ..Self::new() };
-        open.into_values().map(|open| open.waiter).collect()
-    }
-
-    fn end(&mut self, call: u64) -> Option<T> {
+    /// Ends a call unconditionally, for example because the caller has abandoned it.
+    pub(crate) fn end(&mut self, call: u64) -> Option<T> {
         let open = self.open.remove(&call)?;
         self.deadlines.remove(&(open.deadline, call));
         release(&mut self.open_to, &open.to);
@@ -287,7 +255,7 @@ mod tests {
         begin(&mut calls, &new, "z", Duration::ZERO);
         assert_eq!(calls.handle_peer_down(&old), ["x", "y"]);
         assert_eq!(calls.handle_peer_down(&old), Vec::<&str>::new());
-        assert_eq!(calls.close(), ["z"]);
+        assert_eq!(calls.handle_peer_down(&new), ["z"]);
         assert_eq!(calls.len(), 0);
     }
 
@@ -302,7 +270,7 @@ mod tests {
         }
         assert_eq!(calls.begin(&b, "late", SECOND, Duration::ZERO), Err("late"));
         begin(&mut calls, &c, "another", Duration::ZERO);
-        assert_eq!(calls.forget(first), Some("first"));
+        assert_eq!(calls.end(first), Some("first"));
         begin(&mut calls, &b, "late", Duration::ZERO);
         assert!(calls.serve(&b) && !calls.serve(&b) && calls.serve(&c));
         calls.served(&b);
