@@ -47,19 +47,6 @@ pub(super) enum Item {
     Closed(RawId),
 }
 
-impl Item {
-    pub(super) fn lane(&self) -> Option<Lane> {
-        match self {
-            Item::Packet(_, packet) => packet.lane(),
-            Item::Opened(_) | Item::Closed(_) => None,
-        }
-    }
-
-    pub(super) fn is_acknowledgement(&self) -> bool {
-        matches!(self, Item::Packet(_, packet) if packet.is_acknowledgement())
-    }
-}
-
 impl NodeState {
     pub(super) fn new(driver: LinkDriver) -> Self {
         let (frozen, slow) = Default::default();
@@ -79,10 +66,6 @@ impl NodeState {
             inbox.extend(arrivals);
         }
         self.wake();
-    }
-
-    pub(super) fn push_now(&self, item: Item) {
-        self.push([Arrival { due: None, item }]);
     }
 
     /// Moves the inbox into `into`, unless `into` still holds items.
@@ -195,20 +178,13 @@ pub(super) struct DeliveryOrder {
 impl DeliveryOrder {
     /// Returns the earliest delivery time from `at` on that preserves order: within `lane` if one is given,
     /// and across all lanes otherwise.
-    pub(super) fn due(&mut self, at: Instant, lane: Option<Lane>) -> Option<Instant> {
-        let due = match lane {
-            Some(lane) => {
-                let last = &mut self.lanes[lane.index()];
-                let due = last.map_or(at, |last| last.max(at));
-                *last = Some(due);
-                due
-            }
-            None => {
-                let due = self.lanes.iter().flatten().copied().fold(at, Instant::max);
-                self.lanes = [Some(due); 3];
-                due
-            }
+    pub(super) fn due(&mut self, at: Instant, lane: Option<Lane>) -> Instant {
+        let lanes = match lane {
+            Some(lane) => std::slice::from_mut(&mut self.lanes[lane.index()]),
+            None => &mut self.lanes[..],
         };
-        Some(due)
+        let due = lanes.iter().flatten().copied().fold(at, Instant::max);
+        lanes.fill(Some(due));
+        due
     }
 }

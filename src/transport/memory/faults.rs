@@ -60,7 +60,7 @@ pub(super) struct Faults {
 }
 
 /// The outcome for one packet: how many copies arrive (0 if it is lost), and when.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) copies: u8,
     pub(super) due: Option<Instant>,
@@ -133,10 +133,7 @@ impl Faults {
                 }
             }
         }
-        if copies == 0 {
-            return Outcome::default();
-        }
-        Outcome { copies, due: order.due(now + delay, lane.filter(|_| reorder)) }
+        Outcome { copies, due: (copies > 0).then(|| order.due(now + delay, lane.filter(|_| reorder))) }
     }
 }
 

@@ -27,8 +27,8 @@ mod io;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -177,13 +177,13 @@ impl Network {
     /// Breaks the connection between two nodes and prevents a new one until [`Network::heal`]. Both nodes see
     /// the break immediately.
     pub fn cut(&self, a: &str, b: &str) {
-        self.0.cut(a, b, [true, true]);
+        self.0.cut(a, b, true);
     }
 
     /// Cuts two nodes apart like [`Network::cut`], but only `a` sees the break. `b` has to detect it by
     /// timeout.
     pub fn cut_seen_by(&self, a: &str, b: &str) {
-        self.0.cut(a, b, [true, false]);
+        self.0.cut(a, b, false);
     }
 
     /// Silently drops everything that `from` sends to `to`, and prevents a new connection between them, until
@@ -212,10 +212,7 @@ impl Network {
     /// Breaks the connection between two nodes once. They reconnect immediately.
     pub fn blip(&self, a: &str, b: &str) {
         let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
-        let mut state = self.0.state.lock();
-        if let Some(connection) = state.connections.remove(&pair(&a, &b)) {
-            break_connection(&connection, [true, true]);
-        }
+        self.0.state.lock().disconnect(&a, &b, true);
     }
 
     /// Suspends the node's transport task and leaves its connections open, as `SIGSTOP` would.
@@ -274,16 +271,6 @@ fn pair(a: &NodeId, b: &NodeId) -> (NodeId, NodeId) {
     if a < b { (a.clone(), b.clone()) } else { (b.clone(), a.clone()) }
 }
 
-/// Breaks a connection and notifies the sides for which `seen` is true.
-fn break_connection(connection: &Connection, seen: [bool; 2]) {
-    connection.open.store(false, Ordering::SeqCst);
-    for (end, seen) in connection.ends.iter().zip(seen) {
-        if seen {
-            end.push_now(Item::Closed(connection.raw));
-        }
-    }
-}
-
 impl State {
     /// Returns `true` if this incarnation is on the network.
     fn has(&self, end: &Arc<NodeState>) -> bool {
@@ -296,19 +283,30 @@ impl State {
             return;
         }
         self.nodes.remove(&end.peer.node);
-        for other in self.nodes.keys() {
-            if let Some(connection) = self.connections.remove(&pair(&end.peer.node, other)) {
-                break_connection(&connection, [true, true]);
-            }
+        for other in self.nodes.keys().cloned().collect::<Vec<_>>() {
+            self.disconnect(&end.peer.node, &other, true);
         }
+    }
+
+    /// Breaks the connection between two nodes, if there is one. Notifies `a`, and `b` if `b_sees` is true.
+    fn disconnect(&mut self, a: &NodeId, b: &NodeId, b_sees: bool) {
+        let Some(connection) = self.connections.remove(&pair(a, b)) else { return };
+        connection.open.store(false, Ordering::SeqCst);
+        for end in connection.ends.iter().filter(|end| b_sees || end.peer.node == *a) {
+            end.push([Arrival { due: None, item: Item::Closed(connection.raw) }]);
+        }
+    }
+
+    /// Returns `true` if either direction between two nodes is cut.
+    fn is_cut(&self, a: &NodeId, b: &NodeId) -> bool {
+        self.cuts.contains(&(a.clone(), b.clone())) || self.cuts.contains(&(b.clone(), a.clone()))
     }
 
     /// Connects two nodes, unless they are already connected or either direction is cut.
     fn connect(&mut self, a: &Arc<NodeState>, b: &Arc<NodeState>) {
         let key = pair(&a.peer.node, &b.peer.node);
-        let cut = self.cuts.contains(&key) || self.cuts.contains(&(key.1.clone(), key.0.clone()));
         // Healing a cut between a node and itself must not connect the node to itself.
-        if cut || key.0 == key.1 || self.connections.contains_key(&key) {
+        if self.is_cut(&key.0, &key.1) || key.0 == key.1 || self.connections.contains_key(&key) {
             return;
         }
         self.last_raw += 1;
@@ -341,13 +339,8 @@ impl Shared {
         for other in &others {
             state.connect(&end, other);
         }
+        let untried = state.nodes.keys().filter(|other| !state.is_cut(node, other)).cloned().collect();
         state.nodes.insert(node.clone(), end.clone());
-        let cut = |other: &NodeId| {
-            state.cuts.contains(&(node.clone(), other.clone()))
-                || state.cuts.contains(&(other.clone(), node.clone()))
-        };
-        let untried =
-            others.iter().map(|other| other.peer.node.clone()).filter(|other| !cut(other)).collect();
         Ok((end, (alive, untried)))
     }
 
@@ -378,13 +371,10 @@ impl Shared {
         }
     }
 
-    fn cut(&self, a: &str, b: &str, seen: [bool; 2]) {
+    fn cut(&self, a: &str, b: &str, b_sees: bool) {
         let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
         let mut state = self.state.lock();
-        if let Some(connection) = state.connections.remove(&pair(&a, &b)) {
-            let swapped = connection.side(&a) == 1;
-            break_connection(&connection, if swapped { [seen[1], seen[0]] } else { seen });
-        }
+        state.disconnect(&a, &b, b_sees);
         state.cuts.insert((a.clone(), b.clone()));
         state.cuts.insert((b, a));
     }
@@ -423,8 +413,11 @@ impl Shared {
         let mut order = connection.order.lock();
         let mut arrivals = Vec::with_capacity(items.len());
         for item in items {
-            let lane = item.lane();
-            let outcome = faults.apply(names, lane, item.is_acknowledgement(), &mut order[side], now);
+            let (lane, acknowledgement) = match &item {
+                Item::Packet(_, packet) => (packet.lane(), packet.is_acknowledgement()),
+                Item::Opened(_) | Item::Closed(_) => (None, false),
+            };
+            let outcome = faults.apply(names, lane, acknowledgement, &mut order[side], now);
             let Item::Packet(raw, packet) = item else {
                 arrivals.push(Arrival { due: outcome.due, item });
                 continue;
@@ -469,11 +462,8 @@ impl fmt::Debug for MemoryTransport {
 impl Transport for MemoryTransport {
     /// Returns the node's name, or `"?"` if the given name is invalid.
     fn node(&self) -> &NodeId {
-        static PLACEHOLDER: std::sync::OnceLock<NodeId> = std::sync::OnceLock::new();
-        match &self.0.node {
-            Ok(node) => node,
-            Err(_) => PLACEHOLDER.get_or_init(NodeId::placeholder),
-        }
+        static PLACEHOLDER: LazyLock<NodeId> = LazyLock::new(NodeId::placeholder);
+        self.0.node.as_ref().unwrap_or(&PLACEHOLDER)
     }
 
     fn max_frame(&self) -> usize {
