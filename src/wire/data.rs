@@ -44,13 +44,10 @@ fn write_cast(cast: &Cast, to: &mut Vec<u8>) {
     write_varint(id.seq, to);
     write_varint(*floor, to);
     write_bytes(group.as_bytes(), to);
-    match except {
-        None => to.push(0),
-        Some(member) => {
-            to.push(1);
-            write_peer(&member.peer, to);
-            write_varint(member.number, to);
-        }
+    to.push(u8::from(except.is_some()));
+    if let Some(member) = except {
+        write_peer(&member.peer, to);
+        write_varint(member.number, to);
     }
     to.push(u8::from(*at_most_once));
     write_varint(headers.len() as u64, to);
@@ -105,21 +102,14 @@ fn write_varint(mut number: u64, to: &mut Vec<u8>) {
 /// Decodes one message. Trailing bytes are an error.
 pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
     let mut rest = message;
-    let kind = read_byte(&mut rest)?;
-    let cast = match kind {
-        ROUTE | DELIVER => read_cast(&mut rest)?,
+    let message = match read_byte(&mut rest)? {
+        ROUTE => DataMessage::Route {
+            cast: read_cast(&mut rest)?,
+            hash: ViewHash::from_raw(read_varint(&mut rest)?),
+            sent_to: if read_bool(&mut rest)? { Some(PeersMark(read_varint(&mut rest)?)) } else { None },
+        },
+        DELIVER => DataMessage::Deliver { cast: read_cast(&mut rest)?, targeted: read_bool(&mut rest)? },
         _ => return Err(WireError::Malformed),
-    };
-    let message = match kind {
-        ROUTE => {
-            let hash = ViewHash::from_raw(read_varint(&mut rest)?);
-            let sent_to = match read_bool(&mut rest)? {
-                false => None,
-                true => Some(PeersMark(read_varint(&mut rest)?)),
-            };
-            DataMessage::Route { cast, hash, sent_to }
-        }
-        _ => DataMessage::Deliver { cast, targeted: read_bool(&mut rest)? },
     };
     if rest.is_empty() { Ok(message) } else { Err(WireError::Malformed) }
 }
@@ -127,51 +117,36 @@ pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
 fn read_cast(rest: &mut &[u8]) -> Result<Cast, WireError> {
     Ok(Cast {
         hop: read_varint(rest)?,
-        id: {
-            let origin = read_peer(rest)?;
-            BroadcastId::new(origin, read_varint(rest)?)
-        },
+        id: BroadcastId::new(read_peer(rest)?, read_varint(rest)?),
         floor: read_varint(rest)?,
         group: Group::from(read_bytes(rest)?),
-        except: match read_bool(rest)? {
-            false => None,
-            true => {
-                let peer = read_peer(rest)?;
-                Some(MemberId::new(peer, read_varint(rest)?))
-            }
+        except: if read_bool(rest)? {
+            Some(MemberId::new(read_peer(rest)?, read_varint(rest)?))
+        } else {
+            None
         },
         at_most_once: read_bool(rest)?,
-        headers: read_headers(rest)?,
-        lengths: read_lengths(rest)?,
-        turns: read_turns(rest)?,
+        headers: read_list(rest, |rest| {
+            Ok((read_text(rest)?.to_owned(), Bytes::copy_from_slice(read_bytes(rest)?)))
+        })?,
+        lengths: read_list(rest, |rest| Ok(read_varint_bits::<{ u32::BITS }>(rest)? as u32))?,
+        turns: read_list(rest, |rest| {
+            let (place, seq) = (read_varint_bits::<{ u32::BITS }>(rest)? as u32, read_varint(rest)?);
+            Ok(Turn { place, seq, group: Group::from(read_bytes(rest)?) })
+        })?,
     })
 }
 
-fn read_turns(rest: &mut &[u8]) -> Result<Vec<Turn>, WireError> {
-    let mut turns = Vec::new();
-    for _ in 0..read_varint(rest)? {
-        let (place, seq) = (read_varint_bits::<{ u32::BITS }>(rest)? as u32, read_varint(rest)?);
-        turns.push(Turn { place, seq, group: Group::from(read_bytes(rest)?) });
-    }
-    Ok(turns)
-}
-
-fn read_lengths(rest: &mut &[u8]) -> Result<Vec<u32>, WireError> {
-    let mut lengths = Vec::new();
-    for _ in 0..read_varint(rest)? {
-        lengths.push(read_varint_bits::<{ u32::BITS }>(rest)? as u32);
-    }
-    Ok(lengths)
-}
-
-fn read_headers(rest: &mut &[u8]) -> Result<Vec<(String, Bytes)>, WireError> {
-    let mut headers = Vec::new();
+fn read_list<T>(
+    rest: &mut &[u8],
+    read_item: impl Fn(&mut &[u8]) -> Result<T, WireError>,
+) -> Result<Vec<T>, WireError> {
+    let mut items = Vec::new();
     // The count is untrusted, so do not preallocate from it.
     for _ in 0..read_varint(rest)? {
-        let name = read_text(rest)?.to_owned();
-        headers.push((name, Bytes::copy_from_slice(read_bytes(rest)?)));
+        items.push(read_item(rest)?);
     }
-    Ok(headers)
+    Ok(items)
 }
 
 fn read_peer(rest: &mut &[u8]) -> Result<Peer, WireError> {

@@ -151,13 +151,12 @@ const BLOCK_BYTES: usize = 4 << 10;
 /// Heads longer than this many bytes get their own allocation.
 const MAX_SHARED_LEN: usize = 512;
 
-fn encode(family: u8, write: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) -> Option<Bytes> {
-    let mut write = Some(write);
-    let mut assemble = |scratch: &mut Scratch| {
+fn encode(family: u8, write: impl Fn(Vec<u8>) -> Option<Vec<u8>>) -> Option<Bytes> {
+    let assemble = |scratch: &mut Scratch| {
         let Scratch { head: buffer, block } = scratch;
         let mut head = std::mem::take(buffer);
         head.extend_from_slice(&[MAJOR, MINOR, family]);
-        let mut head = write.take()?(head)?;
+        let mut head = write(head)?;
         if head.len() > MAX_SHARED_LEN {
             return Some(Bytes::from(head));
         }
