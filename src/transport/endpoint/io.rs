@@ -1,7 +1,6 @@
 //! The state of one incarnation of an endpoint, and its part in the driver's task: dial results and the wait
 //! for the nodes that were known at the start.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -20,12 +19,12 @@ pub(super) struct Shared {
     pub(super) max_connections: usize,
     /// The number of connections dropped because of `max_connections`.
     pub(super) turned_away: AtomicU64,
-    dials: Mutex<Dials>,
+    pub(super) dials: Mutex<Dials>,
     /// The nodes whose dial attempt has ended since the last pass of the driver's task.
-    attempted: Mutex<Vec<NodeId>>,
-    runtime: Handle,
+    pub(super) attempted: Mutex<Vec<NodeId>>,
+    pub(super) runtime: Handle,
     /// The transport's tasks, or `None` once the incarnation has stopped.
-    tasks: Mutex<Option<JoinSet<()>>>,
+    pub(super) tasks: Mutex<Option<JoinSet<()>>>,
 }
 
 impl AsRef<LinkDriver> for Shared {
@@ -45,31 +44,6 @@ impl Shared {
             attempted: Mutex::default(),
             runtime: Handle::current(),
             tasks: Mutex::new(Some(JoinSet::new())),
-        }
-    }
-
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(tasks) = &mut *self.tasks.lock() {
-            while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(task, &self.runtime);
-        }
-    }
-
-    /// Begins a dial attempt, if `node` should be dialled now.
-    pub(super) fn attempt(&self, node: &NodeId) -> bool {
-        let driver = &self.driver;
-        node != driver.node()
-            && !driver.is_stopping()
-            && !driver.links(|links| links.has_connection(node))
-            && self.dials.lock().begin(node, driver.now())
-    }
-
-    pub(super) fn attempted(&self, node: &NodeId) {
-        let (now, seed) = (self.driver.now(), self.driver.me().incarnation.get());
-        self.dials.lock().end(node, now, seed);
-        if self.driver.is_starting() {
-            self.attempted.lock().push(node.clone());
-            self.driver.waker().notify_one();
         }
     }
 }

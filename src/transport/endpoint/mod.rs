@@ -236,7 +236,10 @@ impl Running {
     /// The task is cancelled when the endpoint stops. In a graceful shutdown that happens after the peers
     /// have been notified.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.spawn(task);
+        if let Some(tasks) = &mut *self.0.tasks.lock() {
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn_on(task, &self.0.runtime);
+        }
     }
 
     /// Returns a permit to dial `node`, if it should be dialled now. Call this periodically for every
@@ -246,7 +249,12 @@ impl Running {
     /// a backoff. The first retry is immediate. Later ones wait from 10 ms, doubling up to 1 s, with jitter.
     /// After a refusal the wait is 2 s.
     pub fn attempt(&self, node: &NodeId) -> Option<Attempt> {
-        self.0.attempt(node).then(|| Attempt { shared: self.0.clone(), node: node.clone() })
+        let driver = &self.0.driver;
+        let due = node != driver.node()
+            && !driver.is_stopping()
+            && !driver.links(|links| links.has_connection(node))
+            && self.0.dials.lock().begin(node, driver.now());
+        due.then(|| Attempt { shared: self.0.clone(), node: node.clone() })
     }
 
     /// Runs an incoming connection until it breaks or is no longer needed, then drops both halves.
@@ -308,7 +316,13 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        self.shared.attempted(&self.node);
+        let Shared { driver, dials, attempted, .. } = &*self.shared;
+        let (now, seed) = (driver.now(), driver.me().incarnation.get());
+        dials.lock().end(&self.node, now, seed);
+        if driver.is_starting() {
+            attempted.lock().push(self.node.clone());
+            driver.waker().notify_one();
+        }
     }
 }
 

@@ -106,7 +106,8 @@ pub(super) struct Directory {
     config: DirectoryConfig,
     rng: SplitMix64,
     known: BTreeMap<InstanceId, RemoteInstance>,
-    online: bool,
+    /// False while the client is disconnected or the subscriptions receive nothing.
+    pub(super) online: bool,
     lost_at: Time,
     next_beat: Time,
     /// Bounds the start's wait for answers.

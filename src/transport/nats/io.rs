@@ -20,13 +20,13 @@ use super::subject::{InstanceId, Subjects};
 use super::subscriptions::Subscriptions;
 use super::{NatsLimits, Shared, within};
 use crate::transport::driver::{Event, Io};
-use crate::transport::link::{Packet, RawId, Refusal, Time};
+use crate::transport::link::{Links, Packet, RawId, Refusal, Time};
 use crate::types::{NodeId, Peer};
 
+/// The number of messages processed before their effects are carried out.
+const BATCH: usize = 256;
 /// The interval for polling the client's connection state, in case the client reports no events.
 const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// An upper bound in bytes on the link layer's frame prefix and on its control packets.
-const PACKET_EXTRA: usize = 4096;
 
 pub(super) struct Connection {
     pub(super) wire: RawConnection,
@@ -47,9 +47,7 @@ pub(super) struct NatsIo {
     pub(super) arrived: VecDeque<Message>,
     pub(super) limits: NatsLimits,
     pub(super) longest_packet: usize,
-    /// False while the client is disconnected or the subscriptions receive nothing.
-    online: bool,
-    connects: u64,
+    pub(super) connects: u64,
     pub(super) last_raw: u64,
     pub(super) connections: BTreeMap<RawId, Connection>,
     pub(super) keys: BTreeMap<Key, RawId>,
@@ -68,9 +66,9 @@ pub(super) struct NatsIo {
     pub(super) packets: Vec<Packet>,
     pub(super) outbox: VecDeque<OutboundMessage>,
     pub(super) outbox_bytes: usize,
-    greeted: bool,
+    pub(super) greeted: bool,
     /// True once the first round of discovery is complete.
-    tried: bool,
+    pub(super) tried: bool,
     pub(super) leaving: bool,
 }
 
@@ -83,9 +81,12 @@ impl Drop for NatsIo {
 impl Io for NatsIo {
     fn read(&mut self) -> bool {
         self.closed.clear();
-        let more = self.read_messages();
+        for _ in 0..BATCH {
+            let Some(message) = self.arrived.pop_front() else { break };
+            self.handle_message(&message);
+        }
         self.check_connection();
-        more
+        !self.arrived.is_empty()
     }
 
     fn handle_linked(&mut self, node: &NodeId) {
@@ -114,7 +115,7 @@ impl Io for NatsIo {
         if let Some(reason) = self.start_failure(now) {
             self.end.driver.push(Event::StartFailed(reason));
         }
-        if !self.online {
+        if !self.directory.online {
             return;
         }
         if !std::mem::replace(&mut self.greeted, true) {
@@ -143,7 +144,21 @@ impl Io for NatsIo {
     }
 
     fn write(&mut self) {
-        self.write_all();
+        for raw in std::mem::take(&mut self.blocked) {
+            self.write_one(raw);
+            self.probe(raw);
+        }
+        while let Some(raw) = self.end.driver.links(Links::poll_dirty) {
+            self.write_one(raw);
+        }
+        // Return credit last, because the data written above has already carried some of it.
+        for raw in std::mem::take(&mut self.touched) {
+            let Some(connection) = self.connections.get_mut(&raw) else { continue };
+            if let Some(credit) = connection.wire.credit() {
+                let [to, ..] = connection.subjects.clone();
+                self.publish(to, credit.encode());
+            }
+        }
     }
 
     fn poll_timeout(&self) -> Option<Time> {
@@ -167,7 +182,7 @@ impl Io for NatsIo {
         loop {
             let more = self.read();
             self.write();
-            if !self.online || self.end.driver.is_halted() {
+            if !self.directory.online || self.end.driver.is_halted() {
                 return;
             }
             if (self.connections.is_empty() && self.outbox.is_empty()) || Instant::now() >= until {
@@ -195,48 +210,6 @@ impl Io for NatsIo {
 }
 
 impl NatsIo {
-    pub(super) fn new(
-        end: Arc<Shared>,
-        client: Client,
-        subjects: Subjects,
-        (directory, instance): (Directory, InstanceId),
-        subscriptions: Subscriptions,
-        (limits, max_frame): (&NatsLimits, usize),
-    ) -> Self {
-        let reply_to = subjects.reply_prefix(end.driver.node(), instance);
-        let connects = client.statistics().connects.load(Ordering::Relaxed);
-        end.stats().connected = true;
-        Self {
-            end,
-            client,
-            subjects,
-            directory,
-            reply_to,
-            subscriptions,
-            arrived: VecDeque::new(),
-            limits: limits.clone(),
-            longest_packet: max_frame.saturating_add(PACKET_EXTRA),
-            online: true,
-            connects,
-            last_raw: 0,
-            connections: BTreeMap::new(),
-            keys: BTreeMap::new(),
-            instances: BTreeMap::new(),
-            closed: BTreeMap::new(),
-            recently_closed: BTreeMap::new(),
-            slow: BTreeMap::new(),
-            blocked: BTreeSet::new(),
-            touched: BTreeSet::new(),
-            unlinked: BTreeSet::new(),
-            packets: Vec::new(),
-            outbox: VecDeque::new(),
-            outbox_bytes: 0,
-            greeted: false,
-            leaving: false,
-            tried: false,
-        }
-    }
-
     /// Returns the reason why start-up cannot complete, if any.
     fn start_failure(&self, now: Time) -> Option<&'static str> {
         if self.tried {
@@ -284,7 +257,7 @@ impl NatsIo {
         let now = self.end.driver.now();
         let connects = self.client.statistics().connects.load(Ordering::Relaxed);
         // A reconnect between two checks counts as a disconnect until the next one.
-        let missed = std::mem::replace(&mut self.connects, connects) != connects && self.online;
+        let missed = std::mem::replace(&mut self.connects, connects) != connects && self.directory.online;
         let connected =
             self.client.connection_state() == State::Connected && !missed && !self.subscriptions.is_closed();
         let was_connected = std::mem::replace(&mut self.end.stats().connected, connected);
@@ -299,8 +272,8 @@ impl NatsIo {
             outage => outage,
         };
         match outage.map(str::to_owned) {
-            Some(reason) if self.online => self.go_offline(reason, now),
-            None if !self.online => self.go_online(now),
+            Some(reason) if self.directory.online => self.go_offline(reason, now),
+            None if !self.directory.online => self.go_online(now),
             Some(_) | None => {}
         }
         for (subject, probe) in probes {
@@ -310,7 +283,6 @@ impl NatsIo {
 
     fn go_offline(&mut self, reason: String, now: Time) {
         tracing::warn!(me = %self.end.driver.node(), reason, "this node cannot receive from NATS");
-        self.online = false;
         self.end.driver.push(Event::Offline(Some(reason)));
         // Messages in flight may have been lost, so close all raw connections.
         for raw in self.connections.keys().copied().collect::<Vec<_>>() {
@@ -322,7 +294,6 @@ impl NatsIo {
     }
 
     fn go_online(&mut self, now: Time) {
-        self.online = true;
         self.end.driver.push(Event::Offline(None));
         self.directory.handle_reconnect(now);
         if self.greeted {

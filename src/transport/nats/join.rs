@@ -5,8 +5,9 @@
 //! The node then subscribes to that subject and repeats the claim, so that of two nodes that start
 //! simultaneously at least one receives the other's claim.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::{Client, Message, StatusCode, Subject, Subscriber};
@@ -26,6 +27,8 @@ use crate::types::Incarnation;
 
 /// The limit on messages buffered during start-up. The excess is dropped; peers repeat it.
 const MAX_EARLY_MESSAGES: usize = 4096;
+/// An upper bound in bytes on the link layer's frame prefix and on its control packets.
+const PACKET_EXTRA: usize = 4096;
 
 impl Inner {
     /// Runs the start-up sequence. Discovery continues in the driver's task after this returns.
@@ -63,17 +66,44 @@ impl Inner {
         permissions.verify(&mut presence, subjects.presence(), None, &probe).await?;
         let claim = directory.presence(PresenceKind::Hello, 0);
         let name = self.claim(&mut permissions, &subjects, &mut inbox, &claim).await?;
-        let early = permissions.early;
+        let arrived = permissions.early;
         let topics = [
             Topic { pattern: subjects.everything_for(node, instance), probe: own },
             Topic { pattern: subjects.name(node), probe: subjects.name(node) },
             Topic { pattern: subjects.presence(), probe: subjects.presence() },
         ];
         let subscriptions = Subscriptions::new([inbox, name, presence], topics, probe, link.ping_timeout);
-        let (directory, limits) = ((directory, instance), (limits, link.max_frame));
-        let mut io = NatsIo::new(end.clone(), client, subjects, directory, subscriptions, limits);
-        io.arrived = early;
-        Ok(io)
+        let reply_to = subjects.reply_prefix(node, instance);
+        let connects = client.statistics().connects.load(Ordering::Relaxed);
+        end.stats().connected = true;
+        Ok(NatsIo {
+            end: end.clone(),
+            client,
+            subjects,
+            directory,
+            reply_to,
+            subscriptions,
+            arrived,
+            limits: limits.clone(),
+            longest_packet: link.max_frame.saturating_add(PACKET_EXTRA),
+            connects,
+            last_raw: 0,
+            connections: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            instances: BTreeMap::new(),
+            closed: BTreeMap::new(),
+            recently_closed: BTreeMap::new(),
+            slow: BTreeMap::new(),
+            blocked: BTreeSet::new(),
+            touched: BTreeSet::new(),
+            unlinked: BTreeSet::new(),
+            packets: Vec::new(),
+            outbox: VecDeque::new(),
+            outbox_bytes: 0,
+            greeted: false,
+            leaving: false,
+            tried: false,
+        })
     }
 
     async fn connect(&self, signals: &Arc<Signals>) -> Result<Client, TransportError> {

@@ -18,8 +18,6 @@ use crate::transport::driver::Event;
 use crate::transport::link::{Links, Output, RawId, Time};
 use crate::types::NodeId;
 
-/// The number of messages processed before their effects are carried out.
-const BATCH: usize = 256;
 /// The limit on bytes that wait for the NATS client. Above it, frames stay in the link layer's queues.
 const OUTBOX: usize = 4 << 20;
 /// The number of closed connections remembered in order to repeat their `Close`.
@@ -39,16 +37,7 @@ enum FillOutcome {
 
 // Input.
 impl NatsIo {
-    /// Processes a batch of received messages, and returns whether more are waiting.
-    pub(super) fn read_messages(&mut self) -> bool {
-        for _ in 0..BATCH {
-            let Some(message) = self.arrived.pop_front() else { break };
-            self.handle_message(&message);
-        }
-        !self.arrived.is_empty()
-    }
-
-    fn handle_message(&mut self, message: &Message) {
+    pub(super) fn handle_message(&mut self, message: &Message) {
         if let Some(status) = message.status {
             // The peer has exited or lost NATS. Close now instead of waiting for a timeout.
             if status == StatusCode::NO_RESPONDERS
@@ -305,24 +294,6 @@ impl NatsIo {
         self.outbox.push_back(OutboundMessage { subject, payload, reply, headers: None });
     }
 
-    pub(super) fn write_all(&mut self) {
-        for raw in std::mem::take(&mut self.blocked) {
-            self.write_one(raw);
-            self.probe(raw);
-        }
-        while let Some(raw) = self.end.driver.links(Links::poll_dirty) {
-            self.write_one(raw);
-        }
-        // Return credit last, because the data written above has already carried some of it.
-        for raw in std::mem::take(&mut self.touched) {
-            let Some(connection) = self.connections.get_mut(&raw) else { continue };
-            if let Some(credit) = connection.wire.credit() {
-                let [to, ..] = connection.subjects.clone();
-                self.publish(to, credit.encode());
-            }
-        }
-    }
-
     /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
     /// message, and a loss is detected only when a later message arrives.
     pub(super) fn probe_unlinked(&mut self, now: Time) {
@@ -341,7 +312,7 @@ impl NatsIo {
     }
 
     /// Probes a connection whose window has stayed full.
-    fn probe(&mut self, raw: RawId) {
+    pub(super) fn probe(&mut self, raw: RawId) {
         let now = self.end.driver.now();
         let Some(connection) = self.connections.get_mut(&raw) else { return };
         if let Some(probe) = connection.wire.probe(now) {
@@ -350,7 +321,7 @@ impl NatsIo {
         }
     }
 
-    fn write_one(&mut self, raw: RawId) {
+    pub(super) fn write_one(&mut self, raw: RawId) {
         let message = self.limits.message.min(self.client.max_payload().saturating_sub(DATA_PREFIX));
         let message = message.max(MIN_MESSAGE);
         loop {
