@@ -92,19 +92,16 @@ impl Shard {
         }
     }
 
-    /// Returns the slot of `member`, if it has the same generation.
+    /// Returns the slot of `member`. No two memberships have the same generation.
     fn slot(&mut self, hash: u64, member: &Member) -> Option<&mut Slot> {
-        let (generation, number) = (member.generation(), member.id().number);
-        self.slots
-            .find_mut(hash, |slot| slot.is(member.group(), number))
-            .filter(|slot| slot.member.generation() == generation)
+        self.slots.find_mut(hash, |slot| slot.member.generation() == member.generation())
     }
 
     /// Removes the slot of `member`, if it has the same generation.
     fn remove(&mut self, seed: u64, hash: u64, member: &Member) -> Removed {
-        let (generation, number) = (member.generation(), member.id().number);
-        let own = |slot: &Slot| slot.is(member.group(), number) && slot.member.generation() == generation;
-        let slot = self.slots.find_entry(hash, own).ok().map(|entry| entry.remove().0);
+        let generation = member.generation();
+        let entry = self.slots.find_entry(hash, |slot| slot.member.generation() == generation);
+        let slot = entry.ok().map(|entry| entry.remove().0);
         self.joining.remove(&generation);
         self.trim(seed);
         (slot, self.deciding.remove(&generation))
@@ -191,18 +188,16 @@ impl Registry {
     /// Gives a successful join its first guard. Returns `false` if the registry was closed meanwhile.
     pub(crate) fn joined(&self, member: &Member) -> bool {
         let (hash, shard) = self.shard_of(member);
-        let removed: Removed;
-        {
-            let mut shard = shard.lock();
-            let Some(slot) = shard.slot(hash, member) else { return false };
-            slot.guards = 1;
-            removed = if slot.ended {
-                shard.remove(self.seed, hash, member)
-            } else {
-                shard.joining.remove(&member.generation());
-                (None, shard.deciding.remove(&member.generation()))
-            };
-        }
+        let mut shard = shard.lock();
+        let Some(slot) = shard.slot(hash, member) else { return false };
+        slot.guards = 1;
+        let removed = if slot.ended {
+            shard.remove(self.seed, hash, member)
+        } else {
+            shard.joining.remove(&member.generation());
+            (None, shard.deciding.remove(&member.generation()))
+        };
+        drop(shard);
         drop(removed);
         true
     }
@@ -220,14 +215,12 @@ impl Registry {
         let (hash, shard) = self.shard(group, number);
         let removed = {
             let mut shard = shard.lock();
-            let removed = match shard.slots.find_entry(hash, |slot| slot.is(group, number)) {
-                Ok(mut entry) if entry.get().member.generation() == generation => {
-                    let slot = entry.get_mut();
-                    slot.guards = slot.guards.saturating_sub(1);
-                    if slot.guards == 0 { Some((entry.remove().0, leave())) } else { None }
-                }
-                Ok(_) | Err(_) => None,
-            };
+            let entry = shard.slots.find_entry(hash, |slot| slot.member.generation() == generation);
+            let removed = entry.ok().and_then(|mut entry| {
+                let slot = entry.get_mut();
+                slot.guards = slot.guards.saturating_sub(1);
+                (slot.guards == 0).then(|| (entry.remove().0, leave()))
+            });
             shard.trim(self.seed);
             removed
         };
