@@ -273,34 +273,22 @@ impl Assembler {
                 if let Some((head, body)) = self.lengths(&segment)?
                     && segment.len() >= PREFIX + head + body
                 {
-                    let mut packet = segment.split_to(PREFIX + head + body);
-                    packet.advance(PREFIX);
-                    into.push(Packet { head: packet.split_to(head), body: packet });
+                    into.push(unpack(segment.split_to(PREFIX + head + body), head));
                     continue;
                 }
                 self.partial.extend_from_slice(&segment);
                 return Ok(());
             }
-            let missing = PREFIX.saturating_sub(self.partial.len());
-            if missing > 0 {
-                self.partial.extend_from_slice(&segment.split_to(missing.min(segment.len())));
-                continue;
+            // Complete the length fields first, and then the packet.
+            let wanted = self.lengths(&self.partial)?.map_or(PREFIX, |(head, body)| PREFIX + head + body);
+            let missing = wanted.saturating_sub(self.partial.len());
+            self.partial.extend_from_slice(&segment.split_to(missing.min(segment.len())));
+            // This also validates length fields that end with the segment.
+            if let Some((head, body)) = self.lengths(&self.partial)?
+                && self.partial.len() == PREFIX + head + body
+            {
+                into.push(unpack(std::mem::take(&mut self.partial).freeze(), head));
             }
-            self.extend_partial(&mut segment, into)?;
-        }
-        // If the segment ended right after the length fields, validate them now.
-        self.extend_partial(&mut segment, into)
-    }
-
-    /// Appends bytes to the partial packet, and emits it once it is complete.
-    fn extend_partial(&mut self, segment: &mut Bytes, into: &mut Vec<Packet>) -> Result<(), BreakReason> {
-        let Some((head, body)) = self.lengths(&self.partial)? else { return Ok(()) };
-        let missing = (PREFIX + head + body).saturating_sub(self.partial.len());
-        self.partial.extend_from_slice(&segment.split_to(missing.min(segment.len())));
-        if self.partial.len() == PREFIX + head + body {
-            let mut packet = std::mem::take(&mut self.partial).freeze();
-            packet.advance(PREFIX);
-            into.push(Packet { head: packet.split_to(head), body: packet });
         }
         Ok(())
     }
@@ -315,6 +303,12 @@ impl Assembler {
         }
         Ok(Some((head, body)))
     }
+}
+
+/// Splits one packet of the stream, which starts with its length fields and has a head of `head` bytes.
+fn unpack(mut bytes: Bytes, head: usize) -> Packet {
+    bytes.advance(PREFIX);
+    Packet { head: bytes.split_to(head), body: bytes }
 }
 
 #[cfg(test)]

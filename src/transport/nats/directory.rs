@@ -202,12 +202,11 @@ impl Directory {
     /// Records that the raw connection has closed, and schedules a redial if the local node is the dialer.
     pub(super) fn closed(&mut self, instance: InstanceId, now: Time) {
         let jitter = self.random();
-        let (online, leads) =
-            (self.online, self.known.get(&instance).is_some_and(|known| self.me.node < known.node));
         let Some(known) = self.known.get_mut(&instance).filter(|known| known.dial == Dial::Connected) else {
             return;
         };
-        known.dial = if leads && online { Dial::Due(now + known.back_off(jitter)) } else { Dial::Idle };
+        let redials = self.online && self.me.node < known.node;
+        known.dial = if redials { Dial::Due(now + known.back_off(jitter)) } else { Dial::Idle };
     }
 
     /// Records that a session with `node` began or resumed, which resets its backoff.
@@ -290,12 +289,10 @@ impl Directory {
         }
         let dialer = self.random();
         let late = |known: &RemoteInstance| matches!(known.dial, Dial::Asked { until, .. } if until <= now);
-        if self.known.values().any(late) {
-            let longest = self.config.link_timeout.max(DIAL_TIMEOUT);
-            for known in self.known.values_mut().filter(|known| late(known)) {
-                known.dial = Dial::Due(now + known.back_off(dialer));
-                known.dial_timeout = longest.min(known.dial_timeout * 2);
-            }
+        let longest = self.config.link_timeout.max(DIAL_TIMEOUT);
+        for known in self.known.values_mut().filter(|known| late(known)) {
+            known.dial = Dial::Due(now + known.back_off(dialer));
+            known.dial_timeout = longest.min(known.dial_timeout * 2);
         }
         let due = |known: &RemoteInstance| matches!(known.dial, Dial::Due(at) if at <= now) && !known.refused;
         let (instance, known) = self.known.iter_mut().find(|(_, known)| due(known))?;

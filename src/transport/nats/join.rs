@@ -140,20 +140,15 @@ impl Inner {
             let asked = client.publish_with_reply(holders.clone(), reply.clone(), bytes.clone());
             asked.await.map_err(failed)?;
             while let Some(message) = inbox.next().await {
-                match verdict(&message, claim) {
-                    Some(live) => return Ok(live),
-                    None => continue,
+                if let Some(live) = verdict(&message, claim) {
+                    return Ok(live);
                 }
             }
             Err(closed())
         });
-        match live.await {
-            Some(Ok(Some(live))) => {
-                return Err(TransportError::Superseded { node: node.clone(), live });
-            }
-            Some(Err(error)) => return Err(error),
-            // There is no holder, or it did not answer in time.
-            Some(Ok(None)) | None => {}
+        // A holder that does not answer in time counts as absent.
+        if let Some(live) = live.await.transpose()?.flatten() {
+            return Err(TransportError::Superseded { node: node.clone(), live });
         }
         let mut name = client.subscribe(holders.clone()).await.map_err(failed)?;
         // Two nodes that start simultaneously both find the name free. Each subscribes before it repeats its

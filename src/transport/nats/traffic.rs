@@ -13,8 +13,7 @@ use super::connection::{BreakReason, MIN_MESSAGE, PROBE, RawConnection};
 use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, PresenceKind};
 use super::io::{Connection, NatsIo};
 use super::subject::{InstanceId, connection_of_reply};
-use crate::transport::Lane;
-use crate::transport::driver::Event;
+use crate::transport::driver::{Event, WriterStep};
 use crate::transport::link::{Links, Output, RawId, Time};
 use crate::types::NodeId;
 
@@ -24,16 +23,6 @@ const OUTBOX: usize = 4 << 20;
 const MAX_CLOSED: usize = 256;
 /// The minimum interval between repetitions of a `Close`.
 const CLOSE_REPEAT_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
-
-/// The reason why [`fill`] stopped.
-enum FillOutcome {
-    /// A full message is buffered.
-    Whole,
-    /// The link layer has no more output, or the window is full.
-    Idle,
-    /// The link layer has closed the connection.
-    Closed,
-}
 
 // Input.
 impl NatsIo {
@@ -70,7 +59,7 @@ impl NatsIo {
             Envelope::Accept { key, window } => self.on_accept(key, window),
             Envelope::Data { key, number, taken, segment } => self.on_data(key, number, taken, segment),
             Envelope::Credit { key, taken } => {
-                if let Some(connection) = self.connection(key) {
+                if let Some(connection) = self.keys.get(&key).and_then(|raw| self.connections.get_mut(raw)) {
                     connection.wire.acknowledged(taken);
                 }
             }
@@ -196,10 +185,6 @@ impl NatsIo {
 
 // Connections.
 impl NatsIo {
-    fn connection(&mut self, key: Key) -> Option<&mut Connection> {
-        self.connections.get_mut(self.keys.get(&key)?)
-    }
-
     fn open(&mut self, key: Key, to: (NodeId, InstanceId), epoch: u64, window: u32) {
         self.end.stats().opened += 1;
         self.last_raw += 1;
@@ -333,58 +318,46 @@ impl NatsIo {
             let (filled, packets) =
                 self.end.driver.links(|links| fill(links, &mut connection.wire, message, self.leaving));
             self.end.stats().packets_out += packets as u64;
-            let closed = matches!(filled, FillOutcome::Closed);
-            let mut messages: Vec<(Lane, Bytes)> = Vec::new();
-            while let Some(next) = connection.wire.next_message(message, closed) {
-                messages.push(next);
-            }
+            let closed = filled == WriterStep::Closed;
+            let messages: Vec<_> =
+                std::iter::from_fn(|| connection.wire.next_message(message, closed)).collect();
             let (subjects, reply_to) = (connection.subjects.clone(), connection.reply_to.clone());
             let waits = connection.wire.pending() > 0 || !connection.wire.has_capacity(message);
             for (lane, bytes) in messages {
-                let [control, data, bulk] = &subjects;
-                let to = match lane {
-                    Lane::Control => control,
-                    Lane::Data => data,
-                    Lane::Bulk => bulk,
-                };
-                self.publish_with(to.clone(), Some(reply_to.clone()), bytes);
+                self.publish_with(subjects[lane.index()].clone(), Some(reply_to.clone()), bytes);
             }
-            match filled {
-                FillOutcome::Closed => {
-                    self.send_close(raw);
-                    self.forget(raw);
-                    return;
-                }
-                FillOutcome::Idle | FillOutcome::Whole if waits => {
-                    self.blocked.insert(raw);
-                    return;
-                }
-                FillOutcome::Idle => return,
-                FillOutcome::Whole => {}
+            if closed {
+                self.send_close(raw);
+                self.forget(raw);
+            } else if waits {
+                self.blocked.insert(raw);
+            }
+            if waits || filled != WriterStep::More {
+                return;
             }
         }
     }
 }
 
-/// Moves packets from the link layer into `wire` until a message is full. Also returns the number of packets
-/// moved.
-fn fill(links: &mut Links, wire: &mut RawConnection, message: usize, leaving: bool) -> (FillOutcome, usize) {
+/// Moves packets from the link layer into `wire` until a message is full (`More`), the output or the window
+/// is used up (`Idle`), or the link layer closes the connection. Also returns the number of packets moved.
+fn fill(links: &mut Links, wire: &mut RawConnection, message: usize, leaving: bool) -> (WriterStep, usize) {
     let mut packets = 0;
     while wire.pending() < message {
         let room = wire.has_capacity(message);
         // After a shutdown the link layer returns its remaining frames regardless of capacity, so the window
         // has to be enforced here.
         if leaving && !room {
-            return (FillOutcome::Idle, packets);
+            return (WriterStep::Idle, packets);
         }
         match links.poll_output(wire.raw, room) {
             Output::Packet(packet) => {
                 wire.push(packet);
                 packets += 1;
             }
-            Output::Close => return (FillOutcome::Closed, packets),
-            Output::Idle => return (FillOutcome::Idle, packets),
+            Output::Close => return (WriterStep::Closed, packets),
+            Output::Idle => return (WriterStep::Idle, packets),
         }
     }
-    (FillOutcome::Whole, packets)
+    (WriterStep::More, packets)
 }
