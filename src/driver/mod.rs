@@ -119,14 +119,6 @@ impl Drop for Unfinished {
     }
 }
 
-/// The progress of a shutdown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    Running,
-    Stopping,
-    Stopped,
-}
-
 /// The runtime of one scope on one node.
 pub(crate) struct Driver {
     pub(crate) node: Node<Member>,
@@ -153,7 +145,10 @@ pub(crate) struct Driver {
     /// Notified on each state change and timer tick, for callers such as a drain that poll a condition.
     pub(crate) pulse: Notify,
     stopped: AtomicBool,
-    phase: watch::Sender<Phase>,
+    /// Wakes the supervisor when `stopped` is set.
+    stop: Notify,
+    /// True once the shutdown is complete.
+    closed: watch::Sender<bool>,
     superseded_by: OnceLock<Peer>,
     /// The decoding errors that have been logged already.
     logged: Mutex<Vec<wire::WireError>>,
@@ -222,7 +217,8 @@ impl Driver {
             work: Notify::new(),
             pulse: Notify::new(),
             stopped: AtomicBool::new(false),
-            phase: watch::Sender::new(Phase::Running),
+            stop: Notify::new(),
+            closed: watch::Sender::new(false),
             superseded_by: OnceLock::new(),
             logged: Mutex::default(),
         });
@@ -235,19 +231,13 @@ impl Driver {
     /// Starts the shutdown. The supervisor task completes it, so this may be called from `Drop`.
     pub(crate) fn begin_stop(&self) {
         self.stopped.store(true, Ordering::Release);
-        self.phase.send_if_modified(|phase| {
-            let running = *phase == Phase::Running;
-            if running {
-                *phase = Phase::Stopping;
-            }
-            running
-        });
+        self.stop.notify_one();
     }
 
     /// Waits until the shutdown is complete.
     pub(crate) async fn stopped(&self) {
         // `self` owns the sender, so the channel cannot close.
-        let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Stopped).await;
+        let _ = self.closed.subscribe().wait_for(|closed| *closed).await;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

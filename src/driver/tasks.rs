@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::Driver;
 use super::member::report_panic;
 use super::port::Port;
-use super::{Driver, Phase};
 use crate::bounded_yield::BoundedYield;
 use crate::panics::catch_future;
 
@@ -109,15 +109,14 @@ impl Drop for StopOnDrop {
         // The supervisor has not done this if its runtime was dropped.
         self.0.extensions().for_each(|extension| extension.close(&self.0));
         self.0.close();
-        self.0.phase.send_replace(Phase::Stopped);
+        self.0.closed.send_replace(true);
     }
 }
 
 /// The supervisor, which carries out the shutdown. It starts with the scope, so that stopping spawns no task.
 async fn keep(guard: StopOnDrop, port: Arc<Port>) {
     let driver = &guard.0;
-    // The driver owns the sender, so the channel cannot close.
-    let _ = driver.phase.subscribe().wait_for(|phase| *phase != Phase::Running).await;
+    driver.stop.notified().await;
     // Before the transport stops, so that the extensions can tell their peers.
     driver.extensions().for_each(|extension| extension.close(driver));
     driver.update(|node, wire| node.release(wire));
