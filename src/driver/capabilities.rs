@@ -17,9 +17,7 @@ impl Driver {
         let learned = answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default();
         if learned.has(Capability::SelectiveAcks) {
             self.node.enable_selective_acks(peer);
-            if let Some(session) = self.session(peer) {
-                session.wake_senders();
-            }
+            self.wake_senders(peer);
         }
         learned
     }

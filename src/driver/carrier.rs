@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Driver;
 use super::member::report_panic;
-use crate::panics::{catch, catch_future};
+use crate::panics::catch_future;
 use crate::transport::{Frame, SendError, Transport};
 use crate::types::Peer;
 
@@ -36,9 +36,8 @@ impl Driver {
     /// frame.
     pub(super) fn offer(&self, to: &Peer, frame: Frame) -> Option<Result<(), SendError>> {
         let bytes = frame.len() as u64;
-        catch(|| self.carrier.transport.try_send(to, frame).inspect(|()| self.stats.bytes_out.add(bytes)))
-            .map_err(|panicked| report_panic(Some(self), "try_send", panicked))
-            .ok()
+        let sent = self.contain("try_send", || self.carrier.transport.try_send(to, frame))?;
+        Some(sent.inspect(|()| self.stats.bytes_out.add(bytes)))
     }
 
     /// See [`Transport::try_send`].

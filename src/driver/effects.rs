@@ -99,7 +99,7 @@ impl Driver {
         }
     }
 
-    fn wake_senders(&self, peer: &Peer) {
+    pub(super) fn wake_senders(&self, peer: &Peer) {
         if let Some(session) = self.session(peer) {
             session.wake_senders();
         }

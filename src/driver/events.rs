@@ -93,10 +93,7 @@ impl From<NodeEvent> for Event {
 /// The stream buffers up to 1024 events. If the reader falls further behind, the oldest events are replaced
 /// by [`Event::Lagged`]. The stream ends after [`Event::Stopped`]; it is empty if the scope had already
 /// stopped when it was created.
-pub struct Events(Arc<Queue>);
-
-#[derive(Default)]
-struct Queue(Mutex<QueueState>);
+pub struct Events(Arc<Mutex<QueueState>>);
 
 #[derive(Default)]
 struct QueueState {
@@ -106,35 +103,18 @@ struct QueueState {
     reader: Option<Waker>,
 }
 
-impl Queue {
-    fn push(&self, event: Event) -> Option<Waker> {
-        let mut state = self.0.lock();
-        if state.events.len() >= CAPACITY {
-            state.lagged += match state.events.pop_front() {
+impl QueueState {
+    fn push(&mut self, event: Event) -> Option<Waker> {
+        if self.events.len() >= CAPACITY {
+            self.lagged += match self.events.pop_front() {
                 Some(Event::Lagged(missed)) => missed,
                 _ => 1,
             };
         }
-        state.events.push_back(event);
-        state.reader.take()
+        self.events.push_back(event);
+        self.reader.take()
     }
 
-    fn poll(&self, context: &mut Context<'_>) -> Poll<Option<Event>> {
-        let mut state = self.0.lock();
-        if let Some(event) = state.take() {
-            return Poll::Ready(Some(event));
-        }
-        if state.closed {
-            return Poll::Ready(None);
-        }
-        let earlier = state.reader.replace(context.waker().clone());
-        drop(state);
-        drop(earlier);
-        Poll::Pending
-    }
-}
-
-impl QueueState {
     fn take(&mut self) -> Option<Event> {
         match std::mem::take(&mut self.lagged) {
             0 => self.events.pop_front(),
@@ -150,12 +130,12 @@ impl Events {
     /// This method is cancel safe. If it is used in `tokio::select!` and another branch completes first, no
     /// event was removed from the stream.
     pub async fn recv(&mut self) -> Option<Event> {
-        poll_fn(|context| self.0.poll(context)).await
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
     /// Receives the next event without waiting. Returns `None` if no event is buffered.
     pub fn try_recv(&mut self) -> Option<Event> {
-        self.0.0.lock().take()
+        self.0.lock().take()
     }
 }
 
@@ -163,13 +143,23 @@ impl Stream for Events {
     type Item = Event;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Event>> {
-        self.0.poll(context)
+        let mut state = self.0.lock();
+        if let Some(event) = state.take() {
+            return Poll::Ready(Some(event));
+        }
+        if state.closed {
+            return Poll::Ready(None);
+        }
+        let earlier = state.reader.replace(context.waker().clone());
+        drop(state);
+        drop(earlier);
+        Poll::Pending
     }
 }
 
 impl std::fmt::Debug for Events {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Events").field("waiting", &self.0.0.lock().events.len()).finish()
+        f.debug_struct("Events").field("waiting", &self.0.lock().events.len()).finish()
     }
 }
 
@@ -179,17 +169,17 @@ pub(crate) struct EventHub(Mutex<Hub>);
 
 #[derive(Default)]
 struct Hub {
-    readers: Vec<Weak<Queue>>,
+    readers: Vec<Weak<Mutex<QueueState>>>,
     status: Option<(Status, ViewHash)>,
     closed: bool,
 }
 
 impl EventHub {
     pub(crate) fn subscribe(&self) -> Events {
-        let queue = Arc::new(Queue::default());
+        let queue = Arc::new(Mutex::new(QueueState::default()));
         let mut hub = self.0.lock();
         if hub.closed {
-            queue.0.lock().closed = true;
+            queue.lock().closed = true;
         } else {
             hub.readers.retain(|reader| reader.strong_count() > 0);
             hub.readers.push(Arc::downgrade(&queue));
@@ -230,7 +220,7 @@ impl EventHub {
             (hub.push(&Event::Stopped), std::mem::take(&mut hub.readers))
         };
         for reader in readers.iter().filter_map(Weak::upgrade) {
-            let mut state = reader.0.lock();
+            let mut state = reader.lock();
             state.closed = true;
             woken.extend(state.reader.take());
         }
@@ -243,7 +233,7 @@ impl Hub {
         self.readers
             .iter()
             .filter_map(Weak::upgrade)
-            .filter_map(|reader| reader.push(event.clone()))
+            .filter_map(|reader| reader.lock().push(event.clone()))
             .collect()
     }
 }

@@ -241,9 +241,9 @@ impl Member {
 }
 
 impl Driver {
-    /// Runs code that may reach a waker or a payload's destructor. Returns `None` if it panics.
+    /// Runs code that may reach a waker, a destructor or the transport. Returns `None` if it panics.
     #[inline]
-    pub(super) fn contain<R>(&self, place: &'static str, act: impl FnOnce() -> R) -> Option<R> {
+    pub(crate) fn contain<R>(&self, place: &'static str, act: impl FnOnce() -> R) -> Option<R> {
         catch(act).map_err(|panicked| report_panic(Some(self), place, panicked)).ok()
     }
 }
@@ -253,14 +253,6 @@ pub(super) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicke
     tracing::error!(place, panic = text, "caught a panic");
     if let Some(driver) = driver {
         driver.stats.panics.add(1);
-    }
-}
-
-/// Drops a subscriber and catches its panic. The caller must hold no lock.
-pub(crate) fn drop_guarded(target: &mut Option<Target>, driver: &Driver) {
-    let target = target.take();
-    if let Err(panicked) = catch(move || drop(target)) {
-        report_panic(Some(driver), "drop", panicked);
     }
 }
 

@@ -127,7 +127,7 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Problem(problem) => driver.transport_problem(problem),
         Input::Down(peer) => driver.peer_down(&peer),
         Input::Refused => driver.stats.links_refused.add(1),
-        Input::Discovering => driver.gate.expect_discovery(),
+        Input::Discovering => driver.gate.lock().expects_discovery = true,
         Input::Settled => driver.discovery_settled(),
         Input::Frame(peer, frame) => driver.frames(&peer, [frame]),
         Input::Missed(peer, count) => driver.missed_data(&peer, count),

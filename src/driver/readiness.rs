@@ -11,7 +11,6 @@ use serde::Serialize;
 use super::Driver;
 use crate::delivery::ClosedReason;
 use crate::node::{Published, Status};
-use crate::sync::Mutex;
 use crate::transport::Problem;
 use crate::types::Peer;
 use crate::view::{Standing, View};
@@ -92,23 +91,14 @@ fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
 
 /// Decides the status that the application sees.
 #[derive(Default)]
-pub(super) struct Gate(Mutex<GateState>);
-
-#[derive(Default)]
-struct GateState {
+pub(super) struct Gate {
     problem: Option<Problem>,
     /// True once the node has been ready. From then on the size of the cluster no longer matters.
     started: bool,
     /// True if the transport has promised to report the end of discovery. The node is not ready before then:
     /// two nodes that start together could otherwise agree on a view before either has met the running
     /// cluster.
-    expects_discovery: bool,
-}
-
-impl Gate {
-    pub(super) fn expect_discovery(&self) {
-        self.0.lock().expects_discovery = true;
-    }
+    pub(super) expects_discovery: bool,
 }
 
 impl Driver {
@@ -117,7 +107,7 @@ impl Driver {
         if published.status != Status::Ready {
             return published.status;
         }
-        let mut gate = self.gate.0.lock();
+        let mut gate = self.gate.lock();
         let discovered = published.settled || !gate.expects_discovery;
         let joined = gate.started || (discovered && published.view.len() >= self.config.min_nodes);
         let ready = joined && gate.problem.is_none();
@@ -132,7 +122,7 @@ impl Driver {
         }
         let published = self.node.published();
         let status = self.status_of(&published);
-        let gate = self.gate.0.lock();
+        let gate = self.gate.lock();
         let name_taken = self.superseded_by().map(|by| Problem::NameTaken { by: by.clone() });
         let problem = name_taken.or_else(|| gate.problem.clone());
         let mut reasons: Vec<Reason> =
@@ -155,7 +145,7 @@ impl Driver {
             self.update(|node, wire| node.handle_peer_up(by, wire, self.now()));
             return;
         }
-        let previous = std::mem::replace(&mut self.gate.0.lock().problem, problem.clone());
+        let previous = std::mem::replace(&mut self.gate.lock().problem, problem.clone());
         if previous == problem {
             return;
         }

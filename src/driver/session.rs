@@ -213,11 +213,8 @@ async fn send_messages(driver: Arc<Driver>, session: Arc<Session>, lane: Lane) {
         };
         match frame {
             None => state.wake.notified().await,
-            Some(frame) => {
-                if !session.send(&driver, frame).await {
-                    return;
-                }
-            }
+            // Fails only if the session has ended, which the next round sees.
+            Some(frame) => _ = session.send(&driver, frame).await,
         }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use tokio::time::{Instant, timeout_at};
 
 use crate::driver::Driver;
-use crate::driver::member::{Member, Target, drop_guarded};
+use crate::driver::member::{Member, Target};
 use crate::driver::registry::Begin;
 use crate::error::JoinError;
 use crate::node::{JoinRefused, JoinStart, Ticket};
@@ -128,7 +128,7 @@ struct UnusedTarget<'a> {
 
 impl Drop for UnusedTarget<'_> {
     fn drop(&mut self) {
-        drop_guarded(&mut self.target, self.driver);
+        self.driver.contain("drop", || drop(self.target.take()));
     }
 }
 
