@@ -479,7 +479,7 @@ fn host_port(option: &'static str, text: &str) -> Result<HostPort, TcpConfigErro
 }
 
 fn endpoint(option: &'static str, text: &str) -> Result<Endpoint, TcpConfigError> {
-    Endpoint::parse(text).map_err(|_| TcpConfigError::Value {
+    Endpoint::parse(text).ok_or_else(|| TcpConfigError::Value {
         option,
         given: format!("{text:?}"),
         allowed: "host:port that can be dialled, an IPv6 address in brackets, a port from 1 to 65535",

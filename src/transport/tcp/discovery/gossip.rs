@@ -22,10 +22,10 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 
-use super::Time;
 use super::exchange::{Ignored, MAX_MESSAGE_LEN};
 use super::members::MemberState;
 use super::options::unusable;
+use super::{DiscoveryOptions, Time};
 use crate::config::input;
 use crate::types::{Incarnation, NodeId, Peer};
 
@@ -103,26 +103,14 @@ impl GossipOptions {
 
     /// Validates the options. The error names the invalid option and its range.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let within = |option: &str, given: Duration, low: Duration, high: Duration| {
-            if given < low || given > high {
-                return Err(format!("{option} is {given:?}; expected {low:?} to {high:?}"));
-            }
-            Ok(())
-        };
         let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
         within("probe_interval", self.probe_interval, Duration::from_millis(100), minute)?;
         within("probe_timeout", self.probe_timeout, Duration::from_millis(1), self.probe_interval / 2)?;
         within("suspicion", self.suspicion, self.probe_interval, minute * 60)?;
         within("gossip_interval", self.gossip_interval, Duration::from_millis(10), minute)?;
         within("sync_interval", self.sync_interval, second, minute * 60)?;
-        for (option, given) in
-            [("indirect_probes", self.indirect_probes), ("gossip_fanout", self.gossip_fanout)]
-        {
-            if !(1..=16).contains(&given) {
-                return Err(format!("{option} is {given}; expected 1 to 16"));
-            }
-        }
-        Ok(())
+        within("indirect_probes", self.indirect_probes, 1, 16)?;
+        within("gossip_fanout", self.gossip_fanout, 1, 16)
     }
 
     fn config(&self, forget_after: Duration) -> foca::Config {
@@ -145,6 +133,13 @@ impl GossipOptions {
     }
 }
 
+fn within<T: PartialOrd + std::fmt::Debug>(option: &str, given: T, low: T, high: T) -> Result<(), String> {
+    if given < low || given > high {
+        return Err(format!("{option} is {given:?}; expected {low:?} to {high:?}"));
+    }
+    Ok(())
+}
+
 impl Default for GossipOptions {
     fn default() -> Self {
         Self::lan()
@@ -156,7 +151,7 @@ impl Default for GossipOptions {
 struct Identity {
     node: NodeId,
     incarnation: Incarnation,
-    /// The number of times that this incarnation rejoined after being declared down, or changed its address.
+    /// The number of times that this incarnation rejoined after being declared down.
     renewals: u32,
     address: SocketAddr,
 }
@@ -213,12 +208,12 @@ impl Runtime<Identity> for Output {
 }
 
 /// A sans-IO wrapper around foca that keeps its timers. Effects accumulate until [`Gossip::take_output`].
+/// The times given to it must not decrease.
 pub(super) struct Gossip {
     foca: Foca<Identity, PostcardCodec, StdRng, foca::NoCustomBroadcast>,
     max_members: usize,
     timers: BTreeMap<(Time, u64), Timer<Identity>>,
     ticket: u64,
-    now: Time,
     output: Output,
 }
 
@@ -233,19 +228,17 @@ impl Gossip {
         options: &GossipOptions,
         me: &Peer,
         address: SocketAddr,
-        forget_after: Duration,
-        max_members: usize,
+        discovery: &DiscoveryOptions,
         seed: u64,
     ) -> Self {
         let Peer { node, incarnation } = me.clone();
         let identity = Identity { node, incarnation, renewals: 0, address };
         let random = StdRng::seed_from_u64(seed);
         Self {
-            foca: Foca::new(identity, options.config(forget_after), random, PostcardCodec),
-            max_members,
+            foca: Foca::new(identity, options.config(discovery.forget_after), random, PostcardCodec),
+            max_members: discovery.max_addresses,
             timers: BTreeMap::new(),
             ticket: 0,
-            now: Time::ZERO,
             output: Output::default(),
         }
     }
@@ -287,16 +280,13 @@ impl Gossip {
         }
     }
 
-    /// Handles a change of this node's incarnation or address.
-    pub(super) fn handle_identity(&mut self, me: &Peer, address: SocketAddr, now: Time) {
-        let Peer { node, incarnation } = me.clone();
+    /// Handles a change of this node's incarnation.
+    pub(super) fn handle_identity(&mut self, me: &Peer, now: Time) {
         let current = self.foca.identity();
-        if (current.incarnation, current.address) == (incarnation, address) {
+        if current.incarnation == me.incarnation {
             return;
         }
-        let renewals =
-            if current.incarnation == incarnation { current.renewals.saturating_add(1) } else { 0 };
-        let identity = Identity { node, incarnation, renewals, address };
+        let identity = Identity { incarnation: me.incarnation, renewals: 0, ..current.clone() };
         self.run(now, |foca, output| foca.change_identity(identity, output));
     }
 
@@ -327,7 +317,7 @@ impl Gossip {
     fn admit(&self, from: &NodeId, data: &[u8]) -> Result<(), Ignored> {
         let malformed = |_| Ignored::Malformed;
         let (header, rest) = postcard::take_from_bytes::<Header<Identity>>(data).map_err(malformed)?;
-        if header.src.node != *from || unusable(header.src.address).is_some() {
+        if header.src.node != *from || unusable(header.src.address) {
             return Err(Ignored::Malformed);
         }
         let mut known: BTreeSet<&NodeId> =
@@ -355,11 +345,10 @@ impl Gossip {
             &mut Output,
         ) -> Result<(), foca::Error>,
     ) -> Option<foca::Error> {
-        self.now = self.now.max(now);
         let result = apply(&mut self.foca, &mut self.output);
         for (after, timer) in std::mem::take(&mut self.output.timers) {
             self.ticket += 1;
-            self.timers.insert((self.now.saturating_add(after), self.ticket), timer);
+            self.timers.insert((now.saturating_add(after), self.ticket), timer);
         }
         let error = result.err()?;
         tracing::debug!(me = %self.foca.identity().node, %error, "gossip input failed");

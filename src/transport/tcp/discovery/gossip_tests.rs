@@ -285,8 +285,7 @@ fn hazard_22_malformed_gossip_is_counted_and_ignored() {
         &GossipOptions::lan(),
         &Peer::new(NodeId::new("stranger").unwrap(), Incarnation::MIN),
         address_of(77),
-        secs(60),
-        10,
+        &DiscoveryOptions { forget_after: secs(60), max_addresses: 10, ..DiscoveryOptions::default() },
         1,
     );
     let mut impostor = impostor;

@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::exchange::{Ignored, Message};
-use super::options::{canonical, unusable};
-use super::random::Random;
-use super::{AddressBook, DiscoveryOptions, Entry, MAX_REPORTED, Node, Outcome, Time, exchange};
+use super::options::canonical;
+use super::{AddressBook, Entry, MAX_REPORTED, Node, Outcome, Time, exchange};
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 
@@ -24,12 +23,8 @@ impl AddressBook {
         self.tick(now);
         let own = answer.iter().any(|address| canonical(*address) == self.advertise);
         let max_delay = self.max_delay();
-        let answer: BTreeSet<SocketAddr> = answer
-            .iter()
-            .map(|address| canonical(*address))
-            .filter(|address| unusable(*address).is_none() && *address != self.advertise)
-            .take(MAX_REPORTED)
-            .collect();
+        let answer: BTreeSet<SocketAddr> =
+            answer.iter().filter_map(|address| self.dialable(*address)).take(MAX_REPORTED).collect();
         let failed = answer.is_empty();
         if failed {
             self.stats.failed_lookups += 1;
@@ -63,9 +58,9 @@ impl AddressBook {
         self.tick(now);
         let address = canonical(address);
         let max_delay = self.max_delay();
-        let delay_by = |entry: &mut Entry, options: &DiscoveryOptions, random: &mut Random| {
+        let mut back_off = |entry: &mut Entry| {
             entry.failures = entry.failures.saturating_add(1);
-            options.delay(entry.failures, random).min(max_delay)
+            entry.due = self.now + self.options.delay(entry.failures, &mut self.random).min(max_delay);
         };
         let Some(entry) = self.entries.get_mut(&address).filter(|entry| entry.dialling) else { return };
         entry.dialling = false;
@@ -75,7 +70,7 @@ impl AddressBook {
             Outcome::Failed => {
                 self.stats.failed_dials += 1;
                 entry.answered = false;
-                entry.due = self.now + delay_by(entry, &self.options, &mut self.random);
+                back_off(entry);
             }
             Outcome::Answered(node) if node == self.me.node => {
                 entry.own = true;
@@ -87,10 +82,9 @@ impl AddressBook {
                 entry.answered = true;
                 // takes effect only if no link follows, so a node that accepts and then refuses is not
                 // dialled in a tight loop
-                entry.due = self.now + delay_by(entry, &self.options, &mut self.random);
-                self.nodes
-                    .entry(node)
-                    .or_insert_with(|| Node::pending_until(now.saturating_add(LINK_WITHIN)));
+                back_off(entry);
+                let link_deadline = now.saturating_add(LINK_WITHIN);
+                self.nodes.entry(node).or_insert_with(|| Node { link_deadline, ..Node::default() });
             }
         }
         self.plan();
@@ -102,16 +96,15 @@ impl AddressBook {
         if *node == self.me.node {
             return;
         }
-        let peer_address =
-            Some(canonical(advertised)).filter(|a| unusable(*a).is_none() && *a != self.advertise);
-        let known = self.nodes.entry(node.clone()).or_insert_with(|| Node::pending_until(now));
+        let peer_address = self.dialable(advertised);
+        let known = self.nodes.entry(node.clone()).or_default();
         let newly = known.linked.is_none();
         known.linked.get_or_insert(self.now);
         let moved = known.peer_address != peer_address;
         known.peer_address = peer_address;
         self.forget_stale_addresses(node, peer_address);
         if let Some(peer_address) = peer_address {
-            let entry = self.entries.entry(peer_address).or_insert_with(Entry::new);
+            let entry = self.entries.entry(peer_address).or_default();
             entry.node = Some(node.clone());
             entry.tried = true;
         }
@@ -179,29 +172,26 @@ impl AddressBook {
     /// Handles a discovery message from an authenticated node, whose link may have just gone down.
     pub(crate) fn handle_message(&mut self, from: &NodeId, message: &[u8], now: Time) {
         self.tick(now);
-        match exchange::decode(message) {
+        let handled = exchange::decode(message).and_then(|message| match message {
             // a node's reports count only while it is linked
-            Ok(Message::Notice(notice)) if self.is_linked(from) => self.on_notice(from, notice),
-            Ok(Message::Notice(_)) => {}
-            // gossip is accepted after the link is down, because a leave message may be handled late
-            Ok(Message::Gossip(data)) => {
-                let result = match &mut self.gossip {
-                    Some(gossip) => gossip.handle_message(from, data, self.now),
-                    None => Err(Ignored::Unknown),
-                };
-                result.err().into_iter().for_each(|ignored| self.ignored(ignored));
+            Message::Notice(notice) => {
+                if self.is_linked(from) {
+                    self.on_notice(from, notice);
+                }
+                Ok(())
             }
-            Err(ignored) => self.ignored(ignored),
+            // gossip is accepted after the link is down, because a leave message may be handled late
+            Message::Gossip(data) => {
+                self.gossip.as_mut().ok_or(Ignored::Unknown)?.handle_message(from, data, self.now)
+            }
+        });
+        match handled {
+            Ok(()) => {}
+            Err(Ignored::Unknown) => self.stats.unknown += 1,
+            Err(Ignored::Malformed) => self.stats.malformed += 1,
+            Err(Ignored::Overflow) => self.stats.overflow += 1,
         }
         self.plan();
-    }
-
-    fn ignored(&mut self, ignored: Ignored) {
-        match ignored {
-            Ignored::Unknown => self.stats.unknown += 1,
-            Ignored::Malformed => self.stats.malformed += 1,
-            Ignored::Overflow => self.stats.overflow += 1,
-        }
     }
 
     /// Handles a change of this node's incarnation.
@@ -209,7 +199,7 @@ impl AddressBook {
         self.tick(now);
         self.me = me;
         if let Some(gossip) = &mut self.gossip {
-            gossip.handle_identity(&self.me, self.advertise, self.now);
+            gossip.handle_identity(&self.me, self.now);
         }
         self.plan();
     }

@@ -70,7 +70,7 @@ pub(crate) use gossip::GossipOptions;
 pub use members::{MemberInfo, MemberState};
 pub use options::DiscoveryOptions;
 pub(crate) use options::Endpoint;
-use options::canonical;
+use options::{canonical, unusable};
 use random::Random;
 
 /// Monotonic time since an arbitrary fixed origin.
@@ -161,7 +161,7 @@ pub struct DiscoveryStats {
 }
 
 /// A seed name or DNS name, with its lookup schedule and its latest addresses.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Source {
     name: String,
     /// The lookup interval; `None` for a seed.
@@ -177,7 +177,7 @@ struct Source {
 }
 
 /// The dial state of one address.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Entry {
     /// Whether the user configured this address.
     seed: bool,
@@ -197,11 +197,11 @@ struct Entry {
 }
 
 /// A node that is linked, or that has answered a dial and is about to link.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Node {
     /// The time at which the link came up.
     linked: Option<Time>,
-    /// The deadline for the link to come up.
+    /// The deadline for the link to come up. Unused once it has.
     link_deadline: Time,
     /// The node's advertised address, if it can be dialled.
     peer_address: Option<SocketAddr>,
@@ -249,9 +249,7 @@ impl AddressBook {
         let Config { me, advertise, seeds, dns, options, gossip } = config;
         let advertise = canonical(advertise);
         let mut random = Random::new(seed);
-        let gossip = gossip.map(|with| {
-            Gossip::new(&with, &me, advertise, options.forget_after, options.max_addresses, random.next())
-        });
+        let gossip = gossip.map(|with| Gossip::new(&with, &me, advertise, &options, random.next()));
         let mut book = Self {
             me,
             advertise,
@@ -321,6 +319,11 @@ impl AddressBook {
         self.nodes.contains_key(node)
     }
 
+    /// Returns the canonical form of `address`, unless it cannot be dialled or is the advertised one.
+    fn dialable(&self, address: SocketAddr) -> Option<SocketAddr> {
+        Some(canonical(address)).filter(|address| !unusable(*address) && *address != self.advertise)
+    }
+
     fn is_alone(&self) -> bool {
         self.nodes.values().all(|n| n.linked.is_none())
     }
@@ -329,12 +332,13 @@ impl AddressBook {
         match endpoint {
             Endpoint::Address(address) => {
                 if address != self.advertise {
-                    self.entries.entry(address).or_insert_with(Entry::new).seed = true;
+                    self.entries.entry(address).or_default().seed = true;
                 }
             }
             Endpoint::Name(name) => {
                 if !self.sources.iter().any(|s| s.name == name && s.every == every) {
-                    self.sources.push(Source::new(name, every));
+                    let every = every.map(|every| every.max(MIN_DNS_INTERVAL));
+                    self.sources.push(Source { name, every, due: Some(Time::ZERO), ..Source::default() });
                 }
             }
         }
@@ -358,53 +362,6 @@ impl AddressBook {
     }
 }
 
-impl Source {
-    fn new(name: String, every: Option<Duration>) -> Self {
-        let every = every.map(|every| every.max(MIN_DNS_INTERVAL));
-        Self {
-            name,
-            every,
-            due: Some(Time::ZERO),
-            failures: 0,
-            tried: false,
-            own: false,
-            addresses: BTreeSet::new(),
-        }
-    }
-}
-
-impl Entry {
-    fn new() -> Self {
-        Self {
-            seed: false,
-            reports: 0,
-            node: None,
-            answered: false,
-            own: false,
-            dialling: false,
-            due: Time::ZERO,
-            failures: 0,
-            tried: false,
-            orphaned_since: None,
-        }
-    }
-}
-
-impl Node {
-    fn pending_until(until: Time) -> Self {
-        Self {
-            linked: None,
-            link_deadline: until,
-            peer_address: None,
-            sent_peer_list: false,
-            reported: BTreeMap::new(),
-        }
-    }
-}
-
 fn earliest(a: Option<Time>, b: Option<Time>) -> Option<Time> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
-    }
+    a.into_iter().chain(b).min()
 }

@@ -2,13 +2,12 @@
 //! are unreachable and the address book needs no `cfg` attributes.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Time;
 use super::exchange::Ignored;
 use super::members::MemberState;
+use super::{DiscoveryOptions, Time};
 use crate::types::{NodeId, Peer};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +27,7 @@ impl Gossip {
         options: &GossipOptions,
         _: &Peer,
         _: SocketAddr,
-        _: Duration,
-        _: usize,
+        _: &DiscoveryOptions,
         _: u64,
     ) -> Self {
         match *options {}
@@ -49,7 +47,7 @@ impl Gossip {
         match *self {}
     }
 
-    pub(super) fn handle_identity(&mut self, _: &Peer, _: SocketAddr, _: Time) {
+    pub(super) fn handle_identity(&mut self, _: &Peer, _: Time) {
         match *self {}
     }
 

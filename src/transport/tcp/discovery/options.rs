@@ -106,49 +106,26 @@ pub(crate) enum Endpoint {
 const MAX_ENDPOINT_LEN: usize = 253 + 6;
 
 impl Endpoint {
-    /// Parses `host:port`. The error describes the problem.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        if let Ok(address) = text.parse::<SocketAddr>() {
-            let address = canonical(address);
-            return match unusable(address) {
-                Some(reason) => Err(format!("{text:?} {reason}")),
-                None => Ok(Self::Address(address)),
-            };
+    /// Parses `host:port`. Returns `None` if it is malformed or cannot be dialled.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        if let Ok(address) = text.parse().map(canonical) {
+            return (!unusable(address)).then_some(Self::Address(address));
         }
-        let Some((host, port)) = text.rsplit_once(':') else {
-            return Err(format!("{text:?} is not host:port"));
-        };
-        if !matches!(port.parse::<u16>(), Ok(1..)) {
-            return Err(format!("{text:?} has no port from 1 to 65535"));
-        }
+        let (host, port) = text.rsplit_once(':')?;
         let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-        if host.is_empty() || text.len() > MAX_ENDPOINT_LEN || !host.chars().all(legal) {
-            return Err(format!("{text:?} does not begin with a host name or an address"));
-        }
-        Ok(Self::Name(text.to_owned()))
+        let is_name = !host.is_empty() && text.len() <= MAX_ENDPOINT_LEN && host.chars().all(legal);
+        (is_name && matches!(port.parse::<u16>(), Ok(1..))).then(|| Self::Name(text.to_owned()))
     }
 }
 
 /// Converts an IPv4-mapped IPv6 address to IPv4, so that one address cannot have two entries.
-pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
-    match address {
-        SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
-            Some(ip) => SocketAddr::new(ip.into(), v6.port()),
-            None => address,
-        },
-        SocketAddr::V4(_) => address,
-    }
+pub(super) fn canonical(mut address: SocketAddr) -> SocketAddr {
+    // unlike `SocketAddr::new`, this keeps the scope of an address that stays IPv6
+    address.set_ip(address.ip().to_canonical());
+    address
 }
 
-/// Returns the reason why `address` cannot be dialled, if there is one.
-pub(super) fn unusable(address: SocketAddr) -> Option<&'static str> {
-    if address.port() == 0 {
-        Some("has port 0")
-    } else if address.ip().is_unspecified() {
-        Some("is the unspecified address")
-    } else if address.ip().is_multicast() {
-        Some("is a multicast address")
-    } else {
-        None
-    }
+/// Returns whether `address` cannot be dialled.
+pub(super) fn unusable(address: SocketAddr) -> bool {
+    address.port() == 0 || address.ip().is_unspecified() || address.ip().is_multicast()
 }

@@ -21,7 +21,7 @@ impl AddressBook {
             self.stats.overflow += 1;
             return false;
         }
-        self.entries.insert(address, Entry { due: due.unwrap_or(self.now), ..Entry::new() });
+        self.entries.insert(address, Entry { due: due.unwrap_or(self.now), ..Entry::default() });
         true
     }
 
@@ -93,15 +93,8 @@ impl AddressBook {
 
     /// Gives up on nodes that answered a dial but did not link in time.
     fn expire_pending_links(&mut self) -> Option<Time> {
-        let mut next = None;
-        self.nodes.retain(|_, node| {
-            let waiting = node.linked.is_none();
-            if waiting && node.link_deadline > self.now {
-                next = earliest(next, Some(node.link_deadline));
-            }
-            !waiting || node.link_deadline > self.now
-        });
-        next
+        self.nodes.retain(|_, node| node.linked.is_some() || node.link_deadline > self.now);
+        self.nodes.values().filter(|node| node.linked.is_none()).map(|node| node.link_deadline).min()
     }
 
     fn plan_lookups(&mut self) -> Option<Time> {

@@ -70,7 +70,7 @@ impl AddressBook {
         let mut reported = Vec::new();
         for (node, address) in notice.linked {
             let address = canonical(address);
-            if node == self.me.node || address == self.advertise || unusable(address).is_some() {
+            if node == self.me.node || address == self.advertise || unusable(address) {
                 continue;
             }
             if reporter.reported.len() >= MAX_REPORTED && !reporter.reported.contains_key(&node) {
@@ -149,15 +149,13 @@ impl AddressBook {
     /// are down.
     fn follow_gossip(&mut self) {
         let Some(gossip) = &self.gossip else { return };
-        let member_states: Vec<(NodeId, SocketAddr, MemberState)> =
-            gossip.member_states().map(|(node, address, state)| (node.clone(), address, state)).collect();
+        let reported: Vec<(NodeId, SocketAddr)> = gossip
+            .member_states()
+            .filter(|(node, _, state)| *state != MemberState::Down && **node != self.me.node)
+            .filter_map(|(node, address, _)| Some((node.clone(), self.dialable(address)?)))
+            .collect();
         let mut alive = BTreeMap::new();
-        for (node, address, state) in member_states {
-            let address = canonical(address);
-            let usable = unusable(address).is_none() && address != self.advertise && node != self.me.node;
-            if state == MemberState::Down || !usable {
-                continue;
-            }
+        for (node, address) in reported {
             if self.alive.get(&node) == Some(&address) || self.add_report(node.clone(), address) {
                 alive.insert(node, address);
             }

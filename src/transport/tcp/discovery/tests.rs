@@ -318,16 +318,16 @@ fn an_answer_without_a_link_is_forgotten_in_time() {
 
 #[test]
 fn endpoints_are_read_and_refused() {
-    assert_eq!(Endpoint::parse("10.0.0.1:7"), Ok(Endpoint::Address(addr("10.0.0.1:7"))));
-    assert_eq!(Endpoint::parse("[::1]:7"), Ok(Endpoint::Address(addr("[::1]:7"))));
-    assert_eq!(Endpoint::parse("[::ffff:10.0.0.1]:7"), Ok(Endpoint::Address(addr("10.0.0.1:7"))));
-    assert_eq!(Endpoint::parse("chat.internal:7"), Ok(Endpoint::Name("chat.internal:7".into())));
+    assert_eq!(Endpoint::parse("10.0.0.1:7"), Some(Endpoint::Address(addr("10.0.0.1:7"))));
+    assert_eq!(Endpoint::parse("[::1]:7"), Some(Endpoint::Address(addr("[::1]:7"))));
+    assert_eq!(Endpoint::parse("[::ffff:10.0.0.1]:7"), Some(Endpoint::Address(addr("10.0.0.1:7"))));
+    assert_eq!(Endpoint::parse("chat.internal:7"), Some(Endpoint::Name("chat.internal:7".into())));
     for bad in
         ["", "a", ":7", "a:", "a:0", "a:70000", "10.0.0.1:0", "0.0.0.0:7", "a b:7", "http://a:7", "::1"]
     {
-        assert!(Endpoint::parse(bad).is_err(), "{bad:?}");
+        assert!(Endpoint::parse(bad).is_none(), "{bad:?}");
     }
-    assert!(Endpoint::parse(&format!("{}:7", "a".repeat(300))).is_err());
+    assert!(Endpoint::parse(&format!("{}:7", "a".repeat(300))).is_none());
 }
 
 #[test]
