@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -461,50 +462,48 @@ fn endpoints(option: &'static str, lists: &[String]) -> Result<Vec<Endpoint>, Tc
     });
     let addresses: Vec<&str> = words.map(bare).filter(|word| !word.is_empty()).collect();
     if let (Some(blank), []) = (lists.first(), &addresses[..]) {
-        return Err(TcpConfigError::Value {
-            option,
-            given: format!("{blank:?}"),
-            allowed: "at least one host:port",
-        });
+        return Err(invalid(option, blank, "at least one host:port"));
     }
     addresses.into_iter().map(|address| endpoint(option, address)).collect()
 }
 
 fn host_port(option: &'static str, text: &str) -> Result<HostPort, TcpConfigError> {
-    HostPort::parse(bare(text)).ok_or_else(|| TcpConfigError::Value {
-        option,
-        given: format!("{text:?}"),
-        allowed: "host:port, an IPv6 address in brackets",
-    })
+    HostPort::parse(bare(text)).ok_or_else(|| invalid(option, text, "host:port, an IPv6 address in brackets"))
 }
 
 fn endpoint(option: &'static str, text: &str) -> Result<Endpoint, TcpConfigError> {
-    Endpoint::parse(text).ok_or_else(|| TcpConfigError::Value {
-        option,
-        given: format!("{text:?}"),
-        allowed: "host:port that can be dialled, an IPv6 address in brackets, a port from 1 to 65535",
-    })
+    let allowed = "host:port that can be dialled, an IPv6 address in brackets, a port from 1 to 65535";
+    Endpoint::parse(text).ok_or_else(|| invalid(option, text, allowed))
 }
 
 fn dns(text: &str, every: Duration) -> Result<Vec<(Endpoint, Duration)>, TcpConfigError> {
     if !(Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&every) {
-        return Err(TcpConfigError::Value {
-            option: "dns",
-            given: format!("every {every:?}"),
-            allowed: "an interval of 100ms to 1 day",
-        });
+        return Err(invalid("dns", format_args!("every {every:?}"), "an interval of 100ms to 1 day"));
     }
     Ok(endpoints("dns", &[text.to_owned()])?.into_iter().map(|name| (name, every)).collect())
+}
+
+fn invalid(option: &'static str, given: impl fmt::Debug, allowed: &'static str) -> TcpConfigError {
+    TcpConfigError::Value { option, given: format!("{given:?}"), allowed }
+}
+
+/// Checks that `given` is in `range`, which `allowed` describes for the error message.
+fn within<T: PartialOrd + fmt::Debug>(
+    option: &'static str,
+    given: T,
+    range: impl RangeBounds<T>,
+    allowed: &'static str,
+) -> Result<(), TcpConfigError> {
+    if range.contains(&given) { Ok(()) } else { Err(invalid(option, given, allowed)) }
 }
 
 fn check_advertise(listen: &HostPort, advertise: Option<&HostPort>) -> Result<(), TcpConfigError> {
     let unspecified = |address: &HostPort| address.ip().is_some_and(|ip| ip.is_unspecified());
     match advertise {
-        Some(address) if unspecified(address) || address.port() == 0 => Err(TcpConfigError::Value {
-            option: "advertise",
-            given: format!("{:?}", address.as_str()),
-            allowed: "an address that peers can connect to, and a port from 1 to 65535",
-        }),
+        Some(address) if unspecified(address) || address.port() == 0 => {
+            let allowed = "an address that peers can connect to, and a port from 1 to 65535";
+            Err(invalid("advertise", address.as_str(), allowed))
+        }
         None if unspecified(listen) => Err(TcpConfigError::Missing {
             option: "advertise",
             why: "listen is an unspecified address, which peers cannot dial",
@@ -514,57 +513,26 @@ fn check_advertise(listen: &HostPort, advertise: Option<&HostPort>) -> Result<()
 }
 
 fn check_limits(limits: &TcpLimits) -> Result<(), TcpConfigError> {
-    let counts = [
-        ("limits.pending_handshakes", limits.pending_handshakes, 1..=65_536, "1 to 65536"),
-        ("limits.pending_per_ip", limits.pending_per_ip, 1..=65_536, "1 to 65536"),
-        ("limits.connections", limits.connections, 1..=1_048_576, "1 to 1048576"),
-    ];
-    for (option, given, range, allowed) in counts {
-        if !range.contains(&given) {
-            return Err(TcpConfigError::Value { option, given: given.to_string(), allowed });
-        }
-    }
-    for (option, given) in [
-        ("limits.handshake_timeout", limits.handshake_timeout),
-        ("limits.connect_timeout", limits.connect_timeout),
-    ] {
-        if !(Duration::from_millis(10)..=Duration::from_secs(60)).contains(&given) {
-            return Err(TcpConfigError::Value {
-                option,
-                given: format!("{given:?}"),
-                allowed: "10ms to 60s",
-            });
-        }
-    }
-    Ok(())
+    within("limits.pending_handshakes", limits.pending_handshakes, 1..=65_536, "1 to 65536")?;
+    within("limits.pending_per_ip", limits.pending_per_ip, 1..=65_536, "1 to 65536")?;
+    within("limits.connections", limits.connections, 1..=1_048_576, "1 to 1048576")?;
+    let timeouts = Duration::from_millis(10)..=Duration::from_secs(60);
+    within("limits.handshake_timeout", limits.handshake_timeout, timeouts.clone(), "10ms to 60s")?;
+    within("limits.connect_timeout", limits.connect_timeout, timeouts, "10ms to 60s")
 }
 
 fn check_link(link: &LinkConfig) -> Result<(), TcpConfigError> {
     let day = Duration::from_secs(86_400);
-    let waits = [
-        ("link.suspect_after", Some(link.suspect_after)),
-        ("link.ping_interval", link.ping_interval),
-        ("link.ping_timeout", Some(link.ping_timeout)),
-        ("link.reconnect_grace", Some(link.reconnect_grace)),
-        ("link.stall_timeout", Some(link.stall_timeout)),
-        ("link.handshake_timeout", Some(link.handshake_timeout)),
-    ];
-    for (option, given) in waits {
-        let Some(given) = given else { continue };
-        if !(Duration::from_millis(1)..=day).contains(&given) {
-            return Err(TcpConfigError::Value {
-                option,
-                given: format!("{given:?}"),
-                allowed: "1ms to 1 day",
-            });
-        }
-    }
+    let wait = |option, given| within(option, given, Duration::from_millis(1)..=day, "1ms to 1 day");
+    wait("link.suspect_after", link.suspect_after)?;
+    link.ping_interval.map_or(Ok(()), |interval| wait("link.ping_interval", interval))?;
+    wait("link.ping_timeout", link.ping_timeout)?;
+    wait("link.reconnect_grace", link.reconnect_grace)?;
+    wait("link.stall_timeout", link.stall_timeout)?;
+    wait("link.handshake_timeout", link.handshake_timeout)?;
     let Some(interval) = link.ping_interval else {
-        return Err(TcpConfigError::Value {
-            option: "link.ping_interval",
-            given: "None".to_owned(),
-            allowed: "an interval, because TCP does not detect a dead host on an idle connection",
-        });
+        let allowed = "an interval, because TCP does not detect a dead host on an idle connection";
+        return Err(invalid("link.ping_interval", link.ping_interval, allowed));
     };
     if link.ping_timeout <= interval {
         return Err(TcpConfigError::Conflict {
@@ -575,23 +543,10 @@ fn check_link(link: &LinkConfig) -> Result<(), TcpConfigError> {
             rule: "the timeout must be longer, or an idle peer is declared down before it is pinged",
         });
     }
-    for (option, given) in [
-        ("link.queue_frames", link.queue_frames),
-        ("link.queue_bytes", link.queue_bytes),
-        ("link.piece_bytes", link.piece_bytes),
-    ] {
-        if given == 0 {
-            return Err(TcpConfigError::Value { option, given: "0".to_owned(), allowed: "1 or more" });
-        }
-    }
-    if link.max_frame == 0 || link.max_frame > MAX_FRAME {
-        return Err(TcpConfigError::Value {
-            option: "link.max_frame",
-            given: link.max_frame.to_string(),
-            allowed: "1 to 4294901759 bytes",
-        });
-    }
-    Ok(())
+    within("link.queue_frames", link.queue_frames, 1.., "1 or more")?;
+    within("link.queue_bytes", link.queue_bytes, 1.., "1 or more")?;
+    within("link.piece_bytes", link.piece_bytes, 1.., "1 or more")?;
+    within("link.max_frame", link.max_frame, 1..=MAX_FRAME, "1 to 4294901759 bytes")
 }
 
 #[cfg(test)]
