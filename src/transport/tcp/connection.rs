@@ -12,7 +12,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
+use super::auth::{RefusalCause, Role};
 use super::mesh::{Input, Mesh};
+use super::preamble::Preamble;
 use super::record::{self, Record};
 use super::writer;
 use crate::sync::Mutex;
@@ -73,33 +75,27 @@ impl Connection {
     }
 }
 
-/// Spawns the reader and the writer. `rest` holds the bytes that were read beyond the handshake.
-pub(super) fn spawn(
-    mesh: &Arc<Mesh>,
-    alive: &TaskGuard,
-    connection: &Arc<Connection>,
-    io: (ReadHalf, WriteHalf),
-    rest: BytesMut,
-) {
-    let reader = Reader { mesh: mesh.clone(), connection: connection.clone(), io: io.0, buffer: rest };
-    let writer = writer::run(mesh.clone(), connection.clone(), io.1);
-    let reading = alive.clone();
-    tokio::spawn(async move {
-        reader.run().await;
-        drop(reading);
-    });
-    let writing = alive.clone();
-    tokio::spawn(async move {
-        writer.await;
-        drop(writing);
-    });
+/// An authenticated stream, and the bytes that were read beyond the handshake.
+pub(super) struct Authenticated {
+    pub(super) peer: Preamble,
+    pub(super) reading: ReadHalf,
+    pub(super) writing: WriteHalf,
+    pub(super) rest: BytesMut,
 }
 
-/// The records decoded from one read.
-#[derive(Debug, Default)]
-struct Read {
-    packets: Vec<Packet>,
-    messages: Vec<Bytes>,
+/// Registers the connection with the mesh and spawns its reader and writer. At the connection limit, closes
+/// it and counts a refusal.
+pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, role: Role, authenticated: Authenticated) {
+    let Authenticated { peer, reading: io, writing, rest: buffer } = authenticated;
+    // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
+    let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
+    let advertise = peer.advertise.parse().unwrap_or(nowhere);
+    let Some(connection) = mesh.open(peer.node, advertise, role == Role::Dialer) else {
+        return mesh.counters.refused(RefusalCause::TooMany);
+    };
+    let writer = writer::run(mesh.clone(), connection.clone(), writing, alive.clone());
+    tokio::spawn(Reader { mesh: mesh.clone(), connection, io, buffer, _alive: alive.clone() }.run());
+    tokio::spawn(writer);
 }
 
 struct Reader {
@@ -107,6 +103,8 @@ struct Reader {
     connection: Arc<Connection>,
     io: ReadHalf,
     buffer: BytesMut,
+    /// Dropped last, so that a shutdown returns after the socket is gone.
+    _alive: TaskGuard,
 }
 
 /// Reports the connection as closed, even if the task is aborted or a receiver callback panics.
@@ -119,16 +117,16 @@ impl Drop for Reader {
 
 impl Reader {
     async fn run(mut self) {
-        let mut read = Read::default();
+        let (mut packets, mut messages) = (Vec::new(), Vec::new());
         loop {
             // decode before the first read too: the handshake may have read past its last message
-            if let Err(error) = self.decode(&mut read) {
+            if let Err(error) = self.decode(&mut packets, &mut messages) {
                 self.mesh.counters.lock().malformed += 1;
                 self.log(&error);
                 return;
             }
-            if !read.packets.is_empty() {
-                let (raw, packets) = (self.connection.handle.raw, read.packets.drain(..));
+            if !packets.is_empty() {
+                let (raw, packets) = (self.connection.handle.raw, packets.drain(..));
                 self.mesh
                     .driver
                     .input(|links, now| packets.for_each(|p| links.handle_packet(raw, p, now)))
@@ -136,7 +134,7 @@ impl Reader {
             }
             // after the packets' effects: a link's first messages often arrive in the same read as the packet
             // that completes its handshake
-            for message in read.messages.drain(..) {
+            for message in messages.drain(..) {
                 self.mesh.push(Input::Message(self.connection.node.clone(), message));
             }
             let more = record::missing(&self.buffer).clamp(READ_SIZE, MAX_RESERVE);
@@ -152,13 +150,17 @@ impl Reader {
         }
     }
 
-    fn decode(&mut self, read: &mut Read) -> Result<(), record::Malformed> {
+    fn decode(
+        &mut self,
+        packets: &mut Vec<Packet>,
+        messages: &mut Vec<Bytes>,
+    ) -> Result<(), record::Malformed> {
         let max_frame = self.mesh.settings.link.max_frame;
         let mut whole = record::split_whole(&mut self.buffer, max_frame)?;
         while let Some(record) = record::decode(&mut whole)? {
             match record {
-                Record::Packet(packet) => read.packets.push(packet),
-                Record::Message(message) => read.messages.push(message),
+                Record::Packet(packet) => packets.push(packet),
+                Record::Message(message) => messages.push(message),
                 Record::Unknown => {
                     self.mesh.counters.lock().unknown_records += 1;
                     self.log(&"a record of an unknown kind");

@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::auth::{RefusalCause, Reject, Role};
+use super::connection;
 use super::discovery::{Outcome, Target};
 use super::listener::{self, authenticate, refused};
 use super::mesh::{Input, Mesh};
@@ -75,12 +76,13 @@ impl Dialer {
         let reject = match authenticate(mesh, Role::Dialer, &self.ours, stream).await {
             Ok(authenticated) => {
                 let node = authenticated.peer.node.clone();
-                listener::open(mesh, &self.alive, Role::Dialer, authenticated);
+                connection::open(mesh, &self.alive, Role::Dialer, authenticated);
                 return Outcome::Answered(node);
             }
             Err(reject) => reject,
         };
-        let peer = listener::name(target.node.as_ref(), address);
+        let peer =
+            target.node.as_ref().map_or_else(|| address.to_string(), |node| format!("{node} at {address}"));
         refused(mesh, &peer, &reject);
         if reject == Reject::Itself {
             return Outcome::Answered(mesh.settings.node.clone());

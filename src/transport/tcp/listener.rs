@@ -14,27 +14,26 @@
 //! size limit, this bounds the resources that unauthenticated peers can use.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::auth::{Handshake, RefusalCause, Reject, Role, Step};
 use super::builder::TcpLimits;
-use super::connection::{self, ReadHalf, WriteHalf};
+use super::connection::{self, Authenticated, ReadHalf, WriteHalf};
 use super::mesh::Mesh;
 use super::preamble::Preamble;
 use super::tls::TlsOptions;
 use crate::sync::Mutex;
 use crate::transport::driver::TaskGuard;
-use crate::types::NodeId;
 
 /// Delay after a failed accept, whose usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Time allowed for a refused peer to read the refusal.
+/// Time allowed for a refused peer to read the refusal or the TLS alert.
 const REFUSAL_LINGER: Duration = Duration::from_millis(500);
 
 /// Limits the number of concurrent incoming handshakes, in total and per IP address.
@@ -127,7 +126,7 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
             };
             drop(permit);
             match accepted {
-                Ok(authenticated) => open(&mesh, &alive, Role::Acceptor, authenticated),
+                Ok(authenticated) => connection::open(&mesh, &alive, Role::Acceptor, authenticated),
                 Err(reject) => refused(&mesh, &from.ip().to_canonical().to_string(), &reject),
             }
         });
@@ -155,26 +154,6 @@ pub(super) fn is_refusal(reject: &Reject) -> bool {
     !matches!(reject.cause(), Closed | Deadline | Itself | TooMany)
 }
 
-/// An authenticated stream, and the bytes that were read beyond the handshake.
-pub(super) struct Authenticated {
-    pub(super) peer: Preamble,
-    io: (ReadHalf, WriteHalf),
-    rest: BytesMut,
-}
-
-/// Registers the connection with the mesh and spawns its tasks. At the connection limit, closes it and counts
-/// a refusal.
-pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, role: Role, authenticated: Authenticated) {
-    let Authenticated { peer, io, rest } = authenticated;
-    // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
-    let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let advertise = peer.advertise.parse().unwrap_or(nowhere);
-    match mesh.open(peer.node, advertise, role == Role::Dialer) {
-        Some(connection) => connection::spawn(mesh, alive, &connection, io, rest),
-        None => mesh.counters.refused(RefusalCause::TooMany),
-    }
-}
-
 /// Runs TLS, if configured, and the handshake within the handshake timeout.
 ///
 /// # Errors
@@ -186,34 +165,25 @@ pub(super) async fn authenticate(
     stream: TcpStream,
 ) -> Result<Authenticated, Reject> {
     let _ = stream.set_nodelay(true);
-    let deadline = mesh.settings.limits.handshake_timeout;
-    match tokio::time::timeout(deadline, run_handshake(mesh, role, ours, stream)).await {
-        Ok(done) => done,
-        Err(_) => Err(Reject::Deadline),
-    }
-}
-
-async fn run_handshake(
-    mesh: &Mesh,
-    role: Role,
-    ours: &Preamble,
-    stream: TcpStream,
-) -> Result<Authenticated, Reject> {
-    let mut nonce = [0; 32];
-    getrandom::fill(&mut nonce)
-        .map_err(|_| Reject::Malformed { what: "nothing invalid, but the local random generator failed" })?;
     let settings = &mesh.settings;
-    let machine = Handshake::new(role, ours.clone(), settings.secret.as_ref(), nonce);
-    let Some(tls) = &settings.tls else {
-        let (reading, writing) = stream.into_split();
-        return exchange(machine, None, Box::new(reading), Box::new(writing)).await;
+    let handshake = async move {
+        let mut nonce = [0; 32];
+        getrandom::fill(&mut nonce).map_err(|_| Reject::Malformed {
+            what: "nothing invalid, but the local random generator failed",
+        })?;
+        let machine = Handshake::new(role, ours.clone(), settings.secret.as_ref(), nonce);
+        let Some(tls) = &settings.tls else {
+            let (reading, writing) = stream.into_split();
+            return exchange(machine, None, Box::new(reading), Box::new(writing)).await;
+        };
+        let (stream, peer) = match role {
+            Role::Dialer => tls.connect(stream).await?,
+            Role::Acceptor => tls.accept(stream).await?,
+        };
+        let (reading, writing) = tokio::io::split(stream);
+        exchange(machine.over_tls(peer), Some(tls), Box::new(reading), Box::new(writing)).await
     };
-    let (stream, peer) = match role {
-        Role::Dialer => tls.connect(stream).await?,
-        Role::Acceptor => tls.accept(stream).await?,
-    };
-    let (reading, writing) = tokio::io::split(stream);
-    exchange(machine.over_tls(peer), Some(tls), Box::new(reading), Box::new(writing)).await
+    tokio::time::timeout(settings.limits.handshake_timeout, handshake).await.unwrap_or(Err(Reject::Deadline))
 }
 
 async fn exchange(
@@ -238,15 +208,11 @@ async fn exchange(
                 }
             }
             Ok(Step::Done { peer }) => {
-                return Ok(Authenticated { peer, io: (reading, writing), rest: bytes });
+                return Ok(Authenticated { peer, reading, writing, rest: bytes });
             }
             Err(reject) => {
                 if reject.should_notify_peer() {
-                    let _ = tokio::time::timeout(
-                        REFUSAL_LINGER,
-                        send_refusal(&reject, &mut reading, &mut writing),
-                    )
-                    .await;
+                    send_refusal(&reject.encode(), (reading, writing)).await;
                 }
                 return Err(reject);
             }
@@ -254,26 +220,18 @@ async fn exchange(
     }
 }
 
-/// Sends the refusal and reads until the peer closes. Closing earlier could reset the connection and discard
-/// the refusal.
-async fn send_refusal(
-    reject: &Reject,
-    reading: &mut ReadHalf,
-    writing: &mut WriteHalf,
-) -> std::io::Result<()> {
-    writing.write_all(&reject.encode()).await?;
-    writing.shutdown().await?;
-    let mut ignored = [0; 512];
-    while reading.read(&mut ignored).await? > 0 {}
-    Ok(())
-}
-
-/// Describes a dial target for a log line.
-pub(super) fn name(node: Option<&NodeId>, address: SocketAddr) -> String {
-    match node {
-        Some(node) => format!("{node} at {address}"),
-        None => address.to_string(),
-    }
+/// Writes `refusal`, half-closes the connection and drains it, so that the peer can read the last bytes
+/// written. Closing with unread input would send a reset, which can discard them.
+pub(super) async fn send_refusal(refusal: &[u8], io: (impl AsyncRead + Unpin, impl AsyncWrite + Unpin)) {
+    let (mut reading, mut writing) = io;
+    let drained = async {
+        writing.write_all(refusal).await?;
+        writing.shutdown().await?;
+        let mut ignored = [0; 512];
+        while reading.read(&mut ignored).await? > 0 {}
+        std::io::Result::Ok(())
+    };
+    let _ = tokio::time::timeout(REFUSAL_LINGER, drained).await;
 }
 
 #[cfg(test)]

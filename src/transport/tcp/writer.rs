@@ -19,7 +19,7 @@ use super::mesh::Mesh;
 use super::record::Batch;
 use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
-use crate::transport::driver::{DirectWriter, WriterStep};
+use crate::transport::driver::{DirectWriter, TaskGuard, WriterStep};
 use crate::transport::link::{Links, Output, RawId};
 
 /// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
@@ -52,7 +52,7 @@ struct Socket {
 }
 
 /// The writer task.
-pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteHalf) {
+pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteHalf, _alive: TaskGuard) {
     let writer = Arc::new(Writer { mesh, connection, lent: Mutex::default() });
     let direct: Weak<Writer> = Arc::downgrade(&writer);
     writer.connection.handle.direct.get_or_init(|| direct);

@@ -2,9 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -17,12 +15,11 @@ use super::certificate::CertificateInfo;
 use super::credentials::Credentials;
 use super::verifier::Verifier;
 use crate::transport::tcp::auth::{Reject, TlsPeer};
+use crate::transport::tcp::listener::send_refusal;
 use crate::transport::tcp::preamble::{Foreign, Sniffed, sniff};
 
 /// The exporter label of the channel binding for the secret's proofs.
 const BINDING_LABEL: &[u8] = b"EXPORTER-muster-router-tcp";
-/// Time allowed for a refused peer to read the alert.
-const REFUSAL_LINGER: Duration = Duration::from_millis(500);
 
 impl TlsOptions {
     /// Runs the client side of the TLS handshake. The caller enforces the timeout.
@@ -41,10 +38,7 @@ impl TlsOptions {
             Ok(stream) => {
                 peer_of(stream.get_ref().1, &self.shared.identities).map(|peer| (stream.into(), peer))
             }
-            Err((error, stream)) => {
-                linger(stream).await;
-                Err(verifier.take_refusal().unwrap_or_else(|| self.reject_of(&error)))
-            }
+            Err((error, stream)) => Err(self.failed(&verifier, error, stream).await),
         }
     }
 
@@ -59,8 +53,7 @@ impl TlsOptions {
     ) -> Result<(TlsStream<TcpStream>, TlsPeer), Reject> {
         if let Err(reject) = is_tls(&stream).await {
             if reject.should_notify_peer() {
-                let _ = stream.write_all(&reject.encode()).await;
-                linger(stream).await;
+                send_refusal(&reject.encode(), stream.split()).await;
             }
             return Err(reject);
         }
@@ -71,11 +64,15 @@ impl TlsOptions {
             Ok(stream) => {
                 peer_of(stream.get_ref().1, &self.shared.identities).map(|peer| (stream.into(), peer))
             }
-            Err((error, stream)) => {
-                linger(stream).await;
-                Err(verifier.take_refusal().unwrap_or_else(|| self.reject_of(&error)))
-            }
+            Err((error, stream)) => Err(self.failed(&verifier, error, stream).await),
         }
+    }
+
+    /// Returns the reason for a failed TLS handshake, after giving the peer time to read the alert.
+    async fn failed(&self, verifier: &Verifier, error: io::Error, mut stream: TcpStream) -> Reject {
+        // rustls has written the alert already
+        send_refusal(&[], stream.split()).await;
+        verifier.take_refusal().unwrap_or_else(|| self.reject_of(&error))
     }
 
     /// Translates an I/O error on a TLS stream. In TLS 1.3 a client learns that its certificate was refused
@@ -103,18 +100,6 @@ async fn is_tls(stream: &TcpStream) -> Result<(), Reject> {
             Sniffed::Foreign(what) => Reject::Foreign { what },
         }),
     }
-}
-
-/// Half-closes the connection and drains it, so that the peer can read the last bytes written. Closing with
-/// unread input would send a reset, which can discard them.
-async fn linger(mut stream: TcpStream) {
-    let drained = async {
-        stream.shutdown().await?;
-        let mut ignored = [0; 512];
-        while stream.read(&mut ignored).await? > 0 {}
-        io::Result::Ok(())
-    };
-    let _ = tokio::time::timeout(REFUSAL_LINGER, drained).await;
 }
 
 fn peer_of<Side>(connection: &ConnectionCommon<Side>, shared: &[String]) -> Result<TlsPeer, Reject> {
