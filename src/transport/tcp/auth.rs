@@ -349,8 +349,8 @@ pub(crate) struct Handshake {
     tls: Option<TlsPeer>,
     state: State,
     peer: Option<PreambleBody>,
-    /// The raw preambles of the dialler and the acceptor, in that order.
-    transcript: [Bytes; 2],
+    /// The raw preambles of the dialler and the acceptor, in that order, which is the order of sending.
+    transcript: Vec<Bytes>,
     /// The secret that the peer proved. The acceptor uses it for its own proof, which allows secret rotation.
     proved: Option<Arc<[u8]>>,
 }
@@ -380,7 +380,7 @@ impl Handshake {
             tls: None,
             state,
             peer: None,
-            transcript: [Bytes::new(), Bytes::new()],
+            transcript: Vec::new(),
             proved: None,
         }
     }
@@ -442,13 +442,13 @@ impl Handshake {
 
     fn send_preamble(&mut self) -> Result<Step, Reject> {
         let bytes = preamble::encode_preamble(&self.ours)?;
-        self.record_preamble(self.role, bytes.clone());
+        self.transcript.push(bytes.clone());
         Ok(Step::Send(bytes))
     }
 
     /// Validates the peer's preamble, and replies with a proof (dialler) or a preamble (acceptor).
     fn handle_preamble(&mut self, theirs: PreambleBody, raw: Bytes) -> Result<Step, Reject> {
-        self.record_preamble(self.role.other(), raw);
+        self.transcript.push(raw);
         let checked = self.check(&theirs);
         self.peer = Some(theirs);
         checked?;
@@ -456,14 +456,6 @@ impl Handshake {
         match self.role {
             Role::Dialer => Ok(Step::Send(self.prove())),
             Role::Acceptor => self.send_preamble(),
-        }
-    }
-
-    fn record_preamble(&mut self, role: Role, raw: Bytes) {
-        let [dialer, acceptor] = &mut self.transcript;
-        match role {
-            Role::Dialer => *dialer = raw,
-            Role::Acceptor => *acceptor = raw,
         }
     }
 

@@ -76,21 +76,14 @@ pub(crate) struct PreambleBody {
 }
 
 /// Another protocol, recognized by its first bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub(crate) enum Foreign {
+    #[error("HTTP")]
     Http,
+    #[error("TLS, but this node does not use TLS on this port")]
     Tls,
+    #[error("an unknown protocol")]
     Unknown,
-}
-
-impl fmt::Display for Foreign {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Foreign::Http => "HTTP",
-            Foreign::Tls => "TLS, but this node does not use TLS on this port",
-            Foreign::Unknown => "an unknown protocol",
-        })
-    }
 }
 
 /// The protocol of a connection, judged by its first bytes.

@@ -27,7 +27,7 @@ const PORTABLE_KEYS: &str = "ECDSA P-256 and P-384, Ed25519, and RSA of 2,048 to
 pub(super) struct Credentials {
     pub(super) provider: Arc<CryptoProvider>,
     pub(super) key: Arc<CertifiedKey>,
-    roots: Arc<RootCertStore>,
+    pub(super) roots: Arc<RootCertStore>,
     pub(super) clients: Arc<dyn ClientCertVerifier>,
     pub(super) own: CertificateInfo,
     /// The subjects of the trusted authorities, for error messages.
@@ -72,16 +72,17 @@ impl Credentials {
         Ok(Self { provider, key, roots, clients, own, trusted: trusted.join("; ") })
     }
 
-    /// Verifies the chain of a peer that accepted a connection.
+    /// Verifies the chain of a node that accepts connections against `roots`.
     pub(super) fn verify_server(
         &self,
+        roots: &RootCertStore,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         at: UnixTime,
     ) -> Result<(), Error> {
         let algorithms = self.provider.signature_verification_algorithms.all;
         let leaf = ParsedCertificate::try_from(leaf)?;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, at, algorithms)
+        verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, at, algorithms)
     }
 
     /// Verifies this node's own chain for both ends of a connection. `now` is in seconds since 1970.
@@ -97,18 +98,11 @@ impl Credentials {
         let within = now.max(self.own.not_before).min(self.own.not_after);
         let at = UnixTime::since_unix_epoch(Duration::from_secs(within.try_into().unwrap_or(0)));
         let roots = self.roots_of_own_chain();
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        ParsedCertificate::try_from(leaf)
-            .and_then(|leaf| {
-                verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, at, algorithms)
-            })
-            .map_err(|error| self.explain(error, "serverAuth", now))?;
+        let server = self.verify_server(&roots, leaf, intermediates, at);
+        server.map_err(|error| self.explain(error, "serverAuth", now))?;
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
-        let client = clients.build().map_err(|error| pem_error("ca", error))?.verify_client_cert(
-            leaf,
-            intermediates,
-            at,
-        );
+        let clients = clients.build().map_err(|error| pem_error("ca", error))?;
+        let client = clients.verify_client_cert(leaf, intermediates, at);
         client.map_err(|error| self.explain(error, "clientAuth", now))?;
         self.own.check_time(now)
     }

@@ -43,15 +43,6 @@ impl Verifier {
         }
         checked
     }
-
-    fn check_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss, &self.loaded.provider.signature_verification_algorithms)
-    }
 }
 
 /// Fails a TLS 1.2 signature check. Unreachable, because only TLS 1.3 is enabled.
@@ -74,7 +65,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let checked = self.loaded.verify_server(end_entity, intermediates, now);
+        let checked = self.loaded.verify_server(&self.loaded.roots, end_entity, intermediates, now);
         self.record_failure(end_entity, now, checked).map(|()| ServerCertVerified::assertion())
     }
 
@@ -93,7 +84,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.check_signature(message, cert, dss)
+        verify_tls13_signature(message, cert, dss, &self.loaded.provider.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -135,7 +126,7 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.check_signature(message, cert, dss)
+        verify_tls13_signature(message, cert, dss, &self.loaded.provider.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
