@@ -53,7 +53,7 @@ const MAX_ABSENT: usize = 1024;
 const RECORD_TTL: Time = Time::from_secs(3600);
 
 /// The bounds on a node's records.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Limits {
     /// The size of the record for one peer. A report must fit into one frame.
     pub(crate) record_bytes: usize,
@@ -142,7 +142,7 @@ struct Absent {
 }
 
 /// The gap state of one node. Methods are getters, inputs (`handle_*`) and outputs (`poll_*`).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Gaps {
     rules: Rules,
     limits: Limits,
@@ -164,20 +164,7 @@ pub(crate) struct Gaps {
 // Getters.
 impl Gaps {
     pub(crate) fn new(settings: &Settings, limits: Limits) -> Self {
-        Self {
-            rules: settings.rules,
-            limits,
-            presume_dead_after: settings.tombstone_ttl,
-            connected: BTreeMap::new(),
-            absent: BTreeMap::new(),
-            has_broadcast: false,
-            shared: Record::default(),
-            leaving: None,
-            last_report: 0,
-            undecodable: None,
-            next_undecodable_at: Time::ZERO,
-            notices: VecDeque::new(),
-        }
+        Self { rules: settings.rules, limits, presume_dead_after: settings.tombstone_ttl, ..Self::default() }
     }
 
     /// Returns false while [`Gaps::handle_broadcast`] would have no effect.

@@ -22,6 +22,7 @@ use crate::sync::Mutex;
 use crate::types::{BroadcastId, Group};
 
 /// The broadcasts of one scope that wait to start or for their receipts.
+#[derive(Default)]
 pub(super) struct Broadcasts {
     /// `None` once the scope has stopped.
     queue: Mutex<Option<Admission<Caller>>>,
@@ -64,13 +65,7 @@ pub(crate) struct Barrier {
 
 impl Broadcasts {
     pub(super) fn new() -> Self {
-        Self {
-            queue: Mutex::new(Some(Admission::new(Rules::all()))),
-            queued: AtomicUsize::new(0),
-            receipts: Receipts::default(),
-            release_due: Notify::new(),
-            watched: AtomicBool::new(false),
-        }
+        Self { queue: Mutex::new(Some(Admission::new(Rules::all()))), ..Self::default() }
     }
 
     pub(super) fn queued(&self) -> usize {

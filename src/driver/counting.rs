@@ -138,13 +138,9 @@ impl Driver {
 
     async fn ask(&self, peer: &Peer, request: &Request) -> Option<Reply> {
         let answer = self.call(peer, Service::Members, encode(request)?, self.config.rpc_timeout).await;
-        match answer {
-            Ok(answer) => postcard::from_bytes(&answer).ok(),
-            Err(error) => {
-                tracing::debug!(%peer, %error, "group membership query failed");
-                None
-            }
-        }
+        let answer =
+            answer.inspect_err(|error| tracing::debug!(%peer, %error, "group membership query failed"));
+        postcard::from_bytes(&answer.ok()?).ok()
     }
 }
 

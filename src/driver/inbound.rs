@@ -138,9 +138,8 @@ impl Driver {
     /// the same incarnation does not count, because the frames in flight were lost.
     pub(crate) async fn still_there(&self, peer: &Peer, connection: Option<u32>) -> bool {
         loop {
+            // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = self.pulse.notified();
-            tokio::pin!(pulse);
-            pulse.as_mut().enable();
             let link = self.node.with_published(|p| {
                 p.connection(peer).filter(|c| Some(c.slot) == connection).map(|c| c.suspect)
             });

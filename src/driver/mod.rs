@@ -168,7 +168,7 @@ impl Driver {
         })?;
         let max_frame = transport.max_frame();
         let chunk_bytes = check_frames(&config, max_frame)?;
-        let port = Arc::new(Port::new());
+        let port = Arc::new(Port::default());
         let terms = Terms { scope: scope.clone(), vnodes: config.vnodes, protocol: u16::from(wire::MAJOR) };
         let receiver: Arc<dyn crate::transport::Receiver> = port.clone();
         let inbound =

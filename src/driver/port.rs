@@ -84,16 +84,13 @@ impl Early {
 }
 
 /// Buffers reports until [`Port::open`], then passes each one straight to the driver.
+#[derive(Default)]
 pub(crate) struct Port {
     driver: OnceLock<Weak<Driver>>,
     early: Mutex<Early>,
 }
 
 impl Port {
-    pub(crate) fn new() -> Self {
-        Self { driver: OnceLock::new(), early: Mutex::default() }
-    }
-
     /// Replays the buffer. The lock keeps later reports from overtaking it. No member exists yet, so no
     /// application code runs under the lock.
     pub(crate) fn open(&self, driver: &Arc<Driver>) {

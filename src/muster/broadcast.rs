@@ -372,10 +372,8 @@ impl Muster {
             prepare_broadcast(driver, group.into(), payload.into(), BroadcastOptions::default())?;
         let name = node.as_ref();
         let peer = driver.node.with_published(|published| {
-            let me = (published.me.node.as_str() == name).then(|| published.me.clone());
-            me.or_else(|| {
-                published.connected.iter().find(|c| c.peer.node.as_str() == name).map(|c| c.peer.clone())
-            })
+            let peers = published.connected.iter().map(|connected| &connected.peer);
+            std::iter::once(&published.me).chain(peers).find(|peer| peer.node.as_str() == name).cloned()
         });
         let Some(peer) = peer else {
             return Err(match NodeId::new(name) {

@@ -59,9 +59,8 @@ impl Muster {
         let deadline = Instant::now() + timeout.min(FOREVER);
         let mut last = None;
         loop {
+            // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = driver.pulse.notified();
-            tokio::pin!(pulse);
-            pulse.as_mut().enable();
             let HandOver { pending, without_taker } = driver.hand_over();
             let mut left = DrainTimeout::new(driver.node.drain_waiting_for())
                 .with_caches(pending)

@@ -226,10 +226,7 @@ impl Muster {
     /// # }
     /// ```
     pub fn local_members(&self, group: impl AsRef<[u8]>) -> LocalMembers {
-        match self.running() {
-            Some(driver) => driver.node.local_members(group.as_ref()),
-            None => LocalMembers::none(),
-        }
+        self.running().map_or_else(LocalMembers::none, |driver| driver.node.local_members(group.as_ref()))
     }
 
     /// Returns the number of members of `group` on this node.

@@ -56,10 +56,7 @@ impl Muster {
     /// # }
     /// ```
     pub fn router(&self, group: impl AsRef<[u8]>) -> Route {
-        match self.running() {
-            Some(driver) => driver.node.router(group.as_ref()),
-            None => Route::Flood(Arc::new([])),
-        }
+        self.running().map_or_else(|| Route::Flood(Arc::new([])), |driver| driver.node.router(group.as_ref()))
     }
 
     /// Returns the nodes that must receive a message to `group`. Call this on the group's router.
