@@ -35,9 +35,14 @@ pub(super) const MAX_VALUE_DEPTH: usize = 2 * MAX_TERM_DEPTH;
 /// # Ok::<(), muster_router::cache::TermError>(())
 /// ```
 pub fn to_term<T: Serialize + ?Sized>(value: &T) -> Result<Term, TermError> {
+    to_term_within(value, MAX_TERM_DEPTH)
+}
+
+/// Like [`to_term`], for a term that may use only `levels` levels of nesting.
+pub(crate) fn to_term_within<T: Serialize + ?Sized>(value: &T, levels: usize) -> Result<Term, TermError> {
     let term = value.serialize(Serializer(MAX_VALUE_DEPTH))?;
     // The serializer's own limit is looser than `MAX_TERM_DEPTH`, and nested options can add levels.
-    term.check()?;
+    term.check_within(levels)?;
     Ok(term)
 }
 

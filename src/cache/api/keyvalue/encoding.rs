@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::shape::{MAX_DEPTH, shape};
 use crate::cache::term::de::Reading;
-use crate::cache::{Term, TermError, from_term, to_term};
+use crate::cache::term::to_term_within;
+use crate::cache::{MAX_TERM_DEPTH, Term, TermError, from_term, to_term};
 
 const TAG: &str = "muster/msgpack";
 
@@ -63,7 +64,8 @@ pub(super) fn encode_value<T: Serialize + DeserializeOwned>(
     value: &T,
     room: usize,
 ) -> Result<Term, TermError> {
-    let term = to_term(value).ok().filter(|term| !is_packed(term));
+    // The record takes one level.
+    let term = to_term_within(value, MAX_TERM_DEPTH - 1).ok().filter(|term| !is_packed(term));
     let too_long = term.as_ref().is_some_and(|term| term.encoded_len() > room);
     let reading = Reading::default();
     let mut from_term = None;
@@ -107,7 +109,8 @@ pub(super) fn decode_value<T: DeserializeOwned>(term: &Term) -> Result<T, TermEr
 
 /// Encodes a key. It is packed only if it has no term, or shares its term with another key of its type.
 pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Term, TermError> {
-    let term = match to_term(key).ok().filter(|term| !is_packed(term)) {
+    // The record and the tuple with the namespace take a level each.
+    let term = match to_term_within(key, MAX_TERM_DEPTH - 2).ok().filter(|term| !is_packed(term)) {
         Some(term) => match guess_key::<T>(&term) {
             Some(other) if shape(&other)? != shape(key)? => Some(term),
             _ => return Ok(term),

@@ -232,3 +232,22 @@ fn deeply_nested_bytes_are_an_error() {
     }
     assert!(unpack::<Chain>(&b"\x81\xa1A".repeat(100_000)).is_err());
 }
+
+// Catches: a term that fits the depth limit by itself, but not inside the record and the namespaced key.
+#[test]
+fn a_key_or_value_too_deep_for_its_record_is_packed() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Chain {
+        End,
+        Link(Box<Chain>),
+    }
+    for depth in MAX_TERM_DEPTH - 4..MAX_TERM_DEPTH + 2 {
+        let chain = (0..depth).fold(Chain::End, |inner, _| Chain::Link(Box::new(inner)));
+        let (key, value) = (encode_key(&chain).unwrap(), encode_value(&chain, usize::MAX).unwrap());
+        // Those that release 0.1.0 could store keep their terms.
+        assert_eq!(is_packed(&key), depth > MAX_TERM_DEPTH - 2, "{depth}");
+        assert_eq!(is_packed(&value), depth > MAX_TERM_DEPTH - 1, "{depth}");
+        assert_eq!([decode_key(&key), decode_value(&value)].map(|it| it.as_ref() == Ok(&chain)), [true; 2]);
+        assert_eq!(crate::record![("namespace", key), value].check(), Ok(()));
+    }
+}
