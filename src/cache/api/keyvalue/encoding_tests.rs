@@ -242,7 +242,8 @@ fn a_key_or_value_too_deep_for_its_record_is_packed() {
         Link(Box<Chain>),
     }
     for depth in MAX_TERM_DEPTH - 4..MAX_TERM_DEPTH + 2 {
-        let chain = (0..depth).fold(Chain::End, |inner, _| Chain::Link(Box::new(inner)));
+        // `End` takes a level too.
+        let chain = (1..depth).fold(Chain::End, |inner, _| Chain::Link(Box::new(inner)));
         let (key, value) = (encode_key(&chain).unwrap(), encode_value(&chain, usize::MAX).unwrap());
         // Those that release 0.1.0 could store keep their terms.
         assert_eq!(is_packed(&key), depth > MAX_TERM_DEPTH - 2, "{depth}");
