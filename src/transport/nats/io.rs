@@ -199,8 +199,9 @@ impl Io for NatsIo {
                 if self.outbox.is_empty() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
-            // Unsubscribe before the flush, so that the name is free when shutdown returns.
-            self.subscriptions.unsubscribe().await;
+            // The name is then free when shutdown returns.
+            let token = Envelope::Presence(self.directory.presence(PresenceKind::Leaving, 0)).encode();
+            self.subscriptions.close(&self.client, token).await;
             self.client.flush().await.ok();
         });
         if flushed.await.is_none() {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use async_nats::{Client, Message, Subject, Subscriber};
 use bytes::Bytes;
 use futures_core::Stream;
+use futures_util::StreamExt;
 
 use crate::transport::link::Time;
 
@@ -178,9 +179,18 @@ impl Subscriptions {
         [false; 3]
     }
 
-    pub(super) async fn unsubscribe(&mut self) {
-        for subscriber in &mut self.subscribers {
-            subscriber.unsubscribe().await.ok();
+    /// Unsubscribes, and waits until the server has handled all that was published before. `token` must differ
+    /// from every other message to the inbox.
+    ///
+    /// The client's flush only writes to the socket, and a server discards unread input when the connection
+    /// closes. A message that comes back shows that it has read the rest.
+    pub(super) async fn close(&mut self, client: &Client, token: Bytes) {
+        let ([inbox, name, presence], [own, ..]) = (&mut self.subscribers, &self.topics);
+        name.unsubscribe().await.ok();
+        presence.unsubscribe().await.ok();
+        if client.publish(own.probe.clone(), token.clone()).await.is_ok() {
+            while inbox.next().await.is_some_and(|message| message.payload != token) {}
         }
+        inbox.unsubscribe().await.ok();
     }
 }

@@ -3,7 +3,7 @@
 use muster_router::transport::nats::{NatsBuilder, NatsLimits, NatsTransport};
 
 use super::*;
-use crate::nats_server::{NatsServer, is_installed};
+use crate::nats_server::{NatsServer, Proxy, is_installed};
 
 fn tolerant(node: &str, server: &NatsServer) -> NatsBuilder {
     let limits = NatsLimits { claim_timeout: LONG_STALL, ..NatsLimits::default() };
@@ -33,6 +33,39 @@ async fn a_shutdown_is_a_departure() {
     let server = NatsServer::start();
     let node = |name| tolerant(name, &server).build().unwrap();
     check_departure(&node("a"), || node("b")).await;
+}
+
+// Catches: a shutdown that returns once the socket has taken the last frames. Closing the connection then makes
+// the server discard what it has not read.
+#[tokio::test]
+async fn a_shutdown_waits_until_the_server_has_its_last_frames() {
+    if !is_installed("a departure") {
+        return;
+    }
+    let server = NatsServer::start();
+    let proxy = Proxy::to(server.address()).await;
+    let limits =
+        NatsLimits { claim_timeout: LONG_STALL, shutdown_timeout: LONG_STALL, ..NatsLimits::default() };
+    let a = tolerant("a", &server).build().unwrap();
+    let b = NatsTransport::builder("b")
+        .servers(proxy.url())
+        .link(tolerant_links())
+        .limits(limits)
+        .build()
+        .unwrap();
+    let (at_a, to) = Reports::start(&a, terms("s")).await;
+    let (_at_b, _) = Reports::start(&b, terms("s")).await;
+    b.try_send(&to, Frame::new(Lane::Data, "first", "")).unwrap();
+    at_a.until("frame").await;
+    proxy.freeze();
+    b.try_send(&to, Frame::new(Lane::Data, "last", "")).unwrap();
+    let mut shutdown = b.shutdown();
+    let early = tokio::time::timeout(Duration::from_millis(300), &mut shutdown).await;
+    assert!(early.is_err(), "the server has received nothing");
+    proxy.heal();
+    shutdown.await;
+    at_a.until("down b").await;
+    assert_eq!(at_a.all()[2..], ["up b", "frame", "frame", "left b", "down b"]);
 }
 
 /// Revokes b's permission to subscribe until b has noticed, and broadcasts meanwhile.
