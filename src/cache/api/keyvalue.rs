@@ -191,7 +191,7 @@ where
         let room = self.cache.config().max_record_len.saturating_sub(2 + key.encoded_len());
         let value = encoding::encode_value(value, room)?;
         let packed = encoding::is_packed(&value) || is_packed_key(&key);
-        Ok(Encoded { record: Record::packed(&[key, value])?, packed })
+        Ok(Encoded { record: Record::encode_fields(&[key, value])?, packed })
     }
 
     /// Returns the record of an entry once all nodes can read it.

@@ -34,7 +34,7 @@ pub enum CodecError {
 }
 
 /// Most messages in one frame. A sender starts a new frame after this many bytes, and a message takes at least
-/// one. A decoded message takes hundreds, so without the limit a frame of one-byte messages would take gigabytes.
+/// one. The limit bounds the work for one frame, and the memory that [`decode`] returns.
 pub(crate) const MAX_MESSAGES: usize = 128 << 10;
 
 /// Appends the encoding of a message to `out`.

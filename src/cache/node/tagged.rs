@@ -27,7 +27,7 @@ const INHERITANCE: u8 = 69;
 
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(clippy::large_enum_variant, reason = "nearly every message is `Base`, which a box would only slow")]
+#[allow(clippy::large_enum_variant, reason = "the large variants are the frequent ones")]
 pub(crate) enum Message {
     /// A message that release 0.1.0 knows.
     Base(CacheMessage),

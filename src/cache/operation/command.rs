@@ -1,8 +1,10 @@
 //! [`Command`], which extends the public and exhaustive [`Operation`] with the operations of later releases.
 //!
 //! # Invariants
-//! * A `Basic` command travels as the `Forward` message of release 0.1.0. Any other travels in a message of
-//!   its own, only to peers that know it. Variants are encoded by position, so new ones go last.
+//! * A `Basic` command or a `Lookup` travels as the `Forward` message of release 0.1.0. Any other travels in a
+//!   message of its own, only to peers that know it.
+//! * Variants are encoded by position, so a new one goes after the others, but before `Lookup`, which serde
+//!   skips.
 //! * Only the primary evaluates a command. It logs plain [`Write`]s, which hold no condition.
 //! * Results are expressed as [`Outcome`]s, so the responses keep their encoding. A write that changed data
 //!   responds with `Written` or `Removed`, because a congested link replaces other outcomes with `Busy`.

@@ -182,7 +182,7 @@ impl Record {
     ///
     /// # Errors
     /// Fails if [`Record::check`] would.
-    pub(crate) fn packed(fields: &[Term]) -> Result<Self, TermError> {
+    pub(crate) fn encode_fields(fields: &[Term]) -> Result<Self, TermError> {
         check_fields(fields)?;
         let mut encoding = ScratchBuffer::new();
         write_tuple(fields, &mut encoding);

@@ -443,7 +443,7 @@ proptest! {
     #[test]
     fn an_encoded_key_behaves_like_its_term(a in any_term(), b in any_term(), c in any_term()) {
         let (fields, other) = ([c.clone(), a.clone(), c], EncodedTerm::new(&b).unwrap());
-        let (record, key) = (Record::packed(&fields).unwrap(), EncodedTerm::new(&a).unwrap());
+        let (record, key) = (Record::encode_fields(&fields).unwrap(), EncodedTerm::new(&a).unwrap());
         prop_assert_eq!(&record, &Record::new(fields.clone()));
         prop_assert_eq!(EncodedTerm::tuple(&fields).unwrap().decode(), record.clone().to_term());
         prop_assert_eq!((key.stable_hash(), record.hash_field(1)), (a.stable_hash(), Some(a.stable_hash())));
