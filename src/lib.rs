@@ -99,6 +99,7 @@ pub mod guide;
 #[cfg(feature = "history")]
 pub mod history;
 mod muster;
+mod mutation;
 #[doc(hidden)]
 pub mod node;
 mod panics;

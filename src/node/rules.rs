@@ -1,207 +1,122 @@
-//! Mutation testing: switches that each disable one protocol rule, to prove that the checkers detect its
-//! absence.
-//!
-//! Mutations exist only with the `testing` feature. Without it, [`Rules`] is zero-sized and [`Rules::breaks`]
-//! is the constant `false`, so the faulty branches are compiled out.
+//! The mutations of the routing protocol: deliberate bugs that the checkers must detect.
 
-/// A deliberate protocol bug. Each variant describes the faulty behaviour.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub enum Mutation {
-    /// A view that grows is committed without the prepare phase.
-    NoPrepareGrow,
-    /// A view that only shrinks is committed without the prepare phase.
-    NoPrepareShrink,
-    /// A `Converging` origin sends through the router with its view hash instead of flooding.
-    UnreadySenderTrusted,
-    /// The view hash omits incarnations.
-    NamesOnlyHash,
-    /// A view is announced to a peer that has not acknowledged its transfer.
-    AnnounceOwed,
-    /// The sweep judges a row by the local ring even if its source has not announced that view.
-    NoWatermark,
-    /// A view member that disconnects and reconnects within a round is not marked as needing a snapshot.
-    ForgetLost,
-    /// A cancelled round is not followed by a new announcement.
-    QuietCancel,
-    /// A gather neither transfers nor reissues a pending claim whose router is unchanged.
-    OmitClaiming,
-    /// A commit that interrupts a gather ignores that gather's unfinished transfers.
-    GatherCut,
-    /// Every router gets a delta, even one that needs a snapshot.
-    DeltaAlways,
-    /// A retraction deletes the row instead of leaving a tombstone.
-    DeleteInsteadOfTombstone,
-    /// A claim overwrites a newer tombstone.
-    ClaimAlwaysWins,
-    /// `Leaving` is acknowledged without revoking the sender's agreement.
-    AckWithoutMark,
-    /// A router uses its table without comparing the origin's view hash with its own.
-    NoHashCheck,
-    /// A router uses its table while it is not `Ready`.
-    UnreadyRouterDecides,
-    /// A router omits itself from the targets although it holds the group.
-    SelfLeftOut,
-    /// A join completes before the router has acknowledged the claim.
-    AnswerBeforeAck,
-    /// A retraction's acknowledgement removes a group that has been joined again since.
-    StaleRetractAck,
-    /// A gather skips groups in cooldown.
-    ForgetCooldown,
-    /// An older transfer is applied after a newer one.
-    OldRoundApplied,
-    /// `NotHeld` is sent for a group that still has claim state.
-    NotHeldWhileHeld,
-    /// Broadcasts that wait for a dead or suspect router are not flooded.
-    NoFloodOnDeadRouter,
-    /// Receivers do not drop duplicates.
-    NoDedupe,
-    /// The origin does not send to the targets that the router left to it.
-    FailedNotResent,
-    /// The origin's low watermark advances past broadcasts that are still open.
-    FloorRunsAhead,
-    /// An acknowledgement of an abandoned round counts for the current one.
-    StaleLeavingAck,
-    /// A round commits on its first acknowledgement.
-    CommitOnFirstAck,
-    /// A snapshot keeps the source's older rows.
-    SnapshotKeepsOlder,
-    /// A delta removes the source's older rows as if it were a snapshot.
-    DeltaRemoves,
-    /// Repair requests are ignored.
-    RepairsIgnored,
-    /// The view hash omits the members' standing.
-    DrainOutsideHash,
-    /// A claim that timed out is forgotten instead of retracted.
-    LateClaimForgotten,
-    /// The acknowledgement of an earlier claim completes a later one.
-    StaleClaimAck,
-    /// An expired tombstone is dropped while older data from its source can still arrive.
-    TombstoneDroppedEarly,
-    /// A claim overwrites a tombstone of the same version.
-    ClaimWinsEqual,
-    /// A router does not verify the origin's holder set for a hot group.
-    HotNotChecked,
-    /// An origin that starts sending directly to a holder does not first send it the earlier broadcasts that
-    /// the router has not verified yet.
-    HotOvertakes,
-    /// A router does not recheck the published state after reading its table. This needs a thread
-    /// interleaving, so only the loom test detects it.
-    NoSecondLook,
-    /// A broadcast that takes a new path does not wait for its group's earlier broadcasts.
-    PathChangeOvertakes,
-    /// A router whose queue to a holder is full leaves the broadcast to the origin, and forwards later ones.
-    FullQueueSkipsHolder,
-    /// A selective acknowledgement of a part of a frame counts for the whole frame.
-    PartialAckCompletes,
-    /// A peer that vanishes raises no gap.
-    LossNotTold,
-    /// An origin keeps no record for a disconnected peer, and so reports only possible gaps.
-    RecordNotKept,
-    /// A peer that shuts down in order is treated as vanished.
-    FarewellIgnored,
-    /// A record is discarded when it is sent instead of when it is confirmed.
-    RecordSentOnce,
-    /// A duplicate is acknowledged while its first copy is still queued.
-    DuplicateAckedEarly,
-    /// A queued frame is acknowledged on arrival.
-    FrameAckedEarly,
-    /// A delivery that was interrupted starts again at its first member.
-    TurnRestartsDelivery,
-    /// A frame is delivered at once although earlier broadcasts to its group are queued.
-    FanOutOvertakes,
-    /// A refused broadcast goes to the back of its group's queue.
-    AdmissionOvertakes,
-    /// Refused broadcasts are not retried when capacity is freed.
-    AdmissionNotRetried,
-}
+use crate::mutation::{mutations, rules};
 
-impl Mutation {
+mutations! {
+    /// A deliberate protocol bug. Each variant describes the faulty behaviour.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum Mutation {
+        /// A view that grows is committed without the prepare phase.
+        NoPrepareGrow,
+        /// A view that only shrinks is committed without the prepare phase.
+        NoPrepareShrink,
+        /// A `Converging` origin sends through the router with its view hash instead of flooding.
+        UnreadySenderTrusted,
+        /// The view hash omits incarnations.
+        NamesOnlyHash,
+        /// A view is announced to a peer that has not acknowledged its transfer.
+        AnnounceOwed,
+        /// The sweep judges a row by the local ring even if its source has not announced that view.
+        NoWatermark,
+        /// A view member that disconnects and reconnects within a round is not marked as needing a snapshot.
+        ForgetLost,
+        /// A cancelled round is not followed by a new announcement.
+        QuietCancel,
+        /// A gather neither transfers nor reissues a pending claim whose router is unchanged.
+        OmitClaiming,
+        /// A commit that interrupts a gather ignores that gather's unfinished transfers.
+        GatherCut,
+        /// Every router gets a delta, even one that needs a snapshot.
+        DeltaAlways,
+        /// A retraction deletes the row instead of leaving a tombstone.
+        DeleteInsteadOfTombstone,
+        /// A claim overwrites a newer tombstone.
+        ClaimAlwaysWins,
+        /// `Leaving` is acknowledged without revoking the sender's agreement.
+        AckWithoutMark,
+        /// A router uses its table without comparing the origin's view hash with its own.
+        NoHashCheck,
+        /// A router uses its table while it is not `Ready`.
+        UnreadyRouterDecides,
+        /// A router omits itself from the targets although it holds the group.
+        SelfLeftOut,
+        /// A join completes before the router has acknowledged the claim.
+        AnswerBeforeAck,
+        /// A retraction's acknowledgement removes a group that has been joined again since.
+        StaleRetractAck,
+        /// A gather skips groups in cooldown.
+        ForgetCooldown,
+        /// An older transfer is applied after a newer one.
+        OldRoundApplied,
+        /// `NotHeld` is sent for a group that still has claim state.
+        NotHeldWhileHeld,
+        /// Broadcasts that wait for a dead or suspect router are not flooded.
+        NoFloodOnDeadRouter,
+        /// Receivers do not drop duplicates.
+        NoDedupe,
+        /// The origin does not send to the targets that the router left to it.
+        FailedNotResent,
+        /// The origin's low watermark advances past broadcasts that are still open.
+        FloorRunsAhead,
+        /// An acknowledgement of an abandoned round counts for the current one.
+        StaleLeavingAck,
+        /// A round commits on its first acknowledgement.
+        CommitOnFirstAck,
+        /// A snapshot keeps the source's older rows.
+        SnapshotKeepsOlder,
+        /// A delta removes the source's older rows as if it were a snapshot.
+        DeltaRemoves,
+        /// Repair requests are ignored.
+        RepairsIgnored,
+        /// The view hash omits the members' standing.
+        DrainOutsideHash,
+        /// A claim that timed out is forgotten instead of retracted.
+        LateClaimForgotten,
+        /// The acknowledgement of an earlier claim completes a later one.
+        StaleClaimAck,
+        /// An expired tombstone is dropped while older data from its source can still arrive.
+        TombstoneDroppedEarly,
+        /// A claim overwrites a tombstone of the same version.
+        ClaimWinsEqual,
+        /// A router does not verify the origin's holder set for a hot group.
+        HotNotChecked,
+        /// An origin that starts sending directly to a holder does not first send it the earlier broadcasts
+        /// that the router has not verified yet.
+        HotOvertakes,
+        /// A router does not recheck the published state after reading its table. This needs a thread
+        /// interleaving, so only the loom test detects it.
+        NoSecondLook,
+        /// A broadcast that takes a new path does not wait for its group's earlier broadcasts.
+        PathChangeOvertakes,
+        /// A router whose queue to a holder is full leaves the broadcast to the origin, and forwards later
+        /// ones.
+        FullQueueSkipsHolder,
+        /// A selective acknowledgement of a part of a frame counts for the whole frame.
+        PartialAckCompletes,
+        /// A peer that vanishes raises no gap.
+        LossNotTold,
+        /// An origin keeps no record for a disconnected peer, and so reports only possible gaps.
+        RecordNotKept,
+        /// A peer that shuts down in order is treated as vanished.
+        FarewellIgnored,
+        /// A record is discarded when it is sent instead of when it is confirmed.
+        RecordSentOnce,
+        /// A duplicate is acknowledged while its first copy is still queued.
+        DuplicateAckedEarly,
+        /// A queued frame is acknowledged on arrival.
+        FrameAckedEarly,
+        /// A delivery that was interrupted starts again at its first member.
+        TurnRestartsDelivery,
+        /// A frame is delivered at once although earlier broadcasts to its group are queued.
+        FanOutOvertakes,
+        /// A refused broadcast goes to the back of its group's queue.
+        AdmissionOvertakes,
+        /// Refused broadcasts are not retried when capacity is freed.
+        AdmissionNotRetried,
+    }
+
     /// Every mutation, in declaration order.
-    pub const ALL: &[Mutation] = &[
-        Mutation::NoPrepareGrow,
-        Mutation::NoPrepareShrink,
-        Mutation::UnreadySenderTrusted,
-        Mutation::NamesOnlyHash,
-        Mutation::AnnounceOwed,
-        Mutation::NoWatermark,
-        Mutation::ForgetLost,
-        Mutation::QuietCancel,
-        Mutation::OmitClaiming,
-        Mutation::GatherCut,
-        Mutation::DeltaAlways,
-        Mutation::DeleteInsteadOfTombstone,
-        Mutation::ClaimAlwaysWins,
-        Mutation::AckWithoutMark,
-        Mutation::NoHashCheck,
-        Mutation::UnreadyRouterDecides,
-        Mutation::SelfLeftOut,
-        Mutation::AnswerBeforeAck,
-        Mutation::StaleRetractAck,
-        Mutation::ForgetCooldown,
-        Mutation::OldRoundApplied,
-        Mutation::NotHeldWhileHeld,
-        Mutation::NoFloodOnDeadRouter,
-        Mutation::NoDedupe,
-        Mutation::FailedNotResent,
-        Mutation::FloorRunsAhead,
-        Mutation::StaleLeavingAck,
-        Mutation::CommitOnFirstAck,
-        Mutation::SnapshotKeepsOlder,
-        Mutation::DeltaRemoves,
-        Mutation::RepairsIgnored,
-        Mutation::DrainOutsideHash,
-        Mutation::LateClaimForgotten,
-        Mutation::StaleClaimAck,
-        Mutation::TombstoneDroppedEarly,
-        Mutation::ClaimWinsEqual,
-        Mutation::HotNotChecked,
-        Mutation::HotOvertakes,
-        Mutation::NoSecondLook,
-        Mutation::PathChangeOvertakes,
-        Mutation::FullQueueSkipsHolder,
-        Mutation::PartialAckCompletes,
-        Mutation::LossNotTold,
-        Mutation::RecordNotKept,
-        Mutation::FarewellIgnored,
-        Mutation::RecordSentOnce,
-        Mutation::DuplicateAckedEarly,
-        Mutation::FrameAckedEarly,
-        Mutation::TurnRestartsDelivery,
-        Mutation::FanOutOvertakes,
-        Mutation::AdmissionOvertakes,
-        Mutation::AdmissionNotRetried,
-    ];
+    pub const ALL;
 }
 
-/// The set of protocol rules in force: all of them, or all but one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Rules {
-    #[cfg(feature = "testing")]
-    broken: Option<Mutation>,
-}
-
-impl Rules {
-    /// Returns the correct protocol, without a mutation.
-    pub fn all() -> Self {
-        Self::default()
-    }
-
-    /// Returns the protocol with `mutation` enabled.
-    #[cfg(feature = "testing")]
-    pub fn broken(mutation: Mutation) -> Self {
-        Self { broken: Some(mutation) }
-    }
-
-    /// Returns `true` if `mutation` is enabled.
-    #[inline]
-    pub fn breaks(self, mutation: Mutation) -> bool {
-        #[cfg(feature = "testing")]
-        return self.broken == Some(mutation);
-        #[cfg(not(feature = "testing"))]
-        {
-            let _ = mutation;
-            false
-        }
-    }
-}
+rules!(#[derive(Hash)] pub struct Rules for Mutation);
