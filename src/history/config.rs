@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::MAX_PAYLOAD_LEN;
+use super::rules::{Mutation, Rules};
 use crate::cache::operation::log::{CACHE_PREFIX, Retention, WRITER_TTL};
 use crate::cache::{CacheConfig, LossPolicy, WriteMode};
 use crate::config::{ConfigError, input, within};
@@ -61,28 +62,7 @@ pub struct HistoryConfig {
     #[serde(with = "input::duration")]
     pub timeout: Duration,
     #[serde(skip)]
-    pub(crate) broken: Broken,
-}
-
-/// A rule of the protocol, which a mutation test can disable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
-    SyncWrites,
-    RetryUnderSameNumber,
-    NoticesInOrder,
-    CheckWithoutNotice,
-    ResetWhenTrimmed,
-    ResetWhenLost,
-}
-
-/// The rule that is disabled, if any.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Broken(pub(crate) Option<Rule>);
-
-impl Broken {
-    pub(super) fn keeps(self, rule: Rule) -> bool {
-        !cfg!(feature = "testing") || self.0 != Some(rule)
-    }
+    pub(crate) rules: Rules,
 }
 
 impl Default for HistoryConfig {
@@ -97,7 +77,7 @@ impl Default for HistoryConfig {
             expected_nodes: None,
             idempotency_window: Duration::from_secs(120),
             timeout: Duration::from_secs(10),
-            broken: Broken::default(),
+            rules: Rules::all(),
         }
     }
 }
@@ -157,7 +137,11 @@ impl HistoryConfig {
             .partitions(64)
             .replicas(self.replicas)
             .expected_nodes(self.expected_nodes)
-            .write_mode(if self.broken.keeps(Rule::SyncWrites) { WriteMode::Sync } else { WriteMode::Async })
+            .write_mode(if self.rules.breaks(Mutation::AsyncAppend) {
+                WriteMode::Async
+            } else {
+                WriteMode::Sync
+            })
             // A reset reports the loss, so a partition need not wait for an operator. Crashed nodes may be
             // replaced under other names, which leaves no majority of the former ones.
             .loss_policy(if self.expected_nodes.is_some() {

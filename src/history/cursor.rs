@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use super::config::{Broken, Rule};
 use super::position::Tag;
+use super::rules::{Mutation, Rules};
 use super::{HistoryEvent, HistoryMessage, Position, Reset, ResetCause, Start};
 use crate::cache::operation::log::{Extent, LogPage, Mark};
 
@@ -52,22 +52,22 @@ pub(super) struct Cursor {
     trail: Vec<Mark>,
     /// Until the first item, missing messages up to this offset need no reset.
     optional_through: u64,
-    broken: Broken,
+    rules: Rules,
 }
 
 impl Cursor {
-    pub(super) fn after(position: Position, broken: Broken) -> Self {
-        Self { position, trail: Vec::new(), optional_through: 0, broken }
+    pub(super) fn after(position: Position, rules: Rules) -> Self {
+        Self { position, trail: Vec::new(), optional_through: 0, rules }
     }
 
-    pub(super) fn new(start: Start, tag: Tag, extent: &Extent, broken: Broken) -> Self {
+    pub(super) fn new(start: Start, tag: Tag, extent: &Extent, rules: Rules) -> Self {
         let count = match start {
-            Start::After(position) => return Self::after(position, broken),
+            Start::After(position) => return Self::after(position, rules),
             Start::Now => 0,
             Start::Last(count) => count as u64,
         };
         let mark = extent.mark_near(extent.last.saturating_sub(count));
-        Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, broken) }
+        Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, rules) }
     }
 
     pub(super) fn position(&self) -> Position {
@@ -87,7 +87,7 @@ impl Cursor {
 
     /// Returns the next item, or `None` if `page` has no more for this cursor.
     pub(super) fn next_in(&mut self, page: &LogPage) -> Option<HistoryEvent> {
-        let (cause, rule) = match judge(page, self.mark()) {
+        let (cause, silent) = match judge(page, self.mark()) {
             Verdict::Message(mark, payload) => return Some(self.advance(mark, payload.clone())),
             Verdict::End | Verdict::Elsewhere => return None,
             Verdict::Trimmed(mark) if mark == self.mark() => return None,
@@ -96,17 +96,17 @@ impl Cursor {
                 if mark.offset <= self.optional_through {
                     return self.next_in(page);
                 }
-                (ResetCause::Trimmed, Rule::ResetWhenTrimmed)
+                (ResetCause::Trimmed, Mutation::SilentTrim)
             }
             Verdict::Lost => {
                 self.rewind(&page.extent);
-                (ResetCause::Lost, Rule::ResetWhenLost)
+                (ResetCause::Lost, Mutation::SilentLoss)
             }
         };
         self.optional_through = 0;
-        match self.broken.keeps(rule) {
-            true => Some(HistoryEvent::Reset(Reset { cause, position: self.position })),
-            false => self.next_in(page),
+        match self.rules.breaks(silent) {
+            true => self.next_in(page),
+            false => Some(HistoryEvent::Reset(Reset { cause, position: self.position })),
         }
     }
 

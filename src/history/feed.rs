@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::config::{Broken, Rule};
 use super::cursor::{Verdict, judge};
 use super::notice::{Batch, Notice};
+use super::rules::{Mutation, Rules};
 use super::window::{WINDOW_BYTES, Window, cost};
 use crate::cache::operation::log::{LogPage, Mark};
 
@@ -80,7 +80,7 @@ pub(super) struct Feed {
     /// Requests are served in ascending order from this offset, so that none starves.
     sweep: u64,
     max_age: Duration,
-    broken: Broken,
+    rules: Rules,
     closed: bool,
 }
 
@@ -90,8 +90,8 @@ fn batch_cost(batch: &Batch) -> usize {
 
 // Subscribers.
 impl Feed {
-    pub(super) fn new(max_age: Duration, broken: Broken) -> Self {
-        Self { max_age: max_age.min(MAX_INTERVAL), interval: MAX_INTERVAL, broken, ..Self::default() }
+    pub(super) fn new(max_age: Duration, rules: Rules) -> Self {
+        Self { max_age: max_age.min(MAX_INTERVAL), interval: MAX_INTERVAL, rules, ..Self::default() }
     }
 
     fn end(&self) -> Option<Mark> {
@@ -187,7 +187,7 @@ impl Feed {
     /// Moves the batches that follow the window into it, and times the remaining hole. `before` is the end of
     /// the window before the current input.
     fn settle(&mut self, before: Option<Mark>, now: Duration) {
-        let in_order = self.broken.keeps(Rule::NoticesInOrder);
+        let in_order = !self.rules.breaks(Mutation::ArrivalOrder);
         while let Some(window) = &mut self.window
             && let Some(entry) = self.early.first_entry()
             && (*entry.key() <= window.end().offset || !in_order)
@@ -219,7 +219,7 @@ impl Feed {
 // Reads.
 impl Feed {
     fn next_check(&self) -> Duration {
-        let enabled = self.window.is_none() || self.broken.keeps(Rule::CheckWithoutNotice);
+        let enabled = self.window.is_none() || !self.rules.breaks(Mutation::NoCheck);
         let check_at = if enabled { self.check_at } else { Duration::from_secs(u32::MAX.into()) };
         self.hole_until.map_or(check_at, |hole_until| hole_until.min(check_at))
     }

@@ -58,7 +58,7 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
         drop(followers);
         return follower.clone();
     }
-    let feed = Feed::new(shared.config.max_age, shared.config.broken);
+    let feed = Feed::new(shared.config.max_age, shared.config.rules);
     let inner = Arc::new(Inner {
         shared: shared.clone(),
         group: group.clone(),

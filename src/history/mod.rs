@@ -32,6 +32,7 @@ mod follower;
 mod notice;
 mod position;
 mod publisher;
+pub(crate) mod rules;
 mod shared;
 mod subscription;
 mod window;
@@ -47,8 +48,6 @@ use crate::muster::Muster;
 use crate::types::Group;
 
 pub use config::HistoryConfig;
-#[cfg(feature = "testing")]
-pub(crate) use config::Rule;
 use cursor::Cursor;
 pub use error::HistoryError;
 pub use event::{HistoryEvent, HistoryMessage, HistoryPage, Reset, ResetCause, Start};
@@ -185,10 +184,8 @@ impl History {
         let tag = self.0.check(&group, start)?;
         let follower = follower::attach(&self.0, &group);
         let cursor = match start {
-            Start::After(position) if follower.is_following() => {
-                Cursor::after(position, self.0.config.broken)
-            }
-            _ => Cursor::new(start, tag, &*follower.extent().await?, self.0.config.broken),
+            Start::After(position) if follower.is_following() => Cursor::after(position, self.0.config.rules),
+            _ => Cursor::new(start, tag, &*follower.extent().await?, self.0.config.rules),
         };
         Ok(HistorySubscription::new(follower, cursor))
     }
@@ -212,7 +209,7 @@ impl History {
         let tag = self.0.check(&group, start)?;
         let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
         let mut page = self.0.read(&group, from).await?;
-        let mut cursor = Cursor::new(start, tag, &page.extent, self.0.config.broken);
+        let mut cursor = Cursor::new(start, tag, &page.extent, self.0.config.rules);
         let (mut reset, mut messages, mut next) = (None, Vec::new(), cursor.position());
         // Messages that arrive meanwhile are left to the next call, so the retention limits bound the result.
         let last = page.extent.last;

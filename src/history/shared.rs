@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::config::Rule;
 use super::follower::Follower;
 use super::position::Tag;
 use super::publisher::Queues;
+use super::rules::Mutation;
 use super::{HistoryConfig, HistoryError, Start};
 use crate::cache::operation::log::{Action, LogCommand, LogPage};
 use crate::cache::{Applied, Cache, CacheError};
@@ -95,7 +95,7 @@ impl Shared {
                 });
             }
             if let Action::Append(append) = &mut command.action
-                && !self.config.broken.keeps(Rule::RetryUnderSameNumber)
+                && self.config.rules.breaks(Mutation::RetryAsNew)
             {
                 append.number = self.next_number();
             }

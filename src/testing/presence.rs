@@ -15,27 +15,10 @@ use super::kit;
 use super::oracle::Violation;
 use super::sim::Random;
 pub use crate::presence::node::Mutation;
+use crate::presence::node::{Rules, Settings};
 
 /// Every mutation of the presence protocol.
-pub const MUTATIONS: &[Mutation] = &[
-    Mutation::EntriesOutliveNode,
-    Mutation::RegistrationNotMoved,
-    Mutation::WatchNotMoved,
-    Mutation::NewOwnerNotReported,
-    Mutation::NoDirectFallback,
-    Mutation::VisibleBeforeAck,
-    Mutation::StalePromiseIgnored,
-    Mutation::PromiseBeforeRegistrations,
-    Mutation::DirectoryIgnoresPromises,
-    Mutation::WatcherIgnoresPromises,
-    Mutation::PlacementNotCompared,
-    Mutation::SyncedEarly,
-    Mutation::FeedNotRestarted,
-    Mutation::OldFeedApplied,
-    Mutation::DuplicateApplied,
-    Mutation::OverflowIgnored,
-    Mutation::NeverUnsubscribes,
-];
+pub const MUTATIONS: &[Mutation] = Mutation::ALL;
 
 /// The options of one run.
 #[derive(Clone, Copy, Debug)]
@@ -171,7 +154,7 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
     let (nodes, groups) = (random.between(2, 4), [1, 3, 8, 16][random.below(4)]);
     // Batches and logs of a few items, so that small groups span batches and overflow logs.
     let (batch_bytes, log_bytes) = ([1, 1, 200, 2_000][random.below(4)], [300, 4_000][random.below(2)]);
-    let settings = crate::presence::node::Settings { batch_bytes, log_bytes, mutation };
+    let settings = Settings { batch_bytes, log_bytes, rules: mutation.map_or(Rules::all(), Rules::broken) };
     let mut schedule = vec![Step::Heal];
     schedule.extend((0..steps).map(|_| draw(&mut random, nodes, groups)));
     let build = || Cluster::new(nodes, settings);

@@ -100,7 +100,7 @@ impl Links {
     }
 
     pub(super) fn breaks(&self, mutation: Mutation) -> bool {
-        cfg!(feature = "testing") && self.settings.mutation == Some(mutation)
+        self.settings.rules.breaks(mutation)
     }
 
     pub(super) fn is_suspect(&self, id: LinkId) -> bool {

@@ -38,6 +38,7 @@ mod log;
 pub(crate) mod message;
 mod owner;
 mod replica;
+mod rules;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,49 +49,11 @@ use self::links::{Links, Topic};
 use self::message::{Batch, Message};
 use self::owner::Owner;
 use self::replica::Replica;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
+pub use self::rules::Mutation;
+pub(crate) use self::rules::Rules;
 use super::types::{Count, PresenceEvent, Record};
 use crate::types::{Group, NodeId, Peer};
-
-/// A deliberate bug in the presence protocol, to prove that the simulator detects it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
-#[non_exhaustive]
-pub enum Mutation {
-    /// A watcher keeps the entries of a node that went down.
-    EntriesOutliveNode,
-    /// An owner stays registered at a group's former directory.
-    RegistrationNotMoved,
-    /// A watcher does not tell a group's new directory.
-    WatchNotMoved,
-    /// A directory reports the owners only when it is asked.
-    NewOwnerNotReported,
-    /// Watchers rely on the directories even if placements differ for good.
-    NoDirectFallback,
-    /// `track` returns before the directory has acknowledged the registration.
-    VisibleBeforeAck,
-    /// `track` returns while a former directory still holds a promise.
-    StalePromiseIgnored,
-    /// A placement is promised while its registrations are still queued.
-    PromiseBeforeRegistrations,
-    /// A directory vouches for nodes that have made no promise.
-    DirectoryIgnoresPromises,
-    /// A watcher trusts the directory about an owner that has withdrawn its promise to the watcher.
-    WatcherIgnoresPromises,
-    /// A directory vouches for a placement other than its own.
-    PlacementNotCompared,
-    /// An owner confirms a round before it has sent all changes.
-    SyncedEarly,
-    /// A new subscription continues at the cursor of the previous one.
-    FeedNotRestarted,
-    /// A watcher applies the changes of an earlier subscription.
-    OldFeedApplied,
-    /// A retransmitted batch is applied again.
-    DuplicateApplied,
-    /// A slow watcher skips the dropped diffs and gets no snapshot.
-    OverflowIgnored,
-    /// A node stays subscribed after its last watcher has gone.
-    NeverUnsubscribes,
-}
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
@@ -98,14 +61,13 @@ pub(crate) struct Settings {
     pub(crate) batch_bytes: usize,
     /// The limit on a group's unread diffs.
     pub(crate) log_bytes: usize,
-    /// Has no effect without the `testing` feature.
-    pub(crate) mutation: Option<Mutation>,
+    pub(crate) rules: Rules,
 }
 
 impl Default for Settings {
     fn default() -> Self {
         // Every transport carries a group name plus 64 KiB, which leaves space for a batch's last change.
-        Self { batch_bytes: 48 << 10, log_bytes: 1 << 20, mutation: None }
+        Self { batch_bytes: 48 << 10, log_bytes: 1 << 20, rules: Rules::all() }
     }
 }
 

@@ -1,0 +1,24 @@
+//! The mutations of the history protocol.
+
+use crate::mutation::rules;
+
+/// A rule of the history protocol to disable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
+#[non_exhaustive]
+pub enum Mutation {
+    /// An append is acknowledged before a backup has it.
+    AsyncAppend,
+    /// A repeated append is not recognized.
+    RetryAsNew,
+    /// Broadcasts are delivered in their order of arrival.
+    ArrivalOrder,
+    /// Only a later broadcast reveals a missing one.
+    NoCheck,
+    /// Trimmed messages are skipped without a reset.
+    SilentTrim,
+    /// A subscriber leaves a lost epoch without a reset.
+    SilentLoss,
+}
+
+rules!(pub(crate) struct Rules for Mutation);

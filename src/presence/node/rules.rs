@@ -1,0 +1,50 @@
+//! The mutations of the presence protocol.
+
+use crate::mutation::{mutations, rules};
+
+mutations! {
+    /// A deliberate bug in the presence protocol, to prove that the simulator detects it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
+    pub enum Mutation {
+        /// A watcher keeps the entries of a node that went down.
+        EntriesOutliveNode,
+        /// An owner stays registered at a group's former directory.
+        RegistrationNotMoved,
+        /// A watcher does not tell a group's new directory.
+        WatchNotMoved,
+        /// A directory reports the owners only when it is asked.
+        NewOwnerNotReported,
+        /// Watchers rely on the directories even if placements differ for good.
+        NoDirectFallback,
+        /// `track` returns before the directory has acknowledged the registration.
+        VisibleBeforeAck,
+        /// `track` returns while a former directory still holds a promise.
+        StalePromiseIgnored,
+        /// A placement is promised while its registrations are still queued.
+        PromiseBeforeRegistrations,
+        /// A directory vouches for nodes that have made no promise.
+        DirectoryIgnoresPromises,
+        /// A watcher trusts the directory about an owner that has withdrawn its promise to the watcher.
+        WatcherIgnoresPromises,
+        /// A directory vouches for a placement other than its own.
+        PlacementNotCompared,
+        /// An owner confirms a round before it has sent all changes.
+        SyncedEarly,
+        /// A new subscription continues at the cursor of the previous one.
+        FeedNotRestarted,
+        /// A watcher applies the changes of an earlier subscription.
+        OldFeedApplied,
+        /// A retransmitted batch is applied again.
+        DuplicateApplied,
+        /// A slow watcher skips the dropped diffs and gets no snapshot.
+        OverflowIgnored,
+        /// A node stays subscribed after its last watcher has gone.
+        NeverUnsubscribes,
+    }
+
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]
+    pub(crate) const ALL;
+}
+
+rules!(pub(crate) struct Rules for Mutation);
