@@ -15,7 +15,9 @@ use bytes::Bytes;
 use loom::thread;
 use muster_router::node::message::{Cast, DataMessage, Message};
 use muster_router::node::relay::{Sent, Wire};
-use muster_router::node::{Effect, JoinStart, Mutation, Node, NodeEvent, Rules, Settings, Status, Ticket};
+use muster_router::node::{
+    Effect, JoinStart, Mutation, Node, NodeEvent, Outbound, Rules, Settings, Status, Ticket,
+};
 use muster_router::transport::Lane;
 use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, View};
 
@@ -55,8 +57,8 @@ fn acknowledge_all(node: &Node<u8>, other: &Peer) -> Vec<Group> {
     let mut moved = Vec::new();
     for _ in 0..8 {
         while node.work(NOW) {}
-        while let Some(outgoing) = node.poll_transmit(other, NOW) {
-            let reply = match outgoing.message {
+        while let Some(message) = Lane::ALL.into_iter().find_map(|lane| poll(node, other, lane)) {
+            let reply = match message {
                 Message::Leaving { round } => Message::LeavingAck { round },
                 Message::Announce { version, hash } => Message::Announce { version, hash },
                 Message::Data { round, index, last, groups, .. } => {
@@ -204,9 +206,16 @@ fn sweep_is_due(node: &Node<u8>) -> Duration {
     later
 }
 
+fn poll(node: &Node<u8>, to: &Peer, lane: Lane) -> Option<Message> {
+    match node.poll_outbound(to, lane, NOW)? {
+        Outbound::Message(message) => Some(message),
+        other => panic!("{other:?} without a broadcast"),
+    }
+}
+
 /// The round of the `Leaving` request queued for `of`, if any. Panics if another control message precedes it.
 fn rounds(node: &Node<u8>, of: &Peer) -> Vec<u64> {
-    let asked = std::iter::from_fn(|| match node.poll_transmit_on(of, Lane::Control, NOW)?.message {
+    let asked = std::iter::from_fn(|| match poll(node, of, Lane::Control)? {
         Message::Leaving { round } => Some(round),
         other => panic!("{other:?} precedes the Leaving request"),
     });
@@ -330,7 +339,7 @@ fn the_last_event_of_a_group_matches_its_final_state() {
         };
         assert!(matches!(node.join(group.clone(), 2, 0, Ticket(2), NOW), JoinStart::Joined));
         leaver.join().unwrap();
-        let last = std::iter::from_fn(|| node.poll_effect()).last();
+        let last = muster_router::testing::node::effects(&node).pop();
         assert_eq!(last, Some(Effect::Event(NodeEvent::Occupied(group))));
     });
     println!("{seen} interleavings");

@@ -7,19 +7,13 @@ use bytes::Bytes;
 use super::Driver;
 use crate::types::{NodeId, Peer};
 use crate::wire::calls::Service;
-use crate::wire::capabilities::{Capabilities, Capability};
+use crate::wire::capabilities::Capabilities;
 
 impl Driver {
     /// Waits for the peer's answer, however long: a paused or overloaded peer must not be mistaken for an old one.
-    /// Passes the answer on to the node, so it must be polled only while the peer's session is open.
     pub(super) async fn ask_capabilities(&self, peer: &Peer) -> Capabilities {
         let answer = self.call_until_answered(peer, Service::Capabilities, Bytes::new()).await;
-        let learned = answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default();
-        if learned.has(Capability::SelectiveAcks) {
-            self.node.enable_selective_acks(peer);
-            self.wake_senders(peer);
-        }
-        learned
+        answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default()
     }
 
     /// Returns the capabilities of each connected peer that has answered.

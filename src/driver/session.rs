@@ -15,6 +15,7 @@ use tokio::task::AbortHandle;
 
 use super::Driver;
 use super::transfers::{Transfers, apply_transfers};
+use crate::node::relay::Features;
 use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
@@ -225,8 +226,11 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
     let Some(learned) = session.while_open(Lane::Bulk, driver.ask_capabilities(peer)).await else { return };
     if session.capabilities.set(learned).is_ok() {
         tracing::debug!(%peer, capabilities = ?learned, "learned the peer's capabilities");
-        let annotates = learned.has(Capability::AnnotatedBatches);
-        driver.update(|node, wire| node.set_annotation_support(peer, annotates, wire));
+        let features = Features {
+            selective_acks: learned.has(Capability::SelectiveAcks),
+            annotated_batches: learned.has(Capability::AnnotatedBatches),
+        };
+        driver.update(|node, wire| node.handle_features(peer, features, wire));
         driver.update_gaps(|gaps, now| {
             gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now)
         });

@@ -3,18 +3,13 @@
 use bytes::Bytes;
 
 use super::message::{Cast, DataMessage, SelectiveProgress};
-use super::relay::{Attempt, Begun, Drops, FrameId, LocalDelivery, NewCast, Places, Received, Wire};
+use super::relay::{Attempt, Drops, Features, FrameId, NewCast, Places, Received, Wire};
 use super::{Node, Time};
 use crate::types::Peer;
 
 // Sending.
 impl<M: Clone> Node<M> {
-    /// Starts a broadcast; see [`Relay::broadcast`](super::relay::Relay::broadcast).
-    pub fn broadcast(&self, cast: NewCast, wire: &mut impl Wire) -> Begun {
-        self.try_broadcast(&cast, wire).begun
-    }
-
-    /// Like [`Node::broadcast`], but also returns the cause of a refusal and whether effects are pending.
+    /// Starts a broadcast, or returns the cause of its refusal.
     pub(crate) fn try_broadcast(&self, cast: &NewCast, wire: &mut impl Wire) -> Attempt {
         self.relay.with(|relay| relay.try_broadcast(cast, self, wire))
     }
@@ -40,11 +35,8 @@ impl<M: Clone> Node<M> {
     }
 
     /// Handles a peer's selective acknowledgements.
-    pub fn handle_selective(&self, from: &Peer, mut progress: SelectiveProgress, wire: &mut impl Wire) {
-        self.relay.with(|relay| {
-            relay.handle_queries(from, std::mem::take(&mut progress.queries), self);
-            relay.handle_selective(from, progress, wire);
-        });
+    pub fn handle_selective(&self, from: &Peer, progress: SelectiveProgress, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.handle_selective(from, progress, self, wire));
     }
 
     /// Returns how many of this node's acknowledged broadcasts have settled as targeted and as flooded.
@@ -75,16 +67,9 @@ impl<M: Clone> Node<M> {
 
 // Receiving.
 impl<M: Clone> Node<M> {
-    /// Records that `peer` understands [`SelectiveProgress`], for the rest of its session. The driver must
-    /// then poll with [`Node::poll_outbound`].
-    pub fn enable_selective_acks(&self, peer: &Peer) {
-        self.relay.with(|relay| relay.enable_selective_acks(peer));
-    }
-
-    /// Records whether `peer` understands [annotated batches](super::annotations). A driver that announces the
-    /// capability must call this in each session.
-    pub(crate) fn set_annotation_support(&self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
-        self.relay.with(|relay| relay.set_annotation_support(peer, reads, wire));
+    /// Records what `peer` understands. A driver that announces the capabilities must call this in each session.
+    pub(crate) fn handle_features(&self, peer: &Peer, features: Features, wire: &mut impl Wire) {
+        self.relay.with(|relay| relay.handle_features(peer, features, wire));
     }
 
     /// Handles a data-lane frame: forwards it if it is a route request, and marks its duplicates.
@@ -107,27 +92,8 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.complete(frame, places));
     }
 
-    /// Handles a data-lane frame and returns the broadcasts in it that are new to this node.
-    ///
-    /// Deliver them to the local members, then call [`Node::delivered`].
-    pub fn handle_data_frame(
-        &self,
-        from: &Peer,
-        message: DataMessage,
-        body: Bytes,
-        wire: &mut impl Wire,
-        now: Time,
-    ) -> Option<LocalDelivery> {
-        self.relay.with(|relay| relay.handle_data(from, message, body, self, wire, now))
-    }
-
     /// Acknowledges and drops a data-lane frame that could not be decoded, such as one of a newer kind.
     pub fn skip_data_frame(&self, from: &Peer) {
         self.relay.with(|relay| relay.skip(from));
-    }
-
-    /// Records that the frames from `from` up to and including `hop` were delivered to the local members.
-    pub fn delivered(&self, from: &Peer, hop: u64) {
-        self.relay.with(|relay| relay.delivered(from, hop));
     }
 }

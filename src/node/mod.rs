@@ -1,7 +1,7 @@
 //! The routing protocol of one node, as a sans-IO state machine.
 //!
 //! A [`Node`] takes inputs (a peer connected, a message arrived, a timer fired) together with the current
-//! time. The driver collects the outputs with [`Node::poll_effect`] and [`Node::poll_transmit`]. The node
+//! time. The driver collects the outputs with `Node::poll_actions` and [`Node::poll_outbound`]. The node
 //! reads no clock, draws no random number and performs no I/O, so the simulator and the model checker run the
 //! same protocol code as a server. Methods take `&self` and each component has its own lock: a server calls
 //! one node from many threads, and a checker clones, compares and hashes whole nodes.
@@ -50,6 +50,7 @@ mod agreement;
 pub(crate) mod annotations;
 mod broadcasts;
 mod claims;
+mod compat;
 mod coordinator;
 mod digest;
 mod effect;

@@ -2,10 +2,9 @@
 
 use smallvec::SmallVec;
 
-use super::effect::Effects;
 use super::message::{Message, SelectiveProgress};
 use super::relay::{Confirmed, Relay};
-use super::{Effect, Node, NodeEvent, Outgoing, Time};
+use super::{Effect, Node, NodeEvent, Time};
 use crate::types::{Lane, Peer};
 
 /// An [`Effect`], in some cases with more detail.
@@ -33,16 +32,11 @@ impl From<Action> for Effect {
 pub enum Outbound {
     /// A message that every release understands.
     Message(Message),
-    /// Selective acknowledgements. Only for a peer passed to [`Node::enable_selective_acks`].
+    /// Selective acknowledgements. Only for a peer that understands them.
     Selective(SelectiveProgress),
 }
 
 impl<M: Clone> Node<M> {
-    /// Returns the next pending effect. After every input or command, call this until it returns `None`.
-    pub fn poll_effect(&self) -> Option<Effect> {
-        self.effects.with(Effects::poll).or_else(|| self.relay.with(Relay::poll_effect))
-    }
-
     /// Appends all pending effects except events to `into`, taking each lock once. Returns `true` if events
     /// are pending.
     pub(crate) fn poll_actions<T: From<Action>>(&self, into: &mut Vec<T>) -> bool {
@@ -67,28 +61,27 @@ impl<M: Clone> Node<M> {
         })
     }
 
-    /// Returns the next control-lane or bulk-lane message for `to`.
+    /// Takes all pending effects as the driver does, for a checker: the events come last.
+    #[cfg(feature = "testing")]
+    pub(crate) fn take_actions(&self) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if self.poll_actions(&mut actions) {
+            actions.extend(self.poll_events().1.into_iter().map(|it| Action::Effect(Effect::Event(it))));
+        }
+        actions
+    }
+
+    /// Returns the next message for `to` on the control or bulk lane. Always `None` for the data lane, which uses
+    /// [`Wire`](super::relay::Wire).
     ///
     /// The node treats a returned message as sent. The caller must pass it to the transport or report the
     /// peer as down.
-    pub fn poll_transmit(&self, to: &Peer, now: Time) -> Option<Outgoing> {
-        Lane::ALL.into_iter().find_map(|lane| self.poll_transmit_on(to, lane, now))
-    }
-
-    /// Like [`Node::poll_transmit`], restricted to one lane. Always `None` for the data lane, which uses
-    /// [`Wire`](super::relay::Wire).
-    pub fn poll_transmit_on(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outgoing> {
-        let progress = |relay: &mut Relay| relay.poll_progress(to).map(Message::Progress);
-        self.poll_lane(to, lane, now, progress, |message| message).map(|message| Outgoing { lane, message })
-    }
-
-    /// Like [`Node::poll_transmit_on`], but also returns selective acknowledgements.
     pub fn poll_outbound(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outbound> {
         self.poll_lane(to, lane, now, |relay| relay.poll_acks(to), Outbound::Message)
     }
 
     /// Polls the coordinator, the relay and the outbox, in that order of priority.
-    fn poll_lane<T>(
+    pub(super) fn poll_lane<T>(
         &self,
         to: &Peer,
         lane: Lane,

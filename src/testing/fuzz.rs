@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use crate::config::Config;
 use crate::node::message::{Cast, DataMessage, Message};
-use crate::node::relay::{Audience, NewCast, Sent, Wire};
-use crate::node::{JoinStart, Node, Settings, Ticket};
+use crate::node::relay::{Audience, Features, NewCast, Places, Sent, Wire};
+use crate::node::{JoinStart, Node, Outbound, Settings, Ticket};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId};
 use crate::transport::{Frame, Lane, Terms};
 use crate::types::{Group, Incarnation, NodeId, Peer};
@@ -39,7 +39,7 @@ pub fn wire(input: &[u8]) -> bool {
     let Ok(decoded) = decode(Bytes::copy_from_slice(head)) else { return false };
     let again = match &decoded {
         Incoming::Control(message) => frames::encode_control(message),
-        Incoming::Selective(it) => frames::encode_outbound(&crate::node::Outbound::Selective(it.clone())),
+        Incoming::Selective(it) => frames::encode_outbound(&Outbound::Selective(it.clone())),
         Incoming::Data(message) => frames::encode_data(message),
         Incoming::Call(message) => frames::encode_call(message),
         Incoming::Cache(head) => frames::encode_cache(head),
@@ -358,7 +358,12 @@ impl NodeHarness {
                         node.handle_peer_down(&old, &mut self.wire, now);
                     }
                     self.up.insert(peer.clone());
-                    node.handle_peer_up(peer, &mut self.wire, now);
+                    node.handle_peer_up(peer.clone(), &mut self.wire, now);
+                    // Peers of this release, of 0.1.0, and with capabilities that are still unknown.
+                    let known = [Features::ALL, Features::default()];
+                    if let Some(features) = known.get(usize::from(command >> 4 & 3)) {
+                        node.handle_features(&peer, *features, &mut self.wire);
+                    }
                 }
             }
             1 => {
@@ -412,12 +417,12 @@ impl NodeHarness {
                     group,
                     body: Bytes::from_static(b"payload"),
                     except: None,
-                    headers: Vec::new(),
+                    headers: if command & 32 == 0 { Vec::new() } else { vec![("h".into(), Bytes::new())] },
                     at_most_once: command & 16 != 0,
                     audience,
                     ticket: Some(Ticket(self.last)),
                 };
-                node.broadcast(cast, &mut self.wire);
+                node.try_broadcast(&cast, &mut self.wire);
             }
             12 => {
                 self.now += input.time();
@@ -436,17 +441,16 @@ impl NodeHarness {
             15 if command == 15 => node.drain(now),
             _ => node.handle_discovery_settled(now),
         }
-        while self.node.poll_effect().is_some() {}
+        self.node.take_actions();
     }
 
     fn data(&mut self, from: &Peer, message: DataMessage) {
         let (node, body) = (&self.node, Bytes::from_static(b"payload"));
-        let hop = match &message {
-            DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. } => cast.hop,
-        };
-        if let Some(delivery) = node.handle_data_frame(from, message, body, &mut self.wire, self.now) {
-            assert!(delivery.cast.payloads(&delivery.body).count() >= 1);
-            node.delivered(from, hop);
+        if let Some(received) = node.receive_frame(from, message, body, &mut self.wire, self.now) {
+            assert!(received.cast.payloads(&received.body).count() >= 1);
+            // The first broadcast of every other frame stays undelivered, which takes selective acknowledgements.
+            let kept = Places::range(0..(received.cast.id.seq % 2) as usize);
+            node.complete(&received.frame, Places::ALL - kept);
         }
     }
 
@@ -457,8 +461,10 @@ impl NodeHarness {
             return;
         }
         for _ in 0..32 {
-            let Some(outgoing) = self.node.poll_transmit(peer, self.now) else { return };
-            let reply = match outgoing.message {
+            let poll = |lane| self.node.poll_outbound(peer, lane, self.now);
+            let Some(outbound) = Lane::ALL.into_iter().find_map(poll) else { return };
+            let Outbound::Message(message) = outbound else { continue };
+            let reply = match message {
                 Message::Leaving { round } => Message::LeavingAck { round },
                 Message::Announce { version, hash } => Message::Announce { version, hash },
                 Message::Heartbeat { version, hash, .. } => {

@@ -13,6 +13,9 @@ pub mod history;
 #[cfg(feature = "testing")]
 mod kit;
 #[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod node;
+#[cfg(feature = "testing")]
 pub mod oracle;
 #[cfg(all(feature = "testing", feature = "presence"))]
 pub mod presence;

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_router::node::message::{Cast, DataMessage, Message};
-use muster_router::node::relay::{Audience, Begun, NewCast, Sent, Wire};
-use muster_router::node::{Effect, JoinStart, Node, Settings, Status, Ticket};
-use muster_router::testing::{control_head, data_head};
+use muster_router::node::relay::{Audience, Begun, NewCast, Places, Sent, Wire};
+use muster_router::node::{Effect, JoinStart, Node, Outbound, Settings, Status, Ticket};
+use muster_router::testing::{control_head, data_head, node as entry};
+use muster_router::transport::Lane;
 use muster_router::*;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -189,6 +190,7 @@ impl Cluster {
     fn up(&mut self, at: usize, other: usize) {
         let (node, out) = (self.nodes[at].as_ref().unwrap(), &mut self.out[at]);
         node.handle_peer_up(self.peers[other].clone(), out, self.now);
+        entry::negotiate(node, &self.peers[other], out);
     }
 
     fn start(&mut self, at: usize) {
@@ -214,13 +216,17 @@ impl Cluster {
             let node = self.nodes[at].as_ref().unwrap();
             while node.work(self.now) {}
             let mut idle = true;
-            while let Some(effect) = node.poll_effect() {
+            for effect in entry::effects(node) {
                 idle = false;
                 match effect {
                     Effect::Transmit(to) => {
                         let there = place_of(&to);
-                        while let Some(outgoing) = node.poll_transmit(&to, self.now) {
-                            self.out[at].0.push((there, Packet::Control(outgoing.message)));
+                        let poll = |lane| node.poll_outbound(&to, lane, self.now);
+                        while let Some(outbound) = Lane::ALL.into_iter().find_map(poll) {
+                            let Outbound::Message(message) = outbound else {
+                                panic!("the formulas do not include {outbound:?}");
+                            };
+                            self.out[at].0.push((there, Packet::Control(message)));
                         }
                     }
                     Effect::Joined { result, .. } => {
@@ -275,10 +281,10 @@ impl Cluster {
             match packet {
                 Packet::Control(message) => node.handle_message(from, message, out, self.now),
                 Packet::Data(message, body) => {
-                    if let Some(delivery) = node.handle_data_frame(from, message, body, out, self.now) {
+                    if let Some(delivery) = node.receive_frame(from, message, body, out, self.now) {
                         let members = node.local_members(delivery.cast.group.as_bytes()).len();
                         self.delivered += members * delivery.cast.items().count();
-                        node.delivered(from, delivery.hop);
+                        node.complete(&delivery.frame, Places::ALL);
                     }
                 }
             }
@@ -449,7 +455,7 @@ fn router_payload_ratio(hot_from: usize) -> f64 {
         for at in 0..NODES {
             for _ in 0..24 {
                 let (node, out) = (c.nodes[at].as_ref().unwrap(), &mut c.out[at]);
-                assert!(matches!(node.broadcast(new_broadcast(&group), out), Begun::Sent { .. }));
+                assert!(matches!(entry::broadcast(node, &new_broadcast(&group), out), Begun::Sent { .. }));
                 begun += 1;
             }
         }
@@ -596,7 +602,7 @@ fn new_broadcast(group: &Group) -> NewCast {
 /// Measures one broadcast from an origin that is neither router nor holder.
 fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
     let (node, out) = (c.nodes[caller].as_ref().unwrap(), &mut c.out[caller]);
-    assert!(matches!(node.broadcast(new_broadcast(name), out), Begun::Sent { .. }));
+    assert!(matches!(entry::broadcast(node, &new_broadcast(name), out), Begun::Sent { .. }));
     (c.delivered, c.settled) = (0, Vec::new());
     c.run();
     let counts = c.take();

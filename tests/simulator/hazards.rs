@@ -1308,7 +1308,7 @@ fn tr_06_swap_two_fields() {
             node.handle_peer_up(peer.clone(), &mut NullWire, now);
             node.handle_peer_up(other.clone(), &mut NullWire, now);
             node.handle_peer_down(&peer, &mut NullWire, now);
-            while node.poll_effect().is_some() {}
+            muster_router::testing::node::effects(node);
         }
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });

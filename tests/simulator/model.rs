@@ -37,6 +37,7 @@ use muster_router::node::relay::{Audience, Begun, FrameId, NewCast, Places, Rece
 use muster_router::node::{
     Effect, JoinStart, Mutation, Node, Outbound, Rules, Settings, Status, Ticket, Time,
 };
+use muster_router::testing::node as entry;
 use muster_router::transport::Lane;
 use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, RingConfig};
 use stateright::{Checker, Model, Property};

@@ -6,7 +6,7 @@ use crate::node::rules::Mutation;
 use crate::types::Peer;
 
 use super::link::{FrameOwner, Link};
-use super::{Places, Relay, Wire};
+use super::{Places, Relay, Wire, World};
 
 /// Maximum number of routing results in one message.
 const MAX_PROGRESS_RESULTS: usize = 256;
@@ -34,6 +34,11 @@ fn take_fitting<T>(mut next: impl FnMut() -> Option<T>, bytes: impl Fn(&T) -> us
 }
 
 impl Link {
+    /// Takes the cumulative acknowledgement and the routing results, if either is pending.
+    pub(super) fn poll_progress(&mut self) -> Option<Progress> {
+        (self.inbox.owes_cumulative() || !self.answers.is_empty()).then(|| self.take_progress())
+    }
+
     fn take_progress(&mut self) -> Progress {
         let mut names = 0;
         let fit = |answer: &&Routed| {
@@ -62,14 +67,7 @@ impl Link {
 }
 
 impl Relay {
-    /// Returns the pending cumulative acknowledgement and routing results for `to`. Call it until it returns
-    /// `None`.
-    pub fn poll_progress(&mut self, to: &Peer) -> Option<Progress> {
-        let link = self.link_mut(to)?;
-        (link.inbox.owes_cumulative() || !link.answers.is_empty()).then(|| link.take_progress())
-    }
-
-    /// Like [`Relay::poll_progress`], but adds selective acknowledgements and interim results if any are due.
+    /// Returns the pending acknowledgements and routing results for `to`. Call it until it returns `None`.
     pub(in crate::node) fn poll_acks(&mut self, to: &Peer) -> Option<Outbound> {
         let link = self.link_mut(to)?;
         let mut message = SelectiveProgress {
@@ -83,7 +81,7 @@ impl Relay {
             ),
         };
         if message == SelectiveProgress::default() {
-            return self.poll_progress(to).map(|progress| Outbound::Message(Message::Progress(progress)));
+            return link.poll_progress().map(|progress| Outbound::Message(Message::Progress(progress)));
         }
         message.progress = link.take_progress();
         Some(Outbound::Selective(message))
@@ -91,15 +89,22 @@ impl Relay {
 
     /// Handles a peer's cumulative acknowledgement and its routing results.
     pub fn handle_progress(&mut self, from: &Peer, progress: Progress, wire: &mut impl Wire) {
-        self.handle_selective(from, SelectiveProgress { progress, ..SelectiveProgress::default() }, wire);
+        self.handle_acks(from, SelectiveProgress { progress, ..SelectiveProgress::default() }, wire);
     }
 
+    /// Handles a peer's selective acknowledgements, and answers its holder lookups.
     pub(in crate::node) fn handle_selective(
         &mut self,
         from: &Peer,
-        message: SelectiveProgress,
+        mut message: SelectiveProgress,
+        world: &impl World,
         wire: &mut impl Wire,
     ) {
+        self.handle_queries(from, std::mem::take(&mut message.queries), world);
+        self.handle_acks(from, message, wire);
+    }
+
+    fn handle_acks(&mut self, from: &Peer, message: SelectiveProgress, wire: &mut impl Wire) {
         let SelectiveProgress { progress, frames, interim, queries: _, replies } = message;
         let Some(link) = self.link_mut(from) else { return };
         // Reject an acknowledgement of frames that were never sent: it could close broadcasts that the peer

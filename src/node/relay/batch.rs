@@ -58,10 +58,9 @@ pub(super) fn is_annotated(cast: &NewCast) -> bool {
 }
 
 impl Relay {
-    /// Records whether `peer` understands annotated batches, and sends or fails those that wait for it.
-    pub(in crate::node) fn set_annotation_support(&mut self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
-        let Some(link) = self.link_mut(peer) else { return };
-        link.reads_annotations = Some(reads);
+    /// Sends or fails the annotated batches that have waited to learn whether `peer` `reads` them.
+    pub(super) fn handle_annotation_support(&mut self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
+        let Some(link) = self.link(peer) else { return };
         if link.forwards.iter().any(|frame| frame.cast.annotation_table().is_some()) {
             if reads { self.handle_room(peer, wire) } else { self.fail_relay_target(peer) }
         }
@@ -70,7 +69,8 @@ impl Relay {
 
     /// Must be called after each change to the links.
     pub(super) fn check_annotation_support(&mut self) {
-        self.may_annotate = self.links.iter().all(|link| link.reads_annotations == Some(true));
+        self.may_annotate =
+            self.links.iter().all(|link| link.features.is_some_and(|it| it.annotated_batches));
     }
 
     /// True if an acknowledged broadcast is eligible for batching.

@@ -14,6 +14,8 @@ use crate::ring::{Ring, RingConfig};
 use crate::types::{BroadcastId, Group, Incarnation, NodeId};
 use crate::view::{View, ViewHash};
 
+const ANNOTATING: Features = Features { selective_acks: false, ..Features::ALL };
+
 #[derive(Default)]
 struct RecordingWire(Vec<(Peer, DataMessage, Bytes)>);
 
@@ -133,10 +135,10 @@ fn start(relay: &mut Relay, cast: NewCast, world: &FixedWorld, out: &mut Recordi
 fn headers_are_batched_only_while_every_peer_can_read_them() {
     let (mut out, world) = (RecordingWire::default(), routed_by("b"));
     let mut relay = relay(&mut out);
-    relay.set_annotation_support(&peer("b"), true, &mut out);
+    relay.handle_features(&peer("b"), ANNOTATING, &mut out);
     ["1", "2", "3"].iter().for_each(|it| start(&mut relay, with_header(it), &world, &mut out));
     assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("b", &[2], "2"), sent("b", &[3], "3")]);
-    relay.set_annotation_support(&peer("c"), true, &mut out);
+    relay.handle_features(&peer("c"), ANNOTATING, &mut out);
     [request("4"), with_header("5")].into_iter().for_each(|it| start(&mut relay, it, &world, &mut out));
     relay.handle_peer_up(&peer("old"), &mut out);
     start(&mut relay, request("6"), &world, &mut out);
@@ -154,7 +156,7 @@ fn headers_are_batched_only_while_every_peer_can_read_them() {
 fn a_router_forwards_annotations_in_order_and_only_to_peers_that_read_them() {
     let (mut out, mut world) = (RecordingWire::default(), routed_by("b"));
     let mut origin = relay(&mut out);
-    ["b", "c"].iter().for_each(|name| origin.set_annotation_support(&peer(name), true, &mut out));
+    ["b", "c"].iter().for_each(|name| origin.handle_features(&peer(name), ANNOTATING, &mut out));
     ["1", "2", "3"].iter().for_each(|it| start(&mut origin, with_header(it), &world, &mut out));
     origin.release(&mut out);
     start(&mut origin, request("4"), &world, &mut out);
@@ -167,8 +169,8 @@ fn a_router_forwards_annotations_in_order_and_only_to_peers_that_read_them() {
         router.handle_data(&peer("a"), message, body, &world, &mut out, Time::ZERO);
     }
     assert_eq!(out.take_sent(), [sent("c", &[1], "1"), sent("old", &[1], "1")], "no capabilities are known");
-    router.set_annotation_support(&peer("c"), true, &mut out);
-    router.set_annotation_support(&peer("old"), false, &mut out);
+    router.handle_features(&peer("c"), ANNOTATING, &mut out);
+    router.handle_features(&peer("old"), Features::default(), &mut out);
     assert_eq!(out.take_sent(), [sent("c", &[2, 3], "23"), sent("c", &[4], "4")]);
     router.handle_progress(&peer("c"), Progress { hop: 3, routed: Vec::new() }, &mut out);
     assert_eq!(router.serving(), 0, "the old peer is left to the origin");
@@ -182,7 +184,7 @@ fn at_most_once_broadcasts_are_batched_per_link_and_not_retained() {
     let once = |cast| NewCast { at_most_once: true, ..cast };
     ["1", "2", "3"].iter().for_each(|it| start(&mut relay, once(request(it)), &world, &mut out));
     assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("c", &[1], "1")]);
-    assert_eq!(relay.poll_effect(), Some(Effect::Release));
+    assert_eq!(relay.poll_action().map(Effect::from), Some(Effect::Release));
     // A broadcast that travels alone must not overtake the held ones.
     start(&mut relay, once(with_header("4")), &world, &mut out);
     let both = ["b", "c"].map(|to| [sent(to, &[2, 3], "23"), sent(to, &[4], "4")]);
@@ -236,13 +238,13 @@ fn held_broadcasts_form_one_batch_with_separate_receipts() {
     let mut relay = relay(&mut out);
     cast(&mut relay, "g", "first", &world, &mut out);
     assert_eq!(out.take_sent(), [sent("b", &[1], "first")], "an idle relay must send at once");
-    assert_eq!(relay.poll_effect(), None);
+    assert_eq!(relay.poll_action().map(Effect::from), None);
     for payload in ["two", "", "four"] {
         cast(&mut relay, "g", payload, &world, &mut out);
     }
     assert_eq!(out.take_sent(), []);
-    assert_eq!(relay.poll_effect(), Some(Effect::Release));
-    assert_eq!((relay.poll_effect(), relay.open()), (None, 4));
+    assert_eq!(relay.poll_action().map(Effect::from), Some(Effect::Release));
+    assert_eq!((relay.poll_action().map(Effect::from), relay.open()), (None, 4));
     relay.release(&mut out);
     assert_eq!(out.take_sent(), [sent("b", &[2, 3, 4], "twofour")]);
     relay.abandon(3);

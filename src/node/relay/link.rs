@@ -12,6 +12,7 @@ use crate::node::hashing::shrink_queue;
 use crate::node::message::{Cast, Interim, Routed};
 use crate::types::{Group, Peer};
 
+use super::Features;
 use super::budget::Load;
 use super::open::OpenBatch;
 use super::origin::FrameKind;
@@ -41,8 +42,8 @@ pub(super) struct Link {
     /// The number of the first own broadcast that began while this link was up.
     pub(super) since: u64,
     pub(super) suspect: bool,
-    /// Whether the peer understands annotated batches. `None` until its capabilities are known.
-    pub(super) reads_annotations: Option<bool>,
+    /// `None` until the peer's capabilities are known.
+    pub(super) features: Option<Features>,
     /// The number of the last frame that the transport accepted.
     sent: u64,
     /// The highest cumulative acknowledgement from the peer.
@@ -87,7 +88,7 @@ impl Link {
             session,
             since,
             suspect: false,
-            reads_annotations: None,
+            features: None,
             sent: 0,
             confirmed: 0,
             in_flight: SeqMap::new(),
@@ -127,7 +128,11 @@ impl Link {
 
     /// Whether the peer understands `cast`, if that is known.
     pub(super) fn can_read(&self, cast: &Cast) -> Option<bool> {
-        if cast.annotation_table().is_some() { self.reads_annotations } else { Some(true) }
+        if cast.annotation_table().is_some() {
+            self.features.map(|it| it.annotated_batches)
+        } else {
+            Some(true)
+        }
     }
 
     /// The number of frames beyond the peer's cumulative acknowledgement.

@@ -45,7 +45,7 @@ impl Relay {
     }
 
     /// Answers an origin's queries from the routing table, with no holders if the table is not usable.
-    pub(in crate::node) fn handle_queries(&mut self, origin: &Peer, groups: Vec<Group>, world: &impl World) {
+    pub(super) fn handle_queries(&mut self, origin: &Peer, groups: Vec<Group>, world: &impl World) {
         let Some(link) = self.link_mut(origin).filter(|_| !groups.is_empty()) else { return };
         let hash = world.with_published(|published| published.hash);
         for group in groups.into_iter().take(MAX_LOOKUPS.saturating_sub(link.replies.len())) {

@@ -61,6 +61,7 @@ mod batch;
 #[cfg(test)]
 mod batch_tests;
 mod budget;
+mod compat;
 mod completion;
 mod hot;
 mod invariants;
@@ -105,7 +106,7 @@ pub use super::places::Places;
 pub(crate) use budget::Blocker;
 #[cfg(feature = "testing")]
 pub(crate) use budget::DISTANCE_FACTOR;
-pub(crate) use types::{Attempt, Confirmed, Drops, Skipped};
+pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{
     Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
 };
@@ -284,6 +285,16 @@ impl Relay {
         self.check_annotation_support();
     }
 
+    /// Records what `peer` understands, once per session.
+    pub(super) fn handle_features(&mut self, peer: &Peer, features: Features, wire: &mut impl Wire) {
+        let Some(link) = self.link_mut(peer) else { return };
+        link.features = Some(features);
+        if features.selective_acks {
+            self.enable_selective_acks(peer);
+        }
+        self.handle_annotation_support(peer, features.annotated_batches, wire);
+    }
+
     /// Marks a link as suspect. Broadcasts that wait for the peer as router are flooded. Receipts and routing
     /// results stop waiting for it, but broadcasts sent to it stay open.
     pub fn handle_peer_suspect(&mut self, peer: &Peer, wire: &mut impl Wire) {
@@ -388,11 +399,6 @@ impl Relay {
 
 // Outputs.
 impl Relay {
-    /// Returns the next peer for which [`Relay::poll_progress`] should be called.
-    pub fn poll_wake(&mut self) -> Option<Peer> {
-        self.wake.pop_first()
-    }
-
     /// Number of pending effects.
     pub(super) fn effects(&self) -> usize {
         self.wake.len()
@@ -404,7 +410,7 @@ impl Relay {
     /// Returns the next effect: transmit requests first, then the release request, receipts and the capacity
     /// notification.
     pub(super) fn poll_action(&mut self) -> Option<Action> {
-        if let Some(peer) = self.poll_wake() {
+        if let Some(peer) = self.wake.pop_first() {
             return Some(Action::Acknowledge(peer));
         }
         if std::mem::take(&mut self.release_due) {
@@ -412,23 +418,7 @@ impl Relay {
         }
         match self.settled.pop_front() {
             Some(receipt) => Some(Action::Receipt(receipt)),
-            None => self.poll_room().then_some(Action::Effect(Effect::Room)),
+            None => std::mem::take(&mut self.capacity_freed).then_some(Action::Effect(Effect::Room)),
         }
-    }
-
-    /// Like [`Relay::poll_action`], without the skipped nodes of a receipt.
-    pub(super) fn poll_effect(&mut self) -> Option<Effect> {
-        self.poll_action().map(Effect::from)
-    }
-
-    /// Returns the next receipt.
-    pub fn poll_settled(&mut self) -> Option<Settled> {
-        self.settled.pop_front().map(|receipt| receipt.settled)
-    }
-
-    /// Returns `true` if capacity may have been freed since the last call, so that broadcasts refused with
-    /// [`Begun::Busy`] can be retried.
-    pub fn poll_room(&mut self) -> bool {
-        std::mem::take(&mut self.capacity_freed)
     }
 }

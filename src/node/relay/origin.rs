@@ -78,13 +78,9 @@ impl Plan {
 
 // Commands.
 impl Relay {
-    /// Starts a broadcast: sends it, queues it, or adds it to a batch.
+    /// Starts a broadcast: sends it, queues it, or adds it to a batch. The relay does not deliver to this node's
+    /// members; see [`Begun::Sent`].
     ///
-    /// The relay does not deliver to this node's members; see [`Begun::Sent`].
-    pub fn broadcast(&mut self, cast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
-        self.try_broadcast(&cast, world, wire).begun
-    }
-
     /// Borrows the request, so that its caller need not clone it for the local members. Most join a batch, which
     /// copies their content.
     pub(in crate::node) fn try_broadcast(

@@ -7,6 +7,7 @@
 //! Invariant: a broadcast is acknowledged only after the driver has reported it as complete.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
@@ -19,7 +20,7 @@ use crate::types::Peer;
 use super::origin::RouteRequest;
 use super::seq_map::SeqMap;
 use super::window::{SeqStatus, Window};
-use super::{FrameId, LocalDelivery, Places, Received, Relay, Wire, World};
+use super::{FrameId, Places, Received, Relay, Wire, World};
 
 /// Maximum number of deduplication windows. The least recently used one is evicted, after which duplicates of
 /// that origin's open broadcasts go undetected.
@@ -59,6 +60,11 @@ impl Inbox {
     /// All frames up to this number are delivered.
     fn delivered(&self) -> u64 {
         self.incomplete.first().map_or(self.received, |first| first - 1)
+    }
+
+    /// The numbers of the frames up to `hop` that may be incomplete. Empty if frame `hop` has not arrived.
+    pub(super) fn undelivered_through(&self, hop: u64) -> RangeInclusive<u64> {
+        self.delivered() + 1..=if hop <= self.received { hop } else { 0 }
     }
 
     /// Records the next frame, with `count` broadcasts, and returns its number.
@@ -102,29 +108,6 @@ impl Inbox {
 }
 
 impl Relay {
-    /// Handles a data-lane frame: forwards it if it is a route request, and returns the broadcasts that are
-    /// new to this node.
-    ///
-    /// If this returns `Some`, deliver to the local members and then call [`Relay::delivered`]. A duplicate is
-    /// acknowledged at once, so finish each delivery before passing in the next frame.
-    pub fn handle_data(
-        &mut self,
-        from: &Peer,
-        message: DataMessage,
-        body: Bytes,
-        world: &impl World,
-        wire: &mut impl Wire,
-        now: Time,
-    ) -> Option<LocalDelivery> {
-        let Received { frame, cast, body, targeted, duplicates } =
-            self.receive_frame(from, message, body, world, wire, now)?;
-        let Some((cast, body)) = without(cast, body, duplicates) else {
-            self.complete(&frame, Places::ALL);
-            return None;
-        };
-        Some(LocalDelivery { cast, body, targeted, hop: frame.hop })
-    }
-
     /// See [`Node::receive_frame`](crate::node::Node::receive_frame).
     pub(in crate::node) fn receive_frame(
         &mut self,
@@ -146,18 +129,6 @@ impl Relay {
         let Some(link) = self.link_mut(from) else { return };
         let hop = link.inbox.push(1);
         if link.inbox.complete(hop, Places::ALL) {
-            self.wake(from);
-        }
-    }
-
-    /// Records that all frames from `from` up to and including `hop` were delivered, and schedules the
-    /// acknowledgement.
-    pub fn delivered(&mut self, from: &Peer, hop: u64) {
-        let Some(link) = self.link_mut(from).filter(|link| hop <= link.inbox.received) else { return };
-        while let Some(first) = link.inbox.incomplete.first().filter(|first| *first <= hop) {
-            link.inbox.incomplete.discard(first);
-        }
-        if link.inbox.owes_cumulative() {
             self.wake(from);
         }
     }
@@ -242,10 +213,4 @@ impl Relay {
         }
         self.windows.entry(origin.clone()).or_insert_with(|| Window::new(now))
     }
-}
-
-/// Removes `duplicates` from a frame. Returns `None` if nothing is left.
-fn without(cast: Cast, body: Bytes, duplicates: Places) -> Option<(Cast, Bytes)> {
-    // Rarely a batch is partly new: the router forwarded a part of it, and the origin then sent all of it.
-    if duplicates.is_empty() { Some((cast, body)) } else { cast.only(&body, |at| !duplicates.contains(at)) }
 }

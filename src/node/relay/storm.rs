@@ -22,10 +22,10 @@ use bytes::Bytes;
 
 use super::*;
 use crate::config::Config;
-use crate::node::Ticket;
-use crate::node::message::{Cast, DataMessage, Progress};
+use crate::node::message::{Cast, DataMessage, Message};
 use crate::node::published::Status;
 use crate::node::published::{Flood, Published};
+use crate::node::{Outbound, Ticket};
 use crate::ring::{Ring, RingConfig};
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;
@@ -62,7 +62,7 @@ struct Channel {
     /// Frames in this direction are not delivered for now.
     blocked: bool,
     data: VecDeque<(DataMessage, Bytes)>,
-    control: VecDeque<Progress>,
+    control: VecDeque<Outbound>,
 }
 
 struct Net {
@@ -217,21 +217,24 @@ impl Storm {
         if let Err(broken) = relay.check_invariants() {
             panic!("seed {}: n{n}: {broken}", self.seed);
         }
-        while let Some(peer) = relay.poll_wake() {
-            let to = index(&peer);
-            while let Some(progress) = relay.poll_progress(&peer) {
-                if self.net.channels[n][to].connected && !self.net.channels[n][to].dying {
-                    self.net.channels[n][to].control.push_back(progress);
+        while let Some(action) = relay.poll_action() {
+            match action {
+                Action::Acknowledge(peer) => {
+                    let channel = &mut self.net.channels[n][index(&peer)];
+                    let open = channel.connected && !channel.dying;
+                    channel.control.extend(std::iter::from_fn(|| relay.poll_acks(&peer)).filter(|_| open));
                 }
+                Action::Receipt(Confirmed { settled, .. }) => {
+                    let by = self.tickets.remove(&settled.ticket.0);
+                    assert_eq!(by, Some(n), "seed {}: unexpected receipt: {settled:?}", self.seed);
+                    let key = (settled.id.origin.clone(), settled.id.seq);
+                    let have = 1 + self.delivered.get(&key).map_or(0, BTreeMap::len);
+                    let right = settled.reach == Reach::Targeted || settled.nodes <= have;
+                    assert!(right, "seed {}: receipt exceeds {have} receivers: {settled:?}", self.seed);
+                }
+                // The schedule releases batches and retries broadcasts at random.
+                Action::Effect(_) => {}
             }
-        }
-        while let Some(settled) = relay.poll_settled() {
-            let by = self.tickets.remove(&settled.ticket.0);
-            assert_eq!(by, Some(n), "seed {}: unexpected receipt: {settled:?}", self.seed);
-            let have =
-                1 + self.delivered.get(&(settled.id.origin.clone(), settled.id.seq)).map_or(0, BTreeMap::len);
-            let right = settled.reach == Reach::Targeted || settled.nodes <= have;
-            assert!(right, "seed {}: receipt exceeds {have} receivers: {settled:?}", self.seed);
         }
         Some(result)
     }
@@ -293,7 +296,7 @@ impl Storm {
             .collect();
         let world = self.world(n);
         // The ticket was registered above, because this step may already issue the receipt.
-        match self.step(n, |relay, out| relay.broadcast(cast, &world, out)) {
+        match self.step(n, |relay, out| relay.try_broadcast(&cast, &world, out).begun) {
             Some(Begun::Sent { id, deliver_here }) => {
                 assert!(deliver_here);
                 self.begun += 1;
@@ -353,9 +356,10 @@ impl Storm {
         self.net.channels[a][b] = Channel { connected: true, ..Channel::default() };
         let peer = self.net.peer(b);
         self.step(a, |relay, out| relay.handle_peer_up(&peer, out));
-        // In every third run, node 0 lacks the capability.
-        let reads = a.min(b) > 0 || !self.seed.is_multiple_of(3);
-        self.step(a, |relay, out| relay.set_annotation_support(&peer, reads, out));
+        // In every third run, node 0 lacks the capabilities.
+        let features =
+            if a.min(b) > 0 || !self.seed.is_multiple_of(3) { Features::ALL } else { Features::default() };
+        self.step(a, |relay, out| relay.handle_features(&peer, features, out));
         // As in the real handshake, both ends see the new session before any frame is sent.
         if !self.net.channels[b][a].connected {
             self.up(b, a);
@@ -436,20 +440,24 @@ impl Storm {
         }
         let control = !channel.control.is_empty() && (channel.data.is_empty() || self.random.one_in(2));
         let peer = self.net.peer(from);
+        let (world, now) = (self.world(to), self.now);
         if control {
-            let Some(progress) = self.net.channels[from][to].control.pop_front() else { return };
-            self.step(to, |relay, out| relay.handle_progress(&peer, progress, out));
+            let Some(acks) = self.net.channels[from][to].control.pop_front() else { return };
+            self.step(to, |relay, out| match acks {
+                Outbound::Message(Message::Progress(progress)) => relay.handle_progress(&peer, progress, out),
+                Outbound::Selective(acks) => relay.handle_selective(&peer, acks, &world, out),
+                Outbound::Message(other) => panic!("a relay sent {other:?}"),
+            });
             return;
         }
         let Some((message, body)) = self.net.channels[from][to].data.pop_front() else { return };
-        let world = self.world(to);
-        let now = self.now;
         let delivery =
-            self.step(to, |relay, out| relay.handle_data(&peer, message, body, &world, out, now)).flatten();
+            self.step(to, |relay, out| relay.receive_frame(&peer, message, body, &world, out, now)).flatten();
         if let Some(delivery) = delivery {
             let me = (to, self.net.incarnations[to]);
             let origin = &delivery.cast.id.origin;
-            for (seq, group) in delivery.cast.items() {
+            let new = delivery.cast.items().enumerate().filter(|(at, _)| !delivery.duplicates.contains(*at));
+            for (_, (seq, group)) in new {
                 let count = self.delivered.entry((origin.clone(), seq)).or_default().entry(me).or_default();
                 *count += 1;
                 assert!(*count == 1, "seed {}: P2: n{to} got {origin}:{seq} again", self.seed);
@@ -466,8 +474,10 @@ impl Storm {
                 }
             }
             self.batched += delivery.cast.lengths.len();
-            let hop = delivery.hop;
-            self.step(to, |relay, _| relay.delivered(&peer, hop));
+            // In two parts, so that the first takes a selective acknowledgement.
+            for places in [Places::one(self.random.below(3)), Places::ALL] {
+                self.step(to, |relay, _| relay.complete(&delivery.frame, places));
+            }
         }
         if self.random.one_in(2) {
             // Notify the sender that its queue has capacity again.

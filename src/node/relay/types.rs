@@ -64,6 +64,21 @@ pub trait Wire {
     fn broadcast_abandoned(&mut self, _peer: &Peer, _cast: &Cast) {}
 }
 
+/// The parts of the protocol that a peer has beyond those of release 0.1.0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Features {
+    /// It understands selective acknowledgements, interim results and holder lookups.
+    pub(crate) selective_acks: bool,
+    /// It understands [annotated batches](crate::node::annotations).
+    pub(crate) annotated_batches: bool,
+}
+
+impl Features {
+    /// The features of this release.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) const ALL: Self = Self { selective_acks: true, annotated_batches: true };
+}
+
 /// The recipients of a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Audience {

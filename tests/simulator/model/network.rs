@@ -67,11 +67,13 @@ impl Cluster {
     /// Executes the node's pending effects, then checks its invariants.
     pub(super) fn run_effects(&self, s: &mut State, i: usize, node: &Node<u8>) {
         let now = self.now(s);
+        let mut effects = VecDeque::new();
         loop {
             if !self.stepwise_gathers {
                 while node.work(now) {}
             }
-            let Some(effect) = node.poll_effect() else { break };
+            effects.extend(entry::effects(node));
+            let Some(effect) = effects.pop_front() else { break };
             match effect {
                 Effect::Transmit(to) => self.transmit(s, i, node, &to),
                 Effect::Joined { ticket, result } => {
@@ -250,9 +252,7 @@ impl Cluster {
         s.hosts[i].up.insert(peer.clone());
         self.apply(s, i, move |node, out, now| {
             node.handle_peer_up(peer.clone(), out, now);
-            if self.queued {
-                node.enable_selective_acks(&peer);
-            }
+            entry::negotiate(node, &peer, out);
         });
     }
 

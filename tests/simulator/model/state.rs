@@ -45,7 +45,7 @@ pub(super) struct Cluster {
     pub(super) hot: bool,
     /// Defers every broadcast for batching, until [`Action::Release`].
     pub(super) batching: bool,
-    /// Queues each received broadcast per group until [`Action::Complete`], and acknowledges selectively.
+    /// Queues each received broadcast per group until [`Action::Complete`].
     pub(super) queued: bool,
     /// The `(node, group)` memberships of the initial state.
     pub(super) members: &'static [(usize, usize)],

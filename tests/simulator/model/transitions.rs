@@ -326,7 +326,7 @@ impl Model for Cluster {
                     audience: Audience::Group,
                     ticket: Some(Ticket(ticket)),
                 };
-                match self.apply(&mut s, i, |node, out, _| node.broadcast(cast, out)) {
+                match self.apply(&mut s, i, |node, out, _| entry::broadcast(node, &cast, out)) {
                     Some(Begun::Sent { .. }) if !own && !self.batching && s.net == last.net => {
                         if !s.broadcasts[&ticket].settled {
                             self.coverage.mark(CoverPoint::PathBarrier);

@@ -5,6 +5,7 @@ use super::queues::{Call, Outcome};
 use super::*;
 use crate::delivery::{self, Refusal};
 use crate::node::message::SelectiveProgress;
+use crate::node::relay::Features;
 
 /// Returns the headers of the run's broadcast number `index`. Every fifth has one.
 pub(super) fn headers_of(index: u64) -> Vec<(String, Bytes)> {
@@ -27,10 +28,8 @@ impl Cluster {
     pub(super) fn negotiate(&mut self, place: usize, peer: &Peer) -> Checked {
         let mixed = (self.settings.hash_seed >> 24) % 4 == 3;
         let released = mixed && (place == 0 || self.names.get(&peer.node) == Some(&0));
-        if let Some(node) = self.node(place).filter(|_| !released) {
-            node.enable_selective_acks(peer);
-        }
-        let sent = self.act(place, |node, wire| node.set_annotation_support(peer, !released, wire));
+        let features = if released { Features::default() } else { Features::ALL };
+        let sent = self.act(place, |node, wire| node.handle_features(peer, features, wire));
         self.count_payload(place, sent)
     }
 

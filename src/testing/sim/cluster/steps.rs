@@ -2,6 +2,8 @@
 //!
 //! Every input ends by draining the node's effects, so no effect is pending between two steps.
 
+use std::collections::VecDeque;
+
 use super::*;
 
 impl Cluster {
@@ -398,8 +400,13 @@ impl Cluster {
     pub(in crate::testing::sim) fn collect(&mut self, place: usize) -> Checked {
         let mut outcome = Ok(());
         let mut changed = false;
-        while let Some(effect) = self.slots[place].node.as_ref().and_then(Node::poll_effect) {
-            match effect {
+        let mut actions = VecDeque::new();
+        loop {
+            if actions.is_empty() {
+                actions.extend(self.node(place).into_iter().flat_map(Node::take_actions));
+            }
+            let Some(action) = actions.pop_front() else { break };
+            match Effect::from(action) {
                 Effect::Transmit(peer) => {
                     if let Some(to) = self.names.get(&peer.node).copied() {
                         let (link, side) = self.net.link_mut(place, to);
