@@ -19,9 +19,9 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The longest time that a link with default options takes to declare a peer down: `stall_timeout` (10 s)
-/// plus `ping_timeout` (3 s) plus `reconnect_grace` (2 s). A tombstone must outlive any claim that is still
-/// in flight.
+/// The longest time that a link with the default `LinkConfig` takes to declare a peer down: `stall_timeout`
+/// (10 s) plus `ping_timeout` (3 s) plus `reconnect_grace` (2 s; the NATS transport uses 5 s). A tombstone must
+/// outlive any claim that is still in flight.
 const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 
 /// The options of a scope.
@@ -110,12 +110,20 @@ pub struct Config {
     /// the old one fails.
     #[serde(with = "input::duration")]
     pub join_timeout: Duration,
-    /// How long a router keeps the tombstone of a retracted claim. Range: above 15 s and above `rpc_timeout`,
-    /// up to 1 day. Default: 25 s.
+    /// How long a node allows for delayed frames, and how long a lost peer is absent before it is presumed
+    /// dead. Range: above 15 s and above `rpc_timeout`, up to 1 day. Default: 25 s.
     ///
-    /// A delayed claim that arrives after the tombstone has expired could resurrect the row. The 15 s minimum
-    /// is the longest time that a link with default options takes to go down (stall timeout, ping timeout and
-    /// reconnect grace). Five times `rpc_timeout` is a good choice.
+    /// * A router keeps the tombstone of a retracted claim this long. A claim that arrives later could restore
+    ///   the row.
+    /// * A node keeps the deduplication window of a disconnected origin this long after its last use. A
+    ///   duplicate that arrives later could be delivered again.
+    /// * A peer that vanished without an orderly shutdown is presumed dead this long after its link went down.
+    ///   Members that join until then get a [gap](crate::guide::gaps) for it; later ones only if it returns.
+    ///
+    /// **It must exceed the sum of the link's `stall_timeout`, `ping_timeout` and `reconnect_grace`** (see
+    /// [`LinkConfig`](crate::transport::link::LinkConfig)), the longest time that a frame can wait on a stalled
+    /// link. By default that sum is 15 s on TCP and **18 s on NATS**. Validation does not know the transport and
+    /// checks only the 15 s, so keep the default, and raise it by as much as you raise those timeouts.
     #[serde(with = "input::duration")]
     pub tombstone_ttl: Duration,
     /// How often the routing table is swept for groups that this node no longer routes. Range: 1 ms to 1 day.

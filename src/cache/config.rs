@@ -83,8 +83,7 @@ pub enum ReadMode {
 /// Determines whether a partition continues by itself when too few of its owners remain for a safe takeover.
 ///
 /// A partition that continues uses the most advanced remaining replica, or starts empty, and reports
-/// [`CacheEvent::DataLoss`](super::CacheEvent::DataLoss). Every policy acts as `Wait` while a node of release
-/// 0.1.0 has the cache open.
+/// [`CacheEvent::DataLoss`](super::CacheEvent::DataLoss).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -270,8 +269,8 @@ pub struct CacheConfig {
     pub operation_timeout: Duration,
     /// The maximum encoded size of a record, in bytes.
     ///
-    /// A rolling restart can change it once no node runs release 0.1.0. Meanwhile a put must fit the limits of
-    /// the caller's node and of the primary. Stored records are kept whatever their size.
+    /// A rolling restart can change it. While the nodes differ, a put must fit the limits of the caller's node
+    /// and of the primary. Stored records are kept whatever their size.
     ///
     /// Range: 16 bytes to 64 MiB. Default: 1 MiB.
     #[serde(deserialize_with = "input::bytes")]

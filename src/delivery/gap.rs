@@ -28,11 +28,10 @@ pub enum GapCause {
     PeerLost,
     /// A lost peer came back as a new process, which has no record of the earlier one's broadcasts.
     PeerRestarted,
-    /// A peer cannot list the broadcasts that this node may lack: its record is full or has expired, or it runs
-    /// release 0.1.0.
+    /// A peer cannot list the broadcasts that this node may lack: its record is full or has expired.
     NoRecord,
-    /// This node has met a peer that had already broadcast, or that runs release 0.1.0. Only members that
-    /// joined before the meeting are told.
+    /// This node has met a peer that had already broadcast. Only members that joined before the meeting are
+    /// told.
     FirstMeeting,
     /// A broadcast frame from a peer could not be decoded.
     Undecodable,

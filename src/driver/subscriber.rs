@@ -38,8 +38,10 @@ impl From<()> for Delivered {
 /// thread's outermost delivery has ended, so `deliver` must not wait for its result.
 ///
 /// # Ordering
-/// Messages from one origin to one group arrive in order while the cluster is ready, no queue is full and no
-/// link is suspect. Broadcasts from different callers may be delivered concurrently on different threads.
+/// One caller's acknowledged broadcasts to one group arrive in order, pipelined or not, also while nodes join
+/// or drain. A crash, a lost link or a suspect link can reorder those in flight. There is no order between
+/// groups or between callers, and `deliver` may run on several threads at once. The
+/// [protocol guide](crate::guide::protocol#guarantees) covers at-most-once and single-node messages.
 ///
 /// # Panics
 /// With `panic = "unwind"`, a panic in `deliver` or `on_gap` is caught and counted, and removes only that

@@ -42,40 +42,87 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 
 /// A handle to one scope on this node, used to join groups and to broadcast to them.
 ///
-/// A *scope* is a named cluster of nodes with its own groups. The handle is cheap to clone. Dropping the last
-/// clone stops the scope in the background; [`Muster::shutdown`] stops it and waits. After the scope has
-/// stopped, joins and broadcasts fail with a `Stopped` error, and the routing and membership getters report
-/// an empty cluster.
+/// A *scope* is a named cluster of nodes with its own groups. Most programs need five calls:
+/// [`builder`](Self::builder) to start a node, [`until_ready`](Self::until_ready) to wait for its peers,
+/// [`subscribe`](Self::subscribe), [`broadcast`](Self::broadcast), and
+/// [`graceful_shutdown`](Self::graceful_shutdown) to stop. The handle is cheap to clone.
 ///
-/// # Delivery guarantee
-/// Once a join has returned, the member receives each broadcast that starts afterwards exactly once, even
-/// while other nodes join, leave or crash, under these conditions:
-///
-/// * The sender's node is connected to the member's node when the broadcast starts. Broadcasts are not
-///   stored, so one that is made before the nodes have met reaches local members only. Use [`Muster::until`]
-///   to wait for the expected nodes.
-/// * Both nodes keep running, and the link between them survives. A link resumes without loss after a short
-///   outage, but not after one that outlasts its timeouts (see
-///   [`LinkConfig`](crate::transport::link::LinkConfig), in particular `reconnect_grace`).
-/// * The subscriber has capacity. A full mailbox or channel drops messages (see
-///   [`Overflow`](crate::Overflow)).
-/// * The broadcast uses [`Delivery::Acknowledged`], the default.
-///
-/// # Examples
 /// ```
+/// # use std::time::Duration;
 /// # use muster_router::{Muster, transport::memory::Network};
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let network = Network::new();
 /// let a = Muster::builder("rooms").transport(network.node("a")).start().await?;
 /// let b = Muster::builder("rooms").transport(network.node("b")).start().await?;
+/// a.until_ready(Duration::from_secs(10)).await?;
+/// b.until_ready(Duration::from_secs(10)).await?;
 ///
 /// let mut inbox = b.subscribe("room:42").await?;
 /// a.broadcast("room:42", "hello").await?;
 /// assert_eq!(inbox.recv().await.ok_or("closed")?.payload(), "hello");
+///
+/// a.graceful_shutdown(Duration::from_secs(20)).await?;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Choosing a call
+/// | to send | use |
+/// |---|---|
+/// | one message, and wait for the acknowledgements | [`broadcast`](Self::broadcast) |
+/// | the same with headers, an excluded member or at-most-once delivery | [`broadcast_with`](Self::broadcast_with) |
+/// | a stream from one task, without a round trip for each message | [`publisher`](Self::publisher) and [`Publisher::publish`], or its `Sink` |
+/// | the same with options | [`Publisher::publish_with`] |
+/// | from code that cannot wait, such as a [`Subscriber`](crate::Subscriber); it fails with `Busy` if there is no capacity | [`try_broadcast`](Self::try_broadcast) |
+/// | the same with options | [`try_broadcast_with`](Self::try_broadcast_with) |
+/// | to the members on this node only | [`broadcast_local`](Self::broadcast_local) |
+/// | to the members on one named node | [`send_to_node`](Self::send_to_node) |
+/// | in one order for all subscribers, who can resume after a disconnect | `history` and `History::publish` |
+/// | over your own network | [`first_hop`](Self::first_hop), [`targets`](Self::targets) and [`local_members`](Self::local_members) |
+///
+/// | to join a group and receive | use |
+/// |---|---|
+/// | in a task, from a mailbox | [`subscribe`](Self::subscribe) |
+/// | the same with other mailbox limits or another overflow policy | [`subscribe_with`](Self::subscribe_with) |
+/// | in a closure that does not block | [`join_fn`](Self::join_fn) |
+/// | in a Tokio channel or your own [`Subscriber`](crate::Subscriber) | [`join`](Self::join) |
+/// | the same under one member id in several groups | [`join_as`](Self::join_as) |
+///
+/// | to stop | use |
+/// |---|---|
+/// | after handing over routing and cache data, as on SIGTERM | [`graceful_shutdown`](Self::graceful_shutdown) |
+/// | in two steps, so that members keep receiving after the hand-over | [`drain`](Self::drain), and later `shutdown` |
+/// | without a hand-over, and wait until the scope has stopped | [`shutdown`](Self::shutdown) |
+/// | without a hand-over, in the background | drop the last clone and the last [`Publisher`] |
+///
+/// After the scope has stopped, joins and broadcasts fail with a `Stopped` error, and the routing and membership
+/// getters report an empty cluster.
+///
+/// For probes use [`health`](Self::health), and for diagnosis [`summary`](Self::summary),
+/// [`explain`](Self::explain) and [`events`](Self::events). The default features add `cache`, `history`, and
+/// `track` with `presence`.
+///
+/// # Delivery guarantee
+/// When an [acknowledged](Delivery::Acknowledged) broadcast (the default) returns `Ok`, **each member that had
+/// joined receives it or gets a [`Gap`](crate::Gap)**, from [`Subscription::recv_or_gap`] or
+/// [`Subscriber::on_gap`](crate::Subscriber::on_gap). This covers crashes, lost links and full mailboxes, for
+/// senders that the member's node meets; the [gaps guide](crate::guide::gaps#limits) has the exceptions. No
+/// member receives a broadcast twice, and one caller's broadcasts to a group arrive
+/// [in order](crate::Subscriber#ordering) unless a node or link fails.
+///
+/// The member receives the broadcast itself, even while other nodes join, drain or crash, under these
+/// conditions:
+///
+/// * Its join returned before the broadcast began, and it has not left.
+/// * The sender's node is connected to the member's node when the broadcast starts. Broadcasts are not
+///   stored, so wait for [`until_ready`](Self::until_ready) first. A node that finds no peers becomes ready
+///   alone, unless [`min_nodes`](crate::MusterBuilder::min_nodes) is set.
+/// * Both nodes keep running, and the link between them survives. A link resumes without loss after a short
+///   outage, but not after one that outlasts its timeouts (see
+///   [`LinkConfig`](crate::transport::link::LinkConfig), in particular `reconnect_grace`).
+/// * The subscriber has capacity. A full mailbox or channel drops messages (see
+///   [`Overflow`](crate::Overflow)).
 #[derive(Clone)]
 pub struct Muster(Arc<Handle>);
 

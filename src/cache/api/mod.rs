@@ -45,35 +45,61 @@ pub use ttl::TimeToLive;
 
 /// A handle to a partitioned, replicated in-memory cache.
 ///
-/// Created by [`Muster::cache`]. All nodes of a scope that open a cache of the same name share its data. The
-/// handle is cheap to clone. The cache runs until [`Cache::close`] is called or its scope stops; handles keep
-/// neither the cache nor the scope running.
+/// All nodes of a scope that open a cache of the same name share its data. Most programs open it with
+/// [`Muster::cache`], wait with [`until_ready`](Self::until_ready), and call [`keyvalue`](Self::keyvalue) for a
+/// typed map with [`put`](KeyValue::put), [`get`](KeyValue::get) and [`remove`](KeyValue::remove).
+///
+/// ```
+/// # use muster_router::{Muster, transport::memory::Network};
+/// use muster_router::cache::{CacheConfig, KeyValue};
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let muster = Muster::builder("shop").transport(Network::new().node("a")).start().await?;
+/// let cache = muster.cache(CacheConfig::new("users")).await?;
+/// cache.until_ready(std::time::Duration::from_secs(10)).await?;
+///
+/// let ages: KeyValue<String, u32> = cache.keyvalue("ages")?;
+/// let ada = "ada".to_string();
+/// ages.put(&ada, &36).await?;
+/// assert_eq!(ages.get(&ada).await?, Some(36));
+/// assert!(ages.remove(&ada).await?);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Choosing a call
+/// The operations of `Cache` itself work on [records](crate::cache::Record), which are tuples of terms. Use them
+/// for pattern matches, bags, or a partition field other than the key.
+///
+/// | to | use |
+/// |---|---|
+/// | write, read or delete one key | [`put`](Self::put), [`get_key`](Self::get_key), [`delete_key`](Self::delete_key) |
+/// | do so if the partition field is not the key | [`get_by_key_partition`](Self::get_by_key_partition) and the other `*_by_key_partition` calls; [`get`](Self::get) and [`delete`](Self::delete) take a record instead |
+/// | write or delete many keys | [`put_batch`](Self::put_batch), [`delete_keys`](Self::delete_keys), [`delete_batch`](Self::delete_batch), [`delete_all`](Self::delete_all) |
+/// | select by pattern | [`get_by_match`](Self::get_by_match) for fields, [`get_by_match_object`](Self::get_by_match_object) for records, [`delete_match`](Self::delete_match) |
+/// | read a large result in pages | [`stream_match`](Self::stream_match), [`stream_match_object`](Self::stream_match_object) |
+/// | count all records, or fold over those on this node | [`count`](Self::count), [`scan`](Self::scan) |
+/// | let records expire | [`put_with_ttl`](Self::put_with_ttl), [`touch`](Self::touch), [`ttl`](Self::ttl) |
+/// | keep a counter | [`increment`](Self::increment), [`increment_field`](Self::increment_field) |
+/// | write conditionally | [`put_if_absent`](Self::put_if_absent), [`compare_and_set`](Self::compare_and_set), [`compare_and_delete`](Self::compare_and_delete), [`update`](Self::update) |
+/// | load a missing key once for the whole cluster | [`get_or_load`](Self::get_or_load) |
+/// | read your own writes on another node | [`session`](Self::session), [`session_from`](Self::session_from) |
+/// | override a mode, the timeout or the time to live | [`with`](Self::with) |
+/// | monitor the cache | [`stats`](Self::stats), [`events`](Self::events), [`on_conflict`](Self::on_conflict), [`readiness`](Self::readiness), [`status`](Self::status); for probes, [`Muster::health`] |
+/// | resume partitions that have lost their owners | [`accept_loss`](Self::accept_loss), [`accept_all_losses`](Self::accept_all_losses) |
+/// | remove only this cache from this node | [`drain`](Self::drain), then [`close`](Self::close); [`Muster::graceful_shutdown`] covers all caches |
 ///
 /// Any node accepts any operation. It forwards the operation to the partition's primary, or answers a read
 /// locally if the read mode allows. The [cache guide](crate::guide::cache) gives the guarantees of each read
 /// and write mode. A missing key is an empty result, never an error. An operation times out after the cache's
 /// `operation_timeout`, or the [timeout of the handle](CallOptions::timeout).
 ///
+/// The handle is cheap to clone. The cache runs until [`Cache::close`] is called or its scope stops; handles keep
+/// neither the cache nor the scope running.
+///
 /// # Cancel safety
 /// Dropping the future of a read has no effect. Dropping the future of a write does not undo it: the write
 /// may or may not be applied, and a [`Session`] does not record it.
-///
-/// # Examples
-/// ```
-/// # use muster_router::{Muster, transport::memory::Network};
-/// use muster_router::{cache::{CacheConfig, Partition, var}, pattern, record};
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let muster = Muster::builder("shop").transport(Network::new().node("a")).start().await?;
-/// let users = muster.cache(CacheConfig::new("users")).await?;
-/// users.put(record!["ada", "London", 36]).await?;
-/// assert_eq!(users.get_key("ada").await?, [record!["ada", "London", 36]]);
-/// let ages = users.get_by_match(Partition::All, pattern![_, "London", var(1)]).await?;
-/// assert_eq!(ages, [[36.into()]]);
-/// assert_eq!(users.delete_key("ada").await?, 1);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone)]
 pub struct Cache {
     driver: Arc<Driver>,
@@ -199,9 +225,12 @@ impl Cache {
 
     /// Reports whether every partition has its full number of active owners, as far as this node knows.
     ///
-    /// Use this for a readiness probe. A crashed node is detected when its connection breaks, and a silent
-    /// one after [`LinkConfig::suspect_after`](crate::transport::link::LinkConfig::suspect_after) (500 ms by
-    /// default). The method visits every partition, so call it about once a second, not for every request.
+    /// **Do not use this as a readiness probe**: one crash makes it fail on all survivors at once, although they
+    /// still serve. [`Muster::health`] has the checks for [probes and rollouts](crate::guide::operations#probes).
+    ///
+    /// A crashed node is detected when its connection breaks, and a silent one after
+    /// [`LinkConfig::suspect_after`](crate::transport::link::LinkConfig::suspect_after) (500 ms by default). The
+    /// method visits every partition, so call it about once a second, not for every request.
     ///
     /// # Examples
     /// ```

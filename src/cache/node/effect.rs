@@ -110,8 +110,8 @@ pub struct PartitionStatus {
 
 /// A report on whether every partition of a cache is served and fully replicated, as seen by this node.
 ///
-/// Returned by [`Cache::readiness`](crate::cache::Cache::readiness). Use [`is_ready`](Readiness::is_ready) as
-/// the readiness probe in a rolling restart.
+/// Returned by [`Cache::readiness`](crate::cache::Cache::readiness). It is not a readiness probe: one crash
+/// makes [`is_ready`](Readiness::is_ready) false on all survivors. Use [`Muster::health`](crate::Muster::health).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Readiness {

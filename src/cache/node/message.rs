@@ -30,8 +30,9 @@ pub enum CacheMessage {
         /// `true` if the sender has received the receiver's `Hello` on this link.
         heard: bool,
     },
-    /// Announces that the sender has no cache of this name open. The driver sends it, only in response to a
-    /// `Hello`, when there is no [`CacheNode`](super::CacheNode) to handle that message.
+    /// Announces that the sender has no cache of this name open. A driver without a
+    /// [`CacheNode`](super::CacheNode) for the name answers any frame of messages for it with a `NotOpen` frame
+    /// head, which the receiving driver passes to each shard as this message.
     NotOpen,
     /// Announces that the sender has closed the cache and serves nothing from now on.
     Bye,
