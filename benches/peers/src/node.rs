@@ -1,4 +1,5 @@
-//! An application process: the same loops for every system. It takes a command a line and answers with numbers.
+//! An application process, which runs the same loops for every system. It reads one command per line and
+//! replies with a line of numbers.
 
 use std::fs::File;
 use std::io::Read;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use crate::plan::{Call, Cell, KEYS, Row, SPARSE_NODES, Work};
+use crate::plan::{Call, Case, KEYS, Row, SPARSE_NODES, Workload};
 use crate::systems::{Client, connect};
 use crate::{Res, now};
 
@@ -19,10 +20,10 @@ static RECEIVED: AtomicU64 = AtomicU64::new(0);
 /// The sum of the received ids, so that a duplicate cannot hide a loss.
 static SUM: AtomicU64 = AtomicU64::new(0);
 /// In the sparse row, the messages that this node has sent to each holder.
-static ADDRESSED: [AtomicU64; SPARSE_NODES] = [const { AtomicU64::new(0) }; SPARSE_NODES];
+static SENT_TO: [AtomicU64; SPARSE_NODES] = [const { AtomicU64::new(0) }; SPARSE_NODES];
 /// The send time and the receive time of each message, alternating.
 static TIMES: Mutex<Vec<u64>> = Mutex::new(Vec::new());
-/// A value says how often its key was put, so all values add up to the number of puts.
+/// The number of puts per key. Each value stores its key's count, so the values add up to the total.
 static PUTS: [AtomicU64; KEYS] = [const { AtomicU64::new(0) }; KEYS];
 
 fn payload(id: u64, size: usize) -> Vec<u8> {
@@ -36,8 +37,8 @@ fn id_of(payload: &[u8]) -> u64 {
 }
 
 /// In the sparse row, waits for the command to join, so that the joins can be measured.
-pub fn before_joins(row: Row) -> Res<()> {
-    if row.work == Work::Sparse {
+pub fn wait_for_join_command(row: Row) -> Res<()> {
+    if row.workload == Workload::Sparse {
         println!("connected");
         std::io::stdin().read_line(&mut String::new())?;
     }
@@ -45,12 +46,12 @@ pub fn before_joins(row: Row) -> Res<()> {
 }
 
 /// The handler of every subscriber.
-pub fn received(payload: &[u8]) {
+pub fn on_message(payload: &[u8]) {
     let row = ROW.get().unwrap();
     if let [node] = payload {
         GREETED_BY.fetch_or(1 << node, Relaxed);
     } else if payload.len() == row.size {
-        if row.work == Work::Paced {
+        if row.workload == Workload::Latency {
             TIMES.lock().unwrap().extend([id_of(payload), now()]);
         }
         SUM.fetch_add(id_of(payload), Relaxed);
@@ -58,40 +59,43 @@ pub fn received(payload: &[u8]) {
     }
 }
 
-/// One caller, until `stop` or `most` calls: how many, and the sum of their ids (gets: how many were found).
-async fn caller(
-    cell: Cell,
+/// Runs one caller until `stop` is set or it has made `max_calls` calls. Returns the number of calls and the
+/// sum of their ids, or for gets the number of hits.
+async fn run_caller(
+    case: Case,
     mut client: Client,
     index: usize,
-    most: u64,
+    max_calls: u64,
     stop: &AtomicBool,
 ) -> Res<(u64, u64)> {
-    let Row { work, callers, groups, size, .. } = cell.row;
-    if work == Work::Paced {
-        return paced(cell, client, stop).await;
+    let Row { workload, callers, groups, size, .. } = case.row;
+    if workload == Workload::Latency {
+        return run_paced(case, client, stop).await;
     }
     let yields = std::env::var_os("PEERS_NO_YIELD").is_none();
     let depth = ((512 << 10) / size).min(1024 / callers).max(16);
     let (mut count, mut sum, mut batch) = (0u64, 0u64, Vec::new());
     let mut id = (index as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    while count < most && !stop.load(Relaxed) {
+    while count < max_calls && !stop.load(Relaxed) {
         id = id.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         let random = (id >> 33) as usize;
-        // no two callers share a key
+        // No two callers share a key.
         let key = || random % (KEYS / callers) * callers + index;
-        match work {
-            Work::Put => {
-                client.put(cell.call, key(), payload(PUTS[key()].fetch_add(1, Relaxed) + 1, size)).await?
+        match workload {
+            Workload::Put => {
+                client.put(case.call, key(), payload(PUTS[key()].fetch_add(1, Relaxed) + 1, size)).await?
             }
-            Work::Get => sum += u64::from(client.get(key()).await?.is_some_and(|value| value.len() == size)),
+            Workload::Get => {
+                sum += u64::from(client.get(key()).await?.is_some_and(|value| value.len() == size))
+            }
             _ => {
                 sum = sum.wrapping_add(id);
-                if work == Work::Sparse {
-                    let holders = (0..SPARSE_NODES).filter(|node| cell.row.holds(*node, random % groups));
-                    holders.for_each(|node| _ = ADDRESSED[node].fetch_add(1, Relaxed));
+                if workload == Workload::Sparse {
+                    let holders = (0..SPARSE_NODES).filter(|node| case.row.holds(*node, random % groups));
+                    holders.for_each(|node| _ = SENT_TO[node].fetch_add(1, Relaxed));
                 }
-                if cell.call != Call::Pipeline {
-                    client.publish(cell.call, random % groups, payload(id, size)).await?;
+                if case.call != Call::Pipeline {
+                    client.publish(case.call, random % groups, payload(id, size)).await?;
                 } else {
                     batch.push((random % groups, payload(id, size)));
                     if batch.len() == depth {
@@ -102,7 +106,7 @@ async fn caller(
         }
         count += 1;
         if yields {
-            // a call that never waits still lets other tasks run, once in 128 times
+            // Yields once in 128 calls, so that a call that never waits does not starve other tasks.
             tokio::task::coop::consume_budget().await;
         }
     }
@@ -113,8 +117,9 @@ async fn caller(
     Ok((count, sum))
 }
 
-/// A kernel timer sets the pace (tokio's is too coarse), and each message has a task: a slow answer delays no later one.
-async fn paced(cell: Cell, client: Client, stop: &AtomicBool) -> Res<(u64, u64)> {
+/// Publishes at a fixed rate. It uses a kernel timer, because Tokio's is too coarse, and a task per message, so
+/// that a slow response does not delay later messages.
+async fn run_paced(case: Case, client: Client, stop: &AtomicBool) -> Res<(u64, u64)> {
     let tick = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
     // SAFETY: the descriptor is new, checked, and owned by the file alone
     #[allow(deprecated)]
@@ -138,7 +143,7 @@ async fn paced(cell: Cell, client: Client, stop: &AtomicBool) -> Res<(u64, u64)>
             id = now().max(id + 1);
             sum = sum.wrapping_add(id);
             calls.push(tokio::spawn(async move {
-                client.publish(cell.call, 0, payload(id, cell.row.size)).await
+                client.publish(case.call, 0, payload(id, case.row.size)).await
             }));
         }
     }
@@ -149,45 +154,51 @@ async fn paced(cell: Cell, client: Client, stop: &AtomicBool) -> Res<(u64, u64)>
     Ok((count, sum))
 }
 
-/// Fills all keys with "never put", or reads all and adds them up.
-async fn sweep(client: &Client, fill: Option<usize>) -> Res<u64> {
-    let lanes = (0..128).map(|lane| async move {
+/// With `fill`, writes a put count of zero to every key. Otherwise reads all keys and returns the sum of their
+/// counts.
+async fn fill_or_sum_keys(client: &Client, fill: Option<usize>) -> Res<u64> {
+    let workers = (0..128).map(|worker| async move {
         let (mut client, mut sum) = (client.clone(), 0);
-        for key in (lane..KEYS).step_by(128) {
+        for key in (worker..KEYS).step_by(128) {
             match fill {
-                Some(size) => client.put(Call::Usual, key, payload(0, size)).await?,
+                Some(size) => client.put(Call::Standard, key, payload(0, size)).await?,
                 None => sum += client.get(key).await?.map_or(0, |value| id_of(&value)),
             }
         }
         Res::Ok(sum)
     });
-    Ok(try_join_all(lanes).await?.iter().sum())
+    Ok(try_join_all(workers).await?.iter().sum())
 }
 
-pub fn main(cell: Cell, me: usize, ports: &[u16]) -> Res<()> {
-    ROW.get_or_init(|| cell.row);
+pub fn main(case: Case, me: usize, ports: &[u16]) -> Res<()> {
+    ROW.get_or_init(|| case.row);
     let runtime = Box::leak(Box::new(tokio::runtime::Runtime::new()?));
-    let mut clients = runtime.block_on(connect(cell, me, ports))?;
+    let mut clients = runtime.block_on(connect(case, me, ports))?;
     println!("ready");
     for line in std::io::stdin().lines() {
         let line = line?;
-        let answer = match (line.split(' ').next().unwrap_or(""), &crate::numbers(&line)[..]) {
+        let reply = match (line.split(' ').next().unwrap_or(""), &crate::parse_numbers(&line)[..]) {
             ("greet", []) => {
-                runtime.block_on(clients[0].publish(Call::Usual, cell.row.lobby(), vec![me as u8]))?;
+                runtime.block_on(clients[0].publish(
+                    Call::Standard,
+                    case.row.greeting_group(),
+                    vec![me as u8],
+                ))?;
                 vec![GREETED_BY.load(Relaxed).count_ones().into()]
             }
-            ("fill", []) => vec![runtime.block_on(sweep(&clients[0], Some(cell.row.size)))?],
-            ("audit", []) => vec![runtime.block_on(sweep(&clients[0], None))?],
-            ("run", &[until, most]) => {
+            ("fill", []) => vec![runtime.block_on(fill_or_sum_keys(&clients[0], Some(case.row.size)))?],
+            ("audit", []) => vec![runtime.block_on(fill_or_sum_keys(&clients[0], None))?],
+            ("run", &[until, max_calls]) => {
                 let stop: &AtomicBool = Box::leak(Box::default());
                 std::thread::spawn(move || {
                     std::thread::sleep(Duration::from_nanos(until.saturating_sub(now())));
                     stop.store(true, Relaxed);
                 });
-                let mine = (0..cell.row.callers)
-                    .filter(|index| me == if cell.is_cache() { 0 } else { index % cell.row.nodes() });
-                let tasks: Vec<_> =
-                    mine.map(|i| runtime.spawn(caller(cell, clients[i].clone(), i, most, stop))).collect();
+                let local_callers = (0..case.row.callers)
+                    .filter(|index| me == if case.is_cache() { 0 } else { index % case.row.nodes() });
+                let tasks: Vec<_> = local_callers
+                    .map(|i| runtime.spawn(run_caller(case, clients[i].clone(), i, max_calls, stop)))
+                    .collect();
                 let (mut count, mut sum) = (0, 0u64);
                 for task in tasks {
                     let done = runtime.block_on(task)??;
@@ -195,7 +206,7 @@ pub fn main(cell: Cell, me: usize, ports: &[u16]) -> Res<()> {
                 }
                 [count, sum, now()]
                     .into_iter()
-                    .chain(ADDRESSED.iter().map(|count| count.swap(0, Relaxed)))
+                    .chain(SENT_TO.iter().map(|count| count.swap(0, Relaxed)))
                     .collect()
             }
             ("collect", &[expected, timeout]) => {
@@ -207,17 +218,17 @@ pub fn main(cell: Cell, me: usize, ports: &[u16]) -> Res<()> {
                         (seen, last) = (count(), now());
                     }
                 }
-                let mut answer = vec![RECEIVED.swap(0, Relaxed), SUM.swap(0, Relaxed), last];
-                answer.append(&mut TIMES.lock().unwrap());
-                answer
+                let mut reply = vec![RECEIVED.swap(0, Relaxed), SUM.swap(0, Relaxed), last];
+                reply.append(&mut TIMES.lock().unwrap());
+                reply
             }
             ("account", []) => {
-                clients[0].account().inspect(|account| eprintln!("    n{me}: {account}"));
+                clients[0].counters().inspect(|counters| eprintln!("    n{me}: {counters}"));
                 vec![]
             }
             _ => return Err(format!("unknown command {line}").into()),
         };
-        println!("{}", answer.iter().map(u64::to_string).collect::<Vec<_>>().join(" "));
+        println!("{}", reply.iter().map(u64::to_string).collect::<Vec<_>>().join(" "));
     }
     Ok(())
 }

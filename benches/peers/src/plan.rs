@@ -1,16 +1,18 @@
 //! The measurements: rows (a workload) and their candidates (a system and a way to call it).
 
-/// The nodes of every row but the sparse one.
+/// The number of nodes in every row but the sparse one.
 pub const NODES: usize = 3;
 pub const SPARSE_NODES: usize = 12;
 pub const KEYS: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq)]
-pub enum Work {
-    Flood,
-    /// Like `Flood`, in a larger cluster in which only two nodes hold each group.
+pub enum Workload {
+    /// Publishing as fast as possible.
+    Throughput,
+    /// Like `Throughput`, in a larger cluster in which only two nodes hold each group.
     Sparse,
-    Paced,
+    /// Publishing at a fixed rate, to measure latency.
+    Latency,
     Put,
     Get,
 }
@@ -27,8 +29,8 @@ pub enum System {
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Call {
-    /// The ordinary call of the system, awaited.
-    Usual,
+    /// The system's standard call, awaited.
+    Standard,
     /// A `Publisher`, flushed at the end.
     Publisher,
     /// The same, read through a default `subscribe()` instead of a callback.
@@ -41,125 +43,128 @@ pub enum Call {
     /// Awaited, with a header that differs for each message, such as a trace id.
     Header,
     Pipeline,
-    /// Stored with two copies, and then delivered in one order: `History::publish`, or `XADD` and `PUBLISH`.
+    /// Stored on two replicas, and then delivered in one order: `History::publish`, or `XADD` and `PUBLISH`.
     Ordered,
     AsyncWrite,
-    /// `SET` and `WAIT 1`. A connection for each caller, since `WAIT` holds up its connection.
+    /// `SET` and `WAIT 1`. Each caller has its own connection, because `WAIT` blocks it.
     WaitReplica,
 }
 
 #[derive(Clone, Copy)]
 pub struct Row {
     pub name: &'static str,
-    pub about: &'static str,
-    pub work: Work,
+    pub description: &'static str,
+    pub workload: Workload,
     pub callers: usize,
     pub groups: usize,
     pub size: usize,
 }
 
+/// One candidate of one row.
 #[derive(Clone, Copy)]
-pub struct Cell {
+pub struct Case {
     pub row: Row,
     pub system: System,
     pub call: Call,
 }
 
-use {Call::*, System::*, Work::*};
+use {Call::*, System::*, Workload::*};
 
 #[rustfmt::skip]
-pub fn cells() -> Vec<Cell> {
-    let mut cells = Vec::new();
-    let mut row = |name, about, work, callers, groups, size, candidates: &[(System, Call)]| {
-        let row = Row { name, about, work, callers, groups, size };
-        cells.extend(candidates.iter().map(|&(system, call)| Cell { row, system, call }));
+pub fn cases() -> Vec<Case> {
+    let mut cases = Vec::new();
+    let mut row = |name, description, workload, callers, groups, size, candidates: &[(System, Call)]| {
+        let row = Row { name, description, workload, callers, groups, size };
+        cases.extend(candidates.iter().map(|&(system, call)| Case { row, system, call }));
     };
-    row("1-one", "one publisher task in a loop, one group, 100 B", Flood, 1, 1, 100, &[
-        (MusterSecret, Usual), (MusterSecret, Publisher), (MusterSecret, PublisherMailbox), (MusterSecret, AtMostOnce), (MusterPlain, Publisher),
-        (MusterNats, Usual), (MusterNats, Publisher), (MusterNats, AtMostOnce),
-        (Nats, Usual), (Redis, Usual), (Redis, Pipeline), (Zenoh, Usual),
+    row("1-one", "one publisher task in a loop, one group, 100 B", Throughput, 1, 1, 100, &[
+        (MusterSecret, Standard), (MusterSecret, Publisher), (MusterSecret, PublisherMailbox), (MusterSecret, AtMostOnce), (MusterPlain, Publisher),
+        (MusterNats, Standard), (MusterNats, Publisher), (MusterNats, AtMostOnce),
+        (Nats, Standard), (Redis, Standard), (Redis, Pipeline), (Zenoh, Standard),
     ]);
-    row("2-many", "256 publisher tasks spread over the nodes, 1000 groups, 100 B", Flood, 256, 1000, 100, &[
-        (MusterSecret, Usual), (MusterSecret, Except), (MusterSecret, Header), (MusterSecret, Publisher), (MusterPlain, Usual), (MusterNats, Usual),
-        (Nats, Usual), (Redis, Usual), (Redis, Pipeline), (Zenoh, Usual),
+    row("2-many", "256 publisher tasks spread over the nodes, 1000 groups, 100 B", Throughput, 256, 1000, 100, &[
+        (MusterSecret, Standard), (MusterSecret, Except), (MusterSecret, Header), (MusterSecret, Publisher), (MusterPlain, Standard), (MusterNats, Standard),
+        (Nats, Standard), (Redis, Standard), (Redis, Pipeline), (Zenoh, Standard),
     ]);
-    row("3-medium", "one publisher task in a loop, one group, 4 KiB", Flood, 1, 1, 4 << 10, &[
-        (MusterSecret, Publisher), (Redis, Pipeline), (Zenoh, Usual),
+    row("3-medium", "one publisher task in a loop, one group, 4 KiB", Throughput, 1, 1, 4 << 10, &[
+        (MusterSecret, Publisher), (Redis, Pipeline), (Zenoh, Standard),
     ]);
-    row("3-big", "one publisher task in a loop, one group, 16 KiB", Flood, 1, 1, 16 << 10, &[
-        (MusterSecret, Usual), (MusterSecret, Publisher), (MusterPlain, Publisher), (MusterNats, Publisher),
-        (Nats, Usual), (Redis, Pipeline), (Zenoh, Usual),
+    row("3-big", "one publisher task in a loop, one group, 16 KiB", Throughput, 1, 1, 16 << 10, &[
+        (MusterSecret, Standard), (MusterSecret, Publisher), (MusterPlain, Publisher), (MusterNats, Publisher),
+        (Nats, Standard), (Redis, Pipeline), (Zenoh, Standard),
     ]);
-    row("4-latency", "1000/s, 100 B, from the call until the last of the nodes has it", Paced, 1, 1, 100, &[
-        (MusterSecret, Usual), (MusterPlain, Usual), (MusterNats, Usual), (Nats, Usual), (Redis, Usual), (Zenoh, Usual),
+    row("4-latency", "1000/s, 100 B, from the call until the last of the nodes has it", Latency, 1, 1, 100, &[
+        (MusterSecret, Standard), (MusterPlain, Standard), (MusterNats, Standard), (Nats, Standard), (Redis, Standard), (Zenoh, Standard),
     ]);
-    let puts = [(MusterSecret, Usual), (MusterSecret, AsyncWrite), (Redis, Usual), (Redis, WaitReplica)];
-    let gets = [(MusterSecret, Usual), (Redis, Usual)];
+    let puts = [(MusterSecret, Standard), (MusterSecret, AsyncWrite), (Redis, Standard), (Redis, WaitReplica)];
+    let gets = [(MusterSecret, Standard), (Redis, Standard)];
     row("5-put1", "put 100 B, two copies, 1 caller", Put, 1, 0, 100, &puts);
     row("5-put64", "put 100 B, two copies, 64 callers on one node", Put, 64, 0, 100, &puts);
     row("5-get1", "get 100 B from the primary, 1 caller", Get, 1, 0, 100, &gets);
     row("5-get64", "get 100 B from the primary, 64 callers on one node", Get, 64, 0, 100, &gets);
     let ordered = [(MusterSecret, Ordered), (Redis, Ordered)];
-    row("6-history1", "ordered publish of 100 B, two copies, 64 callers spread over the nodes, one group", Flood, 64, 1, 100, &ordered);
-    row("6-history100", "the same over 100 groups", Flood, 64, 100, 100, &ordered);
+    row("6-history1", "ordered publish of 100 B, two copies, 64 callers spread over the nodes, one group", Throughput, 64, 1, 100, &ordered);
+    row("6-history100", "the same over 100 groups", Throughput, 64, 100, 100, &ordered);
     // Zenoh declares each subscription to every peer, and does not finish these joins in two minutes on two cores.
     row("7-sparse100k", "12 nodes, 100,000 groups with members on two nodes each, 256 publisher tasks, 100 B", Sparse, 256, 100_000, 100, &[
-        (MusterSecret, Usual), (MusterSecret, Publisher), (Nats, Usual), (Redis, Usual), (Redis, Pipeline),
+        (MusterSecret, Standard), (MusterSecret, Publisher), (Nats, Standard), (Redis, Standard), (Redis, Pipeline),
     ]);
     row("7-sparse10k", "the same with 10,000 groups", Sparse, 256, 10_000, 100, &[
-        (MusterSecret, Usual), (MusterSecret, Publisher), (Nats, Usual), (Redis, Pipeline), (Zenoh, Usual),
+        (MusterSecret, Standard), (MusterSecret, Publisher), (Nats, Standard), (Redis, Pipeline), (Zenoh, Standard),
     ]);
-    cells.retain(|cell| cell.system != Zenoh || cfg!(feature = "zenoh"));
-    cells
+    cases.retain(|case| case.system != Zenoh || cfg!(feature = "zenoh"));
+    cases
 }
 
 impl Row {
     pub fn nodes(&self) -> usize {
-        if self.work == Sparse { SPARSE_NODES } else { NODES }
+        if self.workload == Sparse { SPARSE_NODES } else { NODES }
     }
 
-    /// The group in which the nodes greet each other. All hold it, and join it last.
-    pub fn lobby(&self) -> usize {
-        if self.work == Sparse { self.groups } else { self.groups - 1 }
+    /// Returns the group in which the nodes exchange greetings. Every node holds it and joins it last.
+    pub fn greeting_group(&self) -> usize {
+        if self.workload == Sparse { self.groups } else { self.groups - 1 }
     }
 
     pub fn holds(&self, node: usize, group: usize) -> bool {
         let offset = 1 + group / SPARSE_NODES % (SPARSE_NODES - 1);
-        self.work != Sparse
-            || group == self.lobby()
+        self.workload != Sparse
+            || group == self.greeting_group()
             || [group, group + offset].map(|n| n % SPARSE_NODES).contains(&node)
     }
 
-    /// The deliveries of one message.
+    /// Returns the number of deliveries per message.
     pub fn holders(&self) -> u64 {
-        if self.work == Sparse { 2 } else { NODES as u64 }
+        if self.workload == Sparse { 2 } else { NODES as u64 }
     }
 }
 
-impl Cell {
-    pub fn ours(&self) -> bool {
+impl Case {
+    pub fn is_muster(&self) -> bool {
         matches!(self.system, MusterSecret | MusterPlain | MusterNats)
     }
 
     pub fn is_cache(&self) -> bool {
-        matches!(self.row.work, Put | Get)
+        matches!(self.row.workload, Put | Get)
     }
 
-    /// The caller waits for a remote answer to each message; of a put: for the second copy.
-    pub fn confirms(&self) -> bool {
-        match self.row.work {
-            Flood | Sparse => {
-                matches!(self.call, Usual | Except | Header | Ordered)
-                    && (self.ours() || self.system == Redis)
+    /// Returns `true` if the caller waits for a remote response to each message, or for the second replica of a
+    /// put.
+    pub fn awaits_confirmation(&self) -> bool {
+        match self.row.workload {
+            Throughput | Sparse => {
+                matches!(self.call, Standard | Except | Header | Ordered)
+                    && (self.is_muster() || self.system == Redis)
             }
-            Put => self.call == WaitReplica || (self.ours() && self.call == Usual),
-            Paced | Get => false,
+            Put => self.call == WaitReplica || (self.is_muster() && self.call == Standard),
+            Latency | Get => false,
         }
     }
 
-    /// Those that promise to lose nothing are given longer before something counts as lost.
-    pub fn promises_delivery(&self) -> bool {
-        self.system == Zenoh || (self.ours() && self.call != AtMostOnce)
+    /// Returns `true` if the call guarantees delivery. Such calls get a longer timeout before a message counts
+    /// as lost.
+    pub fn guarantees_delivery(&self) -> bool {
+        self.system == Zenoh || (self.is_muster() && self.call != AtMostOnce)
     }
 
     pub fn candidate(&self) -> String {
@@ -171,13 +176,13 @@ impl Cell {
             Redis => "redis",
             Zenoh => "zenoh",
         };
-        let call = match (self.call, self.row.work, self.system) {
-            (Usual, Get, _) => "get",
-            (Usual, Put, Redis) => "set",
-            (Usual, Put, _) => "sync",
-            (Usual, _, Nats) => "publish",
-            (Usual, _, Zenoh) => "put",
-            (Usual, ..) => "await",
+        let call = match (self.call, self.row.workload, self.system) {
+            (Standard, Get, _) => "get",
+            (Standard, Put, Redis) => "set",
+            (Standard, Put, _) => "sync",
+            (Standard, _, Nats) => "publish",
+            (Standard, _, Zenoh) => "put",
+            (Standard, ..) => "await",
             (Publisher, ..) => "publisher",
             (PublisherMailbox, ..) => "mailbox+publisher",
             (AtMostOnce, ..) => "at-most-once+publisher",

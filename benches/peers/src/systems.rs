@@ -1,4 +1,4 @@
-//! Everything that differs from system to system. Every address is 127.0.0.1 and belongs to a process of this run.
+//! The clients of the measured systems. Every address is on 127.0.0.1 and belongs to a process of this run.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use redis::IntoConnectionInfo;
 use redis::aio::MultiplexedConnection;
 
 use crate::Res;
-use crate::node::{before_joins, received};
-use crate::plan::{Call, Cell, KEYS, NODES, System, Work};
+use crate::node::{on_message, wait_for_join_command};
+use crate::plan::{Call, Case, KEYS, NODES, System, Workload};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -72,10 +72,11 @@ impl MusterCaller {
     }
 }
 
-/// Groups or keys. A single group is one that the publisher does not route itself, as two in three are.
-fn names(cell: Cell) -> Res<&'static [String]> {
+/// Returns the group names or cache keys. A single group is chosen so that the publisher is not its router, as
+/// is the case for two groups in three.
+fn names(case: Case) -> Res<&'static [String]> {
     let all = (0..).map(|n| format!("room{n}"));
-    let names: Vec<_> = match cell.row.groups {
+    let names: Vec<_> = match case.row.groups {
         0 => all.take(KEYS).collect(),
         1 => {
             let nodes =
@@ -84,7 +85,7 @@ fn names(cell: Cell) -> Res<&'static [String]> {
             all.filter(|name| ring.router_for(name) == Some(&nodes[1])).take(1).collect()
         }
         // A hierarchy, because Zenoh compares a new key with all its siblings.
-        groups if cell.row.work == Work::Sparse => {
+        groups if case.row.workload == Workload::Sparse => {
             (0..=groups).map(|n| format!("room/{}/{}/{}", n / 2500, n / 50 % 50, n % 50)).collect()
         }
         groups => all.take(groups).collect(),
@@ -92,36 +93,36 @@ fn names(cell: Cell) -> Res<&'static [String]> {
     Ok(names.leak())
 }
 
-/// The groups that node `me` joins.
-fn held(cell: Cell, me: usize, names: &'static [String]) -> impl Iterator<Item = &'static String> {
-    names.iter().enumerate().filter(move |(group, _)| cell.row.holds(me, *group)).map(|(_, name)| name)
+/// Returns the groups that node `me` joins.
+fn joined_groups(case: Case, me: usize, names: &'static [String]) -> impl Iterator<Item = &'static String> {
+    names.iter().enumerate().filter(move |(group, _)| case.row.holds(me, *group)).map(|(_, name)| name)
 }
 
-/// Connects and subscribes; a handle for each caller. Says `up` as soon as the next node may dial this one.
-/// `ports` are the servers', or in a mesh those of the nodes up to this one.
-pub async fn connect(cell: Cell, me: usize, ports: &[u16]) -> Res<Vec<Client>> {
-    let names = names(cell)?;
+/// Connects, subscribes and returns a client for each caller. Prints `up` as soon as the next node may dial
+/// this one. `ports` are those of the servers, or in a mesh those of the nodes up to this one.
+pub async fn connect(case: Case, me: usize, ports: &[u16]) -> Res<Vec<Client>> {
+    let names = names(case)?;
     let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let client = match cell.system {
-        System::Nats => nats(cell, me, &addresses[0], names).await?,
-        System::Redis => return redis(cell, me, &addresses, names).await,
+    let client = match case.system {
+        System::Nats => nats(case, me, &addresses[0], names).await?,
+        System::Redis => return redis(case, me, &addresses, names).await,
         #[cfg(feature = "zenoh")]
-        System::Zenoh => zenoh(cell, me, &addresses, names).await?,
-        _ => muster(cell, me, &addresses, names).await?,
+        System::Zenoh => zenoh(case, me, &addresses, names).await?,
+        _ => muster(case, me, &addresses, names).await?,
     };
-    Ok(vec![client; cell.row.callers])
+    Ok(vec![client; case.row.callers])
 }
 
-async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [String]) -> Res<Client> {
+async fn muster(case: Case, me: usize, addresses: &[String], names: &'static [String]) -> Res<Client> {
     let id = format!("n{me}");
     let scope = Muster::builder(format!("peers{}", std::env::var("PEERS_SERIAL")?));
-    let muster = if cell.system == System::MusterNats {
+    let muster = if case.system == System::MusterNats {
         println!("up");
         let nats = NatsTransport::builder(id.as_str()).servers(format!("nats://{}", addresses[0])).build()?;
         scope.transport(nats).start().await?
     } else {
         let mut tcp = TcpTransport::builder(id.as_str()).listen(&addresses[me]).seeds(addresses);
-        if cell.system == System::MusterSecret {
+        if case.system == System::MusterSecret {
             tcp = tcp.secret(Secret::new("only for this measurement on loopback")?);
         }
         let muster = scope.transport(tcp.build()?).start().await?;
@@ -129,17 +130,17 @@ async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [St
         muster
     };
     muster
-        .until(TIMEOUT, |state| state.status == Status::Ready && state.view.len() == cell.row.nodes())
+        .until(TIMEOUT, |state| state.status == Status::Ready && state.view.len() == case.row.nodes())
         .await?;
-    before_joins(cell.row)?;
-    if cell.is_cache() {
-        let mode = if cell.call == Call::AsyncWrite { WriteMode::Async } else { WriteMode::Sync };
+    wait_for_join_command(case.row)?;
+    if case.is_cache() {
+        let mode = if case.call == Call::AsyncWrite { WriteMode::Async } else { WriteMode::Sync };
         let cache = muster.cache(CacheConfig::new("peers").replicas(2).write_mode(mode)).await?;
         cache.until(TIMEOUT, |ready| ready.is_ready() && ready.nodes as usize == NODES).await?;
         std::mem::forget(muster);
         return Ok(Client::Cache(cache.keyvalue("kv")?, names));
     }
-    if cell.call == Call::Ordered {
+    if case.call == Call::Ordered {
         let history = muster.history("peers").await?;
         history.until_ready(TIMEOUT).await?;
         for name in names {
@@ -147,7 +148,7 @@ async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [St
             tokio::spawn(async move {
                 while let Some(event) = messages.recv().await {
                     if let HistoryEvent::Message(message) = event {
-                        received(message.payload());
+                        on_message(message.payload());
                     }
                 }
             });
@@ -155,34 +156,36 @@ async fn muster(cell: Cell, me: usize, addresses: &[String], names: &'static [St
         std::mem::forget(muster);
         return Ok(Client::History(history, Vec::leak(names.iter().map(Group::from).collect())));
     }
-    if cell.call == Call::PublisherMailbox {
+    if case.call == Call::PublisherMailbox {
         for name in names {
             let mut inbox = muster.subscribe(name).await?;
             tokio::spawn(async move {
                 while let Some(message) = inbox.recv().await {
-                    received(message.payload());
+                    on_message(message.payload());
                 }
             });
         }
     } else {
-        for names in held(cell, me, names).collect::<Vec<_>>().chunks(1000) {
-            let joins = names.iter().map(|name| muster.join_fn(*name, |message| received(message.payload())));
+        for names in joined_groups(case, me, names).collect::<Vec<_>>().chunks(1000) {
+            let joins =
+                names.iter().map(|name| muster.join_fn(*name, |message| on_message(message.payload())));
             std::mem::forget(futures_util::future::try_join_all(joins).await?);
         }
     }
     Ok(Client::Muster(MusterCaller::new(muster, Vec::leak(names.iter().map(Group::from).collect()))))
 }
 
-/// A connection for each direction, as Redis has; no flush by hand; the client's own default queue lengths.
-async fn nats(cell: Cell, me: usize, address: &str, names: &'static [String]) -> Res<Client> {
+/// Uses one connection per direction, as with Redis, no explicit flushes, and the client's default queue
+/// lengths.
+async fn nats(case: Case, me: usize, address: &str, names: &'static [String]) -> Res<Client> {
     println!("up");
     let reader = async_nats::connect(address).await?;
-    before_joins(cell.row)?;
-    for name in held(cell, me, names) {
+    wait_for_join_command(case.row)?;
+    for name in joined_groups(case, me, names) {
         let mut inbox = reader.subscribe(name.as_str()).await?;
         tokio::spawn(async move {
             while let Some(message) = inbox.next().await {
-                received(&message.payload);
+                on_message(&message.payload);
             }
         });
     }
@@ -191,23 +194,23 @@ async fn nats(cell: Cell, me: usize, address: &str, names: &'static [String]) ->
     Ok(Client::Nats(async_nats::connect(address).await?, Vec::leak(subjects)))
 }
 
-async fn redis(cell: Cell, me: usize, addresses: &[String], names: &'static [String]) -> Res<Vec<Client>> {
+async fn redis(case: Case, me: usize, addresses: &[String], names: &'static [String]) -> Res<Vec<Client>> {
     println!("up");
-    // node 1 reads back what node 0 has put: from the replica
-    let address = &addresses[usize::from(cell.is_cache() && me == 1)];
+    // Node 1 verifies the puts of node 0 by reading from the replica.
+    let address = &addresses[usize::from(case.is_cache() && me == 1)];
     let tcp = redis::io::tcp::TcpSettings::default().set_nodelay(true);
     let client =
         redis::Client::open(format!("redis://{address}").into_connection_info()?.set_tcp_settings(tcp))?;
-    if !cell.is_cache() {
+    if !case.is_cache() {
         let mut reader = client.get_async_pubsub().await?;
-        before_joins(cell.row)?;
-        for names in held(cell, me, names).collect::<Vec<_>>().chunks(1000) {
+        wait_for_join_command(case.row)?;
+        for names in joined_groups(case, me, names).collect::<Vec<_>>().chunks(1000) {
             reader.subscribe(names).await?;
         }
         tokio::spawn(async move {
             let mut inbox = reader.on_message();
             while let Some(message) = inbox.next().await {
-                received(message.get_payload_bytes());
+                on_message(message.get_payload_bytes());
             }
         });
     }
@@ -216,18 +219,19 @@ async fn redis(cell: Cell, me: usize, addresses: &[String], names: &'static [Str
         .set_response_timeout(None)
         .set_pipeline_buffer_size(1024);
     let mut clients: Vec<Client> = Vec::new();
-    while clients.len() < cell.row.callers {
+    while clients.len() < case.row.callers {
         clients.push(match clients.first() {
-            Some(first) if cell.call != Call::WaitReplica || me != 0 => first.clone(),
+            Some(first) if case.call != Call::WaitReplica || me != 0 => first.clone(),
             _ => Client::Redis(client.get_multiplexed_async_connection_with_config(&config).await?, names),
         });
     }
     Ok(clients)
 }
 
-/// Declared publishers that block and do not drop, callbacks; unbatched (`express`) where latency is measured.
+/// Uses callbacks, and declared publishers that block instead of dropping. The latency row disables batching
+/// (`express`).
 #[cfg(feature = "zenoh")]
-async fn zenoh(cell: Cell, me: usize, addresses: &[String], names: &'static [String]) -> Res<Client> {
+async fn zenoh(case: Case, me: usize, addresses: &[String], names: &'static [String]) -> Res<Client> {
     let endpoints: Vec<_> = addresses.iter().map(|address| format!("tcp/{address}")).collect();
     let mut config = zenoh::Config::default();
     config.insert_json5("mode", "\"peer\"")?;
@@ -238,15 +242,15 @@ async fn zenoh(cell: Cell, me: usize, addresses: &[String], names: &'static [Str
     config.insert_json5("connect/endpoints", &format!("{:?}", &endpoints[..me]))?;
     let session = zenoh::open(config).await?;
     println!("up");
-    while session.info().peers_zid().await.count() < cell.row.nodes() - 1 {
+    while session.info().peers_zid().await.count() < case.row.nodes() - 1 {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    before_joins(cell.row)?;
-    for name in held(cell, me, names) {
+    wait_for_join_command(case.row)?;
+    for name in joined_groups(case, me, names) {
         let subscriber = session.declare_subscriber(name.as_str());
-        subscriber.callback(|sample| received(&sample.payload().to_bytes())).background().await?;
+        subscriber.callback(|sample| on_message(&sample.payload().to_bytes())).background().await?;
     }
-    if cell.row.work == Work::Sparse {
+    if case.row.workload == Workload::Sparse {
         return Ok(Client::ZenohSession(session, names));
     }
     let mut publishers = Vec::new();
@@ -254,7 +258,7 @@ async fn zenoh(cell: Cell, me: usize, addresses: &[String], names: &'static [Str
         let publisher = session
             .declare_publisher(name.as_str())
             .congestion_control(zenoh::qos::CongestionControl::Block)
-            .express(cell.row.work == Work::Paced);
+            .express(case.row.workload == Workload::Latency);
         publishers.push(publisher.await?);
     }
     std::mem::forget(session);
@@ -266,18 +270,18 @@ impl Client {
         match self {
             Self::Muster(caller) => caller.publish(call, group, payload).await?,
             Self::History(history, groups) => drop(history.publish(groups[group].clone(), payload).await?),
-            Self::Redis(link, names) if call == Call::Ordered => {
+            Self::Redis(connection, names) if call == Call::Ordered => {
                 // The stream keeps as many messages as a history does by default. Its key differs from the cache's.
                 let (name, mut pipe) = (&names[group], redis::pipe());
                 pipe.cmd("XADD")
                     .arg(format!("log:{name}"))
                     .arg(&["MAXLEN", "~", "10000", "*", "m"])
                     .arg(&payload);
-                pipe.cmd("PUBLISH").arg(name).arg(payload).exec_async(link).await?;
+                pipe.cmd("PUBLISH").arg(name).arg(payload).exec_async(connection).await?;
             }
             Self::Nats(client, subjects) => client.publish(subjects[group].clone(), payload.into()).await?,
-            Self::Redis(link, names) => {
-                redis::cmd("PUBLISH").arg(&names[group]).arg(payload).exec_async(link).await?
+            Self::Redis(connection, names) => {
+                redis::cmd("PUBLISH").arg(&names[group]).arg(payload).exec_async(connection).await?
             }
             #[cfg(feature = "zenoh")]
             Self::Zenoh(publishers) => publishers[group].put(payload).await?,
@@ -300,18 +304,18 @@ impl Client {
     }
 
     pub async fn pipeline(&mut self, batch: Vec<(usize, Vec<u8>)>) -> Res<()> {
-        let Self::Redis(link, names) = self else { unreachable!() };
+        let Self::Redis(connection, names) = self else { unreachable!() };
         let mut pipe = redis::Pipeline::with_capacity(batch.len());
         for (group, payload) in batch {
             pipe.cmd("PUBLISH").arg(&names[group]).arg(payload);
         }
-        Ok(pipe.exec_async(link).await?)
+        Ok(pipe.exec_async(connection).await?)
     }
 
     pub async fn put(&mut self, call: Call, key: usize, value: Vec<u8>) -> Res<()> {
         match self {
             Self::Cache(cache, keys) => cache.put(&keys[key], &value.into()).await?,
-            Self::Redis(link, keys) if call == Call::WaitReplica => {
+            Self::Redis(connection, keys) if call == Call::WaitReplica => {
                 redis::pipe()
                     .cmd("SET")
                     .arg(&keys[key])
@@ -319,10 +323,12 @@ impl Client {
                     .cmd("WAIT")
                     .arg(1)
                     .arg(0)
-                    .exec_async(link)
+                    .exec_async(connection)
                     .await?
             }
-            Self::Redis(link, keys) => redis::cmd("SET").arg(&keys[key]).arg(value).exec_async(link).await?,
+            Self::Redis(connection, keys) => {
+                redis::cmd("SET").arg(&keys[key]).arg(value).exec_async(connection).await?
+            }
             _ => unreachable!(),
         }
         Ok(())
@@ -331,17 +337,17 @@ impl Client {
     pub async fn get(&mut self, key: usize) -> Res<Option<Bytes>> {
         match self {
             Self::Cache(cache, keys) => Ok(cache.get(&keys[key]).await?),
-            Self::Redis(link, keys) => Ok(redis::cmd("GET")
+            Self::Redis(connection, keys) => Ok(redis::cmd("GET")
                 .arg(&keys[key])
-                .query_async::<Option<Vec<u8>>>(link)
+                .query_async::<Option<Vec<u8>>>(connection)
                 .await?
                 .map(Bytes::from)),
             _ => unreachable!(),
         }
     }
 
-    /// The library's own counters, for comparison with those of the harness.
-    pub fn account(&self) -> Option<String> {
+    /// Returns the library's own counters, for comparison with those of the harness.
+    pub fn counters(&self) -> Option<String> {
         let Self::Muster(MusterCaller { muster, .. }) = self else { return None };
         let summary = muster.summary();
         Some(format!(

@@ -1,4 +1,4 @@
-//! Processes, and one measurement with them.
+//! Starts the server and application processes, and runs one measurement on them.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
@@ -8,13 +8,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use crate::plan::{Call, Cell, System, Work};
-use crate::{Res, clock, now, numbers};
+use crate::plan::{Call, Case, System, Workload};
+use crate::{Res, clock, now, parse_numbers};
 
 const SECOND: u64 = 1_000_000_000;
 const TIMEOUT_SECONDS: u64 = 120;
 
-/// A child that ends when this is dropped, or when the harness ends.
+/// A child process, which is killed when this value is dropped or the harness exits.
 struct Process {
     child: Child,
     lines: Receiver<String>,
@@ -42,17 +42,17 @@ impl Process {
         Ok(Self { child, lines })
     }
 
-    fn line(&self, after: &str) -> Res<String> {
+    fn read_line(&self, awaited: &str) -> Res<String> {
         let timeout = Duration::from_secs_f64(TIMEOUT_SECONDS as f64 + crate::seconds());
-        Ok(self.lines.recv_timeout(timeout).map_err(|error| format!("no answer for `{after}`: {error}"))?)
+        Ok(self.lines.recv_timeout(timeout).map_err(|error| format!("no answer for `{awaited}`: {error}"))?)
     }
 
-    fn until(&self, words: &str) -> Res<()> {
-        while !self.line(words)?.contains(words) {}
+    fn wait_for_line(&self, text: &str) -> Res<()> {
+        while !self.read_line(text)?.contains(text) {}
         Ok(())
     }
 
-    /// User and system time of all its threads, in ns.
+    /// Returns the user and system time of all its threads, in nanoseconds.
     fn cpu(&self) -> u64 {
         let mut id = 0;
         // SAFETY: writes to `id` only
@@ -60,16 +60,16 @@ impl Process {
         clock(id)
     }
 
-    /// A memory figure of the process's status, in MiB.
+    /// Returns a memory field of `/proc/<pid>/status`, in MiB.
     fn memory_mib(&self, field: &str) -> f64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
         status
             .lines()
             .find(|line| line.starts_with(field))
-            .map_or(0.0, |line| numbers(line)[0] as f64 / 1024.0)
+            .map_or(0.0, |line| parse_numbers(line)[0] as f64 / 1024.0)
     }
 
-    fn tell(&mut self, command: &str) -> Res<()> {
+    fn send_command(&mut self, command: &str) -> Res<()> {
         let stdin = self.child.stdin.as_mut().ok_or("the process has no standard input")?;
         Ok(stdin.write_all(format!("{command}\n").as_bytes())?)
     }
@@ -82,13 +82,17 @@ impl Drop for Process {
     }
 }
 
-fn ask(nodes: &mut [Process], command: &str) -> Res<Vec<Vec<u64>>> {
-    ask_each(nodes, |_| command.to_owned())
+fn request_all(nodes: &mut [Process], command: &str) -> Res<Vec<Vec<u64>>> {
+    request_each(nodes, |_| command.to_owned())
 }
 
-fn ask_each(nodes: &mut [Process], command: impl Fn(usize) -> String) -> Res<Vec<Vec<u64>>> {
-    nodes.iter_mut().enumerate().try_for_each(|(index, node)| node.tell(&command(index)))?;
-    nodes.iter().enumerate().map(|(index, node)| Ok(numbers(&node.line(&command(index))?))).collect()
+fn request_each(nodes: &mut [Process], command: impl Fn(usize) -> String) -> Res<Vec<Vec<u64>>> {
+    nodes.iter_mut().enumerate().try_for_each(|(index, node)| node.send_command(&command(index)))?;
+    nodes
+        .iter()
+        .enumerate()
+        .map(|(index, node)| Ok(parse_numbers(&node.read_line(&command(index))?)))
+        .collect()
 }
 
 /// The CPU time of the applications and the servers, in ns.
@@ -100,14 +104,14 @@ fn cpu(nodes: &[Process], servers: &[(Process, u16)]) -> u64 {
 fn loopback_bytes() -> Res<u64> {
     let devices = std::fs::read_to_string("/proc/net/dev")?;
     let line = devices.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
-    Ok(*numbers(line.unwrap_or_default()).first().ok_or("/proc/net/dev lists no loopback interface")?)
+    Ok(*parse_numbers(line.unwrap_or_default()).first().ok_or("/proc/net/dev lists no loopback interface")?)
 }
 
 /// Waits until every node has received a message from every other one, which shows that its joins are in effect.
 fn greet(nodes: &mut [Process]) -> Res<()> {
-    let (began, all) = (now(), nodes.len() as u64);
-    while ask(nodes, "greet")?.iter().any(|greeted| greeted[0] < all) {
-        if now() - began > TIMEOUT_SECONDS * SECOND {
+    let (started, all) = (now(), nodes.len() as u64);
+    while request_all(nodes, "greet")?.iter().any(|greeted| greeted[0] < all) {
+        if now() - started > TIMEOUT_SECONDS * SECOND {
             return Err("the nodes receive nothing from each other".into());
         }
         std::thread::sleep(Duration::from_millis(nodes.len() as u64));
@@ -115,18 +119,18 @@ fn greet(nodes: &mut [Process]) -> Res<()> {
     Ok(())
 }
 
-/// Lets the nodes of the sparse row join their groups.
-fn join(cell: Cell, nodes: &mut [Process], servers: &[(Process, u16)]) -> Res<Joins> {
-    nodes.iter().try_for_each(|node| node.until("connected"))?;
+/// Tells the nodes of the sparse row to join their groups, and measures the joins.
+fn join(case: Case, nodes: &mut [Process], servers: &[(Process, u16)]) -> Res<Joins> {
+    nodes.iter().try_for_each(|node| node.wait_for_line("connected"))?;
     let memory = |process: &Process| process.memory_mib("VmRSS");
     let mean = |nodes: &[Process]| nodes.iter().map(memory).sum::<f64>() / nodes.len() as f64;
-    let (memory_before, cpu_before, began) = (mean(nodes), cpu(nodes, servers), now());
-    nodes.iter_mut().try_for_each(|node| node.tell("join"))?;
-    nodes.iter().try_for_each(|node| node.until("ready"))?;
+    let (memory_before, cpu_before, started) = (mean(nodes), cpu(nodes, servers), now());
+    nodes.iter_mut().try_for_each(|node| node.send_command("join"))?;
+    nodes.iter().try_for_each(|node| node.wait_for_line("ready"))?;
     greet(nodes)?;
-    let joins = cell.row.groups as f64 * cell.row.holders() as f64;
+    let joins = case.row.groups as f64 * case.row.holders() as f64;
     Ok(Joins {
-        seconds: (now() - began) as f64 / 1e9,
+        seconds: (now() - started) as f64 / 1e9,
         cpu_us: (cpu(nodes, servers) - cpu_before) as f64 / 1e3 / joins,
         node_mib: mean(nodes) - memory_before,
         server_mib: servers.iter().fold(0.0, |sum, server| sum + memory(&server.0)),
@@ -144,8 +148,9 @@ enum Broker {
     RedisWithReplica,
 }
 
-/// Servers start when first needed and stay; application processes are new for each measurement.
-pub struct Lab {
+/// Runs measurements. Servers start on first use and are reused; each measurement has new application
+/// processes.
+pub struct Harness {
     servers: HashMap<Broker, Vec<(Process, u16)>>,
     dir: PathBuf,
     serial: u32,
@@ -177,7 +182,7 @@ pub struct Joins {
     pub server_mib: f64,
 }
 
-impl Lab {
+impl Harness {
     pub fn new() -> Res<Self> {
         let dir = std::env::temp_dir().join(format!("muster-peers-{}-{}", std::process::id(), now()));
         std::fs::create_dir(&dir)?;
@@ -196,13 +201,13 @@ impl Lab {
             "",
         ]);
         command.args(["--dbfilename", &format!("{port}.rdb"), "--repl-diskless-sync-delay", "0"]);
-        // the default throws out a subscriber that is 32 MB behind
+        // By default, Redis disconnects a subscriber that is 32 MB behind.
         command.args(["--client-output-buffer-limit", "pubsub", "1gb", "0", "0"]);
         if let Some(primary) = primary {
             command.args(["--replicaof", "127.0.0.1", &primary.to_string()]);
         }
         let server = Process::start(command, true)?;
-        server.until(if primary.is_some() { "Finished with success" } else { "Ready to accept" })?;
+        server.wait_for_line(if primary.is_some() { "Finished with success" } else { "Ready to accept" })?;
         Ok((server, port))
     }
 
@@ -213,30 +218,37 @@ impl Lab {
                 let mut command = Command::new("nats-server");
                 command.args(["-a", "127.0.0.1", "-p", &port.to_string()]);
                 let server = Process::start(command, true)?;
-                server.until("Server is ready")?;
+                server.wait_for_line("Server is ready")?;
                 vec![(server, port)]
             }
             Broker::Redis => vec![self.redis(None)?],
             Broker::RedisWithReplica => {
                 let primary = self.redis(None)?;
                 let replica = self.redis(Some(primary.1))?;
-                // the stream to a new replica begins with its first acknowledgement, which may take a second
-                let mut link = redis::Client::open(("127.0.0.1", primary.1))?.get_connection()?;
-                redis::pipe().cmd("SET").arg("up").arg(1).cmd("WAIT").arg(1).arg(10_000).exec(&mut link)?;
+                // Replication starts with the replica's first acknowledgement, which may take a second.
+                let mut connection = redis::Client::open(("127.0.0.1", primary.1))?.get_connection()?;
+                redis::pipe()
+                    .cmd("SET")
+                    .arg("up")
+                    .arg(1)
+                    .cmd("WAIT")
+                    .arg(1)
+                    .arg(10_000)
+                    .exec(&mut connection)?;
                 vec![primary, replica]
             }
         })
     }
 
-    pub fn measure(&mut self, cell: Cell) -> Res<Sample> {
+    pub fn measure(&mut self, case: Case) -> Res<Sample> {
         self.serial += 1;
-        let broker = match cell.system {
+        let broker = match case.system {
             System::Nats | System::MusterNats => Some(Broker::Nats),
-            System::Redis if cell.is_cache() || cell.call == Call::Ordered => Some(Broker::RedisWithReplica),
+            System::Redis if case.is_cache() || case.call == Call::Ordered => Some(Broker::RedisWithReplica),
             System::Redis => Some(Broker::Redis),
             _ => None,
         };
-        if cell.row.work == Work::Sparse {
+        if case.row.workload == Workload::Sparse {
             // The row reports the memory of its server, which must therefore be new.
             self.servers.clear();
         }
@@ -246,30 +258,30 @@ impl Lab {
         let servers = broker.map_or(&[][..], |broker| &self.servers[&broker]);
         let mut ports: Vec<_> = servers.iter().map(|server| server.1).collect();
         let mut nodes = Vec::new();
-        for me in 0..cell.row.nodes() {
+        for me in 0..case.row.nodes() {
             if broker.is_none() {
                 ports.push(free_port()?);
             }
             let mut command = Command::new(std::env::current_exe()?);
-            command.args(["--node", &cell.name(), &me.to_string()]).args(ports.iter().map(u16::to_string));
+            command.args(["--node", &case.name(), &me.to_string()]).args(ports.iter().map(u16::to_string));
             command.env("PEERS_SERIAL", self.serial.to_string());
             nodes.push(Process::start(command, false)?);
-            nodes[me].until("up")?;
+            nodes[me].wait_for_line("up")?;
         }
         let mut joins = Joins::default();
-        match cell.row.work {
-            Work::Sparse => joins = join(cell, &mut nodes, servers)?,
-            _ => nodes.iter().try_for_each(|node| node.until("ready"))?,
+        match case.row.workload {
+            Workload::Sparse => joins = join(case, &mut nodes, servers)?,
+            _ => nodes.iter().try_for_each(|node| node.wait_for_line("ready"))?,
         }
-        if cell.is_cache() {
-            ask(&mut nodes[..1], "fill")?;
+        if case.is_cache() {
+            request_all(&mut nodes[..1], "fill")?;
         } else {
             greet(&mut nodes)?;
-            run(cell, &mut nodes, servers, SECOND / 25, 1000 / cell.row.callers as u64)?;
+            run(case, &mut nodes, servers, SECOND / 25, 1000 / case.row.callers as u64)?;
         }
-        let sample = run(cell, &mut nodes, servers, (crate::seconds() * 1e9) as u64, u64::MAX)?;
+        let sample = run(case, &mut nodes, servers, (crate::seconds() * 1e9) as u64, u64::MAX)?;
         if crate::verbose() {
-            nodes.chunks_mut(1).try_for_each(|node| ask(node, "account").map(drop))?;
+            nodes.chunks_mut(1).try_for_each(|node| request_all(node, "account").map(drop))?;
             servers
                 .iter()
                 .flat_map(|server| server.0.lines.try_iter())
@@ -279,66 +291,72 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for Harness {
     fn drop(&mut self) {
         self.servers.clear();
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
-fn run(cell: Cell, nodes: &mut [Process], servers: &[(Process, u16)], length: u64, most: u64) -> Res<Sample> {
-    let (bytes_before, cpu_before, began) = (loopback_bytes()?, cpu(nodes, servers), now());
-    let callers = ask(nodes, &format!("run {} {most}", began + length))?;
+fn run(
+    case: Case,
+    nodes: &mut [Process],
+    servers: &[(Process, u16)],
+    duration_ns: u64,
+    max_calls: u64,
+) -> Res<Sample> {
+    let (bytes_before, cpu_before, started) = (loopback_bytes()?, cpu(nodes, servers), now());
+    let callers = request_all(nodes, &format!("run {} {max_calls}", started + duration_ns))?;
     let sent: u64 = callers.iter().map(|caller| caller[0]).sum();
     let sum = callers.iter().fold(0u64, |sum, caller| sum.wrapping_add(caller[1]));
     let mut sample = Sample::default();
     let (done, ended, cpu_after);
-    if cell.is_cache() {
+    if case.is_cache() {
         (ended, cpu_after) = (callers[0][2], cpu(nodes, servers));
         let mut found = sum;
-        while cell.row.work == Work::Put && found != sent && now() - ended < 3 * SECOND {
-            found = ask(&mut nodes[1..2], "audit")?[0][0];
+        while case.row.workload == Workload::Put && found != sent && now() - ended < 3 * SECOND {
+            found = request_all(&mut nodes[1..2], "audit")?[0][0];
         }
         (done, sample.expected, sample.lost) = (found, sent, sent.abs_diff(found));
     } else {
-        let timeout = if cell.promises_delivery() { 10 * SECOND } else { SECOND * 7 / 10 };
-        let expected = |node: usize| match cell.row.work {
-            Work::Sparse => callers.iter().map(|caller| caller[3 + node]).sum(),
+        let timeout = if case.guarantees_delivery() { 10 * SECOND } else { SECOND * 7 / 10 };
+        let expected = |node: usize| match case.row.workload {
+            Workload::Sparse => callers.iter().map(|caller| caller[3 + node]).sum(),
             _ => sent,
         };
-        let received = ask_each(nodes, |node| format!("collect {} {timeout}", expected(node)))?;
+        let received = request_each(nodes, |node| format!("collect {} {timeout}", expected(node)))?;
         cpu_after = cpu(nodes, servers);
         let counts: Vec<_> = received.iter().map(|node| node[0]).collect();
-        sample.expected = sent * cell.row.holders();
+        sample.expected = sent * case.row.holders();
         let (deliveries, ids) =
             received.iter().fold((0, 0u64), |(n, ids), node| (n + node[0], ids.wrapping_add(node[1])));
-        let wrong_ids = deliveries == sample.expected && ids != sum.wrapping_mul(cell.row.holders());
+        let wrong_ids = deliveries == sample.expected && ids != sum.wrapping_mul(case.row.holders());
         if wrong_ids || counts.iter().enumerate().any(|(node, count)| *count > expected(node)) {
             return Err(format!("duplicates or wrong messages: sent {sent}, received {counts:?}").into());
         }
-        if crate::verbose() && most == u64::MAX {
+        if crate::verbose() && max_calls == u64::MAX {
             eprintln!("    sent {sent}, received {counts:?}");
         }
-        done = match cell.row.work {
-            Work::Sparse => deliveries / cell.row.holders(),
+        done = match case.row.workload {
+            Workload::Sparse => deliveries / case.row.holders(),
             _ => counts.iter().copied().min().unwrap_or(0),
         };
-        ended = received.iter().map(|node| node[2]).max().unwrap_or(began);
+        ended = received.iter().map(|node| node[2]).max().unwrap_or(started);
         sample.lost = sample.expected - deliveries;
         let mut slowest = HashMap::new();
         for times in received.iter().flat_map(|node| node[3..].chunks(2)) {
-            let took = slowest.entry(times[0]).or_insert(0);
-            *took = times[1].saturating_sub(times[0]).max(*took);
+            let latency = slowest.entry(times[0]).or_insert(0);
+            *latency = times[1].saturating_sub(times[0]).max(*latency);
         }
-        let mut took: Vec<u64> = slowest.into_values().collect();
-        took.sort_unstable();
+        let mut latencies: Vec<u64> = slowest.into_values().collect();
+        latencies.sort_unstable();
         [sample.p50_us, sample.p99_us] =
-            [50, 99].map(|p| took.get(took.len() * p / 100).map_or(0.0, |&ns| ns as f64 / 1e3));
+            [50, 99].map(|p| latencies.get(latencies.len() * p / 100).map_or(0.0, |&ns| ns as f64 / 1e3));
     }
-    sample.rate = done as f64 * 1e9 / (ended - began) as f64;
+    sample.rate = done as f64 * 1e9 / (ended - started) as f64;
     sample.cpu_us = (cpu_after - cpu_before) as f64 / 1e3 / done as f64;
     sample.bytes = (loopback_bytes()? - bytes_before) as f64 / done as f64;
-    sample.drain_ms = ended.saturating_sub(began + length) as f64 / 1e6;
+    sample.drain_ms = ended.saturating_sub(started + duration_ns) as f64 / 1e6;
     sample.peak_mib = nodes.iter().map(|node| node.memory_mib("VmHWM")).fold(0.0, f64::max);
     Ok(sample)
 }
